@@ -88,7 +88,8 @@ impl Api {
                  or with --token-file",
             )),
             (Caller::Known(_), None) => {
-                let (caller, certificate) = (shown.clone(), certificate.cloned());
+                let caller = shown.clone();
+                let certificate = certificate.cloned();
                 let identity = Authenticated { caller, token: None, certificate };
                 if self.check_valid(&identity).is_err() {
                     self.confirm_tokens(Instant::now(), deadline).await?;
@@ -106,7 +107,8 @@ impl Api {
         deadline: Deadline,
     ) -> Result<Arc<Principal>, Status> {
         if self.inner.bootstrap_secret.get() == Some(token) {
-            let (name, role) = ("bootstrap".into(), Role::Bootstrap);
+            let name = "bootstrap".into();
+            let role = Role::Bootstrap;
             return Ok(Arc::new(Principal { name, role, scope: Default::default() }));
         }
         if let Some(caller) = self.inner.node.token_caller(token) {

@@ -68,7 +68,9 @@ impl Api {
         call: &Call,
         message: Bytes,
     ) -> Result<Bytes, Status> {
-        let (method, caller, deadline) = (handler.method, &call.identity.caller, call.deadline);
+        let method = handler.method;
+        let caller = &call.identity.caller;
+        let deadline = call.deadline;
         // The content of a request decides whether it is urgent, so the node parses it before it checks its capacity.
         let parse = async {
             authorize(caller, method)?;
@@ -182,7 +184,9 @@ impl Api {
 fn authorize(caller: &Caller, method: MethodInfo) -> Result<(), Status> {
     match caller.principal() {
         Some(caller) if !caller.role.allows(method.role) => {
-            let (name, role, needed) = (&caller.name, caller.role.name(), method.role.name());
+            let name = &caller.name;
+            let role = caller.role.name();
+            let needed = method.role.name();
             let path = method.path;
             let why = format!(
                 "{name} has the role {role}, which does not allow this call: {path} needs {needed}"

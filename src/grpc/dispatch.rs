@@ -107,7 +107,8 @@ impl Api {
         match node.route(context.deadline).await {
             Ok(None) => Attempt::local(method, node.id(), self.run_as_leader(run, context).await),
             Ok(Some(peer)) => {
-                let (caller, deadline) = (context.caller.principal(), context.deadline);
+                let caller = context.caller.principal();
+                let deadline = context.deadline;
                 let certificate = context.certificate.as_ref();
                 let sent =
                     node.forward(peer, method.path, request.clone(), caller, certificate, deadline);

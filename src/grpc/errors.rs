@@ -102,7 +102,8 @@ pub fn refusal(refusal: Refusal) -> Status {
             Status::with_error_details(Code::AlreadyExists, text, details)
         }
         Refusal::UidExpired { name, uid, revision } => {
-            let (kind, subject) = (Precondition::Uid, name.as_str());
+            let kind = Precondition::Uid;
+            let subject = name.as_str();
             let mut details =
                 ErrorDetails::with_precondition_failure_violation(kind, subject, &text);
             let facts = [("uid", uid.to_string()), ("revision", revision.to_string())];

@@ -62,7 +62,11 @@ impl Client {
         let caller = connection.map(|connection| &connection.caller).or(info.downcast_ref());
         let caller = caller.cloned().unwrap_or(Caller::Unchecked);
         // An account is the caller of its connection, even if a request has an access token or is malformed.
-        connection.iter().filter(|_| caller.is_account()).for_each(|it| it.set_proven(&caller));
+        if let Some(connection) = &connection
+            && caller.is_account()
+        {
+            connection.set_proven(&caller);
+        }
         Client { caller, connection: connection.cloned() }
     }
 
@@ -131,9 +135,11 @@ impl Router {
         client: &Client,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        let (shown, connection) = (&client.caller, client.connection.as_ref());
+        let shown = &client.caller;
+        let connection = client.connection.as_ref();
         let address = connection.and_then(|connection| connection.tcp.remote_addr());
-        let (path, headers) = (request.uri().path(), request.headers());
+        let path = request.uri().path();
+        let headers = request.headers();
         let arrived = Instant::now();
         let deadline = arrived + timeout_of(headers);
 
@@ -172,7 +178,8 @@ impl Router {
         budget: &CallBudget,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        let (api, path) = (&self.services.api, handler.method.path);
+        let api = &self.services.api;
+        let path = handler.method.path;
         let is_batch = path == methods::BATCH.info.path;
         let held = (path == methods::AWAIT.info.path).then(|| budget.hold_call()).flatten();
         // A batch is urgent if one of its commands is, but it is not parsed yet. So the budget of the caller treats
@@ -211,7 +218,8 @@ impl Router {
                 Box::pin(json::unary(api, path, &call, request.into_body(), serve)).await?
             }
             Protocol::Targets => {
-                let (uri, list) = (request.uri().clone(), |message| serve(message));
+                let uri = request.uri().clone();
+                let list = |message| serve(message);
                 Box::pin(json::targets(api, &call, &uri, list)).await?
             }
         };

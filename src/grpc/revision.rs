@@ -41,7 +41,8 @@ impl Api {
         urgent: bool,
         deadline: Deadline,
     ) -> Result<Revision, Status> {
-        let (method, request) = (methods::NEWEST_REVISION.info, peer::RevisionRequest { urgent });
+        let method = methods::NEWEST_REVISION.info;
+        let request = peer::RevisionRequest { urgent };
         let run_locally = || self.serve_newest_revision(request, deadline).boxed();
         // The node sends this request for itself, so it needs no credential of a client.
         let context = Context::unchecked(deadline);

@@ -100,7 +100,8 @@ where
     let client = Arc::new(client);
     let shared = (router, client.clone());
     let service = service_fn(move |request: Request<Incoming>| {
-        let ((router, client), request) = (shared.clone(), request.map(Body::new));
+        let (router, client) = shared.clone();
+        let request = request.map(Body::new);
         // Without the boxes, hyper and tokio would copy these large futures several times.
         let response = match client.limited().cloned() {
             Some(budget) => router.respond_within(budget, client, request).boxed(),

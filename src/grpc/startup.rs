@@ -202,7 +202,8 @@ impl Server {
         method: methods::Method<Req, Res>,
         request: Req,
     ) -> Result<Res, Status> {
-        let (request, deadline) = (encode(&request), Instant::now() + DEFAULT_TIMEOUT);
+        let request = encode(&request);
+        let deadline = Instant::now() + DEFAULT_TIMEOUT;
         let response =
             self.services.call(method.info.path, request, "", Some(caller.clone()), None, deadline);
         Res::decode(response.await?).map_err(|error| Status::internal(error.to_string()))
@@ -222,7 +223,8 @@ impl Server {
             let metrics = recorder();
             let Listeners { clients, peers, http: http_listener, tls, web, is_local } = listeners;
             let server_tls = tls.as_ref().map(|tls| tls.server.clone());
-            let (data_dir, names) = (config.data_dir.clone(), web.hosts.clone());
+            let data_dir = config.data_dir.clone();
+            let names = web.hosts.clone();
             let node = Node::start(config, peers, tls).await?;
             let clients = listen_for_clients(clients).map_err(StartError::Listen)?;
             let for_clients =
@@ -232,7 +234,8 @@ impl Server {
             let mut server = Server::of(node, web, stream::select(clients, users)).await;
             server.local = Some(local);
             server.services.api.inner.is_local.store(is_local, Ordering::Relaxed);
-            let (drained, stopping) = (metrics.clone(), stopped(server.stop.subscribe()));
+            let drained = metrics.clone();
+            let stopping = stopped(server.stop.subscribe());
             server.tasks.push(tokio::spawn(drain_histograms(drained, stopping)));
             if server_tls.is_some() {
                 let secret = bootstrap_secret(&data_dir)?;
@@ -298,7 +301,8 @@ impl Server {
     /// SHA-256 of the token. Tries again until the cluster has answered.
     pub async fn bootstrap_token(&self, hash: [u8; 32]) {
         let request = v1::BootstrapTokenRequest { name: "admin".into(), hash: hash.to_vec() };
-        let (method, request) = (methods::TOKEN_BOOTSTRAP.info, encode(&request));
+        let method = methods::TOKEN_BOOTSTRAP.info;
+        let request = encode(&request);
         let handler = services::handler(method.path).expect("each unary method has a handler");
         let call = (handler.parse)(request.clone()).expect("the request is valid for every hash");
         loop {
@@ -355,7 +359,8 @@ pub async fn find_cluster(
     let (stop, stopping) = watch::channel(false);
     let http = http.as_ref().map(duplicate).transpose().map_err(StartError::Listen)?;
     let server_tls = tls.as_ref().map(|tls| tls.server.clone());
-    let (names, app) = (web.hosts.clone(), http_without_cluster());
+    let names = web.hosts.clone();
+    let app = http_without_cluster();
     let health = http.map(|listener| serve_http(listener, server_tls, names, app, stopping));
     let found = formation::find_cluster(config, seeds, peers, client_port, tls.clone()).await;
     let _ = stop.send(true);
@@ -422,7 +427,8 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
         let is_revoked = connection.certificate.as_ref().is_some_and(|shown| !known.accepts(shown));
         let shown = if is_revoked { Caller::Anonymous } else { connection.caller.clone() };
         let caller = user.map_or(shown, Caller::Known);
-        let (expires_at, renderer) = (tls.as_ref().map(ServerTls::expires_at), renderer.clone());
+        let expires_at = tls.as_ref().map(ServerTls::expires_at);
+        let renderer = renderer.clone();
         async move {
             if !caller.is_allowed(Role::Reader) {
                 let why = "the metrics need a client certificate or an access token with the role reader\n";

@@ -111,7 +111,8 @@ impl Cluster {
 
     /// Waits until every node is ready and has a leader. Returns the id of the leader.
     pub async fn leader(&self) -> anyhow::Result<NodeId> {
-        let (deadline, mut leader) = (Instant::now() + ELECTION_TIMEOUT, 0);
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        let mut leader = 0;
         for Server { node, .. } in &self.servers {
             leader = node.route(deadline).await?.unwrap_or(node.id());
             while !node.is_ready() {

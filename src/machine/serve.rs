@@ -70,7 +70,8 @@ pub struct Options {
 /// Runs the node until it is stopped.
 pub fn run(settings: Settings, options: Options) -> Running<'static> {
     Box::pin(async move {
-        let (plan, bootstrap_token) = (options.plan(&settings)?, options.bootstrap_token()?);
+        let plan = options.plan(&settings)?;
+        let bootstrap_token = options.bootstrap_token()?;
         settings.logging.start(DEFAULT_LOG_LEVEL)?;
         let listeners = plan.listen().await?;
         if plan.tls.is_none() {
@@ -150,7 +151,8 @@ impl Options {
         }
         let token = read_token(file).map_err(|error| bad(error.to_string()))?;
         if token.len() < BOOTSTRAP_TOKEN_MIN_BYTES {
-            let (file, length) = (file.display(), token.len());
+            let file = file.display();
+            let length = token.len();
             return Err(bad(format!(
                 "the token in {file} has {length} characters, and must have {BOOTSTRAP_TOKEN_MIN_BYTES} or \
                  more; create it for example with `openssl rand -hex 32`"
@@ -162,7 +164,8 @@ impl Options {
     /// Decides whether the node creates a cluster, joins one, or continues in its own. Also returns the address
     /// at which the other nodes reach this one.
     fn entry(&self, plan: &Plan) -> anyhow::Result<(ClusterStart, String)> {
-        let (peers, data_dir) = (plan.peers, &plan.config.data_dir);
+        let peers = plan.peers;
+        let data_dir = &plan.config.data_dir;
         let reached = self.advertise_peer.as_ref().map_or(peers.to_string(), HostPort::to_string);
         if let Some(nodes) = &self.initial_cluster {
             let own = own_address(nodes, plan.config.id, &reached)?;

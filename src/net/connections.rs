@@ -239,7 +239,8 @@ struct Limits {
 /// Identifies the client of a new connection, and gives the connection a slot. Returns `None` if it is refused, or if
 /// it only carries tunnels.
 async fn admit(entrance: Entrance, tcp: TcpStream) -> Option<Connection> {
-    let (kind, from) = (entrance.limits.kind, tcp.peer_addr().ok());
+    let kind = entrance.limits.kind;
+    let from = tcp.peer_addr().ok();
     match entrance.limits.secure(tcp).await {
         Ok((socket, caller)) => {
             let Some(open) = entrance.limits.enter(&caller, from) else {
@@ -401,7 +402,8 @@ impl ClosedLog {
     fn record(&mut self) {
         counter!("portwarden_connections_refused_total", "kind" => self.kind.name()).increment(1);
         if let Some(closed) = self.count_to_log(Instant::now()) {
-            let (kind, max) = (self.kind.name(), self.max);
+            let kind = self.kind.name();
+            let max = self.max;
             warn!(kind, max, closed, "closed connections: the limit is reached");
         }
     }
@@ -490,7 +492,9 @@ impl ConnectInfo {
     /// cannot be evicted, unless its caller has more than half of the slots, it is on the HTTP listener, or it is idle and has no TLS.
     pub fn set_proven(&self, caller: &Caller) {
         self.open.set_proven(caller, self.certificate.as_ref());
-        self.carrier.iter().for_each(|carrier| carrier.set_proven(&carrier.caller));
+        if let Some(carrier) = &self.carrier {
+            carrier.set_proven(&carrier.caller);
+        }
     }
 
     pub fn is_proven(&self) -> bool {
@@ -637,7 +641,8 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (this, filled) = (&mut *self, buf.filled().len());
+        let this = &mut *self;
+        let filled = buf.filled().len();
         // An unknown client that sends without a pause would keep its turn for megabytes, and escape its deadline. So
         // each of its reads is followed by a pending one.
         if std::mem::take(&mut this.has_just_read) && this.prove_until.is_some() {

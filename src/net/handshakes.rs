@@ -131,7 +131,7 @@ impl Handshakes {
             let mut first = [0];
             tokio::select! {
                 biased;
-                peeked = tcp.peek(&mut first) => drop(peeked?),
+                peeked = tcp.peek(&mut first) => { peeked?; }
                 () = self.evicted(running.silence_allowed()) => return Err(overtaken()),
             }
             tokio::select! {
@@ -174,7 +174,8 @@ async fn accept(tls: &ServerTls, tcp: TcpStream, first_byte: u8) -> io::Result<A
     if tls.is_optional && first_byte != TLS_HANDSHAKE {
         return Ok((Socket::Left(tcp), None));
     }
-    let (runtime, tls) = (RUNTIME.as_ref().map_err(io::Error::other)?, tls.clone());
+    let runtime = RUNTIME.as_ref().map_err(io::Error::other)?;
+    let tls = tls.clone();
     // The task ends when its handle is dropped, for example after an eviction.
     let (task, handshake) = async move { tls.accept(tcp).await }.remote_handle();
     runtime.spawn(task);

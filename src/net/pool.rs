@@ -106,7 +106,8 @@ impl SlotPool {
             }
             slots.take_victim(source)?.close();
         }
-        let (id, closing) = (slots.next_id, Arc::<CloseSignal>::default());
+        let id = slots.next_id;
+        let closing = Arc::<CloseSignal>::default();
         slots.next_id += 1;
         slots.open += 1;
         slots.evictable.insert(id, closing.clone());

@@ -174,7 +174,8 @@ impl StateMachine {
         while let Some(file) = snapshots.newest() {
             match load(&file) {
                 Ok(loaded) => {
-                    let (path, revision) = (file.path().display(), loaded.state.revision);
+                    let path = file.path().display();
+                    let revision = loaded.state.revision;
                     tracing::info!(%path, %revision, "loaded the newest snapshot");
                     table = loaded;
                     break;
@@ -317,8 +318,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         self.observer.before_snapshot().await;
         let began = Instant::now();
         loop {
-            let (head, state, snapshots) =
-                (convert::head(&meta), self.table.state.clone(), self.snapshots.clone());
+            let head = convert::head(&meta);
+            let state = self.table.state.clone();
+            let snapshots = self.snapshots.clone();
             let written = spawn_blocking(move || snapshots.write(&head, &state));
             match written.await.map_err(io::Error::other)? {
                 Ok(snapshot) => {

@@ -77,7 +77,8 @@ impl Node {
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
         };
         let table = self.table();
-        let (written, source) = (table.clone(), self.history().clone());
+        let written = table.clone();
+        let source = self.history().clone();
         let (out, pieces) = mpsc::channel(CHUNKS_AHEAD);
         let broken = out.clone();
         let writing = spawn_blocking(move || {

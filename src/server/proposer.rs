@@ -445,9 +445,11 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
         }
         several_callers = entry.groups.len() > 1;
         metrics::histogram!("portwarden_entry_commands").record(entry.commands.len() as f64);
-        let (raft, last) = (raft.clone(), batch_delay.last.clone());
+        let raft = raft.clone();
+        let last = batch_delay.last.clone();
         tokio::spawn(async move {
-            let (commands, began) = (entry.commands.len(), Instant::now());
+            let commands = entry.commands.len();
+            let began = Instant::now();
             entry.propose(raft).await;
             *guard(&last) = Answered { commands, at: Instant::now(), took: began.elapsed() };
             drop(slot);
@@ -504,7 +506,8 @@ impl Entry {
     /// Adds groups until the entry is full, has `commands` commands, or `until` has passed. Returns how many
     /// commands arrived in time.
     async fn gather(&mut self, lanes: &mut Lanes, commands: usize, until: Instant) -> usize {
-        let (at_first, mut arrived) = (self.commands.len(), 0);
+        let at_first = self.commands.len();
+        let mut arrived = 0;
         while self.has_room() && self.commands.len() < commands {
             let Ok(Some(group)) = timeout_at(until, lanes.next()).await else { break };
             self.add(group);

@@ -210,7 +210,8 @@ impl Default for Hub {
     /// The hub of an empty table.
     fn default() -> Hub {
         let (state, unsent, weigher) = Default::default();
-        let (reached, due) = (watch::Sender::new(Revision(0)), Notify::new());
+        let reached = watch::Sender::new(Revision(0));
+        let due = Notify::new();
         Hub(Arc::new(Shared { state, unsent, reached, due, weigher }))
     }
 }
@@ -330,7 +331,9 @@ impl WatchState {
         }
         let batch = Arc::new(groups);
         slow.extend(self.queue_batch(&self.of_all_workers, batch.clone()));
-        slow.into_iter().for_each(|id| self.end(id, WatchEnd::Slow));
+        for id in slow {
+            self.end(id, WatchEnd::Slow);
+        }
         self.retained_events += events_of(&batch);
         self.retained.push_back(batch);
         while self.retained_events > RETAINED_MAX_EVENTS
@@ -362,7 +365,9 @@ impl WatchState {
 
     fn end_all(&mut self, why: WatchEnd) {
         let everybody: Vec<_> = self.watchers.keys().copied().collect();
-        everybody.into_iter().for_each(|id| self.end(id, why));
+        for id in everybody {
+            self.end(id, why);
+        }
     }
 
     fn end(&mut self, id: u64, why: WatchEnd) {

@@ -192,7 +192,8 @@ pub(super) fn read_disk(
     range: Range<u64>,
     max_bytes: usize,
 ) -> Result<(Vec<LogRecord>, usize, bool), StoreError> {
-    let (mut records, mut bytes) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut bytes = 0;
     if range.is_empty() {
         return Ok((records, 0, true));
     }

@@ -141,7 +141,8 @@ impl DataDir {
             _ => identity,
         };
         if node_id != 0 && identity.node_id != node_id {
-            let (path, held) = (path.to_path_buf(), identity.node_id);
+            let path = path.to_path_buf();
+            let held = identity.node_id;
             return Err(StoreError::WrongNode { path, held, given: node_id });
         }
         Ok(DataDir {
@@ -285,7 +286,8 @@ impl DataDir {
         if let Some(log) = &opened.log {
             return Ok(log.clone());
         }
-        let (path, coverage) = (self.path.join("log"), self.coverage.clone());
+        let path = self.path.join("log");
+        let coverage = self.coverage.clone();
         #[cfg(any(test, feature = "testing"))]
         if let Some(disk) = &self.disk {
             let log = LogStore::simulated(&path, disk.clone(), coverage, self.lock.clone())?;
@@ -404,7 +406,8 @@ impl IdentityFile {
 
 /// Writes a file in the directory, atomically and durably.
 fn replace_file(dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
-    let (temp, file) = (dir.join(format!("{name}.tmp")), dir.join(name));
+    let temp = dir.join(format!("{name}.tmp"));
+    let file = dir.join(name);
     let fill = || {
         let mut out = File::create(&temp)?;
         out.write_all(text.as_bytes())?;

@@ -77,7 +77,9 @@ impl StoreError {
         found: N,
         supported: N,
     ) -> StoreError {
-        let (path, found, supported) = (path.to_path_buf(), found.into(), supported.into());
+        let path = path.to_path_buf();
+        let found = found.into();
+        let supported = supported.into();
         StoreError::Version { path, what, found, supported }
     }
 

@@ -252,7 +252,8 @@ impl LogStore {
             .name("log-writer".into())
             .spawn(move || writer.run(&ops))
             .map_err(StoreError::io(path, "cannot start the thread that writes the log"))?;
-        let (queue, writer) = (Some(Queue::Thread(queue)), Some(thread));
+        let queue = Some(Queue::Thread(queue));
+        let writer = Some(thread);
         let path = path.to_path_buf();
         let shared = Shared { path, disk, state, coverage, standalone, queue, writer };
         Ok(LogStore { shared: Arc::new(shared) })
@@ -273,7 +274,8 @@ impl LogStore {
         let writer = Writer::new(path, disk.clone(), None, state.clone(), lock);
         let (queue, ops) = tokio::sync::mpsc::unbounded_channel();
         tokio::spawn(writer.run_as_task(ops, SimulatedDisk::clone(&disk)));
-        let (queue, writer) = (Some(Queue::Task(queue)), None);
+        let queue = Some(Queue::Task(queue));
+        let writer = None;
         let path = path.to_path_buf();
         let shared = Shared { path, disk, state, coverage, standalone: false, queue, writer };
         Ok(LogStore { shared: Arc::new(shared) })
@@ -705,7 +707,9 @@ impl Writer {
             }
         }
         if planted::is(Bug::AckedBeforeSync) {
-            round.appended.drain(..).for_each(|done| done());
+            for done in round.appended.drain(..) {
+                done();
+            }
         }
         round
     }

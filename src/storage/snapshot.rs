@@ -157,7 +157,9 @@ impl SnapshotFile {
             Ok(())
         })?;
         let head = head.ok_or_else(|| StoreError::damaged(path, "its head is missing"))?;
-        let (path, temp, verified) = (path.to_path_buf(), Mutex::new(temp), Mutex::default());
+        let path = path.to_path_buf();
+        let temp = Mutex::new(temp);
+        let verified = Mutex::default();
         Ok(SnapshotFile(Arc::new(Inner {
             head,
             file,

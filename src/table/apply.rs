@@ -94,7 +94,9 @@ impl EntryBudget {
             }
             _ if is_over => Err(Refusal::Overloaded),
             _ => command.validate().map_err(Refusal::from).and_then(|()| {
-                caller.map_or(Ok(()), |caller| check_access(change.state, caller, target))?;
+                if let Some(caller) = caller {
+                    check_access(change.state, caller, target)?;
+                }
                 command.check_level(change.state.feature_level)?;
                 if must_await_scans(change.state, origin, command) {
                     return Err(Refusal::Overloaded);

@@ -99,7 +99,9 @@ impl StateBuilder {
             return Err(format!("{} records are missing", self.missing));
         }
         let State { workers, indexes, .. } = &mut self.state;
-        workers.values().for_each(|worker| indexes.replace(None, Some(worker)));
+        for worker in workers.values() {
+            indexes.replace(None, Some(worker));
+        }
         self.state.restore_queue(&self.queue)?;
         check_invariants(&self.state)?;
         Ok(self.state)

@@ -121,7 +121,9 @@ impl Certificates {
         }
         let count = records.len() + revoked.len();
         let mut restored = Certificates { revoked: revoked.into(), ..Certificates::default() };
-        records.into_iter().for_each(|record| drop(restored.put(record)));
+        for record in records {
+            restored.put(record);
+        }
         match restored.len() == count {
             true => Ok(restored),
             false => Err("a certificate is recorded twice".into()),
@@ -144,6 +146,8 @@ impl Certificates {
 
     pub(super) fn remove(&mut self, name: &str) {
         let Some(record) = self.records.remove(name) else { return };
-        record.keys().for_each(|key| drop(self.index.remove(&key)));
+        for key in record.keys() {
+            self.index.remove(&key);
+        }
     }
 }

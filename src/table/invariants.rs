@@ -33,10 +33,18 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
     if state.revision.0 > COUNTER_MAX {
         return Err(format!("revision {} is too high", state.revision));
     }
-    state.workers.iter().try_for_each(|(name, worker)| check_worker(state, name, worker))?;
-    state.allocations.iter().try_for_each(|(name, held)| check_allocation(state, name, held))?;
-    state.leases.iter().try_for_each(|(id, lease)| check_lease(state, *id, lease))?;
-    state.tombstones.iter().try_for_each(|(name, record)| check_tombstone(state, name, record))?;
+    for (name, worker) in &state.workers {
+        check_worker(state, name, worker)?;
+    }
+    for (name, held) in &state.allocations {
+        check_allocation(state, name, held)?;
+    }
+    for (id, lease) in &state.leases {
+        check_lease(state, *id, lease)?;
+    }
+    for (name, record) in &state.tombstones {
+        check_tombstone(state, name, record)?;
+    }
     if state.tombstones.len() > TOMBSTONES_MAX {
         return Err("there are too many tombstones".into());
     }
@@ -380,7 +388,9 @@ fn check_indexes(state: &State) -> Result<(), String> {
     let mut namespaces = OrdSet::new();
     let mut not_ready = OrdSet::new();
     for (name, worker) in &state.workers {
-        not_ready.extend((worker.phase != WorkerPhase::Ready).then(|| name.clone()));
+        if worker.phase != WorkerPhase::Ready {
+            not_ready.insert(name.clone());
+        }
         for (resource, amount) in Free::on(worker).entries(&worker.spec) {
             for scope in scopes(worker) {
                 by_free
@@ -406,8 +416,12 @@ fn check_indexes(state: &State) -> Result<(), String> {
         }
     }
     let mut of_allocations = Indexes::default();
-    state.allocations.values().for_each(|held| of_allocations.replace_allocation(None, Some(held)));
-    state.leases.values().for_each(|lease| of_allocations.count_lease(lease, true));
+    for held in state.allocations.values() {
+        of_allocations.replace_allocation(None, Some(held));
+    }
+    for lease in state.leases.values() {
+        of_allocations.count_lease(lease, true);
+    }
     let rebuilt = Indexes {
         tombstones_by_age: state.tombstones.iter().map(|(n, d)| (d.revision, n.clone())).collect(),
         by_free: by_free.into_iter().map(|(k, set)| (k, OrdSet::from_iter(set))).collect(),

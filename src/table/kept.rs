@@ -28,7 +28,8 @@ use super::worker::Worker;
 impl Worker {
     /// Keeps the closing ports of an allocation that has just ended.
     pub(super) fn keep_ports(&mut self, held: &Allocation) {
-        let (name, owner) = (held.name().clone(), held.owner.clone());
+        let name = held.name().clone();
+        let owner = held.owner.clone();
         let kept = Arc::new(Kept { name, owner, seen_closed: false });
         for port in &held.ports {
             self.pool_of_mut(port.number).map(|pool| pool.keep(port.number, kept.clone()));

@@ -519,7 +519,9 @@ impl Pool {
     fn uncount(&mut self, number: u16, previous: Option<Slot>) -> bool {
         match previous {
             None | Some(Slot::Freed(_)) => return true,
-            Some(Slot::Quarantined) => drop(self.quarantined.remove(&number)),
+            Some(Slot::Quarantined) => {
+                self.quarantined.remove(&number);
+            }
             Some(slot) => self.count(&slot, -1),
         }
         false

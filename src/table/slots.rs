@@ -201,7 +201,9 @@ impl Slots {
 
     /// Checks the invariants of the queue. The error describes the first violation.
     pub fn check(&self) -> Result<(), String> {
-        let (mut previous, mut last_position, mut next) = (None, 0, self.oldest);
+        let mut previous = None;
+        let mut last_position = 0;
+        let mut next = self.oldest;
         for _ in 0..self.freed {
             let links = match next.map(|number| (number, self.get(number))) {
                 Some((number, Some(Slot::Freed(links)))) if links.previous == previous => {
@@ -214,7 +216,8 @@ impl Slots {
                 let position = links.position;
                 return Err(format!("position {position} follows {last_position} in the queue"));
             }
-            (last_position, next) = (links.position, links.next);
+            last_position = links.position;
+            next = links.next;
         }
         if next.is_some() || self.newest != previous {
             return Err("the queue of freed ports is longer than its length, or has no end".into());

@@ -579,8 +579,12 @@ impl Indexes {
             old.is_some_and(belongs),
             new.is_some_and(belongs),
         ) {
-            (false, true) => drop(set.insert(held.name().clone())),
-            (true, false) => drop(set.remove(held.name())),
+            (false, true) => {
+                set.insert(held.name().clone());
+            }
+            (true, false) => {
+                set.remove(held.name());
+            }
             _ => {}
         };
         update(&mut self.reserved, |held| held.phase == Phase::Reserved);
@@ -764,7 +768,9 @@ impl Indexes {
 pub(super) fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
     match counts.get_mut(key) {
         Some(count @ 2..) => *count -= 1,
-        _ => drop(counts.remove(key)),
+        _ => {
+            counts.remove(key);
+        }
     }
 }
 

@@ -461,7 +461,9 @@ impl Worker {
     pub(super) fn rebuild_pools(&mut self, revision: Revision) {
         let inherit = |range: &RangeSpec| {
             let mut pool = new_pool(range, &self.spec);
-            self.pools.iter().for_each(|old| pool.inherit(old));
+            for old in &self.pools {
+                pool.inherit(old);
+            }
             pool
         };
         let mut pools: SmallVec<[Pool; 1]> = self.spec.ranges.iter().map(inherit).collect();
@@ -476,7 +478,9 @@ impl Worker {
         for (number, before) in &self.past {
             match pools.iter_mut().find(|pool| pool.is_unused(*number)) {
                 Some(pool) => pool.restore_past(*number, before.clone(), revision),
-                None => drop(past.insert(*number, before.clone())),
+                None => {
+                    past.insert(*number, before.clone());
+                }
             }
         }
         for (number, before) in self.pools.iter().flat_map(Pool::past) {

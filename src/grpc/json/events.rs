@@ -41,7 +41,8 @@ pub async fn watch(
     call: &Call,
     request: http::request::Parts,
 ) -> Result<http::Response<Body>, Status> {
-    let (api, account) = (api.clone(), Account::current());
+    let api = api.clone();
+    let account = Account::current();
     let responses = watch::serve(&api, call, read_request(&request)?).await?;
     // The HTTP library stops polling a body whose client does not read. So the conversion needs a task of its own,
     // which cannot stall while it has a turn.
@@ -51,7 +52,8 @@ pub async fn watch(
             .clone()
             .run(async move {
                 let response = response?;
-                let (bytes, deadline) = (response.len(), Instant::now() + LONGEST_TIMEOUT);
+                let bytes = response.len();
+                let deadline = Instant::now() + LONGEST_TIMEOUT;
                 let events = convert(&api, bytes, deadline, move || events_of(response));
                 Ok(Account::current().count(events.await.map_err(errors::call)??))
             })

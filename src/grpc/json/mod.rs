@@ -180,7 +180,8 @@ pub(super) async fn unary<F: Future<Output = Result<Bytes, Status>>>(
     let response = serve(read_request(api, path, call, body).await?).await?;
     // The request is done, so an error must not suggest that it had no effect.
     let failed = || errors::outcome_unknown("the response was not converted to JSON in time");
-    let (bytes, deadline) = (response.len(), Instant::now() + LONGEST_TIMEOUT);
+    let bytes = response.len();
+    let deadline = Instant::now() + LONGEST_TIMEOUT;
     let decode = move || decode_response(path, &response, Defaults::Included);
     let json = convert(api, bytes, deadline, decode).await.ok().flatten().ok_or_else(failed)?;
     let mut response = http::Response::new(Body::new(axum::body::Body::from(json)));
@@ -198,6 +199,7 @@ async fn read_request(
     // The bytes of the body count until it is dropped, which is after the conversion.
     let json = body.read_all().await?;
     call.wait_for_large_response().await?;
-    let (bytes, encode) = (json.len(), move || messages::encode_request(path, &json));
+    let bytes = json.len();
+    let encode = move || messages::encode_request(path, &json);
     convert(api, bytes, call.deadline, encode).await.map_err(errors::call)?
 }

@@ -38,7 +38,8 @@ pub async fn targets<F: Future<Output = Result<Bytes, Status>>>(
     let (mut request, port) = parse(uri)?;
     let mut targets = Targets::default();
     loop {
-        let (page, port) = (list(request.encode_to_vec().into()).await?, port.clone());
+        let page = list(request.encode_to_vec().into()).await?;
+        let port = port.clone();
         let converted = convert(api, page.len(), call.deadline, move || {
             let page = v1::ListResponse::decode(page)
                 .map_err(|error| Status::internal(format!("cannot decode a page: {error}")))?;
@@ -59,7 +60,8 @@ pub async fn targets<F: Future<Output = Result<Bytes, Status>>>(
 /// Returns the request for the first page, and the name of the port.
 fn parse(uri: &Uri) -> Result<(v1::ListRequest, Option<String>), Status> {
     let mut fields = query_fields(uri)?;
-    let (selector, port) = (fields.remove("selector").unwrap_or_default(), fields.remove("port"));
+    let selector = fields.remove("selector").unwrap_or_default();
+    let port = fields.remove("port");
     if let Some(unknown) = fields.keys().next() {
         return Err(errors::invalid(Invalid::new("query", unknown, "selector or port")));
     }

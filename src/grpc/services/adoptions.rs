@@ -74,7 +74,9 @@ impl Inquiries {
         }
         let of_caller = all.iter().filter(|open| open.caller == *caller).count();
         if all.len() < INQUIRIES_MAX && of_caller < CALLER_INQUIRIES_MAX {
-            let (worker, caller, expires_at) = (worker.clone(), caller.clone(), now + INQUIRY_TTL);
+            let worker = worker.clone();
+            let caller = caller.clone();
+            let expires_at = now + INQUIRY_TTL;
             all.push(OpenInquiry { worker, caller, inquiry, finding: None, expires_at });
         }
         None

@@ -581,7 +581,8 @@ impl Listing for List {
 
     fn answer(page: PageRequest<Self::Filter>) -> Result<v1::ListResponse, Status> {
         let PageRequest { view, query, context, .. } = page;
-        let (filter, after) = (&query.filter, query.after(InstanceName::parse)?);
+        let filter = &query.filter;
+        let after = query.after(InstanceName::parse)?;
         let caller = context.caller.principal().map(|caller| &caller.name);
         let shown = |allocation: &table::Allocation| {
             let owner_fits = !filter.mine || allocation.granted_by.as_ref() == caller;

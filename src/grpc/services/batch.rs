@@ -76,7 +76,8 @@ impl Method for Batch {
         ParsedBatch { commands, .. }: &ParsedBatch,
         context: &Context,
     ) -> Reply<Self> {
-        let (node, deadline) = (services.node(), context.deadline);
+        let node = services.node();
+        let deadline = context.deadline;
         let caller = context.caller.principal();
         let within = node.confirm_within();
         let writes = commands.iter().filter_map(|command| command.write(within)).collect();

@@ -114,7 +114,8 @@ impl Method for Revoke {
     }
 
     async fn run(services: &Services, name: &Arc<str>, context: &Context) -> Reply<Self> {
-        let (node, caller) = (services.node(), context.caller.principal());
+        let node = services.node();
+        let caller = context.caller.principal();
         let revoked = node.revoke_certificates(name.clone(), caller, context.deadline).await?;
         Ok(Encoded::new(&v1::RevokeCertificatesResponse { revoked }))
     }

@@ -155,8 +155,9 @@ impl Method for RemoveMember {
         (removed, force): &Self::Parsed,
         context: &Context,
     ) -> Reply<Self> {
-        let (node, caller, deadline) =
-            (services.node(), context.caller.principal(), context.deadline);
+        let node = services.node();
+        let caller = context.caller.principal();
+        let deadline = context.deadline;
         match removed {
             Removed::Member(id) => node.remove_member(*id, *force, caller, deadline).await?,
             Removed::Machine(name) => node.remove_machine(name, *force, caller, deadline).await?,
@@ -236,7 +237,8 @@ pub(crate) async fn start_backup(
     with_history: bool,
     deadline: Deadline,
 ) -> Result<Chunks, tonic::Status> {
-    let (node, revision) = (api.node(), api.latest_revision(deadline).await?);
+    let node = api.node();
+    let revision = api.latest_revision(deadline).await?;
     let history = with_history.then_some(revision);
     if history.is_some() {
         node.history().flush(revision, deadline).await.map_err(errors::call)?;

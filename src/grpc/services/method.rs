@@ -300,8 +300,9 @@ impl ParsedCall<Services> for ListingCall {
             }
             None => self.freshness.view_and_turn(&services.api, context.deadline).await?,
         };
-        let (build, services, context) =
-            (self.build_page.clone(), services.clone(), context.clone());
+        let build = self.build_page.clone();
+        let services = services.clone();
+        let context = context.clone();
         Ok(turn.run(move || build(&services, &view, &context)).await??)
     }
 }

@@ -68,7 +68,9 @@ impl Views {
     ) -> String {
         let caller = caller_name(context);
         let Some(after) = after else {
-            from.into_iter().for_each(|token| guard(&self.0).end(token.revision, caller));
+            if let Some(token) = from {
+                guard(&self.0).end(token.revision, caller);
+            }
             return String::new();
         };
         if guard(&self.0).keep(view, caller, context.caller.is_account()) {
@@ -124,7 +126,8 @@ impl Cache {
         if let Some(at) = evicted {
             drop(BackgroundDrop::from(self.cached.remove(at)));
         }
-        let (caller, until) = (caller.map(Box::from), Instant::now() + VIEW_IDLE_TTL);
+        let caller = caller.map(Box::from);
+        let until = Instant::now() + VIEW_IDLE_TTL;
         self.cached.push_back(CachedView { view: view.clone(), caller, until });
         !mem::replace(&mut self.is_expiry_running, true)
     }

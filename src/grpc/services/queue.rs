@@ -84,7 +84,8 @@ pub(crate) async fn hold_await(
     call: &Call,
     message: Bytes,
 ) -> Result<Bytes, Status> {
-    let (api, node) = (&services.api, services.node());
+    let api = &services.api;
+    let node = services.node();
     let start = async {
         let request = decode(methods::AWAIT.info, message)?;
         let claims = Await::parse(&request)?;

@@ -97,7 +97,8 @@ impl Write for Bootstrap {
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::TOKEN_BOOTSTRAP;
 
     fn command(request: &v1::BootstrapTokenRequest) -> Result<Command, Status> {
-        let (name, role) = (request.name.clone(), Role::Admin.name().into());
+        let name = request.name.clone();
+        let role = Role::Admin.name().into();
         command(&v1::AccessToken { name, role, ..Default::default() }, hash(&request.hash)?, true)
     }
 

@@ -35,7 +35,8 @@ impl Listing for List {
 
     fn answer(page: PageRequest<Self::Filter>) -> Result<v1::ListUsageResponse, Status> {
         let PageRequest { services, view, query, .. } = page;
-        let (filter, after) = (&query.filter, query.after(WorkerName::parse)?);
+        let filter = &query.filter;
+        let after = query.after(WorkerName::parse)?;
         let usage = |worker: &Worker| {
             let is_shown = !worker.gpus.is_empty()
                 && filter.selector.matches_worker(&worker.name, &worker.spec.labels);

@@ -242,8 +242,11 @@ impl Watcher {
         let is_large = batch.event_count() >= LARGE_EVENTS;
         let mut position = Position { sent: self.sent, group: 0, event: 0, is_split: false };
         while position.group < batch.batch.len() {
-            let (node, filter) = (self.api.node().clone(), self.filter.clone());
-            let (caller, from, batch) = (self.identity.caller.clone(), self.from, batch.clone());
+            let node = self.api.node().clone();
+            let filter = self.filter.clone();
+            let caller = self.identity.caller.clone();
+            let from = self.from;
+            let batch = batch.clone();
             let make = move || {
                 let specs = batch.specs(|workers| node.specs_of(workers));
                 let lookup = NodeLookup { specs, node: &node };
@@ -257,7 +260,8 @@ impl Watcher {
                     self.api.inner.builders.run(deadline, make).await.map_err(errors::call)?
                 }
             };
-            (self.sent, position) = (next.sent, next);
+            self.sent = next.sent;
+            position = next;
             if let Some(message) = message {
                 self.send(message).await?;
             }
@@ -298,7 +302,8 @@ fn next_message(
     lookup: &dyn Lookup,
     mut at: Position,
 ) -> (Option<v1::WatchResponse>, Position) {
-    let (mut events, mut bytes) = (Vec::new(), 0);
+    let mut events = Vec::new();
+    let mut bytes = 0;
     let message = |events, sent: Revision, partial| {
         Some(v1::WatchResponse { revision: sent.0, events, partial })
     };
@@ -319,7 +324,8 @@ fn next_message(
         if is_needed {
             at.sent = at.sent.max(group.revision);
         }
-        (at.group, at.event) = (at.group + 1, 0);
+        at.group = at.group + 1;
+        at.event = 0;
         if std::mem::take(&mut at.is_split) || bytes >= MESSAGE_SOFT_BYTES {
             return (message(events, at.sent, false), at);
         }

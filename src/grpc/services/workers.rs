@@ -69,7 +69,8 @@ worker_write!(Verify, v1::VerifyRequest, methods::WORKER_VERIFY, |request| {
 
 worker_write!(Quarantine, v1::QuarantineRequest, methods::WORKER_QUARANTINE, |request| {
     let worker = convert::worker_name("worker", &request.worker)?;
-    let (reason, by) = (request.reason.clone(), Actor::Operator);
+    let reason = request.reason.clone();
+    let by = Actor::Operator;
     if is_about_ports(&request.ports, &request.gpus)? {
         let ports = convert::ports("ports", &request.ports)?;
         return Ok(Command::Quarantine { worker, ports, reason, by });
@@ -84,7 +85,8 @@ worker_write!(
     methods::WORKER_LIFT_QUARANTINE,
     |request| {
         let worker = convert::worker_name("worker", &request.worker)?;
-        let (by, seen) = (Actor::Operator, Revision(0));
+        let by = Actor::Operator;
+        let seen = Revision(0);
         if is_about_ports(&request.ports, &request.gpus)? {
             let ports = convert::ports("ports", &request.ports)?;
             return Ok(Command::LiftQuarantine { worker, ports, by, seen });

@@ -89,7 +89,8 @@ impl Machine {
         let data_dir = std::path::absolute(data_dir)?;
         DataDir::check_format(&data_dir)?;
         check_dedicated(&data_dir)?;
-        let (stored, has_cluster) = (UpToml::load(&data_dir)?, DataDir::has_cluster(&data_dir));
+        let stored = UpToml::load(&data_dir)?;
+        let has_cluster = DataDir::has_cluster(&data_dir);
         let shown = data_dir.display();
         if has_cluster && stored.join.is_none() && options.join.is_some() {
             return Err(conflict(format!(
@@ -155,7 +156,8 @@ impl Machine {
     /// Takes the ports and the backups from the settings if they have them, and otherwise from an earlier start or from
     /// the defaults. Afterwards the settings and `up.toml` both have the result.
     fn merge_settings(&mut self) -> anyhow::Result<()> {
-        let (host, mut ports) = (self.host().to_string(), self.ports());
+        let host = self.host().to_string();
+        let mut ports = self.ports();
         let Machine { data_dir, settings, stored, .. } = self;
         let listeners = [
             ("--listen", &mut settings.listen),
@@ -172,7 +174,8 @@ impl Machine {
                     "{flag}: {given} must be {own}, because `up` listens only on the host of --address"
                 )));
             }
-            (*port, *address) = (own.port, Some(own));
+            *port = own.port;
+            *address = Some(own);
         }
         stored.ports = Some(ports).filter(|ports| *ports != PORTS);
         let backup_dir = settings.backup_dir.as_deref().map(std::path::absolute).transpose()?;
@@ -198,8 +201,9 @@ impl Machine {
         let Some(other) = endpoints.iter().find(|endpoint| host_of(endpoint) != self.host()) else {
             return Ok(());
         };
-        let (data, config, other) =
-            (self.data_dir.display(), client_config.display(), join::machine_at(other));
+        let data = self.data_dir.display();
+        let config = client_config.display();
+        let other = join::machine_at(other);
         Err(conflict(format!(
             "{data} has no data, but this machine was in a cluster with {other}, according to {config}. To join it again, \
              create a token there with `portwarden join-token create`, and pass --address, --join {other} and \
@@ -327,7 +331,9 @@ impl Machine {
 
     /// Stores the settings, and gets the certificates that this machine needs.
     async fn prepare(&self, join_token_file: Option<&Path>) -> anyhow::Result<()> {
-        let (host, worker, credentials) = (self.host(), self.worker(), &self.credentials);
+        let host = self.host();
+        let worker = self.worker();
+        let credentials = &self.credentials;
         let issued = self.redeem(join_token_file).await?;
         UpToml::update(&self.data_dir, |file| *file = self.stored.clone())?;
         match (issued, &self.stored.join) {

@@ -121,7 +121,8 @@ struct Relay {
 impl Relay {
     async fn accept(self: Arc<Self>, listener: UnixListener) -> Infallible {
         loop {
-            let (relay, client) = (self.clone(), accept_in_turn(&listener).await);
+            let relay = self.clone();
+            let client = accept_in_turn(&listener).await;
             let mut serve = Box::pin(async move {
                 if let Err(error) = relay.serve(client).await {
                     debug!("closed the connection of a local user: {error:#}");
@@ -164,7 +165,9 @@ impl Relay {
     }
 
     fn agent_uses_own_node(&self) -> bool {
-        self.own.iter().any(|own| own.node.client_endpoint() == self.agent.last_endpoint())
+        self.own
+            .as_ref()
+            .is_some_and(|own| own.node.client_endpoint() == self.agent.last_endpoint())
     }
 
     /// The node in this process, if it should serve the users now.
@@ -175,7 +178,8 @@ impl Relay {
     /// Relays one connection until one side closes it, or its node no longer qualifies.
     async fn serve(&self, client: UnixStream) -> anyhow::Result<()> {
         let uid = client.peer_cred()?.uid();
-        let (account, is_admin) = (self.accounts.find(uid).await?, administers(uid.into()));
+        let account = self.accounts.find(uid).await?;
+        let is_admin = administers(uid.into());
         let _permits = match self.accounts.enter(&account, uid) {
             Ok(permits) => permits,
             Err(why) => return self.refuse(client, why).await,
@@ -209,7 +213,8 @@ impl Relay {
         limited: Option<&Account>,
         end: impl Future,
     ) -> anyhow::Result<()> {
-        let ((from_client, to_client), (from_node, to_node)) = (client.split(), split(node));
+        let (from_client, to_client) = client.split();
+        let (from_node, to_node) = split(node);
         // A node can close its side while the client still sends, and its last response must reach the client.
         let requests = async {
             let _ = self.copy(from_client, to_node, limited).await;
@@ -241,13 +246,16 @@ impl Relay {
             && account.wait_for_turn(bytes).await
             && let Some(own) = &self.own
         {
-            let (name, kib) = (&account.name, ACCOUNT_SENT_PER_SECOND_MAX_BYTES >> 10);
+            let name = &account.name;
+            let kib = ACCOUNT_SENT_PER_SECOND_MAX_BYTES >> 10;
             own.node.report_limit(format!("{name} is slowed to {kib} KiB of requests a second"));
         }
     }
 
     async fn refuse(&self, client: UnixStream, why: String) -> anyhow::Result<()> {
-        self.own.iter().for_each(|own| own.node.report_limit(why.clone()));
+        if let Some(own) = &self.own {
+            own.node.report_limit(why.clone());
+        }
         let _refusal = self.refusals.try_acquire()?;
         refuse(client, &why).await?;
         bail!(why)

@@ -130,7 +130,8 @@ impl ConsistencyCheck {
         }
         let has_marker = AtomicBool::new(why.is_some());
         show_differed(node, why.is_some());
-        let (digests, began) = (Mutex::default(), Instant::now());
+        let digests = Mutex::default();
+        let began = Instant::now();
         ConsistencyCheck(Arc::new(Shared { node, digests, latest, marker, has_marker, began }))
     }
 
@@ -158,7 +159,9 @@ impl ConsistencyCheck {
             drop(state);
             let (verdicts, next) = consistency.digests().hashed(taken);
             consistency.0.latest.send_replace(Some(taken));
-            verdicts.into_iter().for_each(|verdict| consistency.on_verdict(verdict));
+            for verdict in verdicts {
+                consistency.on_verdict(verdict);
+            }
             if let Some((at, state)) = next {
                 consistency.hash(at, state);
             }
@@ -214,7 +217,8 @@ fn show_differed(node: NodeId, differed: bool) {
 
 /// Writes the marker file in another thread, so that the process exits in time even if the disk does not respond.
 fn write_marker(marker: &Path, why: &str) {
-    let (marker, why) = (marker.to_path_buf(), why.to_string());
+    let marker = marker.to_path_buf();
+    let why = why.to_string();
     let (done, written) = mpsc::channel();
     spawn_blocking(move || {
         let _ = std::fs::write(marker, why);

@@ -90,7 +90,8 @@ fn port_periods(held: &Allocation, end_ms: u64) -> Vec<v1::PortPeriod> {
             replaced.map(|old| (old.number, old.at.0)).chain([(port.number, end_ms)])
         {
             let name = held.port_name(port).map_or("", |name| name.as_str()).into();
-            let (range, number) = (port.range.as_str().into(), number.into());
+            let range = port.range.as_str().into();
+            let number = number.into();
             periods.push(v1::PortPeriod { name, range, number, count, from_ms, until_ms });
             from_ms = until_ms;
         }

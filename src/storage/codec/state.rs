@@ -53,7 +53,9 @@ fn with_planted_bug(mut record: Record) -> Record {
     if planted::is(Bug::SnapshotWithoutQuarantines)
         && let Record::Worker(worker) = &mut record
     {
-        worker.pools.iter_mut().for_each(|pool| pool.quarantines.clear());
+        for pool in &mut worker.pools {
+            pool.quarantines.clear();
+        }
     }
     record
 }
@@ -137,7 +139,8 @@ fn encode_allocations<E>(
         let (took, takers) = mpsc::channel();
         let begin = |taker: usize| {
             let (done, portions) = mpsc::sync_channel(PORTIONS_AHEAD);
-            let (rest, took) = (&rest, took.clone());
+            let rest = &rest;
+            let took = took.clone();
             let run = move || {
                 // This affects only the current thread. If it fails, other work gets slightly less
                 // processor time.
@@ -161,7 +164,9 @@ fn encode_allocations<E>(
         drop(took);
         for taker in takers {
             for Portion { blocks, ends_turn } in &encoders[taker] {
-                blocks.iter().try_for_each(|block| sink(block))?;
+                for block in blocks.iter() {
+                    sink(block)?;
+                }
                 if ends_turn {
                     break;
                 }

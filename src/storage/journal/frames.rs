@@ -223,12 +223,16 @@ impl Layer {
                     let key = take(rest)?;
                     self.entries.insert(key, Some(take_bytes(rest)?.into()));
                 }
-                REMOVE_ENTRY => drop(self.entries.insert(take(rest)?, None)),
+                REMOVE_ENTRY => {
+                    self.entries.insert(take(rest)?, None);
+                }
                 PUT_VALUE => {
                     let key = take_name(rest)?;
                     self.values.insert(key, Some(take_bytes(rest)?.into()));
                 }
-                REMOVE_VALUE => drop(self.values.insert(take_name(rest)?, None)),
+                REMOVE_VALUE => {
+                    self.values.insert(take_name(rest)?, None);
+                }
                 _ => return None,
             }
         }

@@ -172,7 +172,8 @@ impl JournaledDisk {
         // The backing disk now contains everything, so the journal files can be overwritten.
         let journal = Journal::begin(&path, sizes, next.run)
             .map_err(StoreError::io(&path, "cannot be opened"))?;
-        let (recent, journal) = (Arc::default(), Mutex::new(journal));
+        let recent = Arc::default();
+        let journal = Mutex::new(journal);
         Ok(JournaledDisk { backing, recent, journal, transfer_thread: Mutex::default() })
     }
 

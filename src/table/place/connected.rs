@@ -41,7 +41,8 @@ impl Topology {
         let mut links = vec![Link::Sys; gpus * gpus];
         for (a, b, link) in spec.gpu_links.iter() {
             if let (Some(a), Some(b)) = (position(a), position(b)) {
-                (links[a * gpus + b], links[b * gpus + a]) = (link, link);
+                links[a * gpus + b] = link;
+                links[b * gpus + a] = link;
             }
         }
         budget.spend(4 * (links.len() + spec.gpu_links.len()) as u64 / LINKS_PER_STEP);
@@ -78,7 +79,8 @@ impl Topology {
 
     /// Returns those of `gpus` that are in a group of at least `count` which NVLink connects, directly or indirectly.
     pub fn linked(&self, gpus: &[usize], count: usize) -> Vec<usize> {
-        let (mut rest, mut found) = (gpus.to_vec(), Vec::new());
+        let mut rest = gpus.to_vec();
+        let mut found = Vec::new();
         while let Some(first) = rest.pop() {
             let start = found.len();
             found.push(first);
@@ -134,7 +136,9 @@ impl Topology {
         let mut set = vec![rest.remove(first).0];
         while set.len() < count {
             let newest = &set[set.len() - 1..];
-            rest.iter_mut().for_each(|(gpu, gain)| *gain += self.gain(*gpu, newest));
+            for (gpu, gain) in rest.iter_mut() {
+                *gain += self.gain(*gpu, newest);
+            }
             let best = rest.iter().position_min_by_key(|(_, gain)| Reverse(*gain));
             set.push(rest.remove(best.expect("there are `count` GPUs")).0);
         }
@@ -145,7 +149,8 @@ impl Topology {
 /// The number of partial sets that an exhaustive search visits, which is "`gpus` + 1 choose `count`". `None` if it is
 /// above the limit.
 fn partial_sets(gpus: usize, count: usize) -> Option<u64> {
-    let (n, k) = (gpus as u64 + 1, count as u64);
+    let n = gpus as u64 + 1;
+    let k = count as u64;
     (0..k.min(n - k))
         .try_fold(1, |sets, i| Some(sets * (n - i) / (i + 1)).filter(|sets| *sets <= GPU_SETS_MAX))
 }

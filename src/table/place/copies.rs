@@ -57,7 +57,8 @@ pub(crate) fn suitable<'a>(
             Some(name) => Box::new(std::iter::once(name)),
             None => names(claim, budget),
         };
-        let (mut seen, mut found) = (BTreeSet::new(), 0);
+        let mut seen = BTreeSet::new();
+        let mut found = 0;
         for worker in candidates.filter_map(|name| state.worker(name)) {
             budget.spend(LOOKUP_STEPS);
             if seen.insert(&worker.name) && claim.placement.accepts(worker) {

@@ -49,8 +49,8 @@ pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -
         let request = claim.gpus.as_deref()?;
         Some(Choice { state, claim, request, worker, offer, set }.reasons())
     });
-    let (not_ready, gpu_reasons) =
-        (state.indexes.not_ready.len() as u64, gpu_reasons.unwrap_or_default());
+    let not_ready = state.indexes.not_ready.len() as u64;
+    let gpu_reasons = gpu_reasons.unwrap_or_default();
     Explanation { candidates, not_ready, workers, gpu_reasons }
 }
 
@@ -86,7 +86,8 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
         }
     };
     let (candidates, all) = candidates::all(state, selector);
-    let (mut seen, mut ports_left) = (BTreeSet::new(), PLACEMENT_PORTS_MAX);
+    let mut seen = BTreeSet::new();
+    let mut ports_left = PLACEMENT_PORTS_MAX;
     // The workers that the search would try come first, then all others.
     let workers = candidates::in_order(state, claim, selector, &mut Budget::default())
         .chain(all)

@@ -222,7 +222,8 @@ impl<'a> Backtracking<'a> {
         if !self.has_enough_in_total() || !self.place_rest() {
             return None;
         }
-        let (mut draft, mut grants) = (Box::new(self.state.clone()), SmallVec::new());
+        let mut draft = Box::new(self.state.clone());
+        let mut grants = SmallVec::new();
         for (name, worker) in by_name((0..self.members.len()).map(|i| self.worker_of(i))) {
             let (packed, granted) = self.pack(worker, None)?;
             draft.change_worker(name, |worker| *worker = packed);

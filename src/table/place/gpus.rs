@@ -132,7 +132,8 @@ fn with_room(
     share: GpuShare,
     mut gpus: GpuSet,
 ) -> Result<GpuSet, Lack> {
-    let (suitable, total) = (gpus.len() as u32, worker.gpus.len() as u32);
+    let suitable = gpus.len() as u32;
+    let total = worker.gpus.len() as u32;
     if suitable < wanted && suitable < total {
         return Err(Lack::GpuModel { wanted, suitable, has: Inventory::of(worker) });
     }
@@ -176,7 +177,8 @@ impl Offer<'_> {
     }
 
     fn find_groups(&mut self, gpus: &[usize]) -> Result<(), Lack> {
-        let (count, must_be_linked) = (self.count(), self.request.filter.linked);
+        let count = self.count();
+        let must_be_linked = self.request.filter.linked;
         if count == 1 {
             self.groups = vec![gpus.into()];
             return Ok(());
@@ -192,7 +194,8 @@ impl Offer<'_> {
         if has_mixed_models {
             let preferred = by_model.iter().copied().filter(|at| !self.is_avoided(*at));
             let mixed = if_enough(&preferred.collect_vec()).or_else(|| if_enough(&by_model));
-            let (wanted, fitting) = (count as u32, gpus.len() as u32);
+            let wanted = count as u32;
+            let fitting = gpus.len() as u32;
             groups.push(mixed.ok_or(Lack::GpuLinks { wanted, fitting })?);
         }
         let lacks_nvlink = groups.iter().all(|gpus| self.topology.linked(gpus, count).is_empty());
@@ -235,7 +238,8 @@ impl Offer<'_> {
             let foreign = set.iter().filter(|at| self.has_foreign_use(**at)).count();
             (foreign, avoided, Reverse(self.topology.score(set)), cost, indexes)
         };
-        let (mut best, mut ranked) = (None::<(_, GpuSet)>, 0);
+        let mut best = None::<(_, GpuSet)>;
+        let mut ranked = 0;
         for group in &self.groups {
             let mut gpus = group.clone();
             gpus.sort_by_key(|at| {
@@ -243,7 +247,8 @@ impl Offer<'_> {
             });
             self.topology.visit_sets(&gpus, self.count(), budget, |set| {
                 ranked += 1;
-                let (rank, is_valid) = (rank(set), self.is_valid(set));
+                let rank = rank(set);
+                let is_valid = self.is_valid(set);
                 if is_valid && best.as_ref().is_none_or(|(best, _)| rank < *best) {
                     best = Some((rank, set.to_vec()));
                 }
@@ -273,7 +278,8 @@ impl Offer<'_> {
         };
         let order = |at: &usize| (class(at), self.has_foreign_use(*at));
         let usable = self.usable.iter().copied().sorted_by_key(order).collect_vec();
-        let (count, mut rest) = (self.count(), usable.len());
+        let count = self.count();
+        let mut rest = usable.len();
         let mut sets = vec![GpuSet::new()];
         for equal in usable.chunk_by(|a, b| class(a) == class(b)) {
             rest -= equal.len();

@@ -137,7 +137,8 @@ impl Change<'_> {
         self.check_shared_room("waiting requests", self.state.queue_len(), 1, QUEUE_MAX)?;
         let most = self.state.quota_of(owner).max_waiting.unwrap_or(WAITING_DEFAULT_MAX);
         if self.state.waiting_of(owner) >= most {
-            let (owner, what) = (owner.clone(), "waiting requests");
+            let owner = owner.clone();
+            let what = "waiting requests";
             return Err(Refusal::OwnerAtLimit { owner, what, limit: most });
         }
         self.check_shape_room(request, shape, None)?;
@@ -161,13 +162,15 @@ impl Change<'_> {
     }
 
     fn check_line_room(&self, request: &Request, shape: Shape) -> Result<(), Refusal> {
-        let (queue, owner) = (&self.state.queue, &request.owner);
+        let queue = &self.state.queue;
+        let owner = &request.owner;
         let is_full =
             |named| queue.heads_by_owner.values((owner.clone(), named)).count() >= LINES_MAX;
         if queue.head_of_line(shape, owner).is_none()
             && named_workers(&request.claims).into_iter().any(is_full)
         {
-            let (owner, what) = (owner.clone(), "different waiting requests for these workers");
+            let owner = owner.clone();
+            let what = "different waiting requests for these workers";
             return Err(Refusal::OwnerAtLimit { owner, what, limit: LINES_MAX as u64 });
         }
         Ok(())
@@ -218,7 +221,8 @@ impl Change<'_> {
         self.check_new_priority(&old.owner, priority)?;
         let gpu_time = time.filter(|_| old.wants_gpus());
         self.check_max_time(&old.owner, old.requested_by.as_deref(), gpu_time)?;
-        let (time, priority) = (time.or(old.time), priority.unwrap_or(old.priority));
+        let time = time.or(old.time);
+        let priority = priority.unwrap_or(old.priority);
         let mut new = Request { time, priority, ..old.behind_head() };
         if new.terms() == old.terms() {
             return Ok(Outcome::Waiting(old.clone()));

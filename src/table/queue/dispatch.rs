@@ -145,7 +145,8 @@ impl Change<'_> {
     /// - Heads that arrived before the granted request stay, so an owner's small jobs cannot starve its earlier large
     ///   one.
     fn use_up_turns(&mut self, granted: &Request, places: &[Place]) {
-        let (queue, now) = (&self.state.queue, self.revision);
+        let queue = &self.state.queue;
+        let now = self.revision;
         let named_workers = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
         let heads = named_workers
             .flat_map(|named| queue.heads_by_owner.values((granted.owner.clone(), named)));

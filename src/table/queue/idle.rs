@@ -33,7 +33,8 @@ impl State {
         may_stop: bool,
     ) -> Vec<(Arc<Request>, Allocations)> {
         self.refresh_free_index();
-        let (mut idle, mut blocked) = (idle.to_vec(), Vec::new());
+        let mut idle = idle.to_vec();
+        let mut blocked = Vec::new();
         let heads = self.queue.heads.iter().map(|rank| self.queue.get(rank.arrived));
         for head in heads.filter(|head| head.wants_gpus()).take(LINES_MAX) {
             let found = self.find_idle(head, &idle, may_stop, &mut Budget::default());

@@ -16,8 +16,12 @@ impl<K: Ord + Clone, V: Ord + Copy + Default> Index<K, V> {
     /// Adds or removes a value.
     pub fn set(&mut self, key: K, value: V, is_present: bool) {
         match is_present {
-            true => drop(self.0.insert((key, value))),
-            false => drop(self.0.remove(&(key, value))),
+            true => {
+                self.0.insert((key, value));
+            }
+            false => {
+                self.0.remove(&(key, value));
+            }
         }
     }
 

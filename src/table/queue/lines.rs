@@ -169,7 +169,8 @@ impl Queue {
     }
 
     fn index_head(&mut self, head: &Request, shape: Shape, is_present: bool) {
-        let (rank, owner) = (head.rank(), &head.owner);
+        let rank = head.rank();
+        let owner = &head.owner;
         match is_present {
             true => self.heads.insert(rank),
             false => self.heads.remove(&rank),
@@ -215,10 +216,16 @@ impl Queue {
         }
         for claim in &head.claims {
             let key = (ResourceKind::of(claim), claim.placement.worker().cloned());
-            before.into_iter().for_each(|first| self.first_of_shape.set(key.clone(), first, false));
-            after.into_iter().for_each(|first| self.first_of_shape.set(key.clone(), first, true));
+            if let Some(first) = before {
+                self.first_of_shape.set(key.clone(), first, false);
+            }
+            if let Some(first) = after {
+                self.first_of_shape.set(key.clone(), first, true);
+            }
         }
-        after.into_iter().for_each(|first| self.scans.schedule_head(first));
+        if let Some(first) = after {
+            self.scans.schedule_head(first);
+        }
     }
 }
 

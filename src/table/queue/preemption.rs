@@ -143,7 +143,9 @@ pub(super) fn least_loss<'a>(
     let [claim] = search.claims else {
         return search.clear(names, may_end, |held| loss_of(state, held).0, budget);
     };
-    let (mut seen, mut found, mut best) = (BTreeSet::new(), 0, None::<(Loss, _)>);
+    let mut seen = BTreeSet::new();
+    let mut found = 0;
+    let mut best = None::<(Loss, _)>;
     for worker in names(claim, budget).filter_map(|name| state.worker(name)) {
         let is_new = seen.insert(&worker.name) && claim.placement.accepts(worker);
         if is_new && let Some(here) = least_loss_on(search, worker, &may_end, budget) {

@@ -151,7 +151,10 @@ impl fmt::Display for Excess {
             return write!(f, "the quota of {owner} is {allowed} {unit}; {wanted} requested");
         }
         write!(f, "{owner} holds {held} of {allowed} {unit} of its quota; {wanted} requested")?;
-        self.kept_for.iter().try_for_each(|name| write!(f, ", and {name} comes first"))
+        if let Some(name) = &self.kept_for {
+            write!(f, ", and {name} comes first")?;
+        }
+        Ok(())
     }
 }
 
@@ -235,15 +238,18 @@ impl State {
     }
 
     fn excesses(&self, owner: &Owner, claims: &[Arc<Claim>], rank: Rank) -> Vec<Excess> {
-        let (quota, usage, queue) = (self.quota_of(owner), self.usage_of(owner), &self.queue);
+        let quota = self.quota_of(owner);
+        let usage = self.usage_of(owner);
+        let queue = &self.queue;
         let over_quota = Limit::ALL.map(|limit| queue.over_quota.first(&(owner.clone(), limit)));
         let reserved = queue.reserved_by.values(owner.clone());
         let ahead = over_quota.into_iter().flatten().filter(|head| *head < rank);
         let ahead = ahead.chain(reserved.take_while(|head| *head < rank));
         let ahead = ahead.map(|head| queue.get(head.arrived)).collect_vec();
         let excesses = Limit::ALL.into_iter().filter_map(|limit| {
-            let (allowed, held, wanted) =
-                (quota.of(limit)?, usage.of(limit), self.need(claims, limit));
+            let allowed = quota.of(limit)?;
+            let held = usage.of(limit);
+            let wanted = self.need(claims, limit);
             let held = if planted::is(Bug::QuotaForgetsHoldings) { 0 } else { held };
             let kept: u64 = ahead.iter().map(|head| self.need(&head.claims, limit)).sum();
             let left = allowed.saturating_sub(held);
@@ -267,7 +273,9 @@ impl State {
             ports: place.ports.len() as u64,
         };
         Limit::ALL.into_iter().find_map(|limit| {
-            let (allowed, held, wanted) = (quota.of(limit)?, usage.of(limit), more.of(limit));
+            let allowed = quota.of(limit)?;
+            let held = usage.of(limit);
+            let wanted = more.of(limit);
             (wanted > allowed.saturating_sub(held)).then(|| Excess {
                 owner: owner.clone(),
                 limit,
@@ -304,7 +312,8 @@ impl State {
             Some(name) => self.worker(name).iter().flat_map(|w| w.spec.gpu_kinds()).collect(),
             None => self.indexes.gpu_kinds.keys().take(GPU_KINDS_MAX).cloned().collect(),
         };
-        let accepted = kinds.iter().filter(|kind| claim.gpus.iter().any(|ask| ask.accepts(kind)));
+        let accepted =
+            kinds.iter().filter(|kind| claim.gpus.as_ref().is_some_and(|ask| ask.accepts(kind)));
         accepted.map(|kind| kind.memory_bytes).max().unwrap_or(0)
     }
 
@@ -340,7 +349,8 @@ impl QueueSearch<'_> {
         {
             return None;
         }
-        let (own, first) = ((owner.clone(), false), claim.placement.worker().cloned());
+        let own = (owner.clone(), false);
+        let first = claim.placement.worker().cloned();
         let shared = state
             .indexes
             .shares

@@ -151,7 +151,8 @@ impl Request {
 
     /// Returns the request with the later of the two turns, so that it gains no place in the order.
     pub(super) fn not_before(self, other: &Request) -> Request {
-        let (turn, turn_clock) = (self.turn.max(other.turn), self.turn_clock.max(other.turn_clock));
+        let turn = self.turn.max(other.turn);
+        let turn_clock = self.turn_clock.max(other.turn_clock);
         Request { turn, turn_clock, ..self }
     }
 

@@ -223,7 +223,9 @@ impl State {
             let mut rest = Worker::clone(worker);
             for head in self.queue.reserved_on.values(worker.name.clone()) {
                 let places = self.queue.get(head.arrived).reserved_on(&worker.name);
-                places.for_each(|(claim, place)| rest.withhold(claim, place));
+                for (claim, place) in places {
+                    rest.withhold(claim, place);
+                }
             }
             let free_bytes = |w: &Worker| w.gpus.iter().map(|gpu| gpu.free_bytes()).sum::<u64>();
             idle.gpus += worker.idle_gpus() - rest.idle_gpus();
@@ -241,7 +243,9 @@ impl Change<'_> {
         let Some((places, own_rivals)) = found else { return };
         let reservation = Reservation { places, has_victims: false };
         self.set_status(head, Status::Reserved(Arc::new(reservation)));
-        own_rivals.iter().for_each(|rival| self.set_status(rival, Status::Waiting));
+        for rival in own_rivals.iter() {
+            self.set_status(rival, Status::Waiting);
+        }
         self.displace_lower_priorities(head);
     }
 
@@ -317,7 +321,8 @@ fn find(
     changed: Option<&WorkerName>,
     budget: &mut Budget,
 ) -> Option<(Vec<Place>, Vec<Arc<Request>>)> {
-    let (search, rank) = (QueueSearch::of(state, head), head.rank());
+    let search = QueueSearch::of(state, head);
+    let rank = head.rank();
     let soon = Some(state.short_horizon(head)).filter(|h| h.0 > 0 && head.wants_gpus());
     let is_moving = head.reservation().is_some();
     if is_moving && soon.is_none_or(|soon| state.is_expected_to_start(head, soon)) {

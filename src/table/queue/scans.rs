@@ -47,7 +47,9 @@ impl PendingScans {
     pub fn schedule(&mut self, scan: Scan, from: Rank) {
         match self.cursors.get(&scan) {
             Some(cursor) if *cursor <= from => return,
-            Some(cursor) => drop(self.by_cursor.remove(&(*cursor, scan.clone()))),
+            Some(cursor) => {
+                self.by_cursor.remove(&(*cursor, scan.clone()));
+            }
             None => {}
         }
         self.cursors.insert(scan.clone(), from);

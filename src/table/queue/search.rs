@@ -320,7 +320,9 @@ impl<'a> QueueSearch<'a> {
             }
         }
         holders.sort_by_key(|held| held.token);
-        holders.iter().for_each(|held| copy.free(held, None));
+        for held in holders.iter() {
+            copy.free(held, None);
+        }
         (copy, holders)
     }
 
@@ -422,14 +424,16 @@ pub(super) fn could_serve(
     claim: &Arc<Claim>,
     budget: &mut Budget,
 ) -> bool {
-    let (alone, empty) = (std::slice::from_ref(claim), emptied(worker, budget));
+    let alone = std::slice::from_ref(claim);
+    let empty = emptied(worker, budget);
     claim.placement.accepts(worker) && place_among(state, vec![empty], alone, budget).is_ok()
 }
 
 /// Groups the holders by preemptible gang, in the order of each gang's first member. Any other holder is a group of
 /// one.
 pub(super) fn gangs(holders: Vec<&Arc<Allocation>>) -> Vec<Vec<&Arc<Allocation>>> {
-    let (mut gangs, mut positions) = (Vec::<Vec<_>>::new(), OrdMap::new());
+    let mut gangs = Vec::<Vec<_>>::new();
+    let mut positions = OrdMap::new();
     for held in holders {
         let next = gangs.len();
         let at = held.preemptible.map_or(next, |gang| *positions.entry(gang).or_insert(next));

@@ -70,7 +70,8 @@ impl Change<'_> {
         if held.gpus.is_empty() {
             return;
         }
-        let (index, owner) = (&self.state.queue.heads_by_owner, &held.owner);
+        let index = &self.state.queue.heads_by_owner;
+        let owner = &held.owner;
         let all = index.entries_from((owner.clone(), None)).take_while(|((of, _), _)| of == owner);
         let first = all.take(LINES_MAX).map(|(_, arrived)| *arrived);
         let heads = first.chain(index.values((owner.clone(), Some(held.worker.clone()))));

@@ -52,7 +52,9 @@ pub(crate) fn check_access(
     let access = Access { state, caller };
     match target {
         Target::Claims(claims, wait) => {
-            claims.iter().try_for_each(|claim| access.claim(claim))?;
+            for claim in claims.iter() {
+                access.claim(claim)?;
+            }
             access.lease(wait)
         }
         Target::Uids(claims) => {
@@ -233,7 +235,8 @@ impl Change<'_> {
             return Err(Refusal::Bootstrapped);
         }
         check_room("access tokens", tokens.len(), 1, ACCESS_TOKENS_MAX)?;
-        let (created_at, created_by) = (self.at, self.by());
+        let created_at = self.at;
+        let created_by = self.by();
         let principal = principal.clone();
         let name = principal.name.clone();
         let token = AccessToken { principal, hash, expires_at, created_at, created_by };

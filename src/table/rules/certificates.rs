@@ -32,7 +32,9 @@ impl Change<'_> {
         if records.iter().all(is_held) {
             return Ok(Outcome::Certificates { changed: false });
         }
-        records.iter().try_for_each(|record| self.check_new_record(record))?;
+        for record in records.iter() {
+            self.check_new_record(record)?;
+        }
         check_room("certificates", held.len(), records.len(), CERTIFICATES_MAX)?;
         for record in records {
             let record = CertificateRecord { recorded_at: self.at, ..record.clone() };

@@ -38,7 +38,9 @@ impl Change<'_> {
             }
         }
         let waiting: Vec<_> = self.state.queue.on_lease(id).cloned().collect();
-        waiting.iter().for_each(|request| self.dequeue(request, Departure::LeaseEnded));
+        for request in waiting.iter() {
+            self.dequeue(request, Departure::LeaseEnded);
+        }
         self.state.leases.remove(&id);
         self.state.indexes.count_lease(&lease, false);
         self.events.push(Event::LeaseEnded { lease: lease.clone(), expired });

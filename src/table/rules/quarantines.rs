@@ -34,7 +34,8 @@ impl Change<'_> {
         reason: &str,
         by: Actor,
     ) -> Result<Outcome, Refusal> {
-        let (source, since) = (source_of(by), self.revision);
+        let source = source_of(by);
+        let since = self.revision;
         self.change_each(name, ports, |worker, port| {
             let number = port.get();
             let pool = worker.pool_of_mut(number);
@@ -68,7 +69,8 @@ impl Change<'_> {
         by: Actor,
         seen: Revision,
     ) -> Result<Outcome, Refusal> {
-        let (known, revision) = (self.state.revision, self.revision);
+        let known = self.state.revision;
+        let revision = self.revision;
         self.change_each(name, ports, |worker, port| {
             let number = port.get();
             let pool = worker.pool_of_mut(number);
@@ -91,7 +93,8 @@ impl Change<'_> {
         gpus: &[SuspectGpu],
         by: Actor,
     ) -> Result<Outcome, Refusal> {
-        let (source, since) = (source_of(by), self.revision);
+        let source = source_of(by);
+        let since = self.revision;
         self.change_each(name, gpus, |worker, SuspectGpu { index, uuid, reason }| {
             let found = worker.spec.gpus.iter().find(|gpu| gpu.index == *index);
             match (found, uuid) {

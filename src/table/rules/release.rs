@@ -371,7 +371,9 @@ pub(crate) fn check_not_released(held: &Allocation) -> Result<(), Refusal> {
         StopCause::Released => ReleaseReason::ByHolder,
         StopCause::Forced => ReleaseReason::Forced { reason: reason.clone() },
     };
-    let (revision, worker, token) = (held.version, held.worker.clone(), held.token);
+    let revision = held.version;
+    let worker = held.worker.clone();
+    let token = held.token;
     let departed = Tombstone { revision, at: *at, worker, token, why, by: by.clone() };
     Err(Refusal::NoAllocation { name: held.name().clone(), departed: Some(departed) })
 }

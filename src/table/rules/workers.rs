@@ -228,7 +228,8 @@ impl Worker {
     /// Fails if the worker has allocations.
     pub fn check_unused(&self) -> Result<(), Refusal> {
         let Some((example, ())) = self.allocations.get_min() else { return Ok(()) };
-        let (worker, count) = (self.name.clone(), self.allocations.len() as u64);
+        let worker = self.name.clone();
+        let count = self.allocations.len() as u64;
         Err(Refusal::WorkerInUse { worker, count, example: example.clone() })
     }
 }

@@ -218,7 +218,8 @@ impl HistoryQuery {
             Position::Ended { .. } => cursor.revision,
         };
         node.history().flush(needed, deadline).await?;
-        let (search, history) = (self.clone(), node.history().clone());
+        let search = self.clone();
+        let history = node.history().clone();
         let built = api.inner.builders.run(deadline, move || {
             let mut page = T::default();
             let mut walk = |reader: Option<&Reader>| {
@@ -269,7 +270,8 @@ impl Walk<'_> {
         let end = |next: Option<Position>| {
             let next =
                 next.map(|position| Cursor { revision: self.revision, position }.to_string());
-            let (gaps, revision) = (self.gaps(needed), self.revision.0);
+            let gaps = self.gaps(needed);
+            let revision = self.revision.0;
             Ok(Some(PageEnd { gaps, next_page_token: next.unwrap_or_default(), revision }))
         };
         let before = match start {
@@ -315,7 +317,8 @@ impl Walk<'_> {
         &self,
         after: Option<&InstanceName>,
     ) -> Result<Option<Vec<v1::HistoryRecord>>, Error> {
-        let (mut found, mut examined) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut examined = 0;
         let keys = (self.revision.0 + 1, 0)..(self.view.revision.0 + 1, 0);
         let rest = self.scan(keys, |record| {
             if record.token <= self.revision.0
@@ -365,7 +368,8 @@ fn clock_gap(
     steps.retain(|step| {
         step.affects(filter.since_ms, now_ms.clamp(filter.since_ms, filter.until_ms))
     });
-    let (from_ms, until_ms) = (steps.first()?.low_ms, steps.iter().map(|step| step.high_ms).max()?);
+    let from_ms = steps.first()?.low_ms;
+    let until_ms = steps.iter().map(|step| step.high_ms).max()?;
     Some(v1::HistoryGap { from_ms, until_ms, cause: Cause::Clock.into() })
 }
 
@@ -393,7 +397,8 @@ impl Method for List {
         (search, size): &Self::Parsed,
         context: &Context,
     ) -> Reply<Self> {
-        let (size, mut bytes) = (*size, 0);
+        let size = *size;
+        let mut bytes = 0;
         let add = move |records: &mut Vec<_>, record: v1::HistoryRecord| {
             bytes += record.encoded_len();
             records.push(record);
