@@ -194,7 +194,7 @@ paths:
         sees the ports and GPUs that the earlier ones took. Several claims form a gang and get the same token.
 
         Idempotent by name and uid: a retry returns the existing allocations, with `repeated_request` set. The same name
-        with another uid, or with any other difference, is refused with NAME_TAKEN. From feature level 5, a retry ignores
+        with another uid, or with any other difference, is refused with NAME_TAKEN. A retry ignores
         `priority` and `time_ms`, because Update can have changed them.
 
         With `wait_lease`, a request that does not fit now joins the queue. The service Queue describes the next steps.
@@ -290,12 +290,12 @@ paths:
         exist, the call succeeds with `released` = false.
 
         On a worker without an agent, everything is free at once. On a worker with an agent:
-        - Each port is closing until the agent has seen it closed. From feature level 5, it is kept for the same name and
+        - Each port is closing until the agent has seen it closed. It is kept for the same name and
           owner during that time and for 3 s after it, so that a restarted instance can request it by its number (see
           PORTS_CLOSING). With `closed`, the ports are neither closing nor kept: they are free at once.
         - GPUs and host memory are free at once if the request states that the instance has ended (`now` or `exit_code`).
         - Without that statement, an allocation that has GPUs or host memory becomes LINGERING and gets a `stop` mark if
-          the request sets `force` or `may_run`. From feature level 5, it also does if it has a liveness handle. It ends
+          the request sets `force` or `may_run`. It also does if it has a liveness handle. It ends
           when the agent has seen its instance end, or with a release that has the statement.
 
         Role: `scheduler`.
@@ -361,7 +361,7 @@ paths:
         INVALID_ARGUMENT for a new time limit: the instance was already asked to end, or it would keep GPUs that are reserved
         for a waiting request.
 
-        Idempotent by name and token. Needs feature level 5.
+        Idempotent by name and token.
 
         Role: `scheduler`.
       operationId: Allocator_Update
@@ -391,7 +391,7 @@ paths:
         Takes an instance out of service discovery for good, without asking it to end: sets a `stop` mark with the cause
         UNLISTED, unless the allocation has a mark. A holder calls this before it shuts its instance down.
 
-        Idempotent by name and token. Needs feature level 5.
+        Idempotent by name and token.
 
         Role: `scheduler`.
       operationId: Allocator_Unlist
@@ -421,7 +421,7 @@ paths:
         Replaces the `loopback_ports` of an allocation, which service discovery leaves out. The worker's agent calls this
         after a sample. A holder can call it before Confirm, so that the ports are never listed.
 
-        Idempotent by name and token. Needs feature level 5.
+        Idempotent by name and token.
 
         Role: `scheduler`.
       operationId: Allocator_SetLoopbackPorts
@@ -456,7 +456,7 @@ paths:
         There is no replacement in three cases. The allocation is then reclaimed (`reclaimed`), unless the request sets
         `or_keep`:
         - The claim requested this port by its number.
-        - The range has no other free port, or not enough contiguous ones. From feature level 6, ports that a waiting request
+        - The range has no other free port, or not enough contiguous ones. Ports that a waiting request
           has reserved do not count.
         - The allocation has had 32 replacements already.
 
@@ -1938,7 +1938,7 @@ components:
           description: |-
             Wait in the queue if the request cannot be granted now, for as long as this lease exists. It can be the lease of
             the claims, or another one. No claim may have `bound` or `adopt`. 0: do not wait. A dry run of a request that
-            would wait returns no allocations; a leader of version 0.2.0 refuses it instead.
+            would wait returns no allocations.
         priority:
           format: int32
           type: integer
@@ -1953,9 +1953,9 @@ components:
           pattern: ^[0-9]+$
           type: string
           description: |-
-            The allocations get a `stop` mark this long after their grant. It is 1 s to 3650 days, and needs feature level 5. A
+            The allocations get a `stop` mark this long after their grant. It is 1 s to 3650 days. A
             request with a short time can use GPUs that are reserved for another one. 0: `max_time_ms` of the owner's quota if
-            the request has GPUs, or else no limit. A leader of version 0.2.0 ignores the field.
+            the request has GPUs, or else no limit.
     AllocateResponse:
       type: object
       required:
@@ -2136,7 +2136,7 @@ components:
         priority:
           format: int32
           type: integer
-          description: The priority of the request. It is 0 for grants below feature level 5.
+          description: The priority of the request.
         notice:
           type: string
           description: 'A warning for the holder, as a sentence for people, for example that a request waits for its idle GPUs. Empty: none.'
@@ -3084,7 +3084,7 @@ components:
           type: boolean
           description: |-
             The agent has recently seen a compute process on the GPU that belongs to no allocation. The GPU is granted only if
-            no other one fits. Set from feature level 5 on.
+            no other one fits.
     GrantRequest:
       type: object
       additionalProperties: false
@@ -3310,7 +3310,7 @@ components:
             pattern: ^[0-9]+$
             type: string
           type: object
-          description: The whole memory of each GPU of which the allocation held a share, by index. Records of version 0.2.0 lack it.
+          description: The whole memory of each GPU of which the allocation held a share, by index.
     HistorySum:
       type: object
       description: The use by one owner, worker or program.
@@ -4293,7 +4293,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: A shared GPU counts as one, however many shares of it the owner has. Below feature level 5, each share counts.
+          description: A shared GPU counts as one, however many shares of it the owner has.
         gpuMemoryBytes:
           format: uint64
           pattern: ^[0-9]+$
@@ -4306,7 +4306,7 @@ components:
           format: int32
           type: integer
           description: |-
-            The highest priority that the owner can request. From feature level 5, the default is 0 for Unix users who are not
+            The highest priority that the owner can request. The default is 0 for Unix users who are not
             operators.
         maxWaiting:
           format: uint64
@@ -4319,7 +4319,7 @@ components:
           type: string
           description: |-
             The default and the maximum for the time limit of later grants with GPUs. 0: no limit. The value of the default quota
-            applies only to Unix users. This field and the next two need feature level 5.
+            applies only to Unix users.
         maxIdleMs:
           format: uint64
           pattern: ^[0-9]+$
@@ -4576,7 +4576,7 @@ components:
           type: boolean
           description: |-
             The holder prefers another port but can use this one, for example while old connections on it are in TIME_WAIT. If
-            there is no replacement, the call changes nothing and responds with `kept`. Ignored below feature level 5.
+            there is no replacement, the call changes nothing and responds with `kept`.
         alsoInUse:
           items:
             format: int64
@@ -4587,7 +4587,7 @@ components:
           description: |-
             Further ports of the worker that are in use, at most 65 535. They are not quarantined, but granted last. The cluster
             also replaces those that the allocation holds, until it has had 32 replaced ports. If too few unlisted ports are free,
-            `or_keep` applies, or else the list is ignored. Below feature level 6, it is always ignored.
+            `or_keep` applies, or else the list is ignored.
     ReportConflictResponse:
       type: object
       required:
@@ -4791,8 +4791,8 @@ components:
           type: string
           description: |-
             Conditions on the labels of the worker, joined by commas. All must hold. Empty: any worker. The syntax is that of
-            Kubernetes label selectors: k=v, k!=v, k in (a,b), k notin (a,b), k (exists), !k (does not exist). From feature
-            level 5, `@worker!=a` and `@worker notin (a,b)` exclude workers by name; these terms match no allocation.
+            Kubernetes label selectors: k=v, k!=v, k in (a,b), k notin (a,b), k (exists), !k (does not exist).
+            `@worker!=a` and `@worker notin (a,b)` exclude workers by name; these terms match no allocation.
         policy:
           $ref: '#/components/schemas/Policy'
     SetFeatureLevelRequest:
@@ -5017,7 +5017,7 @@ components:
         load:
           allOf:
           - $ref: '#/components/schemas/Load'
-          description: 'Missing: the node has version 0.2.0.'
+          description: A summary of the GPUs and of the queue.
     Stop:
       type: object
       description: The mark of an allocation whose instance was asked to end. It is never removed.
