@@ -9,13 +9,14 @@ fn read(path: &str) -> String {
     fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
 
-/// The cells of all table rows of a page, without backticks. The first two rows are the header.
+/// The cells of the rows of all tables on a page, without backticks. The first two rows of each table are its header.
 fn rows(page: &str) -> Vec<Vec<String>> {
     let row = |line: &str| {
         let cells = line.trim_matches('|').split('|');
         cells.map(|cell| cell.trim().trim_matches('`').to_string()).collect()
     };
-    page.lines().filter(|line| line.starts_with('|')).map(row).skip(2).collect()
+    let tables = page.split("\n\n").filter(|block| block.starts_with('|'));
+    tables.flat_map(|table| table.lines().skip(2)).map(row).collect()
 }
 
 /// The page of limits has those of the table before this heading.
