@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use portwarden_storage::codec::{Batch, MembershipRecord, SnapshotHead, decode_payload};
 use portwarden_storage::{LogRecord, LogStore, SnapshotFile, write_snapshot};
+use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
-    Allocation, Applied, Authority, Claim, Command, GpuSpec, LabelValue, Labels, Millis, Origin,
-    Outcome, Placement, Policy, Port, PortRequest, Ports, RangeSpec, Selector, State, Uid,
-    WorkerSpec, apply, digest,
+    Allocation, Applied, Authority, Claim, Command, GpuSpec, LabelValue, Millis, Origin, Outcome,
+    Placement, Policy, Port, Ports, RangeSpec, Selector, State, WorkerSpec, apply, digest,
 };
 
 /// The time for the confirmation in all allocations.
@@ -82,20 +82,7 @@ fn worker(i: u32) -> portwarden_table::WorkerName {
 }
 
 fn claim(name: &str, placement: Placement) -> Claim {
-    Claim {
-        name: name.parse().expect("a name"),
-        uid: Uid::parse("uid-1").expect("a uid"),
-        placement,
-        ports: [PortRequest { name: None, range: None, ports: Ports::Count(1) }].into(),
-        gpus: None,
-        memory_bytes: 0,
-        lease: None,
-        confirm_within: None,
-        bound: true,
-        program: None,
-        adopt: None,
-        labels: Labels::new(),
-    }
+    Claim { placement, bound: true, ..make::claim(name, "w").uid("uid-1").count(1) }
 }
 
 fn allocate(claims: Vec<Claim>) -> Command {

@@ -67,20 +67,12 @@ fn register_unwatched(name: &str) -> Command {
 
 pub fn claim(name: &str, on: Placement, ports: Ports, gpus: Option<GpuRequest>) -> Claim {
     Claim {
-        name: instance(name),
         uid: Uid::parse(&format!("uid-{name}")).unwrap(),
         placement: on,
         ports: [PortRequest { name: PortName::parse("http").ok(), range: None, ports }].into(),
         gpus: gpus.map(Box::new),
-        memory_bytes: 0,
-        lease: None,
-        confirm_within: None,
-        bound: false,
-        program: None,
-        adopt: None,
-        labels: [(LabelKey::parse("app").unwrap(), LabelValue::parse("llm").unwrap())]
-            .into_iter()
-            .collect(),
+        labels: make::labels(&[("app", "llm")]),
+        ..make::claim(name, "w")
     }
 }
 

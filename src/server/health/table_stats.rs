@@ -213,9 +213,9 @@ impl StatsCache {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_table::make::{self, Ask as _};
     use portwarden_table::{
-        Claim, Command, InstanceName, Labels, Millis, Origin, Placement, Port, PortRequest, Ports,
-        RangeSpec, Uid, WorkerSpec, apply,
+        Claim, Command, Labels, Millis, Origin, Port, RangeSpec, WorkerSpec, apply,
     };
 
     use super::*;
@@ -247,20 +247,7 @@ mod tests {
     }
 
     fn take(state: &mut State, worker: &str, name: &str, ports: u32) {
-        let claim = Claim {
-            name: name.parse::<InstanceName>().unwrap(),
-            uid: Uid::parse("u").unwrap(),
-            placement: Placement::Worker(worker.parse().unwrap()),
-            ports: [PortRequest { name: None, range: None, ports: Ports::Count(ports) }].into(),
-            gpus: None,
-            memory_bytes: 0,
-            lease: None,
-            confirm_within: None,
-            bound: true,
-            program: None,
-            adopt: None,
-            labels: Labels::new(),
-        };
+        let claim = Claim { bound: true, ..make::claim(name, worker).count(ports) };
         done(state, Command::allocate([claim], Millis(600_000)));
     }
 

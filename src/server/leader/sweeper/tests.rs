@@ -18,8 +18,8 @@ use portwarden_proto::v1;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
     Allocation, Claim, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle, Labels, Leader, LeaseId,
-    Liveness, Origin, Outcome, Phase, Placement, Port, PortRequest, Ports, RangeSpec,
-    ReclaimReason, ReleaseReason, State, Token, Uid, WorkerSpec, apply,
+    Liveness, Origin, Outcome, Phase, Port, PortRequest, Ports, RangeSpec, ReclaimReason,
+    ReleaseReason, State, Token, WorkerSpec, apply,
 };
 
 use super::evidence::{COMMANDS_MAX, GPU_OVERHEAD_BYTES, InUse, RECLAIMS_MAX};
@@ -126,18 +126,9 @@ impl Scene {
         gpus: Option<GpuRequest>,
     ) -> Arc<Allocation> {
         let claim = Claim {
-            name: name.parse().unwrap(),
-            uid: Uid::parse("u").unwrap(),
-            placement: Placement::Worker("w".parse().unwrap()),
             ports: ports.into(),
             gpus: gpus.map(Box::new),
-            memory_bytes: 0,
-            lease: None::<LeaseId>,
-            confirm_within: None,
-            bound: false,
-            program: None,
-            adopt: None,
-            labels: Labels::new(),
+            ..make::claim(name, "w").uid("u")
         };
         let allocate = Command::allocate([claim], Millis(600_000));
         match self.ok(allocate) {

@@ -146,21 +146,7 @@ async fn new_agent_keeps_existing_allocations() {
     s.ok(Command::RegisterWorker { name: "w2".parse().unwrap(), spec });
     s.sample.worker = "w2".parse().unwrap();
     s.sample.identity = WorkerIdentity { namespace: 8, ..identity("b") };
-    let ports = vec![PortRequest { name: None, range: None, ports: Ports::Count(1) }];
-    let claim = Claim {
-        placement: Placement::Worker("w2".parse().unwrap()),
-        bound: true,
-        program: None,
-        adopt: None,
-        name: "a".parse().unwrap(),
-        uid: Uid::parse("u").unwrap(),
-        ports: ports.into(),
-        gpus: None,
-        memory_bytes: 0,
-        lease: None,
-        confirm_within: None,
-        labels: Labels::new(),
-    };
+    let claim = Claim { bound: true, ..make::claim("a", "w2").uid("u").count(1) };
     s.ok(Command::allocate([claim], Millis(600_000)));
     let identity = Some(s.sample.identity.clone());
     let patch = portwarden_table::WorkerPatch { identity, ..Default::default() };
