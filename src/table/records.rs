@@ -5,7 +5,7 @@
 //!
 //! This file destructures each type that has a record of its own, so a new field does not compile until it is handled.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::iter::once;
 use std::sync::Arc;
 
@@ -20,6 +20,7 @@ use super::name::{InstanceName, LabelKey, LeaseId, Millis, Revision, WorkerName}
 use super::ports::{PastPortState, Pool, PoolRecord, Quarantine};
 use super::queue::QueueRecord;
 use super::sizing::Sizing;
+use super::small::SmallMap;
 use super::state::State;
 use super::time::Clock;
 use super::worker::{Worker, WorkerPhase, WorkerSpec};
@@ -58,9 +59,9 @@ pub struct Header {
     pub revision: Revision,
     pub clock: Clock,
     pub sizing: Option<Sizing>,
-    pub demand_by_model: BTreeMap<String, u64>,
+    pub demand_by_model: SmallMap<String, u64>,
     pub demand_granted: u64,
-    pub members: BTreeMap<u64, String>,
+    pub members: SmallMap<u64, String>,
     pub operator_labels: BTreeSet<LabelKey>,
     /// The number of records after the header, by which a reader detects missing ones.
     pub record_count: u64,
@@ -82,8 +83,8 @@ pub struct WorkerRecord {
     pub phase: WorkerPhase,
     pub phase_before: WorkerPhase,
     pub pools: Vec<PoolRecord>,
-    pub past: BTreeMap<u16, PastPortState>,
-    pub quarantined_gpus: BTreeMap<u32, Arc<Quarantine>>,
+    pub past: SmallMap<u16, PastPortState>,
+    pub quarantined_gpus: SmallMap<u32, Arc<Quarantine>>,
     pub foreign_use: BTreeSet<u32>,
     pub created: Revision,
     pub version: Revision,

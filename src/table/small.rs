@@ -100,7 +100,7 @@ impl<'de, Context, T: BorrowDecode<'de, Context>> BorrowDecode<'de, Context> for
     }
 }
 
-/// A map in a sorted vector. It is stored like a `Vec` of pairs.
+/// A map in a sorted vector. It is stored like a `Vec` of pairs, and decoding rejects repeated or unordered keys.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SmallMap<K, V>(LiteMap<K, V>);
 
@@ -143,6 +143,15 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for SmallMap<K, V> {
 impl<K: Ord, V> FromIterator<(K, V)> for SmallMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(pairs: I) -> Self {
         SmallMap(pairs.into_iter().collect())
+    }
+}
+
+impl<K, V> IntoIterator for SmallMap<K, V> {
+    type Item = (K, V);
+    type IntoIter = std::vec::IntoIter<(K, V)>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.into_tuple_vec().into_iter()
     }
 }
 

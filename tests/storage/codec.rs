@@ -99,6 +99,21 @@ fn validated_types_decode_through_their_constructors() {
 }
 
 #[test]
+fn repeated_or_unordered_members_are_an_error() {
+    let mut state = State::default();
+    state.remember_member(7, "i");
+    state.remember_member(8, "");
+    let mut blocks = blocks(&state);
+    assert_eq!(decode(&blocks), Ok(state));
+    let first_id = blocks[0].windows(3).position(|bytes| bytes == b"\x07\x01i").unwrap();
+    for wrong in [8, 9] {
+        blocks[0][first_id] = wrong;
+        let error = decode(&blocks).unwrap_err().to_string();
+        assert!(error.contains("out of order"), "{error}");
+    }
+}
+
+#[test]
 fn huge_length_fails_before_memory_is_reserved() {
     let huge = [&[0xfd][..], &(1_u64 << 40).to_le_bytes()].concat();
     // These are the lengths of a text, a map, a vector and a small list, each with the bytes after it.

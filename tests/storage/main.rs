@@ -8,7 +8,6 @@ mod damage;
 mod durable;
 mod examples;
 mod log;
-mod members;
 mod samples;
 mod snapshots;
 mod suite;
