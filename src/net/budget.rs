@@ -537,8 +537,9 @@ mod tests {
         let connections = Connections::new();
         for (name, other, caps) in [("a", "b", Caps::FLEET), ("unix:a", "unix:b", Caps::ACCOUNT)] {
             let mut held = Vec::new();
-            for _ in 0..caps.watches / caps.watches_per_connection {
-                let (_, budget) = connections.open(name);
+            let count = caps.watches / caps.watches_per_connection;
+            let budgets: Vec<_> = (0..count).map(|_| connections.open(name).1).collect();
+            for budget in &budgets {
                 held.extend((0..caps.watches_per_connection).map(|_| budget.start_stream()));
                 assert!(budget.start_stream().is_none());
             }

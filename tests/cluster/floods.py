@@ -466,7 +466,7 @@ def reports():
 def storm():
     for number in NUMBERS:
         connect().close()
-        if number == 50_000:
+        if number == 10_000:
             print("a storm of connections")
 
 
@@ -544,7 +544,11 @@ def unread_watches(request):
 
 def json_watches():
     path = b"/portwarden.v1.Allocator/Watch?fromRevision=1"
-    unread_watches(b"GET %s HTTP/1.1\r\nhost: localhost\r\n\r\n" % path)
+    # HPACK for GET, http, the path and the authority.
+    headers = b"\x82\x86\x04%c%s\x01\x09localhost" % (len(path), path)
+    # This window lets only the first event of each watch pass.
+    window = frame(4, 0, 0, struct.pack(">HI", 4, 100))
+    unread_watches(PREFACE + window + frame(1, 5, 1, headers))
 
 
 def grpc_watches():
