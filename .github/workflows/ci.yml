@@ -4,6 +4,9 @@ on:
   pull_request:
   push:
     branches: [main]
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -12,22 +15,24 @@ jobs:
   checks:
     name: ${{ matrix.steps }}
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
         # Each line is a job. .ci/run has the commands of the steps.
         steps:
           - format dependencies lints client docs
-          - tests
-          - python console demo benchmarks
+          - tests ignored
+          - python console demo
           - api interop
-          - planted
           - gpustack
-          - upgrade
           - packages
           - crates
           - scripts
+          - full
+        # `full` runs only each night, and on request.
+        exclude:
+          - steps: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'full' || '' }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -39,6 +44,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.steps }}
+      - uses: taiki-e/install-action@nextest
       # The tests mount file systems and create network namespaces.
       - name: Run the steps as root
         run: sudo -E env "HOME=$HOME" "PATH=$PATH" .ci/run ${{ matrix.steps }}

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::load::under_load;
-use crate::support::{Cluster, ports, processor_bound, wait_for};
+use crate::support::{Cluster, ports, wait_for};
 
 /// A path as a CLI argument.
 fn text(path: &Path) -> String {
@@ -47,8 +47,7 @@ pub fn same_holdings(a: &[Value], b: &[Value]) {
 /// refused.
 #[test]
 #[ignore = "slow"]
-fn restored_cluster_allocates_only_on_verified_workers() {
-    let _cores = processor_bound();
+fn restored_cluster_allocates_only_on_verified_workers_under_load() {
     let mut cluster = Cluster::start(3);
     cluster.worker("v", 40063);
     let file = cluster.dir().join("saved.snap");

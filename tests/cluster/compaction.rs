@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{BINARY, Cluster, assert_unique, processor_bound, wait_for};
+use crate::support::{BINARY, Cluster, assert_unique, wait_for};
 
 /// The index of the last purged log entry.
 fn purged(cluster: &Cluster, at: usize) -> f64 {
@@ -19,7 +19,6 @@ fn applied(cluster: &Cluster, at: usize) -> f64 {
 #[test]
 #[ignore = "slow"]
 fn follower_catches_up_by_snapshot_under_load() {
-    let _cores = processor_bound();
     const EVERY: f64 = 300.0;
     let mut cluster = Cluster::start_with(3, &["--snapshot-every", "300"]);
     cluster.worker("w", 40_063);
@@ -83,7 +82,6 @@ fn follower_catches_up_by_snapshot_under_load() {
 #[test]
 #[ignore = "slow"]
 fn log_is_limited_in_bytes() {
-    let _cores = processor_bound();
     const SPAN: u64 = 1 << 20;
     const LARGE_GANG_BYTES: u64 = 64 * 32 * 126;
     let cluster = Cluster::start_with(1, &["--snapshot-every-bytes", "1MiB", "--low-space", "0"]);

@@ -10,7 +10,7 @@ use portwarden_proto::v1;
 use crate::agent::{allocate, confirm, wait_until_quarantined};
 use crate::run::{run_server, wait_until_bound, worker_here};
 use crate::spawned::{Spawned, foreign_listener};
-use crate::support::{Cluster, connect_client, peak_resident_mib, processor_bound, wait_for};
+use crate::support::{Cluster, connect_client, peak_resident_mib, wait_for};
 use crate::wire::claim;
 
 /// Starts a node, and a worker with an agent and a GPU. Returns them with the first port.
@@ -64,7 +64,6 @@ fn slow_links_in_the_arguments_of_a_proxy_are_not_followed() {
 #[test]
 #[ignore = "slow"]
 fn many_allocations_and_changes_leave_the_agent_small_and_reporting() {
-    let _cores = processor_bound();
     let (cluster, _, agent) = node_with_agent();
     let (runtime, client) = connect_client(&cluster);
     let share = |number: u32| {

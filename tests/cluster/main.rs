@@ -1,13 +1,13 @@
 //! Tests of the `portwarden` binary with real processes, sockets and disks. `support` starts the clusters.
 //!
-//! A test that is slow, or needs root or a tool, is `#[ignore]`d with that reason. CI runs it with `--include-ignored`.
+//! A test that is slow, or needs root or a tool, is `#[ignore]`d with that reason. `.ci/run` runs it, unless it
+//! is in [`stress`]. If it generates load, its name ends in `_under_load`, and only one such test runs at a time.
 
 mod accounts;
 mod agent;
 mod agreement;
 mod backup;
 mod bootstrap;
-mod churn;
 mod cli;
 mod compaction;
 mod connections;
@@ -19,7 +19,6 @@ mod durability;
 mod ending;
 mod enforcement;
 mod field_failures;
-mod floods;
 mod gpus;
 mod grpc;
 mod history;
@@ -39,12 +38,9 @@ mod monitoring;
 mod moves;
 mod namespaces;
 mod old_data;
-mod ordinary_work;
 mod outcomes;
-mod overload;
 mod pause;
 mod peer_attacks;
-mod power_loss;
 mod queue;
 mod refusals;
 mod resolve;
@@ -54,6 +50,7 @@ mod settings;
 mod sizing;
 mod space;
 mod spawned;
+mod stress;
 mod supervision;
 mod support;
 mod survival;

@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::load::{failed_calls, under_load};
-use crate::support::{BINARY, CliOutput, Cluster, assert_unique, processor_bound, wait_for};
+use crate::support::{BINARY, CliOutput, Cluster, assert_unique, wait_for};
 use crate::wire::block_on;
 
 /// The `member list` entry of a node, or `None`.
@@ -44,8 +44,7 @@ fn start_joining(cluster: &mut Cluster, id: u64) -> usize {
 /// old leader is removed. No write may fail.
 #[test]
 #[ignore = "slow"]
-fn replacing_the_leader_fails_no_write() {
-    let _cores = processor_bound();
+fn replacing_the_leader_fails_no_write_under_load() {
     let mut cluster = Cluster::start(3);
     let old = cluster.leader();
     let old_id = cluster.nodes[old].id;
@@ -90,8 +89,7 @@ fn learner_removed_while_down_exits_at_its_next_start() {
 /// A leader that is removed first transfers its leadership.
 #[test]
 #[ignore = "slow"]
-fn removing_the_leader_fails_no_write() {
-    let _cores = processor_bound();
+fn removing_the_leader_fails_no_write_under_load() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let id = cluster.nodes[leader].id;
@@ -112,8 +110,7 @@ fn removing_the_leader_fails_no_write() {
 /// the leader is killed during each change.
 #[test]
 #[ignore = "slow"]
-fn membership_changes_survive_leader_crashes() {
-    let _cores = processor_bound();
+fn membership_changes_survive_leader_crashes_under_load() {
     let mut cluster = Cluster::start(3);
     under_load(&mut cluster, 3, |cluster, load| {
         for id in [4, 5] {

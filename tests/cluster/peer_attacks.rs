@@ -21,7 +21,7 @@ use tower::ServiceExt as _;
 
 use crate::credentials::connect;
 use crate::identity::Peer;
-use crate::support::{Cluster, Node, WAIT_MAX, processor_bound, wait_for};
+use crate::support::{Cluster, Node, WAIT_MAX, wait_for};
 use crate::tls::{Certificates, call, certify, cluster_with};
 use crate::wire::{block_on, unfinished_message, unfinished_request};
 
@@ -308,7 +308,6 @@ fn only_voters_get_the_key_of_the_ca() {
 #[test]
 #[ignore = "slow"]
 fn unfinished_messages_use_little_memory() {
-    let _cores = processor_bound();
     const MESSAGES: usize = 120;
     let mut scene = Scene::start();
     scene.certificates.create("node outsider 127.0.0.1");

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::bootstrap::{first_peers, prepare_expected, spawn_expecting, spawn_three};
 use crate::load::{failed_calls, under_load};
-use crate::support::{CliOutput, Cluster, processor_bound, wait_for};
+use crate::support::{CliOutput, Cluster, wait_for};
 use crate::tls::{Certificates, call, certify};
 
 /// Waits until the cluster has exactly these members, and all voters are healthy. `list` runs `member list`.
@@ -39,8 +39,7 @@ fn lose_disk(cluster: &mut Cluster, at: usize) {
 /// A single node grows to three voters and a spare. Then a machine is permanently lost, with its disk.
 #[test]
 #[ignore = "slow"]
-fn spare_replaces_a_lost_voter() {
-    let _cores = processor_bound();
+fn spare_replaces_a_lost_voter_under_load() {
     let mut cluster = Cluster::start(1);
     cluster.cli(&["member", "size", "--replace-after", "2s"]).refused(2, "voters");
     assert_eq!(cluster.cli(&["member", "size", "-o", "json"]).ok(), Value::Null);
@@ -86,8 +85,7 @@ fn spare_replaces_a_lost_voter() {
 /// Three nodes with the same command lose one disk after the other.
 #[test]
 #[ignore = "slow"]
-fn cluster_survives_the_loss_of_each_disk_in_turn() {
-    let _cores = processor_bound();
+fn cluster_survives_the_loss_of_each_disk_in_turn_under_load() {
     let mut cluster = prepare_expected(3);
     cluster.add_flag("--replace-after", "2s");
     spawn_three(&mut cluster);

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, assert_unique, processor_bound, wait_for};
+use crate::support::{Cluster, assert_unique, wait_for};
 
 /// The `--low-space` limit of the nodes.
 const LOW: &str = "12MiB";
@@ -103,8 +103,7 @@ fn problems(cluster: &Cluster) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn cluster_tolerates_one_full_disk() {
-    let _cores = processor_bound();
+fn cluster_tolerates_one_full_disk_under_load() {
     let (mut cluster, disks) = start();
     allocate(&cluster, "before").ok();
     // The disk of the leader runs full.

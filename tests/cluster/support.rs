@@ -24,7 +24,6 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use portwarden_client::{Client, Options};
@@ -33,7 +32,6 @@ use rand::rngs::StdRng;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 pub use self::runner::{Node, PROCESSES_MAX, http_get, process_number};
 use self::runner::{PEER_PORT, loopback_addresses, metric, poll_within};
@@ -46,16 +44,6 @@ const RESIDENT_MAX_MIB: u64 = 640;
 
 /// The path of the `portwarden` binary that Cargo built for this test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_portwarden");
-
-/// Waits until fewer processor-bound tests run than one for every two cores. A test that generates load calls this
-/// first and keeps the permit. Otherwise several such tests would starve each other, and the tests that mostly wait.
-pub fn processor_bound() -> SemaphorePermit<'static> {
-    static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        Semaphore::new(cores.div_ceil(2))
-    });
-    futures::executor::block_on(PERMITS.acquire()).expect("the semaphore is never closed")
-}
 
 /// The nodes of one cluster, with a temporary directory for their data and logs.
 pub struct Cluster {

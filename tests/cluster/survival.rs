@@ -9,15 +9,13 @@ use rand::Rng as _;
 
 use crate::load::under_load;
 use crate::support::{
-    BINARY, Cluster, assert_unique, number_from_env, ports, processor_bound, seeded_random,
-    wait_for,
+    BINARY, Cluster, assert_unique, number_from_env, ports, seeded_random, wait_for,
 };
 
 /// Eight clients allocate and release ports while the leader is killed twice. [`under_load`] describes the
 /// checks.
 #[test]
 fn acknowledged_writes_survive_two_leader_crashes() {
-    let _cores = processor_bound();
     let mut cluster = Cluster::start(3);
     under_load(&mut cluster, 8, |cluster, load| {
         for kill in 1..=2 {
@@ -174,8 +172,7 @@ fn stopped_leader_transfers_leadership() {
 /// Kills random nodes at random moments under load, sometimes all of them at once.
 #[test]
 #[ignore = "slow"]
-fn random_crashes_under_load_lose_nothing() {
-    let _cores = processor_bound();
+fn random_crashes_lose_nothing_under_load() {
     let mut random = seeded_random();
     let rounds = number_from_env("PORTWARDEN_ROUNDS").unwrap_or(5);
     // With this small interval, nodes write snapshots and purge their logs all the time.
@@ -233,7 +230,6 @@ fn crashes_during_bootstrap_do_no_harm() {
 #[test]
 #[ignore = "slow"]
 fn restarted_follower_becomes_ready_under_load() {
-    let _cores = processor_bound();
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;

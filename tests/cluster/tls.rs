@@ -8,7 +8,7 @@ use portwarden_client::ClientTls;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::support::{BINARY, CliOutput, Cluster, Node, processor_bound, run_cli, wait_for};
+use crate::support::{BINARY, CliOutput, Cluster, Node, run_cli, wait_for};
 use crate::wire::block_on;
 
 /// The certificates of a cluster, in a temporary directory.
@@ -184,7 +184,6 @@ fn only_nodes_can_connect_to_the_peer_listener() {
 #[test]
 #[ignore = "slow"]
 fn certificates_are_replaced_under_load() {
-    let _cores = processor_bound();
     let certificates = Certificates::new();
     let cluster = cluster(&certificates);
     let replace = |pem: Vec<u8>, path: &Path| {

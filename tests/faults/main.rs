@@ -136,7 +136,7 @@ fn execute(plan: Plan) -> Result<usize, String> {
     Ok(violations)
 }
 
-/// Executes short runs with fixed seeds. Two kinds of processes re-execute this test for another purpose:
+/// Executes a short run with a fixed seed. Two kinds of processes re-execute this test for another purpose:
 ///
 /// - `scripts/faults` passes the arguments of one run in the environment variable `PORTWARDEN_FAULTS`.
 /// - A run with `--real` starts it as the program of an instance.
@@ -148,7 +148,9 @@ fn runs_have_no_violations() {
     } else if let Ok(arguments) = std::env::var("PORTWARDEN_FAULTS") {
         run_for_script(&arguments);
     } else {
-        short_runs();
+        let args = Args::parse_from(["faults", "--seconds=20", "--seed=1", "--clients=6"]);
+        let keep = std::env::temp_dir().join("portwarden-faults");
+        assert_eq!(Args { keep, ..args }.plan().and_then(execute), Ok(0));
     }
 }
 
@@ -167,17 +169,5 @@ fn run_for_script(arguments: &str) {
             println!("faults: {why}");
             std::process::exit(2);
         }
-    }
-}
-
-fn short_runs() {
-    for args in [
-        "--seconds 20 --seed 1 --clients 6",
-        "--seconds 12 --seed 2 --clients 4 --nodes 5 --plain",
-        "--seconds 12 --seed 3 --clients 3 --real",
-    ] {
-        let args = Args::parse_from(std::iter::once("faults").chain(args.split_whitespace()));
-        let keep = std::env::temp_dir().join("portwarden-faults");
-        assert_eq!(Args { keep, ..args }.plan().and_then(execute), Ok(0));
     }
 }

@@ -114,10 +114,6 @@ type Test = (&'static str, fn());
 const TESTS: &[Test] = &[
     ("hunt_counts_only_violations_that_the_bug_causes", hunt::test_by_simulation),
     ("hunt_counts_only_test_failures_that_the_bug_causes", hunt::test_by_tests),
-];
-
-/// These tests are ignored by default.
-const SLOW_TESTS: &[Test] = &[
     ("seed_has_same_trace_in_any_process_and_at_any_log_level", same_trace),
     ("short_runs_have_no_violations", short_runs),
 ];
@@ -130,9 +126,7 @@ fn run_tests() -> ExitCode {
             Ok(())
         })
     };
-    let slow = SLOW_TESTS.iter().map(|test| trial(test).with_kind("slow").with_ignored_flag(true));
-    let trials = TESTS.iter().map(trial).chain(slow);
-    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
+    libtest_mimic::run(&Arguments::from_args(), TESTS.iter().map(trial).collect()).exit_code()
 }
 
 fn short() -> Args {

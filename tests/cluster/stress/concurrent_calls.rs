@@ -7,7 +7,7 @@ use portwarden_proto::{Reason, v1};
 use tokio::task::JoinSet;
 use tonic::{Code, Request};
 
-use crate::support::{Cluster, processor_bound};
+use crate::support::Cluster;
 use crate::wire::{NodeClient, block_on, claim, reason};
 
 /// The number of allocations in the table.
@@ -24,7 +24,6 @@ const GANG: usize = 50;
 #[test]
 #[ignore = "slow"]
 fn large_listings_do_not_block_allocations() {
-    let _cores = processor_bound();
     let cluster = Cluster::start(3);
     cluster.worker("w", 59_999);
     let leader = cluster.leader();
@@ -77,7 +76,6 @@ fn large_listings_do_not_block_allocations() {
 #[test]
 #[ignore = "slow"]
 fn every_one_of_2000_concurrent_calls_gets_a_response() {
-    let _cores = processor_bound();
     let cluster = Cluster::start(3);
     cluster.worker("w", 42_999);
     let refusals = block_on(async {
@@ -127,7 +125,6 @@ fn every_one_of_2000_concurrent_calls_gets_a_response() {
 #[test]
 #[ignore = "slow"]
 fn status_requests_do_not_block_a_new_node() {
-    let _cores = processor_bound();
     /// The number of status requests to each node.
     const PROBES: usize = 800;
     /// The test ends after this time on a slow machine, but not before [`PROBES_MIN`] requests. Each request must

@@ -9,7 +9,7 @@ use std::time::Duration;
 use portwarden_net::caps::ACCOUNT_WORST_CASE_BYTES;
 
 use crate::spawned::Spawned;
-use crate::support::{number_from_env, processor_bound, wait_for};
+use crate::support::{number_from_env, wait_for};
 use crate::users::Machine;
 
 /// The longest time that alice's `run` or root's `stop` may take during a flood.
@@ -49,7 +49,6 @@ impl Machine {
 
 /// Runs each flood on a new machine. Each pair has the name of a flood, and the text that it prints at its full effect.
 fn withstand_each(floods: &[(&str, &str)]) {
-    let _turn = processor_bound();
     for (name, effect) in floods {
         let (machine, up) = Machine::with_gpus("");
         machine.withstand(&up, name, effect);
@@ -97,7 +96,6 @@ fn grants_and_conflicts_of_many_ports_leave_the_table_to_the_others() {
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn events_are_slowed_and_end_no_watch() {
-    let _turn = processor_bound();
     let (machine, up) = Machine::with_gpus("");
     let mut watch = machine.spawn("alice", "watch --prefix during");
     machine.withstand(&up, "events", "unix:bob is slowed to 5000 events a second");
@@ -109,7 +107,6 @@ fn events_are_slowed_and_end_no_watch() {
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn ended_allocations_are_slowed_and_delete_no_record() {
-    let _turn = processor_bound();
     let (machine, up) = Machine::with_gpus("--history-size 32MiB");
     machine.cli("alice", "run early --ports 1 -- true").ok();
     let limit = "unix:bob has reached its limit of 8 MiB of history a day";
@@ -144,7 +141,6 @@ fn large_responses_leave_the_node_to_the_others() {
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn unread_watches_lose_their_connections() {
-    let _turn = processor_bound();
     for name in ["json_watches", "grpc_watches"] {
         let (machine, up) = Machine::with_gpus("");
         let _flood = machine.withstand(&up, name, "all connections");
@@ -174,7 +170,6 @@ fn processes_and_sockets_leave_the_machine_to_the_others() {
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn warnings_do_not_fill_the_log() {
-    let _turn = processor_bound();
     let (machine, up) = Machine::with_gpus("");
     let _flood = machine.withstand(&up, "drift", "ports");
     wait_for("the limit", || up.stderr().contains("dropping repeated messages").then_some(()));

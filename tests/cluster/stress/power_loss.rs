@@ -21,7 +21,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use crate::lossy_fs::{Cut, Disk};
-use crate::support::{Cluster, connect_client, number_from_env, processor_bound, wait_for};
+use crate::support::{Cluster, connect_client, number_from_env, wait_for};
 
 /// The default number of power losses.
 const ROUNDS: u64 = 8;
@@ -299,7 +299,6 @@ impl LossyCluster {
 #[test]
 #[ignore = "needs root and FUSE"]
 fn power_cuts_lose_nothing() {
-    let _cores = processor_bound();
     let rounds = number_from_env("PORTWARDEN_ROUNDS").unwrap_or(ROUNDS);
     let seed =
         number_from_env("PORTWARDEN_SEED").unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
@@ -361,7 +360,6 @@ fn power_cuts_lose_nothing() {
 #[test]
 #[ignore = "needs root and FUSE"]
 fn leader_with_hanging_disk_transfers_leadership() {
-    let _cores = processor_bound();
     let mut test = LossyCluster::start();
     let records = Records::default();
     let leader = test.cluster.leader();
@@ -403,7 +401,6 @@ fn leader_with_hanging_disk_transfers_leadership() {
 #[test]
 #[ignore = "needs root and FUSE"]
 fn slow_follower_gets_snapshot_and_log_is_purged() {
-    let _cores = processor_bound();
     let mut test = LossyCluster::start_with("15");
     let records = Records::default();
     let leader = test.cluster.leader();

@@ -7,7 +7,7 @@ use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::v1::port_request::Ports;
 use portwarden_proto::{Reason, v1};
 
-use crate::support::{Cluster, connect_client, processor_bound, wait_for};
+use crate::support::{Cluster, connect_client, wait_for};
 use crate::wire::{claim, ports, spec};
 
 /// Runs an attack on a cluster of one node, and asserts that its peak memory grows by less than 100 MiB.
@@ -22,7 +22,6 @@ fn assert_small(cluster: &Cluster, attack: impl FnOnce()) {
 #[test]
 #[ignore = "slow"]
 fn changes_of_a_worker_with_many_used_ports_need_little_memory() {
-    let _cores = processor_bound();
     let cluster = Cluster::start(1);
     let (runtime, client) = connect_client(&cluster);
     let with_last = |last| {
@@ -76,6 +75,7 @@ fn json_with_empty_claims_needs_little_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn batch_of_expensive_claims_is_spread_over_several_log_entries() {
     let cluster = Cluster::start(1);
     let (runtime, client) = connect_client(&cluster);

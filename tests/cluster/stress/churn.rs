@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::run::{run_server, wait_until_bound, worker_here};
 use crate::spawned::{Spawned, is_listened_on};
-use crate::support::{Cluster, assert_unique, number_from_env, port, processor_bound, wait_for};
+use crate::support::{Cluster, assert_unique, number_from_env, port, wait_for};
 
 /// The number of ports of the worker.
 const PORTS: u16 = 12;
@@ -52,7 +52,6 @@ impl Disturbed {
 #[test]
 #[ignore = "slow"]
 fn undisturbed_programs_keep_their_ports() {
-    let _cores = processor_bound();
     let seconds = number_from_env("PORTWARDEN_CHURN_SECONDS").unwrap_or(SHORT_SECONDS);
     let seed = number_from_env("PORTWARDEN_CHURN_SEED").unwrap_or(u64::from(std::process::id()));
     println!("PORTWARDEN_CHURN_SEED={seed}");
