@@ -43,32 +43,60 @@ pub(crate) enum Change {
     Update(Update),
 }
 
-/// Returns the change that at least half of the `queued` requests of an array have, and the last index with it.
-///
-/// It cannot require all of them, because the scheduler may read the queue, or refill it, in the middle of the command.
-pub(crate) fn of_whole_array(
-    changes: &BTreeMap<u32, Change>,
+/// The changes that consecutive audits have found. One command can span several audits.
+#[derive(Default)]
+pub(crate) struct RecentChanges {
+    by_index: BTreeMap<u32, Change>,
+    /// The number of requests in the queue before the first change.
     queued: usize,
-) -> Option<(Change, u32)> {
-    let (count, common) = changes.values().sorted().dedup_with_count().max()?;
-    if count < ARRAY_CHANGE_MIN_REQUESTS || 2 * count < queued {
-        return None;
+}
+
+impl RecentChanges {
+    /// Adds the findings of an audit of `queued` requests. Once half of the requests have the same change, returns that
+    /// change and the last index with it.
+    ///
+    /// It cannot require all of them, because requests are granted and added while the command runs.
+    pub fn add(&mut self, found: BTreeMap<u32, Change>, queued: usize) -> Option<(Change, u32)> {
+        if found.is_empty() || self.by_index.is_empty() {
+            *self = RecentChanges { by_index: BTreeMap::new(), queued };
+        }
+        self.by_index.extend(found);
+        let (count, &common) = self.by_index.values().sorted().dedup_with_count().max()?;
+        if count < ARRAY_CHANGE_MIN_REQUESTS || 2 * count < self.queued {
+            return None;
+        }
+        let (&last, _) = self.by_index.iter().rfind(|(_, change)| **change == common)?;
+        self.by_index.clear();
+        Some((common, last))
     }
-    let (last, _) = changes.iter().rfind(|(_, change)| *change == common)?;
-    Some((*common, *last))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ops::RangeInclusive;
+
     use super::*;
+
+    fn stops(indexes: RangeInclusive<u32>) -> BTreeMap<u32, Change> {
+        indexes.map(|index| (index, Change::Stop)).collect()
+    }
 
     #[test]
     fn only_a_change_of_most_requests_applies_to_the_array() {
-        let stops = |count| (1..=count).map(|index| (index, Change::Stop)).collect();
-        assert_eq!(of_whole_array(&stops(256), 256), Some((Change::Stop, 256)));
-        assert_eq!(of_whole_array(&stops(128), 256), Some((Change::Stop, 128)));
-        assert_eq!(of_whole_array(&stops(127), 256), None);
-        assert_eq!(of_whole_array(&stops(2), 2), None);
+        let audit = |count, queued| RecentChanges::default().add(stops(1..=count), queued);
+        assert_eq!(audit(256, 256), Some((Change::Stop, 256)));
+        assert_eq!(audit(128, 256), Some((Change::Stop, 128)));
+        assert_eq!(audit(127, 256), None);
+        assert_eq!(audit(2, 2), None);
+    }
+
+    #[test]
+    fn changes_add_up_until_an_audit_finds_none() {
+        let mut recent = RecentChanges::default();
+        assert_eq!(recent.add(stops(1..=100), 256), None);
+        assert_eq!(recent.add(BTreeMap::new(), 256), None);
+        assert_eq!(recent.add(stops(101..=200), 256), None);
+        assert_eq!(recent.add(stops(201..=230), 356), Some((Change::Stop, 230)));
     }
 
     #[test]

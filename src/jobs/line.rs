@@ -14,7 +14,7 @@ use portwarden_proto::v1::await_response::State::Ended;
 use portwarden_proto::v1::claim::Placement;
 use tokio::time::Instant;
 
-use crate::change::{self, Change, Terms, Update};
+use crate::change::{Change, RecentChanges, Terms, Update};
 use crate::error::Result;
 use crate::record::{Record, State};
 use crate::status::{Held, Queue};
@@ -42,6 +42,7 @@ pub(crate) struct Line {
     pub unsent: Vec<u32>,
     /// The start of `--wait` for each job that has or needs a request.
     waiting_since: BTreeMap<u32, Instant>,
+    recent_changes: RecentChanges,
     lease: Option<Holding>,
 }
 
@@ -261,8 +262,8 @@ impl Line {
             overdue.extend(&self.unsent);
             self.fail_overdue(&overdue)?;
         }
-        if !self.unsent.is_empty()
-            && let Some((change, last)) = change::of_whole_array(&changes, queued)
+        if let Some((change, last)) = self.recent_changes.add(changes, queued)
+            && !self.unsent.is_empty()
         {
             self.extend_change(client, change, last).await?;
         }
