@@ -1,9 +1,8 @@
 //! Upgrades from the last release, and rollbacks to it.
 //!
 //! `tests/upgrade/baseline` names the commit of the last release. `scripts/upgrade-test` builds its program, and runs
-//! the tests named `baseline_*` with the path of that program in [`BASELINE`]. `.ci/run` skips them by that prefix. The
-//! other test needs no old program: it opens the data that the releases have written, from
-//! `tests/upgrade/VERSION.tar.gz`.
+//! these tests with the path of that program in [`BASELINE`]. `.ci/run` skips those named `baseline_*`. The data that the
+//! releases have written is in `tests/upgrade/VERSION.tar.gz`.
 //!
 //! While the file names no commit, this build is its own baseline.
 
@@ -45,7 +44,7 @@ fn status(cluster: &Cluster) -> Value {
 /// versions, a node of each version leads. Then the feature level is raised, and the nodes restart once more. Clients,
 /// agents and programs of both versions continue without an error, and no allocation is lost or granted twice.
 #[test]
-#[ignore = "needs the last release: scripts/upgrade-test"]
+#[ignore = "slow"]
 fn baseline_upgrade_and_rollback_fail_no_request() {
     let (old, new) = (&*baseline(), Path::new(BINARY));
     let mut cluster = Cluster::prepare(3);
@@ -389,7 +388,10 @@ pub fn unpack(archive: &Path) -> Cluster {
     cluster
 }
 
+/// Opens the archive of each release, and data that the baseline has just written. With `UPDATE_GOLDENFILES=1`, that data
+/// becomes a further archive.
 #[test]
+#[ignore = "slow"]
 fn data_of_every_release_can_be_used() {
     let files =
         std::fs::read_dir(RELEASES).expect("the directory").flatten().map(|file| file.path());
@@ -397,12 +399,7 @@ fn data_of_every_release_can_be_used() {
         println!("{}", archive.display());
         continue_with_data(unpack(&archive));
     }
-}
 
-/// With `UPDATE_GOLDENFILES=1`, the data of a release becomes an archive for [`data_of_every_release_can_be_used`].
-#[test]
-#[ignore = "needs the last release: scripts/upgrade-test"]
-fn baseline_data_can_be_used() {
     let program = baseline();
     let cluster = write_data(&program);
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() && program != Path::new(BINARY) {
