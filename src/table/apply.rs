@@ -10,7 +10,7 @@ use portwarden_planted::{self as planted, Bug};
 
 use super::accounts::{Cap, capped_account};
 use super::command::{Command, Growth, Properties};
-use super::limits::{WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
+use super::limits::{ACCOUNT_CLAIMS_MAX, WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
 use super::name::Revision;
 use super::outcome::{Applied, Events};
 use super::place::Budget;
@@ -18,6 +18,10 @@ use super::refusal::Refusal;
 use super::rules::access::check_access;
 use super::rules::change::{Change, Origin};
 use super::state::State;
+
+/// A scan of this many shapes fits into the share of one caller, even if all claims of an account are in the way of each
+/// shape. A search needs two units of work for each of these claims.
+const CHEAP_SHAPES_MAX: usize = WORK_PER_CALLER_MAX as usize / (2 * ACCOUNT_CLAIMS_MAX);
 
 /// Applies one command as if it were alone in its log entry. See [`EntryBudget::apply`].
 pub fn apply(state: &mut State, origin: &Origin, command: &Command) -> (Applied, Events) {
@@ -45,8 +49,8 @@ pub fn settle(state: &mut State, origin: &Origin) -> Vec<(Applied, Events)> {
 /// ordinary Unix account:
 ///
 /// - The work of the queue after its commands counts as its own. Once it has used its share, all its commands are refused.
-/// - While it has waiting requests and a scan is unfinished, it can only confirm. So it cannot keep the scan from reaching
-///   the requests behind its own.
+/// - If it has more than [`CHEAP_SHAPES_MAX`] waiting shapes, it must retry while a scan is unfinished. So it cannot keep the
+///   scan from reaching the requests behind its own.
 #[derive(Debug, Default)]
 pub struct EntryBudget {
     total: u64,
@@ -161,12 +165,16 @@ impl EntryBudget {
     }
 }
 
-/// Whether the command could restart an unfinished scan over the waiting requests of its own account.
+/// Whether the command could restart an unfinished scan, and its account has enough waiting shapes to make that scan long.
 fn must_await_scans(state: &State, origin: &Origin, command: &Command) -> bool {
-    let is_waiting = |account| state.queue.accounts.get(account, Cap::Claims) > 0;
+    let is_costly = |account| state.queue.accounts.get(account, Cap::Shapes) > CHEAP_SHAPES_MAX;
+    let starts_a_job = matches!(
+        command,
+        Command::GrantLease { .. } | Command::Attach { .. } | Command::Confirm { .. }
+    );
     state.needs_dispatch()
-        && !matches!(command, Command::Confirm { .. })
-        && capped_account(origin.caller.as_deref()).is_some_and(is_waiting)
+        && !starts_a_job
+        && capped_account(origin.caller.as_deref()).is_some_and(is_costly)
 }
 
 fn caller_name(origin: &Origin) -> Option<Arc<str>> {

@@ -381,6 +381,19 @@ fn heads_with_all_holders_in_their_way_do_not_starve_others() {
 }
 
 #[test]
+fn long_scan_of_one_account_does_not_refuse_another_that_waits() {
+    let mut state = flooded(|number| vec![blocked(number).gpus(gpu(0, GpuShare::Exclusive))]);
+    let terms = waiting_terms(&mut state, &origin_of("unix:ann"));
+    let request =
+        |name| ("unix:ann", submit(&[claim(name, "w").count(1)], Terms { priority: -1, ..terms }));
+    let mut commands = restarts(&state);
+    commands.extend([request("first"), request("second")]);
+    let (mut outcomes, _) = apply_entry(&mut state, &commands);
+    assert!(state.needs_dispatch() && state.allocation(&instance("first")).is_none());
+    outcomes.pop().unwrap().unwrap();
+}
+
+#[test]
 fn holders_of_others_do_not_keep_a_head_from_reserving() {
     let ((mut state, _), ann) = (with_holders(3000), origin_of("unix:ann"));
     let lease = LeaseId(apply(&mut state, &ann, &grant_lease(10_000)).0.revision.0);
