@@ -33,7 +33,7 @@ use crate::record::State;
 use crate::service::Service;
 use crate::status::{Held, Queue, read_held, read_queue};
 use crate::submission::Submission;
-use crate::window::{Admission, Group, Window};
+use crate::window::{Admission, Group, Window, may_start_on};
 
 const NOTIFICATION_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time between two rounds. The end of a job causes no event after its record is written.
@@ -292,6 +292,9 @@ impl Scheduler {
             && held.lease == 0
             && !self.outages.of(&submission.spec).contains_key(&held.worker);
         if is_usable && held.stop.is_none() && record.state == State::Waiting {
+            if !may_start_on(&held.worker, self.held.values()) {
+                return Ok(());
+            }
             let start = Action::Start { index, version: record.version, held: held.clone().into() };
             return self.send(submission, &held.worker, start).await;
         }
@@ -350,8 +353,13 @@ impl Scheduler {
                 Admission::Send => {}
                 Admission::SendIfItFits if has_dry_runs => {
                     if !line.fits_now(&self.client, index).await? {
+                        window.mark_unfit(&group);
                         return line.fail_overdue(&unsent);
                     }
+                }
+                // An audit notices the end of `--wait` only for a group that has a request.
+                Admission::HoldBack if group.queued + group.starting == 0 => {
+                    return line.fail_overdue(&unsent);
                 }
                 Admission::SendIfItFits | Admission::HoldBack => break,
             }

@@ -19,6 +19,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use itertools::Itertools as _;
+use portwarden_proto::v1;
 
 /// Most jobs of one [`Group`] that have a request or an unused grant.
 const GROUP_REQUESTS_MAX: usize = 256;
@@ -26,6 +27,8 @@ const GROUP_REQUESTS_MAX: usize = 256;
 const BACKLOG_CLAIMS_MAX: usize = 1000;
 /// Most claims of the user's jobs, granted or waiting. This leaves a quarter of an account's claims and leases.
 const JOB_CLAIMS_MAX: usize = 1500;
+/// Most jobs of a user that run on one worker. Each has a connection, and this leaves a quarter of an account's.
+const RUNNING_PER_WORKER_MAX: usize = 384;
 /// Most shapes that one scheduler keeps in the queue. The schedulers of two machines leave a quarter of an account's.
 const QUEUED_SHAPES_MAX: usize = 24;
 
@@ -66,6 +69,8 @@ pub(crate) struct Window {
     queued: BTreeSet<Shape>,
     /// The shapes that should be in the queue.
     chosen: BTreeSet<Shape>,
+    /// The shapes whose dry run has failed.
+    unfit: BTreeSet<Shape>,
 }
 
 impl Window {
@@ -87,7 +92,7 @@ impl Window {
                 chosen.insert(group.shape.clone());
             }
         }
-        Window { claims, queued, chosen }
+        Window { claims, queued, chosen, unfit: BTreeSet::new() }
     }
 
     /// Whether the requests of a group must leave the queue in favour of another shape.
@@ -109,9 +114,16 @@ impl Window {
             }
         } else if is_chosen && self.queued.len() < QUEUED_SHAPES_MAX {
             Admission::Send
+        } else if self.unfit.contains(&group.shape) {
+            Admission::HoldBack
         } else {
             Admission::SendIfItFits
         }
+    }
+
+    /// Records a failed dry run, so that the other groups of its shape need none.
+    pub fn mark_unfit(&mut self, group: &Group) {
+        self.unfit.insert(group.shape.clone());
     }
 
     /// Counts a new request of a group.
@@ -120,6 +132,14 @@ impl Window {
         self.claims += 1;
         self.queued.insert(group.shape.clone());
     }
+}
+
+/// Whether a further job may start on a worker, given the allocations of the user's jobs. A started job has a lease.
+pub(crate) fn may_start_on<'a>(
+    worker: &str,
+    held: impl Iterator<Item = &'a v1::Allocation>,
+) -> bool {
+    held.filter(|held| held.worker == worker && held.lease != 0).count() < RUNNING_PER_WORKER_MAX
 }
 
 #[cfg(test)]
@@ -169,11 +189,23 @@ mod tests {
     #[test]
     fn further_shapes_are_sent_if_they_fit() {
         let mut groups = (0..100).map(|time_ms| group(1, time_ms)).collect_vec();
-        let window = fill(&mut groups, 0);
+        let mut window = fill(&mut groups, 0);
         assert_eq!(window.claims, QUEUED_SHAPES_MAX);
         for group in &groups[QUEUED_SHAPES_MAX..] {
             assert_eq!(window.admit(group), Admission::SendIfItFits);
+            window.mark_unfit(group);
+            assert_eq!(window.admit(group), Admission::HoldBack);
         }
+    }
+
+    #[test]
+    fn running_jobs_leave_connections_on_each_worker() {
+        let running = v1::Allocation { worker: "w1".into(), lease: 7, ..Default::default() };
+        let mut held = vec![running; RUNNING_PER_WORKER_MAX];
+        assert!(!may_start_on("w1", held.iter()));
+        assert!(may_start_on("w2", held.iter()));
+        held[0].lease = 0;
+        assert!(may_start_on("w1", held.iter()));
     }
 
     #[test]

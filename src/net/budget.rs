@@ -30,7 +30,7 @@ use super::pool::{Activity, Busy, CloseSignal, Slot};
 use super::turns::Turns;
 use super::unauthenticated::Unauthenticated;
 
-/// Maximum size of all requests in progress on one connection. The client library can send 16 batches of 1 MB at a time.
+/// Maximum size of all requests in progress on one connection.
 pub const REQUESTS_PER_CONNECTION_MAX_BYTES: usize = 24 << 20;
 /// Maximum size of all requests in progress of one caller.
 pub const REQUESTS_PER_CALLER_MAX_BYTES: usize = 96 << 20;

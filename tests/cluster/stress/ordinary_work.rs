@@ -85,12 +85,8 @@ fn user_has_200_concurrent_runs_and_a_console() {
     let start = |number| {
         machine.spawn("alice", &format!("run r{number} --ports 1 --listens none -- sleep 900"))
     };
-    let mut runs = Vec::new();
-    // On a busy machine, 200 simultaneous starts of an unoptimised build leave the node too little processor time.
-    for numbers in &(0..RUNS).chunks(10) {
-        runs.extend(numbers.map(start));
-        lab.wait_for_rows("list --mine", runs.len(), "phase", "BOUND");
-    }
+    let mut runs = (0..RUNS).map(start).collect_vec();
+    lab.wait_for_rows("list --mine", RUNS, "phase", "BOUND");
     lab.assert_interactive_use();
     let listed =
         machine.sh("alice", &call("List", r#"{"namePrefix": "r", "pageSize": 1000}"#)).ok();

@@ -33,7 +33,9 @@ Send = Callable[[str, Body, float], Awaitable[Message]]
 
 CALLS_MAX = 128
 CALL_MAX_BYTES = 2048
-"""A larger call is sent alone, so that a batch stays below the size limit of a request."""
+"""A larger call is sent alone."""
+BATCH_MAX_BYTES = 60_000
+"""With the JSON around its calls, a batch stays below the 64 KiB that a Unix account can send."""
 
 COMMANDS = {
     "Allocator/Allocate": "allocate",
@@ -61,8 +63,12 @@ class _Group:
     """The calls that share a request."""
 
     calls: list[_Call] = field(default_factory=list)
+    size_bytes: int = 0
     waiting: int = 0
     task: asyncio.Task[list[Message] | None] = field(init=False)
+
+    def has_room_for(self, body: bytes) -> bool:
+        return len(self.calls) < CALLS_MAX and self.size_bytes + len(body) <= BATCH_MAX_BYTES
 
 
 class Batcher:
@@ -101,12 +107,13 @@ class Batcher:
         _, magnitude = math.frexp(limit)
         key = loop, endpoint, path, magnitude, body if path in READS else None
         group = self._open.get(key)
-        if group is None or not group.waiting or len(group.calls) == CALLS_MAX:
+        if group is None or not group.waiting or not group.has_room_for(body):
             group = self._open[key] = _Group()
             group.task = loop.create_task(self._send_group(send, path, key, group))
             group.task.add_done_callback(functools.partial(self._finish, key, group))
         call = _Call(body, limit, loop.create_future())
         group.calls.append(call)
+        group.size_bytes += len(body)
         group.waiting += 1
         try:
             return await call.result
