@@ -245,10 +245,11 @@ impl State {
         for (key, has_ended) in due {
             if has_ended && self.grants.contains_key(&key) {
                 on_end();
-            } else if has_ended && self.is_observed {
-                if let Some(job) = self.jobs.remove(&key) {
-                    result = result.and(job.delete());
-                }
+            } else if has_ended
+                && self.is_observed
+                && let Some(job) = self.jobs.remove(&key)
+            {
+                result = result.and(job.delete());
             }
             result = result.and(self.update(&key));
         }

@@ -324,7 +324,7 @@ fn next_message(
         if is_needed {
             at.sent = at.sent.max(group.revision);
         }
-        at.group = at.group + 1;
+        at.group += 1;
         at.event = 0;
         if std::mem::take(&mut at.is_split) || bytes >= MESSAGE_SOFT_BYTES {
             return (message(events, at.sent, false), at);
