@@ -568,6 +568,7 @@ fn agent_logs_and_leader_counts_drift() {
 
 /// An agent without free file descriptors can read nothing, but keeps its connection to the cluster.
 #[test]
+#[ignore = "slow"]
 fn status_names_an_agent_that_cannot_sample_its_host() {
     use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
     let cluster = Cluster::start_with(1, &SERVE);

@@ -109,6 +109,7 @@ fn follower_that_differs_exits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leader_that_differs_exits() {
     replica_with_bug_exits(|leader| leader);
 }

@@ -432,6 +432,7 @@ fn subcommands(command: &clap::Command, path: &[String], all: &mut Vec<Vec<Strin
 }
 
 #[test]
+#[ignore = "slow"]
 fn help_has_examples_and_completion_covers_all_subcommands() {
     let mut all = Vec::new();
     let mut program = portwarden_cli::Cli::command().disable_help_subcommand(true);

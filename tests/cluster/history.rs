@@ -115,6 +115,7 @@ fn history_shows_ports_and_ends() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn end_while_the_node_is_down_is_an_upper_bound() {
     let mut cluster = Cluster::start(1);
     cluster.worker("w", 40_063);

@@ -63,7 +63,7 @@ fn slow_links_in_the_arguments_of_a_proxy_are_not_followed() {
 
 #[test]
 #[ignore = "slow"]
-fn many_allocations_and_changes_leave_the_agent_small_and_reporting() {
+fn agent_stays_small_and_keeps_reporting_under_load() {
     let (cluster, _, agent) = node_with_agent();
     let (runtime, client) = connect_client(&cluster);
     let share = |number: u32| {

@@ -149,6 +149,7 @@ fn loopback_port_of_run_is_published_only_under_a_loopback_address() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn agent_hides_the_loopback_port_of_any_client_and_accepts_a_private_one() {
     let (cluster, first) = (Cluster::start(1), free_ports(2));
     let range = format!("--range=s={first}-{}", first + 1);

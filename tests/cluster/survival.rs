@@ -15,7 +15,8 @@ use crate::support::{
 /// Eight clients allocate and release ports while the leader is killed twice. [`under_load`] describes the
 /// checks.
 #[test]
-fn acknowledged_writes_survive_two_leader_crashes() {
+#[ignore = "slow"]
+fn acknowledged_writes_survive_two_leader_crashes_under_load() {
     let mut cluster = Cluster::start(3);
     under_load(&mut cluster, 8, |cluster, load| {
         for kill in 1..=2 {

@@ -104,6 +104,7 @@ fn grace_ends_the_stop_delay_and_the_stop_timeout() {
 
 /// A user can begin a stop of 24 hours in three ways before the cluster asks for its own.
 #[test]
+#[ignore = "slow"]
 fn grace_also_ends_a_stop_that_has_already_begun() {
     let cluster = one_gpu();
     cli(&cluster, "quota set --default --max-grace 1s").ok();

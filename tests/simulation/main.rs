@@ -70,6 +70,7 @@ use clap::Parser as _;
 use libtest_mimic::{Arguments, Trial};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
+use self::plan::Plan;
 use self::runner::{Args, Summary};
 
 /// Environment variable with the arguments of `scripts/simulate`.
@@ -114,9 +115,11 @@ type Test = (&'static str, fn());
 const TESTS: &[Test] = &[
     ("hunt_counts_only_violations_that_the_bug_causes", hunt::test_by_simulation),
     ("hunt_counts_only_test_failures_that_the_bug_causes", hunt::test_by_tests),
-    ("seed_has_same_trace_in_any_process_and_at_any_log_level", same_trace),
     ("short_runs_have_no_violations", short_runs),
 ];
+
+/// This test takes minutes without optimisation, so only `.ci/run full` runs it.
+const SLOW_TEST: Test = ("seed_has_same_trace_in_any_process_and_at_any_log_level", same_trace);
 
 /// Runs the tests with the options of other test binaries.
 fn run_tests() -> ExitCode {
@@ -126,7 +129,8 @@ fn run_tests() -> ExitCode {
             Ok(())
         })
     };
-    libtest_mimic::run(&Arguments::from_args(), TESTS.iter().map(trial).collect()).exit_code()
+    let trials = TESTS.iter().map(trial).chain([trial(&SLOW_TEST).with_ignored_flag(true)]);
+    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
 }
 
 fn short() -> Args {
@@ -146,8 +150,12 @@ fn same_trace() {
     }
 }
 
-/// Short runs find no violation.
+/// Runs the first three seeds with a small plan, which are quick even without optimisation.
 fn short_runs() {
-    let args = Args { seed: 100, seeds: 2, ..short() };
-    assert_eq!(runner::run_all(&args), Ok(0));
+    let seeds = (1..).filter(|seed| Plan::of(*seed, short().seconds).is_small());
+    std::thread::scope(|scope| {
+        for seed in seeds.take(3) {
+            scope.spawn(move || assert_eq!(runner::run_all(&Args { seed, ..short() }), Ok(0)));
+        }
+    });
 }

@@ -47,6 +47,14 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Whether the run has faults, but only three nodes, few requests, and none of the optional phases.
+    pub fn is_small(&self) -> bool {
+        let has_three_nodes = self.nodes + u64::from(self.spares) == 3;
+        let has_few_requests = self.clients <= 8 && self.pace > 10 && self.sites == 1;
+        let has_optional_phase = self.checks_members || self.checks_backlog || self.restores;
+        !self.faults.is_empty() && has_three_nodes && has_few_requests && !has_optional_phase
+    }
+
     /// Derives the parameters from a seed.
     pub fn of(seed: u64, seconds: u64) -> Plan {
         let mut rng = StdRng::seed_from_u64(seed);
