@@ -36,14 +36,14 @@ impl Machine {
         flood
     }
 
-    /// Returns the durations of alice's `run` and of root's `stop`.
-    pub fn assert_usable(&self, name: &str) -> [Duration; 2] {
+    /// Returns the durations of alice's `run` for this resource, and of root's `stop`. alice must also get a port.
+    pub fn assert_usable(&self, name: &str, resource: &str) -> [Duration; 2] {
         let timed = |user, line: &str| {
             let began = Instant::now();
             self.cli(user, line).ok();
             began.elapsed()
         };
-        let run = timed("alice", "run --ports 1 -- true");
+        let run = timed("alice", &format!("run {resource} -- true"));
         let mut program = self.run("alice", name);
         let durations = [run, timed("root", &format!("stop {name}"))];
         assert_eq!(program.ended(), 128 + 15);
@@ -76,7 +76,7 @@ fn account_at_its_caps_gets_the_reason_and_leaves_the_machine_to_the_others() {
         machine.cli("bob", "list --timeout 1s").stderr().contains(limit).then_some(())
     });
     machine.wait_for_status(limit);
-    machine.assert_usable("web");
+    machine.assert_usable("web", "--ports 1");
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn run_finds_the_ports_that_another_user_has_not_used() {
     for name in ["closed_connections", "reusable_ports"] {
         let (machine, _up) = Machine::with_gpus("");
         let _flood = machine.flood(name, "ports");
-        machine.assert_usable("web");
+        machine.assert_usable("web", "--ports 1");
     }
 }
 

@@ -4,7 +4,7 @@
 //! These tests assert durations and memory. So they need an optimised build and an otherwise idle machine, and only
 //! `.ci/run full` runs them. Each flood prints its figures, and `PORTWARDEN_ROUNDS=20` lets it last for 20 samples.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use portwarden_net::caps::ACCOUNT_WORST_CASE_BYTES;
 
@@ -14,6 +14,7 @@ use crate::users::Machine;
 
 /// The longest time that alice's `run` or root's `stop` may take during a flood.
 const LATENCY_MAX: Duration = Duration::from_secs(2);
+const RESTART_MAX: Duration = Duration::from_secs(8);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 fn peak_resident_bytes(process: &Spawned) -> usize {
@@ -25,12 +26,15 @@ fn peak_resident_bytes(process: &Spawned) -> usize {
 impl Machine {
     /// Starts a flood, and checks that the others can use the machine during it, and that the memory of `up` is bounded.
     fn withstand(&self, up: &Spawned, name: &str, effect: &str) -> Spawned {
+        // `grants` leaves no port free: a released port stays closing until the agent has seen it closed (decision 32).
+        let resource = if name == "grants" { "--gpus 1" } else { "--ports 1" };
         let usual_bytes = peak_resident_bytes(up);
         let mut flood = self.flood(name, effect);
-        let [mut run, mut stop] = self.assert_usable(&format!("during-{name}"));
+        let [mut run, mut stop] = self.assert_usable(&format!("during-{name}"), resource);
         for sample in 1..number_from_env("PORTWARDEN_ROUNDS").unwrap_or(2) {
             std::thread::sleep(SAMPLE_INTERVAL);
-            let [next_run, next_stop] = self.assert_usable(&format!("during-{name}-{sample}"));
+            let [next_run, next_stop] =
+                self.assert_usable(&format!("during-{name}-{sample}"), resource);
             (run, stop) = (run.max(next_run), stop.max(next_stop));
         }
         let growth = peak_resident_bytes(up).saturating_sub(usual_bytes);
@@ -68,7 +72,17 @@ fn leases_and_claims_end_at_their_caps() {
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn waiting_gangs_leave_the_queue_to_the_others() {
-    withstand_each(&[("waiting_gangs", "249 gangs wait"), ("costly_gangs", "cancelled")]);
+    withstand_each(&[("costly_gangs", "cancelled")]);
+
+    let (machine, mut up) = Machine::with_gpus("");
+    let _flood = machine.withstand(&up, "waiting_gangs", "249 gangs wait");
+    // A restart applies the log again, with each scan of the queue.
+    up.terminate();
+    let began = Instant::now();
+    let _up = machine.up("root", "--worker w1");
+    let took = began.elapsed();
+    println!("waiting_gangs: restart {took:.2?}");
+    assert!(took <= RESTART_MAX, "the restart took {took:?}");
 }
 
 #[test]
