@@ -422,21 +422,21 @@ mod tests {
         let set =
             |phase| Command::SetWorkerPhase { name: name.clone(), phase, by: Actor::Operator };
         node.apply(set(WorkerPhase::Cordoned)).await;
-        let lease = submit(&node, "al", claim("b")).await.wait_lease;
+        let lease = submit(&node, "root", claim("b")).await.wait_lease;
         let waiting = |i| {
-            let claims = vec![v1::Claim { ports: vec![count(32)], ..claim(&format!("b{i}")) }];
+            let claims = vec![v1::Claim { ports: vec![count(16)], ..claim(&format!("b{i}")) }];
             let request = v1::AllocateRequest { claims, wait_lease: lease, ..Default::default() };
             v1::BatchCommand { command: Some(v1::batch_command::Command::Allocate(request)) }
         };
-        for first in (0..1500).step_by(250) {
+        for first in (0..3000).step_by(250) {
             let batch = v1::BatchRequest { commands: (first..first + 250).map(waiting).collect() };
-            call(&node, "al", methods::BATCH, batch).await.unwrap();
+            call(&node, "root", methods::BATCH, batch).await.unwrap();
         }
         let last = node.state().requests().last().unwrap().clone();
         let entries = || node.node.table().applied.map(|applied| applied.index).unwrap();
         let before = entries();
         tokio::join!(node.node.wait_for_departure(&last), node.apply(set(WorkerPhase::Ready)));
-        assert_eq!(node.state().allocation_count(), 1502);
+        assert_eq!(node.state().allocation_count(), 3002);
         assert!(entries() > before + 1, "one entry was enough");
     }
 }
