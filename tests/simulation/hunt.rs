@@ -29,7 +29,7 @@ const NOT_SIMULATED: [(Bug, &str); 10] = [
     (Bug::DeposedExpiry, "deposed"),
     (Bug::RenewedTooLate, "timer_queue::"),
     (Bug::GangInPart, "gang"),
-    (Bug::UnboundedReservations, "queue_keeps_its_promises"),
+    (Bug::UnboundedReservations, "scripts_have_the_recorded_output"),
     (Bug::DependsOnProcess, "follower_that_differs"),
 ];
 
