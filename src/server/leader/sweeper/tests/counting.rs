@@ -55,7 +55,7 @@ async fn newest_of_two_agents_counts() {
         assert!(told.contains("another agent"), "{told}");
         s.sample = second;
     }
-    assert!(!s.is_held("a"), "the second agent sent three samples in a row");
+    assert!(!s.is_held("a"), "the second agent sent three consecutive samples");
     s.sample.number -= 1;
     tokio::time::advance(Duration::from_secs(1)).await;
     assert!(s.evaluate().unwrap_err().contains("older"));
