@@ -1,6 +1,7 @@
 //! The end of instances, and instances that outlive their allocations: `stop`, `release`, `adopt`, and a restore.
 
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -129,6 +130,28 @@ fn orphan_keeps_the_gpu_while_run_waits_for_it() {
     send(orphan, "KILL");
     assert_eq!(run.ended(), 128 + 9, "{}", run.stderr());
     assert_eq!(get(&cluster, "a"), None);
+}
+
+#[test]
+#[ignore = "slow"]
+fn release_and_exit_code_arrive_after_an_outage() {
+    let (mut cluster, _agent, _) = cluster_with_agent();
+    let script = "trap 'exit 7' USR1; echo trapped >&2; while :; do sleep 0.1; done";
+    let flags = ["run", "a", "--worker=w", "--gpus=1", "--timeout=3s"];
+    let mut run = Spawned::cli(&cluster, &[&flags[..], &["--", "sh", "-c", script]].concat());
+    wait_until_bound(&cluster, "a");
+    run.wait_for_stderr("trapped");
+    cluster.kill(0);
+    run.signal("USR1");
+    // The outage lasts longer than the timeout of a request.
+    std::thread::sleep(Duration::from_secs(6));
+    cluster.spawn(0);
+    assert_eq!(run.ended(), 7, "{}", run.stderr());
+    let record = wait_for("the record of the end", || {
+        let records = cli(&cluster, "history --name a -o json").json()?;
+        records.get(0)?.get("end").filter(|end| end.is_object()).cloned()
+    });
+    assert_eq!(record["exit_code"], 7, "{record}");
 }
 
 /// The steps of "Adopt a running process" in docs/users.md.

@@ -77,6 +77,8 @@ use super::host::{Host, TOKEN_VARIABLE, boot_clock};
 
 /// Longest wait of `hold` for an enforcing agent.
 const HOLD_RULES_TIMEOUT: Duration = Duration::from_secs(10);
+/// The release is retried for this long during an outage. Without it, the history would lack the exit code.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The release is tried for at least this long, even if signals arrive that ask `run` to stop.
 const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
@@ -181,13 +183,17 @@ pub async fn run_in(
     let exit_code = supervisor.exit_code;
     let is_stopped = ended.as_ref().is_err_and(RunError::is_stop)
         || signals.last_termination().is_some_and(|received| received.signal == Signal::TERM);
+    // After a signal, a user or a shutdown waits for this process. Without its lease, the allocation ends anyway.
+    if signals.last_termination().is_none() && !matches!(ended, Err(RunError::LeaseEnds)) {
+        hold.client = hold.client.with_timeout(RELEASE_TIMEOUT);
+    }
     if hold.held.is_hold() && !is_stopped {
-        if let Err(error) = hold.leave().await {
+        if let Some(Err(error)) = deliver(hold.leave(), signals).await {
             warn!("the hold counts as in use until the lease expires: {error}");
         }
         return ended;
     }
-    let last_reason = release(hold, exit_code, signals).await;
+    let last_reason = deliver(hold.release(exit_code), signals).await.flatten();
     match (ended, last_reason) {
         // Another mark, such as that of `portwarden stop`, has replaced the preemption while the program was ending.
         (Err(RunError::Preempted(_)), Some(reason))
@@ -204,16 +210,17 @@ pub async fn run_in(
     }
 }
 
-/// Releases the allocation, unless a signal interrupts that. Returns the stop mark that it had at its end.
-async fn release(hold: Hold, exit_code: Option<u8>, signals: &mut Signals) -> Option<RunError> {
-    let mut released = std::pin::pin!(hold.release(exit_code));
-    if let Ok(reason) = timeout(RELEASE_TIMEOUT_MIN, &mut released).await {
-        return reason;
+/// Waits for the calls that report the end of the program. Returns `None` if a signal interrupts that.
+async fn deliver<T>(calls: impl Future<Output = T>, signals: &mut Signals) -> Option<T> {
+    let mut calls = std::pin::pin!(calls);
+    if let Ok(result) = timeout(RELEASE_TIMEOUT_MIN, &mut calls).await {
+        return Some(result);
     }
+    warn!("the program has ended; waiting for the cluster to record that (Ctrl-C gives up)");
     // Only a new signal cancels the release. Earlier ones are discarded, because they were meant to stop the program.
     signals.last_termination();
     tokio::select! {
-        reason = released => reason,
+        result = calls => Some(result),
         _ = signals.next_termination() => {
             warn!(
                 "stopped before the allocation was released; the cluster reclaims it after the \
