@@ -48,7 +48,7 @@ pub use convert::read_log_id;
 #[doc(hidden)]
 pub use convert::reread_entry;
 pub use identity::{ClusterCell, ClusterMismatch, LocalIdentity};
-pub use peer_client::{Dial, ForwardError, JoinError, PeerClient, PeerNetwork};
+pub use peer_client::{Dial, ForwardError, JoinError, Links, PeerClient, PeerNetwork};
 pub use peer_server::{PeerHooks, PeerRoutes, RaftCell, peer_service, peer_transport};
 pub use state_machine::{
     ApplyObserver, CommandAt, Raft, SnapshotBuilder, StateMachine, Table, TableView,

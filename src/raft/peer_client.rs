@@ -18,6 +18,7 @@
 //! - If a caller stops waiting, its call continues in the background for a few seconds, see [`calls`].
 
 mod calls;
+mod links;
 mod messages;
 mod snapshot;
 
@@ -43,6 +44,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 pub use self::calls::{ForwardError, JoinError};
+pub use self::links::Links;
 pub use self::messages::PeerClient;
 use super::config::PEER_MESSAGE_MAX_BYTES;
 use super::identity::{ClusterCell, Identities, LocalIdentity, RefusalKind};
@@ -84,7 +86,8 @@ pub(super) const REFUSAL_KEY: &str = "portwarden-refusal";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
     Raft,
-    /// Client calls that are forwarded to the leader, requests to join the cluster, and copies of the history.
+    /// Client calls that are forwarded to the leader, the checks of this link, requests to join the cluster, and copies
+    /// of the history.
     Calls,
     Probes,
 }
@@ -129,6 +132,9 @@ pub struct PeerNetwork {
     relocated: Arc<Mutex<BTreeMap<NodeId, Relocation>>>,
     /// The highest log entry that each member has acknowledged to this node.
     acknowledged: Arc<Mutex<BTreeMap<NodeId, LogId>>>,
+    links: Arc<Links>,
+    /// The term in which this leader sends no heartbeats, entries or snapshots for now.
+    suspended_term: Arc<Mutex<Option<u64>>>,
 }
 
 impl PeerNetwork {
@@ -149,7 +155,19 @@ impl PeerNetwork {
             failing: Arc::default(),
             relocated: Arc::default(),
             acknowledged: Arc::default(),
+            links: Arc::default(),
+            suspended_term: Arc::default(),
         }
+    }
+
+    pub fn links(&self) -> &Links {
+        &self.links
+    }
+
+    /// Suspends the heartbeats, entries and snapshots of this term, so that the followers can elect another leader.
+    /// `None` resumes them. Returns the previous value.
+    pub fn suspend_replication(&self, term: Option<u64>) -> Option<u64> {
+        std::mem::replace(&mut guard(&self.suspended_term), term)
     }
 
     /// Raft connects only to the keys of members. Otherwise a former voter with the key of the CA could take the address of

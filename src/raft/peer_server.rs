@@ -356,6 +356,9 @@ impl Peer for PeerService {
             let why = "this node was removed from the cluster";
             network.note_demand(ShutdownDemand::Removed, header.from, why);
         }
+        if is_sender {
+            network.links().record_call_from(sender(header));
+        }
         let session = network.identities.local.session.clone();
         let (voter_certificate, voter_fingerprint) =
             network.identities.voter_certificate(message.voter);

@@ -487,7 +487,7 @@ impl Node {
         self.inner.metrics()
     }
 
-    /// Returns this node's log. For tests and simulations.
+    /// Returns this node's log.
     pub fn log(&self) -> Result<LogStore, StoreError> {
         self.inner.data.log()
     }

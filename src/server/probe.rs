@@ -10,6 +10,7 @@ use portwarden_raft::{Member, NodeId};
 use portwarden_table::FEATURE_LEVEL;
 
 use super::Node;
+use super::health::{disk_stall, link_check};
 use super::wall_clock::wall_clock;
 
 /// Timeout of a probe to a member.
@@ -59,6 +60,13 @@ impl Node {
         problems.collect()
     }
 
+    /// Describes the problems that no other member can detect.
+    fn local_problems(&self) -> Vec<String> {
+        let mut problems = link_check::problems(self);
+        problems.extend(disk_stall::problem(self));
+        problems
+    }
+
     /// Returns the state that this node reports to its peers.
     pub(super) fn own_state(&self) -> peer::ProbeResponse {
         let room = self.inner.health.space.own();
@@ -95,6 +103,8 @@ impl Node {
                 self.inner.throttle.problems(),
             ]
             .concat(),
+            cannot_call: self.inner.network.links().broken(),
+            local_problems: self.local_problems(),
             replaced_in_ms: self.inner.leader.replacements.replaced_in_ms(),
             clock_ms: wall_clock().0,
             acknowledged: 0,

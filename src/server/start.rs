@@ -28,8 +28,8 @@ use super::critical_task::spawn_critical;
 use super::departures::Departures;
 use super::forward::Hooks;
 use super::health::{
-    consistency_check, digests, disk_check, disk_space, disk_stall, leader_failure, rollback_check,
-    table_stats,
+    consistency_check, digests, disk_check, disk_space, disk_stall, leader_failure, link_check,
+    rollback_check, table_stats,
 };
 use super::history::{History, copy_missing};
 use super::last_change::LastChange;
@@ -267,6 +267,7 @@ impl Node {
         spawn_critical("membership maintenance", membership::maintain(node.clone()));
         spawn_critical("the number of voters", sizing::run(node.clone()));
         spawn_critical("the leader failure check", leader_failure::watch(node.clone()));
+        spawn_critical("the link check", link_check::run(node.clone()));
         spawn_critical("the timers", timers::run(node.clone()));
         spawn_critical("the dispatcher of the queue", dispatcher::run(node.clone(), backlog));
         spawn_critical("the cluster clock", clock::run(node.clone()));

@@ -25,6 +25,8 @@ const LONG_WAIT: Duration = Duration::from_secs(6 * 3600);
 /// Maximum number of accounts that the status names because they have filled their part of the table.
 const ACCOUNTS_NAMED_MAX: usize = 8;
 const DAY_MS: u64 = 24 * 3600 * 1000;
+const TWO_VOTERS: &str =
+    "two voters tolerate no failure, because a majority needs both; add a third one";
 
 impl Node {
     /// Probes every member and reports the result. Takes at most half of the time until the deadline.
@@ -52,7 +54,12 @@ impl Node {
         let replaced_in =
             of_leader.and_then(|(.., answer)| Some(answer.as_ref()?.replaced_in_ms.clone()));
         let replaced_in = replaced_in.unwrap_or_default();
-        let notes = notes(self.inner.tls.get().is_some(), &answers);
+        let mut notes = notes(self.inner.tls.get().is_some(), &answers);
+        if voters.len() == 2 {
+            notes.push(TWO_VOTERS.into());
+        }
+        let view = self.membership_view();
+        let followed = view.metrics.current_leader.filter(|_| view.has_leader());
         let members: Vec<_> = answers
             .into_iter()
             .map(|(id, member, answer)| {
@@ -87,7 +94,7 @@ impl Node {
             leader: leader.unwrap_or(0),
             revision: table.state.revision.0,
             problems: [
-                problems(leader, &members, membership.membership().get_joint_config()),
+                problems(leader, followed, &members, membership.membership().get_joint_config()),
                 self.membership_problems(&members),
                 own,
                 self.inner.throttle.problems(),
@@ -291,6 +298,7 @@ fn own_problems(leader: Option<NodeId>, answers: &Answers<'_>) -> Vec<String> {
         )
     });
     problems.extend(low);
+    problems.extend(answered().flat_map(|(.., answer)| answer.local_problems.iter().cloned()));
     if let Some((.., answer)) = answered().find(|(id, ..)| leader == Some(*id)) {
         let why = &answer.growth_refused;
         if !why.is_empty() {
@@ -305,9 +313,11 @@ fn own_problems(leader: Option<NodeId>, answers: &Answers<'_>) -> Vec<String> {
 }
 
 /// Describes unreachable and slow members, a missing quorum and a missing leader. `configs` contains the voters.
-/// During a membership change there are two sets, and each needs a majority.
+/// During a membership change there are two sets, and each needs a majority. `leader` has responded to the probe,
+/// and `followed` has recently sent a heartbeat to this node.
 fn problems(
     leader: Option<NodeId>,
+    followed: Option<NodeId>,
     members: &[v1::Member],
     configs: &[BTreeSet<NodeId>],
 ) -> Vec<String> {
@@ -325,7 +335,12 @@ fn problems(
              because a new address needs a quorum, or else use `portwarden recover`"
         ));
     } else if leader.is_none() {
-        problems.push("no leader: an election is in progress".into());
+        problems.push(match followed {
+            Some(id) => {
+                format!("no leader responds, although member {id} has just sent a heartbeat")
+            }
+            None => "no leader: an election is in progress".into(),
+        });
     }
     for member in members {
         let id = member.id;

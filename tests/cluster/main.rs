@@ -6,6 +6,7 @@
 mod accounts;
 mod agent;
 mod agreement;
+mod availability;
 mod backup;
 mod bootstrap;
 mod cli;

@@ -80,7 +80,10 @@ impl PeerNetwork {
             cancel_on_drop.message = None;
         }
         match answer {
-            Some(Ok(response)) => Ok(response),
+            Some(Ok(response)) => {
+                self.links.record_response(to);
+                Ok(response)
+            }
             Some(Err(status)) => {
                 let why = self.note_error(to, peer_addr, &status);
                 // The peer responds with these codes only before it starts the call.
@@ -109,6 +112,23 @@ impl PeerNetwork {
         request.header = Some(self.identities.header(to));
         let mut rpc = self.rpc(Lane::Probes, peer_addr)?;
         self.call_member(to, peer_addr, timeout, async move { rpc.probe(request).await }).await
+    }
+
+    /// Probes a member over the connection for forwarded calls. That also keeps this connection open, so a firewall that
+    /// blocks only new connections does not interrupt forwarding.
+    pub async fn check_link(
+        &self,
+        to: NodeId,
+        peer_addr: &str,
+        timeout: Duration,
+    ) -> Option<proto::ProbeResponse> {
+        let header = Some(self.identities.header(to));
+        let request = proto::ProbeRequest { header, ..Default::default() };
+        let mut rpc = self.rpc(Lane::Calls, peer_addr).ok()?;
+        let call = async move { rpc.probe(request).await };
+        let response = self.call_with_limit(timeout, call).await?.ok()?;
+        self.links.record_response(to);
+        Some(response)
     }
 
     /// Asks the node at an address for its state, whichever id it has.

@@ -67,6 +67,16 @@ impl PeerClient {
             .map_err(|why| Unreachable::from_string(why).into())
     }
 
+    /// Fails while the messages of this term are [suspended](PeerNetwork::suspend_replication).
+    #[expect(clippy::result_large_err, reason = "openraft defines the error")]
+    fn check_not_suspended(&self, term: Option<u64>) -> Result<(), Rejected> {
+        if term.is_some() && *guard(&self.network.suspended_term) == term {
+            let why = "the leader gets no responses from a majority of the voters";
+            return Err(Unreachable::from_string(why).into());
+        }
+        Ok(())
+    }
+
     /// The header for this peer. Raft can have a newer membership than the rest of the node, so its record comes
     /// first.
     fn header(&self) -> Option<proto::Header> {
@@ -275,6 +285,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         Box::pin(async move {
             // The peer limits the number of streams that have not sent their header yet. So the call starts with a request.
             let first = requests.next().await;
+            let term = first.as_ref().and_then(|request| Some(request.vote?.leader?.term));
+            client.check_not_suspended(term)?;
             let requests = stream::iter(first).chain(requests);
             let limit = option.soft_ttl().max(CONNECT_TIMEOUT);
             let failed = |why: &Rejected| client.network.append_failed(client.target, why);
@@ -319,6 +331,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        self.check_not_suspended(Some(vote.leader_id.term))?;
         let head = proto::SnapshotHead {
             header: self.header(),
             vote: Some(wire_vote(&vote)),

@@ -43,6 +43,19 @@ pub(crate) async fn run(node: Node, log: LogStore) {
     }
 }
 
+/// Describes the disk of this node if it is stalled.
+pub(crate) fn problem(node: &Node) -> Option<String> {
+    let waits = node.log().ok()?.oldest_pending_write_age();
+    (waits >= STALL_TIMEOUT).then(|| {
+        format!(
+            "the disk of member {} hangs: a write to {} has waited for {} s; check its host, or replace the node",
+            node.id(),
+            node.inner.config.data_dir.display(),
+            waits.as_secs()
+        )
+    })
+}
+
 /// Returns whether the possible successor has entries on its disk that this node lacks. If not, the other disks are
 /// stalled too, and a transfer does not help.
 fn successor_is_ahead(node: &Node) -> bool {

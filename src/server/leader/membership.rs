@@ -290,7 +290,7 @@ impl Node {
         self.hand_over_to(successor).await;
     }
 
-    async fn hand_over_to(&self, successor: NodeId) {
+    pub(crate) async fn hand_over_to(&self, successor: NodeId) {
         if let Err(e) = self.inner.raft.trigger().transfer_leader(successor).await {
             warn!(successor, error = %e, "cannot transfer leadership");
             return;

@@ -87,15 +87,19 @@ impl MembershipView {
         members.iter().filter(|id| self.is_live(**id)).count()
     }
 
+    /// Returns whether a majority of the voters counts. A membership change needs that of both the old and the new ones.
+    pub fn is_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let configs = self.metrics.membership_config.membership().get_joint_config();
+        configs
+            .iter()
+            .all(|voters| voters.iter().filter(|id| counts(**id)).count() * 2 > voters.len())
+    }
+
     /// Returns whether the cluster has a live leader, as far as this node can tell. A leader must have had contact
     /// with a majority recently. A follower must have received a message from its leader recently.
     pub fn has_leader(&self) -> bool {
-        let is_backed = |voters: &BTreeSet<NodeId>| self.live(voters) * 2 > voters.len();
         match self.metrics.state {
-            ServerState::Leader => {
-                let membership = self.metrics.membership_config.membership();
-                membership.get_joint_config().iter().all(is_backed)
-            }
+            ServerState::Leader => self.is_majority(|id| self.is_live(id)),
             _ => self.last_led.is_some_and(|(leader, at)| {
                 self.metrics.current_leader == Some(leader) && at.elapsed() < LIVENESS_TIMEOUT
             }),

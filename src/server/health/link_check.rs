@@ -1,0 +1,112 @@
+//! The link check: a leader with broken links gives way to a healthy majority (decision 36).
+//!
+//! Raft replaces a leader only when its heartbeats stop. But the followers also call the leader, to forward requests. So
+//! each node probes every voter once a second, and the response lists the voters that this one cannot call. Two nodes
+//! are *connected* if each can call the other. A leader that is not connected to a majority acts as follows:
+//!
+//! | situation | action |
+//! |---|---|
+//! | It can call a voter that is connected to a majority. | It transfers its leadership to that voter. |
+//! | It gets no responses from a majority. | It suspends its heartbeats, so that the others can elect a leader. |
+//!
+//! For example, a firewall drops the inbound connections of leader 1. After 3 s, nodes 2 and 3 both report that they
+//! cannot call node 1. They are connected to each other, so node 1 transfers its leadership to one of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use tracing::warn;
+
+use crate::leader::membership_view::MembershipView;
+use crate::ticks::ticks;
+use crate::{Node, NodeId};
+
+/// The interval of the probes, and also their timeout.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The voters that each node cannot call. A node that has not responded is missing.
+struct Reports(BTreeMap<NodeId, Vec<NodeId>>);
+
+impl Reports {
+    fn can_call(&self, from: NodeId, to: NodeId) -> bool {
+        self.0.get(&from).is_some_and(|cannot_call| !cannot_call.contains(&to))
+    }
+
+    fn are_connected(&self, a: NodeId, b: NodeId) -> bool {
+        self.can_call(a, b) && self.can_call(b, a)
+    }
+}
+
+/// Checks the links of this node while Raft runs.
+pub(crate) async fn run(node: Node) {
+    let mut every = ticks(CHECK_INTERVAL);
+    let mut had_successor = false;
+    while node.runs() {
+        every.tick().await;
+        let reports = probe_voters(&node).await;
+        let view = node.membership_view();
+        suspend_without_responses(&node, &view, &reports);
+        // The transfer needs two consecutive rounds, because the reports about a restarted node are outdated in the first.
+        match better_connected_successor(&view, &reports) {
+            Some(successor) if had_successor => {
+                warn!(successor, "a majority cannot call this leader; transferring leadership");
+                node.hand_over_to(successor).await;
+                had_successor = false;
+            }
+            successor => had_successor = successor.is_some(),
+        }
+    }
+}
+
+/// Probes the other voters, and returns their reports together with that of this node.
+async fn probe_voters(node: &Node) -> Reports {
+    let network = &node.inner.network;
+    let view = &node.membership_view();
+    let mut silent: BTreeSet<NodeId> = view.voters();
+    silent.remove(&node.id());
+    let probes = silent.iter().copied().map(|id| async move {
+        let address = &view.member(id).ok()?.peer;
+        let response = network.check_link(id, address, CHECK_INTERVAL).await?;
+        Some((id, response.cannot_call))
+    });
+    let mut reports = Reports(join_all(probes).await.into_iter().flatten().collect());
+    silent.retain(|id| !reports.0.contains_key(id));
+    let is_reached = |target| reports.0.keys().any(|from| reports.can_call(*from, target));
+    network.links().record_round(&silent, is_reached);
+    reports.0.insert(node.id(), network.links().broken());
+    reports
+}
+
+/// Suspends the replication while this leader gets neither acknowledgements nor responses to probes from a majority.
+fn suspend_without_responses(node: &Node, view: &MembershipView, reports: &Reports) {
+    let has_responses = view.has_leader() || view.is_majority(|id| reports.can_call(node.id(), id));
+    let term = (view.leads().is_ok() && !has_responses).then(|| view.term());
+    let before = node.inner.network.suspend_replication(term);
+    if term.is_some() && before != term {
+        warn!("this leader gets no responses from a majority; suspending its heartbeats");
+    }
+}
+
+/// Returns a voter that is connected to a majority, if this node leads and is not.
+fn better_connected_successor(view: &MembershipView, reports: &Reports) -> Option<NodeId> {
+    let has_majority = |id: &NodeId| view.is_majority(|other| reports.are_connected(*id, other));
+    if view.leads().is_err() || has_majority(&view.metrics.id) {
+        return None;
+    }
+    view.successors().map(|(_, id)| id).find(has_majority)
+}
+
+/// Describes the links from this node to running voters that do not work.
+pub(crate) fn problems(node: &Node) -> Vec<String> {
+    let own = node.id();
+    let describe = |id| {
+        let view = node.membership_view();
+        let address = &view.member(id).ok()?.peer;
+        Some(format!(
+            "member {own} cannot call member {id} at {address}, although member {id} is running; check the firewalls \
+             and routes between them"
+        ))
+    };
+    node.inner.network.links().blocked().into_iter().filter_map(describe).collect()
+}

@@ -1,0 +1,83 @@
+//! A healthy majority serves although another node is partly broken, and `status` names the fault.
+
+use std::process::Command;
+
+use itertools::Itertools as _;
+
+use crate::spawned::Spawned;
+use crate::support::{CliOutput, Cluster, wait_for};
+use crate::up::{Host, first, join};
+
+fn nft(host: &Host, rules: &str) {
+    let args = ["netns", "exec", &host.namespace.0, "nft", rules];
+    CliOutput::of(&args, Command::new("ip").args(args)).ok();
+}
+
+/// The simulation checks how long this takes.
+#[test]
+#[ignore = "needs root, ip and nft"]
+fn leader_behind_a_firewall_is_replaced() {
+    let (_switch, hosts) = Host::network(3);
+    let cli = |at: usize, line: &str| hosts[at].cli(&line.split(' ').collect_vec());
+    let (_first, token) = first(&hosts[0]);
+    let _others =
+        [1, 2].map(|at| hosts[at].up_with(&join(&hosts[at], at + 1, "10.65.0.1", &token)));
+    cli(0, "member promote 2").ok();
+    cli(0, "member promote 3").ok();
+    let healthy = || {
+        let ran = cli(0, "status --check -o json");
+        ran.json().filter(|_| ran.code() == 0)
+    };
+    let leader = wait_for("a healthy cluster", healthy)["leader"].as_u64().expect("an id") as usize;
+    let follower = leader % 3 + 1;
+
+    nft(
+        &hosts[leader - 1],
+        "add table inet firewall; add chain inet firewall input { type filter hook input priority 0; }; \
+         add rule inet firewall input iifname eth0 tcp dport { 7601, 7701 } drop",
+    );
+    cli(follower - 1, &format!("allocate a --worker w{follower} --ports 1 --timeout 60s")).ok();
+    let link = format!("member {follower} cannot call member {leader} at 10.65.0.{leader}:7701");
+    let status = wait_for("the broken link in the status", || {
+        let status = cli(follower - 1, "status -o json").json()?;
+        status["problems"].to_string().contains(&link).then_some(status)
+    });
+    assert_ne!(status["leader"], leader);
+
+    nft(&hosts[leader - 1], "delete table inet firewall");
+    wait_for("a healthy cluster", healthy);
+}
+
+#[test]
+#[ignore = "needs root and strace"]
+fn status_names_a_disk_that_hangs() {
+    let cluster = Cluster::start(3);
+    let leader = cluster.leader();
+    let mut command = Command::new("strace");
+    command.args([
+        "-f",
+        "-e",
+        "trace=fsync,fdatasync",
+        "-e",
+        "inject=fsync,fdatasync:delay_enter=600s",
+    ]);
+    command.args(["-p", &cluster.pids()[leader].to_string()]);
+    let strace = Spawned::start(&cluster, "strace".into(), command);
+    strace.wait_for_stderr("attached");
+    cluster.worker("w", 40_063);
+
+    let follower = cluster.nodes[(leader + 1) % 3].client();
+    let problem = format!("the disk of member {} hangs", cluster.nodes[leader].id);
+    wait_for("the disk in the status", || {
+        let ran = cluster.cli_at(&follower, &["status", "--check", "-o", "json"]);
+        (ran.code() == 1 && ran.stdout().contains(&problem)).then_some(())
+    });
+    drop(strace);
+    cluster.wait_until_healthy();
+}
+
+#[test]
+fn status_notes_that_two_voters_tolerate_no_failure() {
+    let status = Cluster::start(2).cli(&["status", "-o", "json"]).ok();
+    assert!(status["notes"].to_string().contains("two voters tolerate no failure"), "{status}");
+}
