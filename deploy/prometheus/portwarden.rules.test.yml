@@ -25,6 +25,21 @@ tests:
       - {eval_time: 15m, alertname: PortwardenRangeFull}
       - {eval_time: 15m, alertname: PortwardenLingering}
       - {eval_time: 15m, alertname: PortwardenPortsQuarantined}
+  - name: a replaced cluster returns, and is stopped
+    interval: 15s
+    input_series:
+      - {series: 'portwarden_replaced_nodes_alive{cluster="c",node="1"}', values: '0x4 2x8 0x8'}
+      - {series: 'portwarden_replaced_nodes_alive{cluster="c",node="2"}', values: '0x22'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: PortwardenReplacedClusterAlive}
+      - eval_time: 2m
+        alertname: PortwardenReplacedClusterAlive
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: A node of a replaced cluster is running
+              description: The old cluster may grant the same ports and GPUs as its successor. Stop the nodes that `portwarden status` names.
+      - {eval_time: 5m, alertname: PortwardenReplacedClusterAlive}
   - name: a disk hangs
     interval: 15s
     input_series:

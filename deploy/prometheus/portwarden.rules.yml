@@ -36,6 +36,12 @@ groups:
         annotations:
           summary: The node at {{ $labels.instance }} does not answer
           description: The cluster is available while a majority is up; one more failure may stop it.
+      - alert: PortwardenReplacedClusterAlive
+        expr: max by (cluster) (portwarden_replaced_nodes_alive) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A node of a replaced cluster is running
+          description: The old cluster may grant the same ports and GPUs as its successor. Stop the nodes that `portwarden status` names.
       - alert: PortwardenLeaderChanges
         # A partitioned node can raise its term alone, so half of the nodes must have seen the changes.
         expr: quantile by (cluster) (0.5, changes(portwarden_term[15m])) > 3

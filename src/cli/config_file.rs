@@ -20,7 +20,7 @@ use toml::{Spanned, Value};
 use super::error::usage;
 
 /// The flags that are not settings.
-const NOT_KEYS: [&str; 4] = ["config", "help", "install", "restore"];
+const NOT_KEYS: [&str; 5] = ["config", "help", "install", "restore", "replace"];
 
 /// Returns the arguments that the file adds to a parsed command line. Without `--config`, there are none.
 pub fn arguments(mut program: Command, given: &ArgMatches) -> anyhow::Result<Vec<String>> {

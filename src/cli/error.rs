@@ -199,6 +199,9 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         (ClientError::Unavailable { overloaded: true, .. }, _) => {
             unchanged("the cluster is overloaded: try again later, with fewer requests at the same time")
         }
+        (ClientError::Unavailable { .. }, _) if error.is_replaced() => unchanged(
+            "stop the nodes of the replaced cluster, and check that its successor is running and is in --endpoints",
+        ),
         (ClientError::Unavailable { .. }, _) if error.is_tls_mismatch() => unchanged(
             "the flags for TLS can also come from PORTWARDEN_CA, PORTWARDEN_CERT and PORTWARDEN_KEY, or from \
              client.toml (see --client-config)",

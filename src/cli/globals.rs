@@ -138,7 +138,7 @@ impl Globals {
         self
     }
 
-    /// The options of all clients: the timeout, the certificates and the access token.
+    /// The options of all clients: the timeout, the certificates, the access token and the replaced clusters.
     pub fn client_options(&self) -> anyhow::Result<Options> {
         self.check_tls_flags()?;
         let own = self.cert.clone().zip(self.key.clone());
@@ -146,7 +146,14 @@ impl Globals {
         let tls = tls.map_err(|error| usage(error.to_string()))?;
         let token = self.token_file.clone().map(TokenFile::load).transpose();
         let token = token.map_err(|error| usage(error.to_string()))?;
-        let options = Options { timeout: self.timeout(), tls, token, ..Options::default() };
+        let options = Options {
+            timeout: self.timeout(),
+            tls,
+            token,
+            members_dir: paths::members_dir(),
+            saves_members: false,
+            ..Options::default()
+        };
         Ok(match self.only_endpoints {
             true => Options { refresh_members_every: Duration::MAX, ..options },
             false => options,
@@ -214,8 +221,8 @@ impl Globals {
         let globals = self.clone().or(config);
         // Saved addresses of the other members are not used for an endpoint such as 127.0.0.1. Tomorrow another cluster
         // may run there, and a command must not fall back to the members of today's.
-        let members_dir = paths::members_dir().filter(|_| !globals.has_local_endpoint());
-        globals.connect(members_dir)
+        let saves_members = !globals.has_local_endpoint();
+        globals.connect(saves_members)
     }
 
     /// Makes a client use the endpoints and credentials in `client.toml` after each change of the file. `portwarden up`
@@ -263,11 +270,11 @@ impl Globals {
     /// Creates a client for an agent. The worker of an agent always belongs to the same cluster, so the client saves
     /// the members also if its endpoint is the node on this host.
     pub fn agent_client(&self) -> anyhow::Result<Client> {
-        self.clone().with_config()?.connect(paths::members_dir())
+        self.clone().with_config()?.connect(true)
     }
 
-    fn connect(&self, members_dir: Option<PathBuf>) -> anyhow::Result<Client> {
-        let options = Options { members_dir, ..self.client_options()? };
+    fn connect(&self, saves_members: bool) -> anyhow::Result<Client> {
+        let options = Options { saves_members, ..self.client_options()? };
         Ok(Client::connect(self.named_endpoints(), options)?)
     }
 

@@ -56,6 +56,9 @@ complete and checked.")]
         file: PathBuf,
         #[command(flatten)]
         cluster: NewCluster,
+        /// Replace the old cluster; clients of the new one then refuse it. Omit this for a rehearsal
+        #[arg(long)]
+        replace: bool,
     },
 }
 
@@ -83,7 +86,8 @@ The new cluster refuses the fencing tokens of the old one. To get its new token,
 an instance retries its allocate request with the same uid. Access tokens are not
 restored either: begin with `portwarden token bootstrap`.
 
-Stop the old cluster first. Its nodes cannot join the new one.
+If the new cluster takes over, stop the old one permanently, and pass --replace.
+Without it, the restore is a rehearsal, and clients accept both clusters.
 
 For a cluster of `portwarden up`, use `portwarden up --restore FILE` instead.";
 
@@ -94,8 +98,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             let summary = Summary::read(&file)?;
             output::print(globals.output, &summary, || text(&summary))
         }
-        Args::Restore { file, cluster } => {
-            print_created(&cluster, &cluster.restore(&file)?, globals)
+        Args::Restore { file, cluster, replace } => {
+            print_created(&cluster, &cluster.restore(&file, replace)?, globals)
         }
     }
 }
@@ -131,12 +135,26 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()
     })
 }
 
+/// Tells the operator what a new cluster means for the old one.
+pub(super) fn note_old_cluster(created: &Created) {
+    output::note(&match &created.replaces {
+        Some(old) => format!(
+            "the nodes of the old cluster {old} must stay off: move their data directories away before they can start. \
+             Clients and agents refuse them after their first response from the new cluster, but nothing can keep a \
+             majority of the old nodes from granting the same ports and GPUs to other clients"
+        ),
+        None => "this restore is a rehearsal, so clients still accept the old cluster; if the new one is to take over, \
+                 restore it with --replace instead".into(),
+    });
+}
+
 /// Prints a new cluster, and the commands for the next steps.
 pub(super) fn print_created(
     cluster: &NewCluster,
     created: &Created,
     globals: Globals,
 ) -> anyhow::Result<()> {
+    note_old_cluster(created);
     output::print(globals.output, created, || {
         let NewCluster { data_dir, id, initial_cluster } = cluster;
         let Created { cluster_id, workers, allocations, .. } = created;

@@ -7,6 +7,7 @@ use serde_json::json;
 use super::globals::Globals;
 use super::output::{self, Format};
 use super::settings::{refused_by, with_variable};
+use super::snapshot::note_old_cluster;
 
 const FIRST_RUN: &str = "portwarden run web --ports 1 -- python3 -m http.server {port}";
 
@@ -30,7 +31,7 @@ Examples:
   sudo portwarden up --install
 
   # Begin again after the loss of the whole cluster
-  portwarden up --address 10.0.0.1 --restore FILE.backup
+  portwarden up --address 10.0.0.1 --restore FILE.backup --replace
 
 The command stays in the foreground. It runs a node, and registers this host as
 a worker with the ports 20000 to 23999 and its GPUs. `portwarden worker apply`
@@ -86,6 +87,7 @@ fn print(event: Event<'_>, format: Format) -> anyhow::Result<()> {
                  token, and an empty data directory",
                 created.workers, created.allocations,
             ));
+            note_old_cluster(&created);
             return Ok(());
         }
         Event::Installed { unit } => {

@@ -219,7 +219,7 @@ impl Client {
         let time_limit = self.shared.attempt_timeout.min(self.timeout);
         let path = PathAndQuery::from_static(method.info.path);
         let mut request = Request::new(request);
-        add_token(endpoint, &mut request);
+        add_headers(endpoint, &mut request);
         call_endpoint(endpoint, time_limit, async |grpc| {
             grpc.server_streaming(request, path, ProstCodec::default()).await
         })
@@ -249,7 +249,7 @@ pub(super) async fn send_unary(
 ) -> Result<Bytes, AttemptError> {
     let mut request = Request::new(request);
     request.set_timeout(time_limit);
-    add_token(endpoint, &mut request);
+    add_headers(endpoint, &mut request);
     let path = PathAndQuery::from_static(path);
     call_endpoint(endpoint, time_limit, async |grpc| grpc.unary(request, path, BytesCodec).await)
         .await
@@ -265,8 +265,9 @@ fn decode<Res: Message + Default>(method: MethodInfo, response: Bytes) -> Result
     })
 }
 
-/// Adds the client's access token to a request, if it has one.
-fn add_token<T>(endpoint: &NamedChannel, request: &mut Request<T>) {
+/// Adds the client's access token and its replaced clusters to a request.
+fn add_headers<T>(endpoint: &NamedChannel, request: &mut Request<T>) {
+    endpoint.replaced.add_header(request.metadata_mut());
     if let Some(token) = &endpoint.token {
         request.metadata_mut().insert("authorization", token.header());
     }
@@ -287,6 +288,15 @@ async fn call_endpoint<T>(
             .await
             .map_err(|e| AttemptError::NotDone { why: e.to_string(), pause: None })?;
         let response = call(&mut grpc).await;
+        endpoint
+            .replaced
+            .read_header(response.as_ref().map_or_else(Status::metadata, Response::metadata));
+        // A replaced node counts as unreachable, so that the client never prefers it.
+        if let Err(status) = &response
+            && let Some(why) = endpoint.replaced.describe_refusal(status)
+        {
+            return Err(AttemptError::NotDone { why, pause: None });
+        }
         has_answered = response.as_ref().map_or_else(is_from_node, |_| true);
         response.map(Response::into_inner).map_err(classify)
     };

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::batch_state::Batches;
+use super::replaced::ReplacedClusters;
 use super::saved_members::{Members, SavedMembers};
 use super::{Result, TokenFile, UNIX_SCHEME};
 
@@ -35,15 +36,21 @@ pub(super) struct NamedChannel {
     pub channel: Channel,
     /// The access token for this connection. Without TLS there is none.
     pub token: Option<TokenFile>,
+    pub replaced: Arc<ReplacedClusters>,
     pub batches: Batches,
     /// The time of the last response. `None` before the first one, and after a failure.
     answered: Mutex<Option<Instant>>,
 }
 
 impl NamedChannel {
-    pub fn new(name: String, channel: Channel, token: Option<TokenFile>) -> Arc<NamedChannel> {
+    pub fn new(
+        name: String,
+        channel: Channel,
+        token: Option<TokenFile>,
+        replaced: Arc<ReplacedClusters>,
+    ) -> Arc<NamedChannel> {
         let (batches, answered) = Default::default();
-        Arc::new(NamedChannel { name, channel, token, batches, answered })
+        Arc::new(NamedChannel { name, channel, token, replaced, batches, answered })
     }
 
     /// Records whether a request to this endpoint got a response.
@@ -71,6 +78,7 @@ pub(super) struct Endpoints {
     refresh_members_every: Duration,
     saved: Option<SavedMembers>,
     token: Option<TokenFile>,
+    pub replaced: Arc<ReplacedClusters>,
     current: Mutex<Current>,
 }
 
@@ -93,10 +101,13 @@ impl Endpoints {
         refresh_members_every: Duration,
         saved: Option<SavedMembers>,
         token: Option<TokenFile>,
+        replaced: Arc<ReplacedClusters>,
     ) -> Endpoints {
         let configured: Vec<_> = configured
             .into_iter()
-            .map(|(name, channel)| NamedChannel::new(name, channel, token.clone()))
+            .map(|(name, channel)| {
+                NamedChannel::new(name, channel, token.clone(), replaced.clone())
+            })
             .collect();
         let current = Mutex::new(Current {
             endpoints: configured.clone(),
@@ -104,14 +115,14 @@ impl Endpoints {
             refreshed: Instant::now(),
             members: Members::default(),
         });
-        Endpoints { configured, connect, refresh_members_every, saved, token, current }
+        Endpoints { configured, connect, refresh_members_every, saved, token, replaced, current }
     }
 
     /// Creates an endpoint that was not configured. With an address, this is one of those to which the name resolves.
     fn connect(&self, name: &str, address: Option<SocketAddr>) -> Option<Arc<NamedChannel>> {
         let channel = self.connect.as_ref()?(name, address).ok()?;
         let name = address.map_or(name.into(), |address| address.to_string());
-        Some(NamedChannel::new(name, channel, self.token.clone()))
+        Some(NamedChannel::new(name, channel, self.token.clone(), self.replaced.clone()))
     }
 
     /// All endpoints, starting with the one that last answered.
@@ -246,6 +257,7 @@ mod tests {
             REFRESH_INTERVAL,
             None,
             None,
+            Arc::default(),
         )
     }
 
@@ -286,7 +298,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn endpoint_that_answered_stays_first_although_it_is_no_member() {
         let endpoints = endpoints(&["a:1"], true);
-        let forwarded = NamedChannel::new("f:1".into(), connect("f:1", None).unwrap(), None);
+        let forwarded =
+            NamedChannel::new("f:1".into(), connect("f:1", None).unwrap(), None, Arc::default());
         endpoints.prefer(&forwarded);
         endpoints.set_members(&forwarded, response(&["b:1"]));
         assert_eq!(names(&endpoints), ["f:1", "b:1", "a:1"]);

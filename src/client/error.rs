@@ -11,6 +11,8 @@ use portwarden_transport::error::{
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+use super::replaced::is_replaced;
+
 /// The result of a call.
 pub type Result<T, E = ClientError> = std::result::Result<T, E>;
 
@@ -129,6 +131,11 @@ impl ClientError {
             }
             ClientError::Endpoint { .. } | ClientError::Refused(_) => false,
         }
+    }
+
+    /// Returns true if no endpoint has served the call, and one belongs to a cluster whose successor this client has used.
+    pub fn is_replaced(&self) -> bool {
+        matches!(self, ClientError::Unavailable { why, .. } if is_replaced(why))
     }
 
     /// Returns true if every endpoint refused the connection, or has a name that cannot be resolved.

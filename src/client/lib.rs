@@ -50,6 +50,9 @@
 //! only another one does, the client retries the request there, if that is safe. A call that is not
 //! idempotent has a single attempt, which gets all the remaining time.
 //!
+//! After a response from a cluster that has replaced another one, the client treats the nodes of the old
+//! cluster as unavailable ([`ClientError::is_replaced`]).
+//!
 //! # Outcomes
 //!
 //! An attempt without a response leaves one of two situations:
@@ -94,6 +97,7 @@ mod keeper;
 mod leases;
 mod queue;
 mod release;
+mod replaced;
 mod rotation;
 mod saved_members;
 mod stop;
@@ -130,6 +134,7 @@ pub use self::error::{ClientError, Refused, Result};
 pub use self::follow::{Filter, Follow, FollowUpdate};
 pub use self::history::HistoryResult;
 pub use self::keeper::{Clock, Holding, Keeper, LeaseStatus};
+use self::replaced::ReplacedClusters;
 use self::saved_members::SavedMembers;
 pub use self::tokens::{TOKEN_PREFIX, TokenFile, TokenFileError, read_token};
 pub use self::waiter::{Progress, WaitError, Waiter};
@@ -157,8 +162,12 @@ pub struct Options {
     /// nodes. With [`Duration::MAX`], the client uses only the given endpoints.
     pub refresh_members_every: Duration,
     /// Directory in which the client saves the members of the cluster. The next client with the same
-    /// endpoints uses them if its endpoints do not answer. `None` saves nothing.
+    /// endpoints uses them if its endpoints do not answer. The client also saves the ids of replaced
+    /// clusters there, so that it still refuses them after a restart. `None` saves nothing.
     pub members_dir: Option<PathBuf>,
+    /// If false, `members_dir` only has the replaced clusters. That suits an endpoint such as 127.0.0.1, at which
+    /// another cluster may run next time.
+    pub saves_members: bool,
     /// Seed of the random numbers for uids, request ids and jitter. `None` takes it from the
     /// operating system; tests set it to get the same numbers in each run.
     pub seed: Option<u64>,
@@ -178,6 +187,7 @@ impl Default for Options {
             attempt_timeout: Duration::from_secs(3),
             refresh_members_every: Duration::from_secs(10),
             members_dir: None,
+            saves_members: true,
             seed: None,
             tls: None,
             token: None,
@@ -231,6 +241,11 @@ impl Client {
     /// All endpoints that the client uses, starting with the one that last answered.
     pub fn endpoints(&self) -> Vec<String> {
         self.endpoint_list().endpoints().iter().map(|endpoint| endpoint.name.clone()).collect()
+    }
+
+    /// Whether this client has used the successor of a cluster, and so refuses the nodes of that one.
+    pub fn refuses_replaced_clusters(&self) -> bool {
+        !self.endpoint_list().replaced.ids().is_empty()
     }
 
     /// Creates a client for endpoints of the form `host:port`, `http://host:port` or `unix:PATH`.
@@ -287,11 +302,19 @@ impl Client {
             return Err(ClientError::Endpoint { endpoint: first.clone(), why });
         }
         let names = endpoints.iter().map(|(name, _)| name.as_str());
-        let saved = options.members_dir.map(|dir| SavedMembers::new(dir, names));
+        let replaced = Arc::new(ReplacedClusters::load(options.members_dir.as_deref()));
+        let members_dir = options.members_dir.filter(|_| options.saves_members);
+        let saved = members_dir.map(|dir| SavedMembers::new(dir, names));
         let rng = options.seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64);
         let refresh_members_every = options.refresh_members_every;
-        let endpoints =
-            Endpoints::new(endpoints, connect, refresh_members_every, saved, options.token);
+        let endpoints = Endpoints::new(
+            endpoints,
+            connect,
+            refresh_members_every,
+            saved,
+            options.token,
+            replaced,
+        );
         let shared = Shared {
             endpoints: Mutex::new(Arc::new(endpoints)),
             attempt_timeout: options.attempt_timeout,
@@ -309,6 +332,7 @@ impl Client {
     /// From now on, this client and its clones use the endpoints and the credentials of `other`. Both must belong to the
     /// same cluster.
     pub fn switch_to(&self, other: &Client) {
+        other.endpoint_list().replaced.extend(self.endpoint_list().replaced.ids());
         *guard(&self.shared.endpoints) = other.endpoint_list();
     }
 

@@ -15,6 +15,7 @@ use super::call::with_endpoint;
 use super::discovery::{HEDGE_DELAY, refresh_members};
 use super::endpoints::{EndpointOrder, Endpoints, NamedChannel};
 use super::error::AttemptError;
+use super::replaced::is_replaced;
 
 /// Backoff after the first round over all endpoints. It doubles after each further round, up to
 /// [`LONGEST_RETRY_DELAY`].
@@ -210,7 +211,9 @@ impl EndpointRotation {
         let error = with_endpoint(self.endpoint(), why.into());
         self.errors.insert(self.endpoint().name.clone(), error);
         let is_unreachable = |endpoint: &Arc<NamedChannel>| {
-            self.errors.get(&endpoint.name).is_some_and(|why| is_unreachable(why))
+            self.errors
+                .get(&endpoint.name)
+                .is_some_and(|why| is_unreachable(why) || is_replaced(why))
         };
         self.client.fails_fast && self.endpoints.iter().all(is_unreachable)
     }

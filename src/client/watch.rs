@@ -21,6 +21,7 @@ use portwarden_proto::methods::{self, Effect};
 use portwarden_proto::{Reason, v1};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Streaming};
+use uuid::Uuid;
 
 use super::call::with_endpoint;
 use super::error::{AttemptError, classify};
@@ -73,6 +74,8 @@ pub struct Watch {
     seen: Option<u64>,
     rotation: EndpointRotation,
     stream: Option<Streaming<v1::WatchResponse>>,
+    /// The clusters that the client refused when it opened the stream.
+    replaced: Vec<Uuid>,
     /// Events of a revision that the node splits over several messages.
     partial: Vec<v1::WatchEvent>,
     /// Set by [`Watch::in_parts`].
@@ -95,6 +98,7 @@ impl Client {
             request,
             rotation: self.rotation(),
             stream: None,
+            replaced: Vec::new(),
             partial: Vec::new(),
             returns_parts: false,
             compacted: None,
@@ -204,12 +208,16 @@ impl Watch {
                 let from_revision = self.seen.map_or(0, |seen| seen + 1);
                 let request = v1::WatchRequest { from_revision, ..self.request.clone() };
                 let endpoint = self.rotation.endpoint();
+                self.replaced = endpoint.replaced.ids();
                 let stream = self.client.open(methods::WATCH, endpoint, request).await?;
                 self.stream.insert(stream)
             }
         };
         let message = timeout(IDLE_TIMEOUT, stream.message()).await;
         let ended = |why: String| AttemptError::Uncertain { why };
+        if self.replaced != self.client.endpoint_list().replaced.ids() {
+            return Err(ended("the stream may come from a replaced cluster".into()));
+        }
         match message {
             Err(_) => Err(ended(format!("no message for {} s", IDLE_TIMEOUT.as_secs()))),
             // The access token of the stream was revoked or has expired. The client may have a new one, and otherwise

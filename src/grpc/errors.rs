@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_proto::{DOMAIN, Precondition, Reason};
+use portwarden_proto::{DOMAIN, Precondition, REPLACED_FACT, Reason};
 use portwarden_server::leader::membership::NotChanged;
 use portwarden_server::{CallError, RETRY_AFTER};
 use portwarden_table::{
@@ -401,6 +401,19 @@ pub fn call(error: CallError) -> Status {
 /// `UNAVAILABLE` with reason `NOT_READY`. Another node may serve the call.
 pub fn not_ready(why: &str) -> Status {
     reasoned(Code::Unavailable, format!("{why}; nothing was changed"), Reason::NotReady)
+}
+
+/// Like [`not_ready`], so that every client tries its next endpoint, which may belong to the successor.
+pub(super) fn cluster_replaced(cluster_id: &str) -> Status {
+    let text = format!(
+        "the request lists cluster {cluster_id} of this node as replaced; nothing was changed"
+    );
+    with_facts(
+        Code::Unavailable,
+        text,
+        Reason::NotReady,
+        metadata([(REPLACED_FACT, cluster_id.into())]),
+    )
 }
 
 /// `UNKNOWN` with reason `OUTCOME_UNKNOWN`.

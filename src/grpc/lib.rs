@@ -33,6 +33,7 @@ mod handler;
 mod json;
 mod large_responses;
 mod limits;
+mod replaced;
 mod request;
 mod revision;
 mod server;

@@ -36,6 +36,7 @@ use super::deadline::timeout_of;
 use super::handler::Handler;
 use super::json::{self, WebAccess};
 use super::limits::{BATCH_RESPONSE_MAX_BYTES, RESPONSE_MAX_BYTES};
+use super::replaced;
 use super::services::{self, Services, cluster, queue, watch};
 use super::telemetry::record_denial;
 
@@ -119,14 +120,16 @@ impl Router {
     /// Unary gRPC calls are by far the most frequent ones. The futures of all others are boxed, so that the future of
     /// this function stays small.
     pub async fn respond(&self, client: &Client, request: Request<Body>) -> Response<Body> {
-        if json::is_grpc(&request) {
-            let response = self.serve(Protocol::Grpc, client, request).await;
-            return response.unwrap_or_else(Status::into_http);
-        }
-        let is_targets = request.uri().path() == json::TARGETS_PATH;
-        let protocol = if is_targets { Protocol::Targets } else { Protocol::Json };
-        let serve = |request| self.serve(protocol, client, request);
-        Box::pin(json::respond(&self.web, client.connection.as_ref(), request, serve)).await
+        let mut response = if json::is_grpc(&request) {
+            self.serve(Protocol::Grpc, client, request).await.unwrap_or_else(Status::into_http)
+        } else {
+            let is_targets = request.uri().path() == json::TARGETS_PATH;
+            let protocol = if is_targets { Protocol::Targets } else { Protocol::Json };
+            let serve = |request| self.serve(protocol, client, request);
+            Box::pin(json::respond(&self.web, client.connection.as_ref(), request, serve)).await
+        };
+        replaced::announce(self.services.api.node(), response.headers_mut());
+        response
     }
 
     async fn serve(
@@ -142,6 +145,19 @@ impl Router {
         let headers = request.headers();
         let arrived = Instant::now();
         let deadline = arrived + timeout_of(headers);
+
+        // This check comes first, because a replaced cluster would refuse the credentials of its successor as invalid.
+        let node = self.services.api.node();
+        if let Err(status) = replaced::check(node, headers) {
+            // Ordinary accounts and strangers must not be able to raise an alert.
+            if client.limited().is_none() {
+                node.report_replacement();
+            }
+            if protocol == Protocol::Json {
+                Box::pin(json::discard(request)).await;
+            }
+            return Err(status);
+        }
 
         let certificate = connection.and_then(|connection| connection.certificate.as_ref());
         let identity = self.services.api.identify(shown, certificate, headers, deadline).await;

@@ -3,17 +3,18 @@
 //! - The new cluster has its own id, so that nodes of the old one cannot connect to it.
 //! - Allocations that were made later are missing. So each worker is `UNVERIFIED`, and grants nothing until its agent
 //!   has reported or an operator has verified it.
+//! - Unless a restore is a rehearsal, the new cluster records the old one as its predecessor (decision 35).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use portwarden_raft::{Backup, NodeId, RestoreError, Table, restore, salvage};
+use portwarden_raft::{Backup, NodeId, RestoreError, Table, predecessor, restore, salvage};
 use portwarden_server::history::{recover_history, restore_history};
 use portwarden_server::wall_clock;
 use portwarden_storage::DataDir;
-use portwarden_table::{State, Worker, WorkerPhase};
+use portwarden_table::{Predecessor, State, Worker, WorkerPhase};
 use serde::Serialize;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -48,21 +49,25 @@ pub struct Created {
     pub revision: u64,
     pub workers: usize,
     pub allocations: usize,
+    /// The id of the old cluster. `None` for a rehearsal.
+    pub replaces: Option<String>,
 }
 
 impl NewCluster {
-    /// Creates the cluster from a backup.
-    pub fn restore(&self, file: &Path) -> anyhow::Result<Created> {
+    /// Creates the cluster from a backup. Unless it `replaces` the old cluster, it is a rehearsal.
+    pub fn restore(&self, file: &Path, replaces: bool) -> anyhow::Result<Created> {
         let backup = read(file)?;
-        let created = self.create(&backup.state)?;
+        let members = backup.file.head().membership.nodes.values();
+        let created = self.create(&backup.state, replaces.then(|| predecessor(members)))?;
         restore_history(&backup.file, &self.data_dir).context(HISTORY_MISSING)?;
         Ok(created)
     }
 
     /// Creates the cluster from a surviving node. A machine of `up` keeps its settings and its certificates.
     pub fn recover(&self, survivor: &Survivor) -> anyhow::Result<Created> {
-        let created = self.create(&survivor.table.state)?;
+        let created = self.create(&survivor.table.state, Some(survivor.cluster()))?;
         UpToml::copy_with_credentials(&survivor.dir, &self.data_dir)?;
+        UpToml::forget_other_machines(&self.data_dir)?;
         recover_history(&survivor.dir, &self.data_dir).context(HISTORY_MISSING)?;
         Ok(created)
     }
@@ -72,7 +77,7 @@ impl NewCluster {
         UpToml::exists(&self.data_dir)
     }
 
-    fn create(&self, before: &State) -> anyhow::Result<Created> {
+    fn create(&self, before: &State, replaced: Option<Predecessor>) -> anyhow::Result<Created> {
         let NewCluster { data_dir, id, initial_cluster } = self;
         if initial_cluster.0.keys().next() != Some(id) {
             return Err(usage(format!(
@@ -80,7 +85,11 @@ impl NewCluster {
                  creates the cluster; start the others with empty directories"
             )));
         }
-        let state = before.restored(wall_clock());
+        let replaces = replaced.as_ref().map(|old| old.cluster_id.clone());
+        let state = match replaced {
+            Some(old) => before.successor(old, wall_clock()),
+            None => before.restored(wall_clock()),
+        };
         let revision = state.revision.0;
         let cluster_id =
             restore(state, data_dir, *id, &initial_cluster.0).map_err(|error| match error {
@@ -88,7 +97,14 @@ impl NewCluster {
                 error => error.into(),
             })?;
         let (workers, allocations) = (before.worker_count(), before.allocation_count());
-        Ok(Created { cluster_id, data_dir: data_dir.clone(), revision, workers, allocations })
+        Ok(Created {
+            cluster_id,
+            data_dir: data_dir.clone(),
+            revision,
+            workers,
+            allocations,
+            replaces,
+        })
     }
 }
 
@@ -110,6 +126,10 @@ impl Survivor {
         let id = DataDir::owner(&dir).map_err(|error| usage(error.to_string()))?;
         let table = salvage(&DataDir::open(&dir, id)?)?;
         Ok(Survivor { dir, id, table })
+    }
+
+    fn cluster(&self) -> Predecessor {
+        predecessor(self.table.membership.nodes().map(|(_, member)| member))
     }
 
     /// Fails if a majority of the old voters could still be alive, because starting them would lose nothing.

@@ -121,7 +121,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
         options.client_config.clone().or_else(|| paths::client_configs().into_iter().next());
     let config_path = config_path.unwrap_or_default();
     match &options.restore {
-        Some(backup) => report(Event::Restored(restore(backup, &machine)?))?,
+        Some(backup) => report(Event::Restored(restore(backup, options.replace, &machine)?))?,
         None => machine.check_earlier_cluster(&config_path)?,
     }
     if options.install {
@@ -169,11 +169,11 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
 /// Makes this machine the first one of a new cluster, with the table and the history of a backup.
 ///
 /// The start that follows creates a new CA, so no machine and no certificate of the old cluster has access.
-fn restore(backup: &Path, machine: &Machine) -> anyhow::Result<Created> {
+fn restore(backup: &Path, replaces: bool, machine: &Machine) -> anyhow::Result<Created> {
     let [_, peer, _] = machine.addresses();
     let initial_cluster = InitialCluster([(1, peer)].into());
     let cluster = NewCluster { data_dir: machine.data_dir.clone(), id: 1, initial_cluster };
-    cluster.restore(backup).map_err(|error| match error.downcast_ref() {
+    cluster.restore(backup, replaces).map_err(|error| match error.downcast_ref() {
         Some(MachineError::Conflict(_)) => conflict(format!(
             "--restore: {dir} is not empty. If it has the restored cluster already, omit --restore. Otherwise move it \
              away first: mv {dir} {dir}.old",

@@ -9,6 +9,8 @@ use portwarden_server::Credentials;
 use serde::{Deserialize, Serialize};
 
 use crate::error::usage;
+use crate::parse::HostPort;
+use crate::settings::{LOOPBACK, PORTS};
 
 pub const FILE: &str = "up.toml";
 
@@ -63,6 +65,18 @@ impl UpToml {
 
     pub fn exists(data_dir: &Path) -> bool {
         data_dir.join(FILE).exists()
+    }
+
+    /// Keeps the agent of a recovered machine from calling the old machine of `--join`. The setting then names this
+    /// machine itself: without it, a unit that still passes `--join` would be refused.
+    pub fn forget_other_machines(data_dir: &Path) -> anyhow::Result<()> {
+        UpToml::update(data_dir, |file| {
+            let [port, ..] = file.ports.unwrap_or(PORTS);
+            if let Some(join) = &mut file.join {
+                *join =
+                    HostPort::new(file.address.as_deref().unwrap_or(LOOPBACK), port).to_string();
+            }
+        })
     }
 
     /// Copies the file and the credentials to another data directory, if `portwarden up` has created this one.

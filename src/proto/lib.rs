@@ -106,6 +106,12 @@ pub mod batch {
     }
 }
 
+/// The header with the ids of replaced clusters, separated by commas. A cluster lists its predecessors in each response,
+/// and refuses a request that lists the cluster itself.
+pub const REPLACED_HEADER: &str = "portwarden-replaced";
+/// The key in the `ErrorInfo` of that refusal. Its value is the id of the cluster.
+pub const REPLACED_FACT: &str = "replaced_cluster";
+
 /// The domain of every `google.rpc.ErrorInfo` from portwarden.
 pub const DOMAIN: &str = "portwarden";
 

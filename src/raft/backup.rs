@@ -21,7 +21,9 @@ use std::sync::Arc;
 
 use portwarden_storage::codec::{Ballot, Member, MembershipRecord, Position, SnapshotHead};
 use portwarden_storage::{self as storage, DataDir, SnapshotFile, StoreError};
-use portwarden_table::{self as table, Applied, Command, Event, Origin};
+use portwarden_table::{
+    self as table, Applied, Command, Event, Origin, Predecessor, PredecessorNode,
+};
 
 use super::convert;
 use super::state_machine::{ApplyObserver, StateMachine, Table};
@@ -61,6 +63,17 @@ impl Backup {
     pub fn cluster_id(&self) -> &str {
         self.file.head().membership.nodes.values().next().map_or("", |member| &member.cluster_id)
     }
+}
+
+/// Describes the cluster with these members, for the table of its [successor](table::State::successor).
+pub fn predecessor<'a>(members: impl Iterator<Item = &'a Member>) -> Predecessor {
+    let mut members = members.peekable();
+    let cluster_id = members.peek().map(|member| member.cluster_id.clone()).unwrap_or_default();
+    let node = |member: &Member| PredecessorNode {
+        peer: member.peer.clone(),
+        fingerprint: member.fingerprint,
+    };
+    Predecessor { cluster_id, nodes: members.map(node).collect() }
 }
 
 /// Why a data directory could not be created. The incomplete directory was deleted.

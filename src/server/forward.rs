@@ -46,6 +46,10 @@ impl Node {
         let Some(member) = membership.membership().get_node(&to) else {
             return Err(ForwardError::NotSent(format!("node {to} is not a member")));
         };
+        // The response must list the predecessors, or its client could return to one of them.
+        if self.predecessors().is_none() {
+            return Err(ForwardError::NotSent("this node has not received its table yet".into()));
+        }
         fail_point!("forward-before-send", |_| Err(ForwardError::NotSent("a failpoint".into())));
         let certificate = certificate.map(Into::into);
         let request =

@@ -15,7 +15,7 @@ use portwarden_net::tls::ServerTls;
 use portwarden_raft::NodeId;
 use portwarden_raft::{self as raft, ClusterCell, PeerNetwork, Raft, TableView};
 use portwarden_storage::{DataDir, LogStore, StoreError};
-use portwarden_table::{Applied, Leader};
+use portwarden_table::{Applied, Leader, Predecessor};
 use portwarden_table::{Command, Millis, Request, Revision, Specs, State, TokenHash, WorkerName};
 use prost::bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -29,6 +29,7 @@ use crate::config::NodeConfig;
 use crate::departures::Departures;
 use crate::health::digests::ConsistencyCheck;
 use crate::health::disk_space::{self, Space};
+use crate::health::predecessors::Predecessors;
 use crate::health::table_stats::{StatsCache, TableStats};
 use crate::history::History;
 use crate::last_change::LastChange;
@@ -129,6 +130,7 @@ pub(crate) struct Health {
     pub table_stats: StatsCache,
     pub space: Space,
     pub consistency: ConsistencyCheck,
+    pub predecessors: Predecessors,
 }
 
 /// The state of the node at its start.
@@ -162,6 +164,21 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 impl Node {
     pub fn id(&self) -> NodeId {
         self.inner.config.id
+    }
+
+    /// Returns `None` until this node has entered a cluster.
+    pub fn cluster_id(&self) -> Option<&str> {
+        self.inner.cluster.get()
+    }
+
+    /// The clusters that this one has replaced. Returns `None` until this node has received its table.
+    pub fn predecessors(&self) -> Option<&[Predecessor]> {
+        self.inner.health.predecessors.recorded(&self.inner.view)
+    }
+
+    /// Makes the status show for a while that a client has listed this cluster as replaced.
+    pub fn report_replacement(&self) {
+        self.inner.health.predecessors.record_refusal();
     }
 
     /// The address at which clients reach this node.

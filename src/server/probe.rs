@@ -64,6 +64,7 @@ impl Node {
     fn local_problems(&self) -> Vec<String> {
         let mut problems = link_check::problems(self);
         problems.extend(disk_stall::problem(self));
+        problems.extend(self.inner.health.predecessors.problems(self.id()));
         problems
     }
 

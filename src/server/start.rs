@@ -29,7 +29,7 @@ use super::departures::Departures;
 use super::forward::Hooks;
 use super::health::{
     consistency_check, digests, disk_check, disk_space, disk_stall, leader_failure, link_check,
-    rollback_check, table_stats,
+    predecessor_check, rollback_check, table_stats,
 };
 use super::history::{History, copy_missing};
 use super::last_change::LastChange;
@@ -226,6 +226,7 @@ impl Node {
                     table_stats: table_stats::StatsCache::default(),
                     space,
                     consistency,
+                    predecessors: Default::default(),
                 },
                 recovery: Recovery {
                     pristine,
@@ -268,6 +269,7 @@ impl Node {
         spawn_critical("the number of voters", sizing::run(node.clone()));
         spawn_critical("the leader failure check", leader_failure::watch(node.clone()));
         spawn_critical("the link check", link_check::run(node.clone()));
+        spawn_critical("the predecessor check", predecessor_check::run(node.clone()));
         spawn_critical("the timers", timers::run(node.clone()));
         spawn_critical("the dispatcher of the queue", dispatcher::run(node.clone(), backlog));
         spawn_critical("the cluster clock", clock::run(node.clone()));

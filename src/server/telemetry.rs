@@ -146,6 +146,10 @@ pub fn describe() {
             "portwarden_replica_differed",
             "1 if this node has exited because its table differed, and has not agreed since",
         ),
+        (
+            "portwarden_replaced_nodes_alive",
+            "Running nodes of clusters that a recovery or a restore has replaced",
+        ),
         ("portwarden_backup_revision", "Revision of the newest scheduled backup; 0 without one"),
         (
             "portwarden_log_waits_seconds",

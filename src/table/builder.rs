@@ -142,6 +142,7 @@ impl StateBuilder {
             demand_by_model,
             demand_granted,
             members,
+            predecessors,
             operator_labels,
             record_count,
         } = header;
@@ -156,6 +157,7 @@ impl StateBuilder {
                 granted: demand_granted,
             },
             members: members.into_iter().collect(),
+            predecessors: predecessors.into(),
             operator_labels: operator_labels.into_iter().collect(),
             ..State::default()
         };

@@ -82,6 +82,7 @@ mod outcome;
 mod owner;
 mod place;
 mod ports;
+mod predecessor;
 mod queue;
 mod records;
 mod refusal;
@@ -120,6 +121,7 @@ pub use name::*;
 pub use outcome::{Applied, Event, Events, Granted, Outcome};
 pub use place::{Explanation, Place, explain, placement_order};
 pub use ports::{PastPortState, Pool, PoolRecord, PortUnavailable, Quarantine, Source};
+pub use predecessor::{Predecessor, PredecessorNode};
 pub use queue::{
     Busy, Departure, Excess, Limit, Owner, QueueRecord, Quota, Rank, Request, Reservation, Scan,
     Standing, Status, Terms, Usage, WaitReason,

@@ -98,6 +98,8 @@ pub const CONTAINER_ID_MIN_BYTES: usize = 12;
 pub const CONTAINER_ID_MAX_BYTES: usize = 64;
 /// Most tombstones in the table.
 pub const TOMBSTONES_MAX: usize = 10_000;
+/// Most replaced clusters that a table records. A further replacement drops the oldest one.
+pub const PREDECESSORS_MAX: usize = 8;
 /// Most access tokens in the cluster. All of them fit into one response.
 pub const ACCESS_TOKENS_MAX: usize = 4096;
 /// Most machines with recorded certificates, or most revoked names. All of them fit into one block of a snapshot.

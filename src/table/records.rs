@@ -18,6 +18,7 @@ use super::demand::Demand;
 use super::fence::Fingerprint;
 use super::name::{InstanceName, LabelKey, LeaseId, Millis, Revision, WorkerName};
 use super::ports::{PastPortState, Pool, PoolRecord, Quarantine};
+use super::predecessor::Predecessor;
 use super::queue::QueueRecord;
 use super::sizing::Sizing;
 use super::small::SmallMap;
@@ -62,6 +63,7 @@ pub struct Header {
     pub demand_by_model: SmallMap<String, u64>,
     pub demand_granted: u64,
     pub members: SmallMap<u64, String>,
+    pub predecessors: Vec<Predecessor>,
     pub operator_labels: BTreeSet<LabelKey>,
     /// The number of records after the header, by which a reader detects missing ones.
     pub record_count: u64,
@@ -106,6 +108,7 @@ impl State {
             sizing,
             demand: Demand { by_model, granted },
             members,
+            predecessors,
             operator_labels,
             leases,
             workers,
@@ -132,6 +135,7 @@ impl State {
                 .collect(),
             demand_granted: *granted,
             members: members.clone().into_iter().collect(),
+            predecessors: predecessors.to_vec(),
             operator_labels: operator_labels.iter().cloned().collect(),
             record_count: (leases.len() + workers.len() + allocations.len() + later_count) as u64,
         };

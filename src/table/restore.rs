@@ -14,11 +14,16 @@
 //! - **Members.** The new cluster may use all node ids again.
 //! - **Access tokens.** The new cluster has none: some may have been revoked since the backup.
 //! - **Certificates.** It has no records of them either, for the same reason. Revoked names stay revoked.
+//! - **Predecessors.** It has none, so that a rehearsal affects nobody. [`State::successor`] records them (decision 35).
+
+use std::sync::Arc;
 
 use portwarden_planted::{self as planted, Bug};
 
 use super::allocation::Allocation;
+use super::limits::PREDECESSORS_MAX;
 use super::name::{COUNTER_MAX, Millis, Revision, Token};
+use super::predecessor::Predecessor;
 use super::state::State;
 use super::worker::{Worker, WorkerPhase};
 
@@ -44,6 +49,17 @@ impl Revision {
 }
 
 impl State {
+    /// The clusters that this one has replaced, the newest first. They never change while the cluster exists.
+    pub fn predecessors(&self) -> &Arc<[Predecessor]> {
+        &self.predecessors
+    }
+
+    /// Like [`State::restored`], for a new cluster that replaces the cluster of this table and all its predecessors.
+    pub fn successor(&self, replaced: Predecessor, now: Millis) -> State {
+        let all = [replaced].into_iter().chain(self.predecessors.iter().cloned());
+        State { predecessors: all.take(PREDECESSORS_MAX).collect(), ..self.restored(now) }
+    }
+
     /// Returns this table as the table of a new cluster. `now` is the Unix time.
     pub fn restored(&self, now: Millis) -> State {
         let mut state = self.clone();
@@ -59,6 +75,7 @@ impl State {
         };
         state.revision = revision;
         state.queue = Default::default();
+        state.predecessors = Default::default();
         state.members = Default::default();
         state.access_tokens = Default::default();
         state.certificates = self.certificates.without_records();

@@ -24,6 +24,7 @@ use super::gpu_filter::GpuKind;
 use super::levels::FEATURE_LEVEL;
 use super::limits::TOMBSTONES_MAX;
 use super::name::{InstanceName, LabelKey, LabelValue, LeaseId, Millis, Revision, WorkerName};
+use super::predecessor::Predecessor;
 use super::queue::{Owner, Queue, Quotas, Usage};
 use super::sizing::Sizing;
 use super::time::Clock;
@@ -51,6 +52,7 @@ pub struct State {
     /// All node ids that were ever members of the cluster, each with the incarnation that it is bound to.
     /// Another node can never use the same id. The incarnation is empty until the node has reported it.
     pub(super) members: OrdMap<u64, String>,
+    pub(super) predecessors: Arc<[Predecessor]>,
     pub(super) access_tokens: AccessTokens,
     /// `None` until it is set.
     pub(super) sizing: Option<Sizing>,
@@ -157,6 +159,7 @@ impl Default for State {
             tombstones: OrdMap::new(),
             fence: Fence::default(),
             members: OrdMap::new(),
+            predecessors: Arc::default(),
             access_tokens: AccessTokens::default(),
             sizing: None,
             demand: Demand::default(),
@@ -182,6 +185,7 @@ impl PartialEq for State {
             tombstones,
             fence,
             members,
+            predecessors,
             access_tokens,
             sizing,
             demand,
@@ -200,6 +204,7 @@ impl PartialEq for State {
             && *tombstones == other.tombstones
             && *fence == other.fence
             && *members == other.members
+            && *predecessors == other.predecessors
             && *access_tokens == other.access_tokens
             && *sizing == other.sizing
             && *demand == other.demand

@@ -44,6 +44,7 @@ mod pause;
 mod peer_attacks;
 mod queue;
 mod refusals;
+mod replacement;
 mod resolve;
 mod run;
 mod serving;

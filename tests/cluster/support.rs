@@ -317,10 +317,10 @@ impl Cluster {
 /// Runs a CLI command, and waits until it ends. With `--timeout`, the command waits for nodes that are starting.
 pub fn run_cli(endpoints: &str, args: &[&str]) -> CliOutput {
     let timeout = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", "10s"][..] };
-    CliOutput::of(
-        args,
-        Command::new(BINARY).args(["--endpoints", endpoints]).args(timeout).args(args),
-    )
+    let mut command = Command::new(BINARY);
+    // The replaced clusters of tests must not displace those of the user.
+    command.env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"));
+    CliOutput::of(args, command.args(["--endpoints", endpoints]).args(timeout).args(args))
 }
 
 impl Drop for Cluster {

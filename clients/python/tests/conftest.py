@@ -18,6 +18,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     file = tmp_path / "client.toml"
     file.touch()
     monkeypatch.setenv("PORTWARDEN_CLIENT_CONFIG", str(file))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return file
 
 

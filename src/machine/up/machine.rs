@@ -389,7 +389,14 @@ impl Machine {
         let first = joined.clone().filter(|_| self.is_name_tentative());
         let known = first.chain(self.own_endpoint()).chain(joined).chain(self.stored.nodes.clone());
         let endpoints = known.unique().collect();
-        Ok(Client::connect(endpoints, portwarden_client::Options { tls, ..Default::default() })?)
+        let options = portwarden_client::Options {
+            tls,
+            members_dir: Some(self.data_dir.clone()),
+            // The node or `up.toml` stores the members.
+            saves_members: false,
+            ..Default::default()
+        };
+        Ok(Client::connect(endpoints, options)?)
     }
 
     /// The node in this process, as the socket needs it.

@@ -29,6 +29,10 @@ pub struct Options {
     /// Bootstrap a new cluster, with a new CA, from this backup; the data directory must be empty
     #[arg(long, value_name = "FILE", conflicts_with = "join", help_heading = "Backups")]
     pub restore: Option<PathBuf>,
+    /// With --restore: replace the cluster of the backup, so that clients of the new cluster refuse the old one; omit it
+    /// for a rehearsal
+    #[arg(long, requires = "restore", help_heading = "Backups")]
+    pub replace: bool,
     #[command(flatten)]
     pub enforcement: Enforcement,
     /// The global flag `--client-config`.

@@ -138,7 +138,11 @@ impl Relay {
     /// Keeps a connection open while the agent uses a node on another machine: to that node, or else to the next one.
     async fn stay_connected(self: Arc<Self>, tls: ClientTls) -> Infallible {
         loop {
-            let endpoints = self.agent.endpoints();
+            let mut endpoints = self.agent.endpoints();
+            // The other endpoints may belong to a replaced cluster, which a tunnel cannot detect.
+            if self.agent.refuses_replaced_clusters() {
+                endpoints.truncate(1);
+            }
             for endpoint in endpoints.iter().filter(|_| !self.agent_uses_own_node()) {
                 let connected = timeout(CONNECT_TIMEOUT, Tunnels::connect(&tls, endpoint)).await;
                 match connected.map_err(io::Error::from).flatten() {

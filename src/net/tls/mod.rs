@@ -25,6 +25,6 @@ pub use self::authority::{
     CA_LIFETIME, CERTIFICATE_LIFETIME, CertificateAuthority, MachineCertificates, MachineRequest,
     SigningError, id_in_file, is_valid_during, new_key, signing_request, unique_name,
 };
-pub use self::pinned::{find_authority, fingerprint};
+pub use self::pinned::{find_authority, fingerprint, unverified_chain};
 pub use self::principal::{PrincipalError, id_of, organization, principal_of, scope_uris};
 pub use self::server::{NodeTls, ServerTls, TlsFiles};

@@ -28,6 +28,15 @@ pub async fn find_authority(
     sha256: &str,
     limit: Duration,
 ) -> io::Result<Option<CertificateDer<'static>>> {
+    let chain = unverified_chain(address, limit).await?;
+    Ok(chain.into_iter().find(|certificate| fingerprint(certificate) == sha256))
+}
+
+/// Returns the certificates that the server at `address` shows. They prove nothing, because anybody can show them.
+pub async fn unverified_chain(
+    address: &str,
+    limit: Duration,
+) -> io::Result<Vec<CertificateDer<'static>>> {
     let config = tls13(ClientConfig::builder_with_provider(provider()))
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Unchecked))
@@ -37,9 +46,7 @@ pub async fn find_authority(
     let name = ServerName::from(Ipv4Addr::LOCALHOST);
     let handshake = async { tls.connect(name, TcpStream::connect(address).await?).await };
     let stream = timeout(limit, handshake).await??;
-    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let found = chain.iter().find(|certificate| fingerprint(certificate) == sha256);
-    Ok(found.cloned())
+    Ok(stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec())
 }
 
 /// Returns the SHA-256 of a certificate in hexadecimal digits.

@@ -108,3 +108,17 @@ fn restored_lingering_allocation_can_be_revived() {
     t.ok(confirm("d", d.token, d.version.0));
     t.noop(confirm("d", d.token, d.version.0));
 }
+
+#[test]
+fn successor_has_the_newest_predecessors_and_a_rehearsal_has_none() {
+    use crate::limits::PREDECESSORS_MAX;
+    let cluster =
+        |number: usize| crate::Predecessor { cluster_id: number.to_string(), nodes: vec![] };
+    let mut state = backed_up().state;
+    for number in 0..=PREDECESSORS_MAX {
+        state = state.successor(cluster(number), Millis(0));
+    }
+    let newest: Vec<_> = (1..=PREDECESSORS_MAX).rev().map(cluster).collect();
+    assert_eq!(state.predecessors().to_vec(), newest);
+    assert!(state.restored(Millis(0)).predecessors().is_empty());
+}

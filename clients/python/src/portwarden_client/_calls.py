@@ -21,10 +21,10 @@ from . import errors
 from ._batch import Batcher, Message
 from ._credentials import Credentials
 from ._endpoints import Endpoints, Rotation
-from ._http import Broken, NotSent, Server
+from ._http import Broken, NotSent, Reply, Server
 from ._pool import Body
 from ._saved_members import Members
-from ._status import NotDone, Uncertain, read_reply
+from ._status import NotDone, Replaced, Uncertain, read_reply
 from ._transport import AsyncTransport, Transport, Work
 from .types import (
     Allocation,
@@ -285,7 +285,7 @@ class Caller(Generic[E]):
         self, endpoint: str, request_id: str, has_token: bool, path: str, body: Body, limit: float
     ) -> Message:
         headers = {
-            **self._credentials.headers(),
+            **self.headers(),
             "Content-Type": "application/json",
             "Connect-Protocol-Version": "1",
             "Connect-Timeout-Ms": str(max(int(limit * 1000), 1)),
@@ -298,8 +298,18 @@ class Caller(Generic[E]):
         except (NotSent, Broken) as error:
             self.endpoints.record(endpoint, False)
             raise (NotDone if isinstance(error, NotSent) else Uncertain)(str(error)) from error
+        return self.read_reply(endpoint, reply, has_token)
+
+    def read_reply(self, endpoint: str, reply: Reply, has_token: bool) -> Message:
+        """Records the response of an endpoint, and returns its message or raises its error."""
+        self.endpoints.replaced.read_header(reply.replaced)
         self.endpoints.record(endpoint, True)
-        return read_reply(reply, has_token)
+        try:
+            return read_reply(reply, has_token)
+        except Replaced as error:
+            # A replaced node counts as unreachable, so that the client never prefers it.
+            self.endpoints.record(endpoint, False)
+            raise NotDone(self.endpoints.replaced.describe_refusal(error.cluster_id)) from error
 
     def server(self, endpoint: str) -> Server:
         if self.endpoints.socket:
@@ -308,7 +318,7 @@ class Caller(Generic[E]):
         return Server(endpoint, tls, self.endpoints.server_names.get(endpoint))
 
     def headers(self) -> dict[str, str]:
-        return self._credentials.headers()
+        return {**self._credentials.headers(), **self.endpoints.replaced.headers()}
 
     async def find(
         self, rotation: Rotation, deadline: float, failures: dict[str, str] | None = None

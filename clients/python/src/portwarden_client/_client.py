@@ -59,7 +59,8 @@ class Client:
     - `cert` and `key`: a client certificate, instead of a token.
     - `timeout`: the limit for one call with all its retries, in seconds.
     - `members_dir`: a directory in which the client saves the members of the cluster. After a
-      restart, it finds them there if none of its `endpoints` answers.
+      restart, it finds them there if none of its `endpoints` answers. It also saves the ids of
+      replaced clusters there, so that it still refuses them after a restart.
 
     A call raises a subclass of `PortwardenError` if it fails.
     """

@@ -22,6 +22,7 @@ from ._endpoints import Endpoints, parse_endpoints
 from ._leases import E, Keeper, Lease, clock
 from ._liveness import Handles, Instance, liveness
 from ._queue import Forgotten, Queue
+from ._replaced import ReplacedClusters
 from ._saved_members import SavedMembers
 from ._transport import Transport
 from ._watch import AsyncWatch
@@ -76,7 +77,7 @@ class Core(Generic[E]):
         if scheme == "https":
             credentials.context()  # reports invalid files now, and not in the first call
         saved = SavedMembers(members_dir, names) if members_dir is not None else None
-        found = Endpoints(names, saved)
+        found = Endpoints(names, saved, ReplacedClusters(members_dir))
         self._caller = Caller(transport, credentials, scheme, found, timeout)
         self._keeper = Keeper(self._caller)
         self._queue = Queue(self._caller)

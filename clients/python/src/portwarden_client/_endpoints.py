@@ -13,6 +13,7 @@ import time
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
+from ._replaced import ReplacedClusters
 from ._saved_members import Members, SavedMembers
 
 UNIX = "unix:"
@@ -55,7 +56,13 @@ def parse_endpoints(endpoints: str | Sequence[str], need_tls: bool) -> tuple[str
 
 
 class Endpoints:
-    def __init__(self, configured: list[str], saved: SavedMembers | None = None) -> None:
+    def __init__(
+        self,
+        configured: list[str],
+        saved: SavedMembers | None = None,
+        replaced: ReplacedClusters | None = None,
+    ) -> None:
+        self.replaced = replaced or ReplacedClusters()
         self._configured = configured
         self._saved = saved
         self.socket = configured[0][len(UNIX) :] if configured[0].startswith(UNIX) else None

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import httptools
 
 from ._endpoints import is_address
+from ._replaced import HEADER as REPLACED_HEADER
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout as timeout
@@ -43,6 +44,8 @@ class Broken(Exception):
 class Reply(NamedTuple):
     status: int
     body: bytes
+    replaced: str = ""
+    """The header with the predecessors of the cluster."""
 
 
 class Server(NamedTuple):
@@ -80,6 +83,7 @@ class Connection(abc.ABC):
     ) -> None:
         """Sends a request, and waits for the `status` of the response."""
         self.status, self._limit = 0, limit
+        self.replaced = ""
         self._parts: list[bytes] = []
         self._is_framed = self._is_complete = self._keeps_alive = False
         fields = {"Host": self._host, "Content-Length": len(body), **headers}
@@ -99,7 +103,7 @@ class Connection(abc.ABC):
         """Waits for the whole response."""
         while not self._is_complete:
             await self._advance()
-        return Reply(self.status, await self.read())
+        return Reply(self.status, await self.read(), self.replaced)
 
     def is_reusable(self) -> bool:
         """A request on a connection that the server has closed would have an unknown outcome."""
@@ -120,7 +124,9 @@ class Connection(abc.ABC):
 
     # The parser calls the next four methods.
 
-    def on_header(self, name: bytes, _: bytes) -> None:
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if name.lower() == REPLACED_HEADER.encode():
+            self.replaced = value.decode("latin-1")
         # Without these headers, the body ends with the connection.
         self._is_framed |= name.lower() in (b"content-length", b"transfer-encoding")
 

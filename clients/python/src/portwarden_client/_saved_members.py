@@ -63,12 +63,12 @@ class SavedMembers:
 
     def _remove_oldest(self) -> None:
         """Makes room for one more file."""
-        files = sorted(self._file.parent.glob("*.members"), key=_written_at, reverse=True)
+        files = sorted(self._file.parent.glob("*.members"), key=written_at, reverse=True)
         for oldest in files[FILES_MAX - 1 :]:
             oldest.unlink()
 
 
-def _written_at(file: Path) -> float:
+def written_at(file: Path) -> float:
     try:
         return file.stat().st_mtime
     except OSError:

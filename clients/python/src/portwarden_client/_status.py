@@ -33,6 +33,14 @@ class NotDone(Exception):
         self.pause = pause
 
 
+class Replaced(NotDone):
+    """The request has listed the cluster of the node as replaced."""
+
+    def __init__(self, why: str, cluster_id: str) -> None:
+        super().__init__(why)
+        self.cluster_id = cluster_id
+
+
 class Uncertain(Exception):
     """The change may or may not have been made."""
 
@@ -64,6 +72,8 @@ def classify(problem: dict[str, Any], has_token: bool) -> NotDone | Uncertain | 
     info = details.get("ErrorInfo", {})
     reason = info.get("reason", "") if info.get("domain") == DOMAIN else ""
     pause = _seconds(details.get("RetryInfo", {}).get("retryDelay"))
+    if reason == "NOT_READY" and "replaced_cluster" in info.get("metadata", {}):
+        return Replaced(text, info["metadata"]["replaced_cluster"])
     if reason in ("NOT_READY", "NOT_EXECUTED", "NOT_LEADER"):
         return NotDone(text)
     if reason == "OVERLOADED":

@@ -18,7 +18,7 @@ from . import errors
 from ._calls import PATH_PREFIX, Caller
 from ._endpoints import Rotation
 from ._http import Broken, Connection, NotSent
-from ._status import NotDone, Uncertain, classify, read_reply
+from ._status import NotDone, Uncertain, classify
 from ._transport import blocking
 from .types import Event, decode
 
@@ -42,6 +42,8 @@ class AsyncWatch:
         self._rotation = Rotation(caller.endpoints)
         self._stream: Connection | None = None
         self._received = b""
+        # The clusters that the client refused when it opened the stream.
+        self._replaced: dict[str, str] = {}
         # Events of a revision that is not complete yet, and events for the next iterations.
         self._incomplete: list[Event] = []
         self._ready: deque[Event] = deque()
@@ -114,6 +116,8 @@ class AsyncWatch:
             raise NotDone(str(error)) from error
         except Broken as error:
             raise Uncertain(str(error)) from error
+        if self._replaced != self._caller.endpoints.replaced.headers():
+            raise Uncertain("the stream may come from a replaced cluster")
         if not received:
             raise Uncertain("the node closed the stream")
         *messages, self._received = (self._received + received).split(b"\n\n")
@@ -128,10 +132,15 @@ class AsyncWatch:
         path = f"{PATH_PREFIX}Allocator/Watch?{urlencode(query)}"
         stream = self._caller.transport.connection(self._caller.server(self._rotation.endpoint))
         await stream.connect(SILENCE_MAX)
+        self._replaced = self._caller.endpoints.replaced.headers()
         try:
             await stream.request("GET", path, self._caller.headers(), b"", SILENCE_MAX)
             if stream.status != 200:
-                read_reply(await stream.reply(), has_token=False)  # raises the error
+                # This raises the error.
+                self._caller.read_reply(
+                    self._rotation.endpoint, await stream.reply(), has_token=False
+                )
+            self._caller.endpoints.replaced.read_header(stream.replaced)
         except BaseException:
             stream.close()
             raise
