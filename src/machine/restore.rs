@@ -5,6 +5,7 @@
 //!   has reported or an operator has verified it.
 //! - Unless a restore is a rehearsal, the new cluster records the old one as its predecessor (decision 35).
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use anyhow::Context as _;
 use portwarden_raft::{Backup, NodeId, RestoreError, Table, predecessor, restore, salvage};
 use portwarden_server::history::{recover_history, restore_history};
 use portwarden_server::wall_clock;
-use portwarden_storage::DataDir;
+use portwarden_storage::{DataDir, replaced_dir, successor_dir};
 use portwarden_table::{Predecessor, State, Worker, WorkerPhase};
 use serde::Serialize;
 use tokio::net::TcpStream;
@@ -51,6 +52,8 @@ pub struct Created {
     pub allocations: usize,
     /// The id of the old cluster. `None` for a rehearsal.
     pub replaces: Option<String>,
+    /// The directory with the old log and snapshots, after a recovery in place.
+    pub old_data: Option<PathBuf>,
 }
 
 impl NewCluster {
@@ -66,9 +69,9 @@ impl NewCluster {
     /// Creates the cluster from a surviving node. A machine of `up` keeps its settings and its certificates.
     pub fn recover(&self, survivor: &Survivor) -> anyhow::Result<Created> {
         let created = self.create(&survivor.table.state, Some(survivor.cluster()))?;
-        UpToml::copy_with_credentials(&survivor.dir, &self.data_dir)?;
+        UpToml::copy_with_credentials(survivor.data.path(), &self.data_dir)?;
         UpToml::forget_other_machines(&self.data_dir)?;
-        recover_history(&survivor.dir, &self.data_dir).context(HISTORY_MISSING)?;
+        recover_history(survivor.data.path(), &self.data_dir).context(HISTORY_MISSING)?;
         Ok(created)
     }
 
@@ -104,6 +107,7 @@ impl NewCluster {
             workers,
             allocations,
             replaces,
+            old_data: None,
         })
     }
 }
@@ -114,7 +118,8 @@ fn read(file: &Path) -> anyhow::Result<Backup> {
 
 /// A stopped node of a cluster that has lost its quorum.
 pub struct Survivor {
-    dir: PathBuf,
+    /// Its lock keeps the node from starting during the recovery.
+    data: DataDir,
     pub id: NodeId,
     /// The state after all entries of the log. The last entries may not be committed. They are applied anyway, because
     /// some of them may have been acknowledged.
@@ -122,10 +127,53 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    pub fn read(dir: PathBuf) -> anyhow::Result<Survivor> {
-        let id = DataDir::owner(&dir).map_err(|error| usage(error.to_string()))?;
-        let table = salvage(&DataDir::open(&dir, id)?)?;
-        Ok(Survivor { dir, id, table })
+    pub fn read(dir: &Path) -> anyhow::Result<Survivor> {
+        let id = DataDir::owner(dir).map_err(|error| usage(error.to_string()))?;
+        let data = DataDir::open(dir, id)?;
+        let table = salvage(&data)?;
+        Ok(Survivor { data, id, table })
+    }
+
+    /// Like [`Survivor::read`], for a recovery in place.
+    pub fn read_own(dir: &Path) -> anyhow::Result<Survivor> {
+        if let Some(pid) = DataDir::holder(dir) {
+            return Err(conflict(format!(
+                "{} is in use by process {pid}: first stop it, with `portwarden down`",
+                dir.display()
+            )));
+        }
+        if let Ok(owner) = dir.metadata().map(|dir| dir.uid())
+            && owner != rustix::process::geteuid().as_raw()
+        {
+            return Err(usage(format!(
+                "{} belongs to the user with the id {owner}, whose node could not use the new files: run this command \
+                 with `sudo -u '#{owner}'`",
+                dir.display()
+            )));
+        }
+        Survivor::read(dir)
+    }
+
+    /// Makes this node the only member of a new cluster. It keeps its directory, its id and its address, so the command
+    /// that started the old cluster starts the new one.
+    pub async fn recover_in_place(self) -> anyhow::Result<Created> {
+        let id = self.id;
+        let data_dir = self.data.path().to_path_buf();
+        let Some(member) = self.table.membership.membership().get_node(&id) else {
+            return Err(conflict(format!(
+                "{} does not belong to a member of a cluster: run this command on a machine with a node",
+                data_dir.display()
+            )));
+        };
+        let old_data = Some(replaced_dir(&data_dir, &member.cluster_id));
+        let initial_cluster = InitialCluster([(id, member.peer.clone())].into());
+        let successor = NewCluster { data_dir: successor_dir(&data_dir), id, initial_cluster };
+        UpToml::forget_other_machines(&data_dir)?;
+        let created = successor.create(&self.table.state, Some(self.cluster()))?;
+        // Opening the directory moves the successor into place.
+        self.data.close().await;
+        DataDir::open(&data_dir, id)?;
+        Ok(Created { data_dir, old_data, ..created })
     }
 
     fn cluster(&self) -> Predecessor {

@@ -27,16 +27,14 @@ use std::sync::{Arc, Mutex};
 
 use portwarden_runtime::guard;
 
-use super::files::{DirLock, open_or_create, sync_dir};
+use super::files::{DirLock, IDENTITY, LOCK, open_or_create, sync_dir};
 use super::proposal::{self, Proposal};
 use super::purge_limit::Coverage;
+use super::succession::{self, REPLACED_IDENTITY};
 #[cfg(any(test, feature = "testing"))]
 use super::testing::SimulatedDisk;
 use super::{LogStore, SnapshotStore, StoreError};
 
-const IDENTITY: &str = "identity";
-/// The file whose lock the process holds, with the id of the process.
-const LOCK: &str = "LOCK";
 const FORMAT: u32 = super::codec::VERSION as u32;
 const CHECKSUM: &str = "crc32 ";
 const FIRST_LINE: &str = "portwarden data directory, format ";
@@ -83,9 +81,12 @@ impl DataDir {
         identity.is_some_and(|identity| identity.cluster_id.is_some())
     }
 
-    /// Fails if the directory has another format version. It changes no file. Opening the directory reports all other
-    /// errors.
+    /// Fails if the directory has another format version, or the data of a replaced cluster. It changes no file. Opening
+    /// the directory reports all other errors.
     pub fn check_format(path: &Path) -> Result<(), StoreError> {
+        if path.join(REPLACED_IDENTITY).exists() {
+            return Err(StoreError::Replaced { path: path.into() });
+        }
         match DataDir::owner(path) {
             Err(error @ (StoreError::Version { .. } | StoreError::VersionTooOld { .. })) => {
                 Err(error)
@@ -94,7 +95,7 @@ impl DataDir {
         }
     }
 
-    /// Opens and locks a directory, or creates it if it does not exist.
+    /// Opens and locks a directory, or creates it if it does not exist. It also completes a recovery in place.
     ///
     /// `node_id` is 0 if the caller does not know the id. The directory then keeps the id that it has, and a new
     /// directory has none. The next call with an id sets it permanently.
@@ -121,17 +122,12 @@ impl DataDir {
         let absolute = path.canonicalize().map_err(StoreError::io(path, "cannot be found"))?;
         sync_dir(absolute.parent().unwrap_or(&absolute))?;
         let lock = Arc::new(DirLock::new(lock(&path.join(LOCK))?));
-        let file = path.join(IDENTITY);
-        let identity = match fs::read_to_string(&file) {
-            Ok(text) => IdentityFile::parse(&file, &text)?,
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                return Err(StoreError::damaged(&file, "it is not an identity file"));
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                create_identity(path, node_id)?
-            }
-            Err(error) => return Err(StoreError::io(&file, "cannot be read")(error)),
-        };
+        let mut identity = read_or_create_identity(path, node_id)?;
+        if let Some(cluster_id) = &identity.cluster_id
+            && succession::complete(path, cluster_id)?
+        {
+            identity = read_or_create_identity(path, node_id)?;
+        }
         let identity = match identity.node_id {
             0 if node_id != 0 => {
                 let identity = IdentityFile { node_id, ..identity };
@@ -347,6 +343,18 @@ fn take_lock(path: &Path) -> Result<File, StoreError> {
     };
     write(&mut file).map_err(StoreError::io(path, "cannot be written"))?;
     Ok(file)
+}
+
+fn read_or_create_identity(path: &Path, node_id: u64) -> Result<IdentityFile, StoreError> {
+    let file = path.join(IDENTITY);
+    match fs::read_to_string(&file) {
+        Ok(text) => IdentityFile::parse(&file, &text),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            Err(StoreError::damaged(&file, "it is not an identity file"))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => create_identity(path, node_id),
+        Err(error) => Err(StoreError::io(&file, "cannot be read")(error)),
+    }
 }
 
 /// Creates the identity of a new directory. Fails if the directory has been used before.

@@ -22,6 +22,8 @@ pub enum StoreError {
     WrongNode { path: PathBuf, held: u64, given: u64 },
     #[error("{} belongs to cluster {held} and not to {given}; a data directory cannot change its cluster: start this node on an empty data directory with a new id", .path.display())]
     WrongCluster { path: PathBuf, held: String, given: String },
+    #[error("{} has the data of a cluster that `portwarden recover` has replaced, and must not run beside its successor; start the recovered data directory instead", .path.display())]
+    Replaced { path: PathBuf },
     /// The file has content that this program cannot have written in this place.
     #[error("{}: {what}; this node must not continue under its id: remove it from the cluster and let it join on an empty data directory with a new id", .path.display())]
     Damaged { path: PathBuf, what: String },

@@ -11,6 +11,7 @@
 //! DATA_DIR/snapshots/   one file per snapshot; the newest two are kept   (`snapshot`)
 //! DATA_DIR/reserve      allocated space, freed when the disk is full     (`space`)
 //! DATA_DIR/bootstrap-secret  for the first access token, with TLS        (`bootstrap_secret`)
+//! DATA_DIR/replaced-ID/ the data from before a recovery in place         (`succession`)
 //! ```
 //!
 //! In normal operation, one writer thread appends entries and votes. It writes everything in its queue,
@@ -58,6 +59,7 @@ mod record;
 mod recovery;
 mod snapshot;
 mod space;
+mod succession;
 mod sync;
 #[cfg(any(test, feature = "testing"))]
 mod testing;
@@ -70,6 +72,7 @@ pub use proposal::{Proposal, ProposedMember};
 pub use record::LogRecord;
 pub use snapshot::{Incoming, SnapshotFile, SnapshotStore, write_snapshot, write_snapshot_with};
 pub use space::{Reserve, free_bytes};
+pub use succession::{replaced_dir, successor_dir};
 pub use sync::{FATAL_EXIT, exit_at_once, fatal, panic_text, set_exit_handler, sync_file_range};
 #[cfg(any(test, feature = "testing"))]
 pub use testing::SimulatedDisk;

@@ -333,6 +333,8 @@ fn machine_that_has_lost_its_data_bootstraps_no_second_cluster() {
     let mut left = hosts[1].up_with(&join(&hosts[1], 2, "10.65.0.1", &token));
     hosts[1].cli(&["allocate", "a", "--worker", "w2", "--ports", "1"]).ok();
     hosts[0].cli(&["member", "promote", "2"]).ok();
+    let key = hosts[1].files.dir().join("data/ca/ca.key");
+    wait_for("the key of the CA on the second voter", || key.exists().then_some(()));
     wait_for("the second machine in client.toml", || {
         let config = fs::read_to_string(hosts[0].files.dir().join("client.toml")).ok()?;
         config.contains("10.65.0.2:7601").then_some(())
@@ -345,18 +347,31 @@ fn machine_that_has_lost_its_data_bootstraps_no_second_cluster() {
     let again = hosts[0].cli(&["up", "--address", "10.65.0.1"]);
     again.refused(4, "this machine was in a cluster with 10.65.0.2");
 
-    assert_eq!(left.terminate(), 0, "{}", left.stderr());
-    let dir = hosts[1].files.dir();
-    let [old, new] = ["data", "recovered"].map(|name| dir.join(name).display().to_string());
-    let list = ["--id", "1", "--initial-cluster", "1=10.65.0.2:7701", "--force"];
-    let recovered =
-        hosts[1].cli(&[&["recover", "--from", &old, "--data-dir", &new], &list[..]].concat());
-    recovered.ok();
-    assert!(recovered.stdout().contains("portwarden up --data-dir"), "{}", recovered.stdout());
-    let _left = hosts[1].up_with(&format!("up --data-dir {new}"));
-    assert_eq!(hosts[1].cli(&["get", "a", "-o", "json"]).ok()["worker"], "w2");
-    let ca = |data: &str| fs::read(format!("{data}/ca/ca.crt")).expect("a certificate");
-    assert_eq!(ca(&old), ca(&new));
+    let survivor = &hosts[1];
+    let ca = || fs::read(survivor.files.dir().join("data/ca/ca.crt")).expect("a certificate");
+    let old_ca = ca();
+    survivor.cli(&["recover"]).refused(4, "`portwarden down`");
+    survivor.cli(&["down"]).ok();
+    assert_eq!(left.ended(), 0, "{}", left.stderr());
+    let recovered = survivor.cli(&["recover", "-o", "json"]).ok();
+    let old_data = recovered["old_data"].as_str().expect("a path");
+    survivor.cli(&["up", "--data-dir", old_data]).refused(1, "`portwarden recover` has replaced");
+
+    // The recovery outlasts a restart, also with the flags of the machine's first start.
+    let mut left = survivor.up();
+    survivor.cli(&["down"]).ok();
+    assert_eq!(left.ended(), 0, "{}", left.stderr());
+    let _left = survivor.up_with(&join(survivor, 2, "10.65.0.1", &token));
+    assert_eq!(survivor.cli(&["status", "-o", "json"]).ok()["cluster_id"], recovered["cluster_id"]);
+    assert_eq!(survivor.cli(&["get", "a", "-o", "json"]).ok()["worker"], "w2");
+    assert_eq!(ca(), old_ca);
+
+    let token = survivor.cli(&["join-token", "create"]).stdout();
+    let _rejoined = hosts[0].up_with(&join(&hosts[0], 1, "10.65.0.2", token.trim()));
+    hosts[0].cli(&["allocate", "b", "--worker", "w1", "--ports", "1"]).ok();
+    wait_for("a healthy cluster", || {
+        (survivor.cli(&["status", "--check"]).code() == 0).then_some(())
+    });
 }
 
 /// Runs short commands one after the other, until it is dropped. Each change must succeed.
