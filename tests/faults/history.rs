@@ -117,6 +117,29 @@ pub enum Record {
         at: Nanos,
         what: String,
     },
+    /// A fault that began at `from` has ended. The report shades this time.
+    Injected {
+        from: Nanos,
+        at: Nanos,
+        kind: String,
+        what: String,
+    },
+    /// A majority of the voters has been healthy since `from`, and has received writes.
+    MustServe {
+        from: Nanos,
+        at: Nanos,
+    },
+    /// The leader in the status of a node. `None` if the node names none, or does not respond.
+    Follows {
+        at: Nanos,
+        endpoint: String,
+        leader: Option<u64>,
+    },
+    /// The run has ended early, because the cluster failed one of its steps.
+    Aborted {
+        at: Nanos,
+        why: String,
+    },
     /// All faults have ended.
     Healed {
         at: Nanos,
@@ -305,6 +328,11 @@ impl Recorder {
     fn now(&self, out: &mut Out) -> Nanos {
         out.last = (out.last + 1).max(self.began.elapsed().as_nanos() as Nanos);
         out.last
+    }
+
+    /// The time that a record would get now.
+    pub fn elapsed(&self) -> Nanos {
+        self.now(&mut self.out())
     }
 
     /// Appends the record that `record` returns for the current time.

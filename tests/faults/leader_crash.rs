@@ -1,5 +1,7 @@
 //! The smallest fault run, which needs no root: concurrent schedulers compete for a few ports, while the leader of three
-//! real nodes is killed. The checker of all fault runs then judges their history.
+//! real nodes is killed. The checkers of all fault runs then judge their history.
+//!
+//! The history and the report of the last run that passed are in `target/tmp/leader-crash`.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,8 +17,10 @@ use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
 use crate::caller::{Caller, Credentials};
-use crate::history::{Header, Recorder};
-use crate::run::{AVAILABLE_WITHIN, CONFIRM_WITHIN_MS};
+use crate::history::{Record, Recorder};
+use crate::leaders;
+use crate::linearizability::Verdict;
+use crate::run::{AVAILABLE_WITHIN, header};
 use crate::runner::{Node, PEER_PORT, loopback_addresses};
 use crate::watcher::Watcher;
 use crate::workload::{self, Actor, WORKLOADS};
@@ -32,21 +36,19 @@ async fn concurrent_schedulers_never_share_a_port_although_the_leader_is_killed(
     let history = dir.join("history.jsonl");
     println!("check again: scripts/faults --check {}", history.display());
     record(&dir, &history).await;
-    assert_eq!(crate::check_file(&history), Ok(0));
+    assert_eq!(crate::check_file(&history), Ok(Verdict::Valid));
+    let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join("leader-crash");
+    std::fs::create_dir_all(&kept).expect("a directory in target/tmp");
+    for file in ["history.jsonl", crate::REPORT] {
+        std::fs::copy(dir.join(file), kept.join(file)).expect("the run has written the file");
+    }
     std::fs::remove_dir_all(dir).expect("the nodes have ended");
 }
 
 /// Runs the nodes in `dir`, with one scheduler for each workload, and writes their history.
 async fn record(dir: &Path, history: &Path) {
     let seed = rand::random();
-    let header = Header {
-        command: "cargo test --test faults leader_crash".into(),
-        seed,
-        complete: true,
-        confirm_within_ms: CONFIRM_WITHIN_MS,
-        available_within_ms: AVAILABLE_WITHIN.as_millis() as u64,
-        initial_size: None,
-    };
+    let header = header("cargo test --test faults leader_crash".into(), seed, true);
     let recorder = Arc::new(Recorder::create(history, header).expect("a new file"));
     let mut nodes = Node::new_cluster(&loopback_addresses()[..3], PEER_PORT, dir);
     nodes.iter_mut().for_each(start);
@@ -88,14 +90,17 @@ async fn record(dir: &Path, history: &Path) {
             nodes.iter().position(|node| node.id == leader)
         })
         .await;
-        recorder.fault(format!("kill the leader, node {}", nodes[leader].id));
+        let (from, what) = (recorder.elapsed(), format!("node {}", nodes[leader].id));
         nodes[leader].kill();
         wait_for_changes(CHANGES_PER_PHASE).await;
         start(&mut nodes[leader]);
+        recorder.put(|at| Record::Injected { from, at, kind: "kill-leader".into(), what });
         wait_for_changes(CHANGES_PER_PHASE).await;
     };
+    let sampler = leaders::record(recorder.clone(), anonymous.connect(&addresses));
     tokio::select! {
         _ = join_all(schedulers) => unreachable!("a workload never ends"),
+        () = sampler => unreachable!("the sampler never ends"),
         () = crash => {}
     }
 

@@ -3,14 +3,15 @@
 //!
 //! A run has five phases ([`run`]):
 //!
-//! 1. It creates network namespaces, disks and certificates for all nodes ([`rig`]), and starts the cluster.
+//! 1. It creates hosts, disks and certificates for all nodes ([`rig`]), and starts the cluster.
 //! 2. Clients execute random workloads ([`workload`]) and watches follow the table ([`watcher`]). Every
 //!    request, response and event goes into a history file ([`history`]).
 //! 3. Meanwhile the run injects faults ([`nemesis`]): killed and paused processes, partitions, slow or full
 //!    disks, power cuts.
 //! 4. All faults end. The cluster must recover in time, and the run releases everything that is still
 //!    allocated.
-//! 5. The checker ([`checker`]) reads the history and reports every violation.
+//! 5. Two independent checkers read the history ([`checker`], [`linearizability`]). Their verdicts and the charts of
+//!    the run go into one HTML file ([`report`]).
 //!
 //! `scripts/faults` starts a run with arguments; `.ci/run full` executes a few short ones, and `cargo test` has
 //! [`leader_crash`]. docs/testing.md explains the faults and the results so far.
@@ -19,27 +20,39 @@ mod caller;
 mod checker;
 mod history;
 mod leader_crash;
+mod leaders;
+mod linearizability;
 #[allow(dead_code)] // the tests in `cluster` use the rest
 #[path = "../cluster/lossy_fs.rs"]
 mod lossy_fs;
 mod nemesis;
 mod real;
+mod recovery;
+mod report;
 mod rig;
 mod run;
 #[allow(dead_code)] // the other tests use the rest
 #[path = "../runner/mod.rs"]
 mod runner;
+mod verdicts;
 mod watcher;
 mod workload;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Parser as _;
+use itertools::Itertools as _;
 
 use self::history::History;
+use self::linearizability::Verdict;
+use self::nemesis::{Kind, Needs};
 use self::run::{Plan, command_line};
+use self::verdicts::Verdicts;
 
-/// Run a cluster of real processes under faults, and check all responses. Needs root
+/// The name of the report, beside its history.
+const REPORT: &str = "report.html";
+
+/// Run a cluster of real processes under faults, and check all responses
 #[derive(clap::Parser)]
 #[command(name = "scripts/faults")]
 struct Args {
@@ -67,7 +80,7 @@ struct Args {
     /// Path of the portwarden binary to test
     #[arg(long)]
     binary: Option<PathBuf>,
-    /// Directory for the history, the logs and the timeline of a run with violations
+    /// Directory for the history, the logs and the report of each run
     #[arg(long, default_value = "target/faults")]
     keep: PathBuf,
     /// Check a recorded history instead of running a cluster
@@ -78,62 +91,90 @@ struct Args {
 impl Args {
     fn plan(&self) -> Result<Plan, String> {
         let seed = self.seed.unwrap_or_else(|| rand::random_range(0..1 << 32));
-        let kinds: Result<Vec<_>, _> = match self.nemesis.as_slice() {
-            [] => Ok(nemesis::KINDS.iter().collect()),
-            names => names.iter().map(|name| nemesis::by_name(name)).collect(),
-        };
+        let recover = self.nemesis == [recovery::NAME];
+        if recover && (self.real || self.nodes < 3) {
+            return Err("--nemesis recover needs at least 3 nodes, and excludes --real".into());
+        }
+        if self.real && !rig::has_root() {
+            return Err("--real needs root".into());
+        }
         let binary = self.binary.clone();
         let binary = binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_portwarden").into());
-        Ok(Plan {
+        let plan = Plan {
             seconds: self.seconds,
             seed,
             nodes: self.nodes,
             clients: self.clients,
             real: self.real,
             plain: self.plain,
-            kinds: kinds?,
+            kinds: if recover { Vec::new() } else { self.kinds()? },
+            recover,
             binary,
             dir: self.keep.join(format!("seed-{seed}-{}", std::process::id())),
-        })
+        };
+        if !recover && plan.faults().is_empty() {
+            let (seconds, long) = (self.seconds, nemesis::LONG);
+            return Err(format!(
+                "no fault fits into --seconds {seconds}: the first begins after up to 3s, and a long one takes {long:?}"
+            ));
+        }
+        Ok(plan)
+    }
+
+    /// The faults that `--nemesis` names, or else all that are possible.
+    fn kinds(&self) -> Result<Vec<&'static Kind>, String> {
+        let missing = |kind: &Kind| match kind.needs {
+            Needs::Root if !rig::has_root() => Some("root"),
+            Needs::RealWorkers if !self.real => Some("--real"),
+            _ => None,
+        };
+        if self.nemesis.is_empty() {
+            if !rig::has_root() {
+                let skipped = nemesis::KINDS.iter().filter(|kind| kind.needs == Needs::Root);
+                println!("skipped without root: {}", skipped.map(|kind| kind.name).join(", "));
+            }
+            return Ok(nemesis::KINDS.iter().filter(|kind| missing(kind).is_none()).collect());
+        }
+        let named = self.nemesis.iter().map(|name| {
+            let kind = nemesis::by_name(name)?;
+            match missing(kind) {
+                Some(needed) => Err(format!("--nemesis {name} needs {needed}")),
+                None => Ok(kind),
+            }
+        });
+        named.collect()
     }
 }
 
-/// Prints a report, and returns the number of violations.
-fn print_report(report: &checker::Report) -> usize {
-    report.notes.iter().for_each(|note| println!("{note}"));
-    println!("refused: {}, certainly not executed: {}", report.refused, report.failed);
-    for violation in &report.violations {
-        println!("VIOLATION {violation}");
-    }
-    println!("ops: {} ok, {} unknown", report.ok, report.unknown);
-    println!("violations: {}", report.violations.len());
-    report.violations.len()
+/// Checks a history file, prints the verdicts, and writes the report beside the file.
+fn check_file(file: &Path) -> Result<Verdict, String> {
+    let history = History::read(file)?;
+    let verdicts = Verdicts::new(&history);
+    let path = file.with_file_name(REPORT);
+    println!("report: {}", path.display());
+    verdicts.print();
+    let page = report::render(&verdicts).map_err(|e| format!("cannot render the report: {e:#}"))?;
+    std::fs::write(&path, page).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
+    Ok(verdicts.overall())
 }
 
-/// Checks a history file, and returns the number of violations.
-fn check_file(file: &std::path::Path) -> Result<usize, String> {
-    Ok(print_report(&checker::check(&History::read(file)?)))
-}
-
-/// Executes a run, and returns the number of violations. Keeps its directory only if there are any.
-fn execute(plan: Plan) -> Result<usize, String> {
+/// Executes and checks a run. Keeps the data directories and certificates only if the run does not pass.
+fn execute(plan: Plan) -> Result<Verdict, String> {
     let (again, dir) = (command_line(&plan), plan.dir.clone());
     println!("{again}");
-    let outcome = run::run(plan)?;
-    if outcome.interrupted {
-        let _ = std::fs::remove_dir_all(&dir);
-        return Err("interrupted: all processes, namespaces and mounts are removed".into());
+    let history = run::run(plan)?;
+    println!("history: {}", history.display());
+    let verdict = check_file(&history)?;
+    if verdict == Verdict::Valid {
+        let entries = std::fs::read_dir(&dir).into_iter().flatten().flatten();
+        for subdirectory in entries.map(|entry| entry.path()).filter(|path| path.is_dir()) {
+            let _ = std::fs::remove_dir_all(subdirectory); // a leftover only takes space
+        }
+    } else {
+        println!("check again: scripts/faults --check {}", history.display());
+        println!("run again: {again}");
     }
-    let violations = print_report(&outcome.report);
-    if violations == 0 {
-        let _ = std::fs::remove_dir_all(&dir);
-        return Ok(0);
-    }
-    run::write_timelines(&outcome.history)?;
-    println!("files kept in: {}", dir.display());
-    println!("check again: scripts/faults --check {}", outcome.history.display());
-    println!("run again: {again}");
-    Ok(violations)
+    Ok(verdict)
 }
 
 /// Executes a short run with a fixed seed. Two kinds of processes re-execute this test for another purpose:
@@ -141,7 +182,7 @@ fn execute(plan: Plan) -> Result<usize, String> {
 /// - `scripts/faults` passes the arguments of one run in the environment variable `PORTWARDEN_FAULTS`.
 /// - A run with `--real` starts it as the program of an instance.
 #[test]
-#[ignore = "needs root, ip, nft and FUSE"]
+#[ignore = "slow; as root, it needs ip, nft and FUSE"]
 fn runs_have_no_violations() {
     if std::env::var_os(real::SOCKET).is_some() {
         real::listen();
@@ -149,12 +190,11 @@ fn runs_have_no_violations() {
         run_for_script(&arguments);
     } else {
         let args = Args::parse_from(["faults", "--seconds=20", "--seed=1", "--clients=6"]);
-        let keep = std::env::temp_dir().join("portwarden-faults");
-        assert_eq!(Args { keep, ..args }.plan().and_then(execute), Ok(0));
+        assert_eq!(args.plan().and_then(execute), Ok(Verdict::Valid));
     }
 }
 
-/// Exits with 1 for violations, and with 2 if the run could not be completed.
+/// Exits with 1 for violations, and with 2 if the run could not be completed or its verdict is unknown.
 fn run_for_script(arguments: &str) {
     let args =
         Args::parse_from(std::iter::once("scripts/faults").chain(arguments.split_whitespace()));
@@ -163,8 +203,9 @@ fn run_for_script(arguments: &str) {
         None => args.plan().and_then(execute),
     };
     match done {
-        Ok(0) => {}
-        Ok(_) => std::process::exit(1),
+        Ok(Verdict::Valid) => {}
+        Ok(Verdict::Invalid) => std::process::exit(1),
+        Ok(Verdict::Unknown) => std::process::exit(2),
         Err(why) => {
             println!("faults: {why}");
             std::process::exit(2);

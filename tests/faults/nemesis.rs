@@ -1,21 +1,22 @@
 //! Faults that a run injects while clients work. The seed chooses the faults and their times.
 //!
 //! A [`Kind`] is a name and a function. The function starts the fault and returns a closure that ends it.
-//! To add a fault, write its function and add a line to [`KINDS`]. Several faults can be active at the same
-//! time.
+//! To add a fault, write its function and add a line to [`KINDS`]. Several brief faults can be active at the
+//! same time. A long fault outlasts every lease, and is the only active one.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _, SliceRandom as _};
+use rand::{Rng as _, SeedableRng as _};
 
+use crate::history::Record;
 use crate::lossy_fs::Cut;
-use crate::rig::net::{cut, lose};
-use crate::rig::{NodeState, Rig};
+use crate::rig::net::{Blocked, block, cut, lose};
+use crate::rig::{NODE_PORTS, NodeState, Rig};
 
 /// Ends a fault.
 pub type End = Box<dyn FnOnce(&mut Rig) + Send>;
@@ -25,7 +26,35 @@ type Begin = fn(&mut Rig, &mut StdRng, &Clients) -> Option<(String, End)>;
 /// A kind of fault.
 pub struct Kind {
     pub name: &'static str,
+    pub needs: Needs,
+    pub length: Length,
     begin: Begin,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Needs {
+    Nothing,
+    /// The fault needs network namespaces or mounts.
+    Root,
+    /// The fault needs the workers of `--real`, and so root too.
+    RealWorkers,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Length {
+    /// The fault lasts 0.3 to 5 s.
+    Brief,
+    /// The fault lasts [`LONG`], and leaves a healthy majority, which must serve.
+    Long,
+    /// The fault lasts [`LONG`], and leaves no majority.
+    LongOutage,
+}
+
+/// This is three times the longest lease of a client, and longer than the outage that the rule `Serving` allows.
+pub const LONG: Duration = Duration::from_secs(15);
+
+const fn kind(name: &'static str, needs: Needs, length: Length, begin: Begin) -> Kind {
+    Kind { name, needs, length, begin }
 }
 
 /// The addresses of the clients. Partitions put each of them on one side too.
@@ -33,75 +62,109 @@ pub type Clients = Vec<Ipv4Addr>;
 
 /// All faults that the cluster must survive.
 pub const KINDS: &[Kind] = &[
-    Kind { name: "kill", begin: kill_one },
-    Kind { name: "kill-majority", begin: kill_majority },
-    Kind { name: "kill-all", begin: kill_all },
-    Kind { name: "pause", begin: pause },
-    Kind { name: "isolate", begin: isolate },
-    Kind { name: "halves", begin: halves },
-    Kind { name: "ring", begin: ring },
-    Kind { name: "one-way", begin: one_way },
-    Kind { name: "bridge", begin: bridge },
-    Kind { name: "lossy", begin: lossy },
-    Kind { name: "slow-link", begin: slow_link },
-    Kind { name: "slow-disk", begin: slow_disk },
-    Kind { name: "full-disk", begin: full_disk },
-    Kind { name: "forget", begin: forget },
-    Kind { name: "torn", begin: torn },
-    Kind { name: "clock", begin: clock },
-    Kind { name: "restart", begin: rolling_restart },
-    Kind { name: "move-leader", begin: move_leader },
-    Kind { name: "replace", begin: replace },
-    Kind { name: "certificates", begin: certificates },
-    Kind { name: "cut-worker", begin: cut_worker },
-    Kind { name: "kill-agent", begin: kill_agent },
+    kind("kill", Needs::Nothing, Length::Brief, kill_one),
+    kind("kill-majority", Needs::Nothing, Length::Brief, kill_majority),
+    kind("kill-all", Needs::Nothing, Length::Brief, kill_all),
+    kind("pause", Needs::Nothing, Length::Brief, pause),
+    kind("isolate", Needs::Root, Length::Brief, isolate),
+    kind("halves", Needs::Root, Length::Brief, halves),
+    kind("ring", Needs::Root, Length::Brief, ring),
+    kind("one-way", Needs::Root, Length::Brief, one_way),
+    kind("bridge", Needs::Root, Length::Brief, bridge),
+    kind("lossy", Needs::Root, Length::Brief, lossy),
+    kind("slow-link", Needs::Nothing, Length::Brief, slow_link),
+    kind("slow-disk", Needs::Root, Length::Brief, slow_disk),
+    kind("full-disk", Needs::Root, Length::Brief, full_disk),
+    kind("forget", Needs::Root, Length::Brief, forget),
+    kind("torn", Needs::Root, Length::Brief, torn),
+    kind("clock", Needs::Nothing, Length::Brief, clock),
+    kind("restart", Needs::Nothing, Length::Brief, rolling_restart),
+    kind("move-leader", Needs::Nothing, Length::Brief, move_leader),
+    kind("replace", Needs::Nothing, Length::Brief, replace),
+    kind("certificates", Needs::Nothing, Length::Brief, certificates),
+    kind("cut-worker", Needs::RealWorkers, Length::Brief, cut_worker),
+    kind("kill-agent", Needs::RealWorkers, Length::Brief, kill_agent),
+    kind("kill-leader", Needs::Nothing, Length::Brief, kill_leader),
+    kind("pause-leader", Needs::Nothing, Length::Brief, pause_leader),
+    kind("isolate-leader", Needs::Root, Length::Brief, isolate_leader),
+    kind("long-pause", Needs::Nothing, Length::Long, pause_leader),
+    kind("long-isolate", Needs::Root, Length::Long, isolate_leader),
+    kind("long-outage", Needs::Nothing, Length::LongOutage, kill_majority),
+    kind("long-cut-worker", Needs::RealWorkers, Length::Long, cut_worker),
+    kind("block-inbound", Needs::Root, Length::Long, |rig, _, _| firewall(rig, Blocked::Inbound)),
+    kind("block-outbound", Needs::Root, Length::Long, |rig, _, _| firewall(rig, Blocked::Outbound)),
+    kind("block-responses", Needs::Root, Length::Long, |rig, _, _| {
+        firewall(rig, Blocked::Responses)
+    }),
 ];
 
 /// Faults that no system can survive. A run injects them only if `--nemesis` names them, to show that the
 /// checker detects the damage.
-pub const UNFAIR: &[Kind] = &[Kind { name: "lie", begin: lie }];
+pub const UNFAIR: &[Kind] = &[kind("lie", Needs::Root, Length::Brief, lie)];
 
 pub fn by_name(name: &str) -> Result<&'static Kind, String> {
     let all = || KINDS.iter().chain(UNFAIR);
     let known = all().map(|kind| kind.name).join(", ");
     let found = all().find(|kind| kind.name == name);
-    found.ok_or_else(|| format!("unknown nemesis {name:?}; available: {known}"))
+    found.ok_or_else(|| {
+        format!("unknown nemesis {name:?}; available: {known}; and `recover`, but only alone")
+    })
 }
 
 /// A planned fault.
-#[derive(Debug, Clone, PartialEq)]
 pub struct Planned {
     pub at: Duration,
     pub lasts: Duration,
-    pub kind: &'static str,
+    pub kind: &'static Kind,
     /// Seed for the details of the fault.
     pub seed: u64,
 }
 
 /// Plans random faults. All of them end before `over` has passed.
+///
+/// The kinds take turns in a random order, so that a short run has many different ones. Beside brief faults, long
+/// ones get at most a third of the time.
 pub fn plan(rng: &mut StdRng, kinds: &[&'static Kind], over: Duration) -> Vec<Planned> {
+    let has_brief = kinds.iter().any(|kind| kind.length == Length::Brief);
+    let mut left_for_long = if has_brief { over / 3 } else { over };
+    let mut kinds = kinds.to_vec();
     let mut plan = Vec::new();
     let mut at = Duration::from_millis(rng.random_range(1_000..3_000));
-    while let Some(kind) = kinds.choose(rng) {
-        let lasts = Duration::from_millis(rng.random_range(300..5_000));
-        if at + lasts > over {
-            break;
+    loop {
+        let planned_before = plan.len();
+        kinds.shuffle(rng);
+        for &kind in &kinds {
+            let left = over.saturating_sub(at);
+            if kind.length == Length::Brief && !left.is_zero() {
+                let lasts = Duration::from_millis(rng.random_range(300..5_000)).min(left);
+                plan.push(Planned { at, lasts, kind, seed: rng.random() });
+            } else if LONG <= left.min(left_for_long) {
+                plan.push(Planned { at, lasts: LONG, kind, seed: rng.random() });
+                left_for_long -= LONG;
+                at += LONG;
+            } else {
+                continue;
+            }
+            at += Duration::from_millis(rng.random_range(500..4_500));
         }
-        plan.push(Planned { at, lasts, kind: kind.name, seed: rng.random() });
-        at += Duration::from_millis(rng.random_range(500..4_500));
+        if plan.len() == planned_before {
+            return plan;
+        }
     }
-    plan
 }
 
-impl Kind {
-    /// Starts the fault, and records its start and its end in the history.
-    pub fn begin(&self, rig: &mut Rig, rng: &mut StdRng, clients: &Clients) -> Option<End> {
-        let (what, end) = (self.begin)(rig, rng, clients)?;
-        rig.recorder.fault(format!("{}: {what}", self.name));
-        let name = self.name;
+impl Planned {
+    /// Starts the fault. Its end records it in the history.
+    pub fn begin(&self, rig: &mut Rig, clients: &Clients) -> Option<End> {
+        let (from, kind) = (rig.recorder.elapsed(), self.kind.name.to_string());
+        let mut rng = StdRng::seed_from_u64(self.seed);
+        let Some((what, end)) = (self.kind.begin)(rig, &mut rng, clients) else {
+            rig.recorder.fault(format!("{kind}: skipped, because it is impossible at the moment"));
+            return None;
+        };
         Some(Box::new(move |rig| {
             end(rig);
-            rig.recorder.fault(format!("{name}: over ({what})"));
+            rig.recorder.put(|at| Record::Injected { from, at, kind, what });
         }))
     }
 }
@@ -123,7 +186,8 @@ fn kill(rig: &mut Rig, nodes: Vec<usize>, mut cut: impl FnMut(&mut Rig, usize)) 
 }
 
 fn ids(rig: &Rig, nodes: &[usize]) -> String {
-    format!("nodes {}", nodes.iter().map(|at| rig.nodes[*at].server.id).join(", "))
+    let noun = if nodes.len() == 1 { "node" } else { "nodes" };
+    format!("{noun} {}", nodes.iter().map(|at| rig.nodes[*at].server.id).join(", "))
 }
 
 /// Kills up to `count` random running nodes.
@@ -305,6 +369,34 @@ fn slow_link(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, En
     let none = slow.is_empty();
     let end = move |rig: &mut Rig| set(rig, &slow, Duration::ZERO);
     (!none).then(|| (what, Box::new(end) as End))
+}
+
+// Faults that are aimed at the leader.
+
+fn kill_leader(rig: &mut Rig, _: &mut StdRng, _: &Clients) -> Option<(String, End)> {
+    let leader = rig.leader()?;
+    Some(kill(rig, vec![leader], |rig, at| rig.kill(at, None)))
+}
+
+fn pause_leader(rig: &mut Rig, _: &mut StdRng, _: &Clients) -> Option<(String, End)> {
+    let leader = rig.leader()?;
+    rig.pause(leader);
+    Some((ids(rig, &[leader]), Box::new(move |rig| rig.resume(leader))))
+}
+
+/// Isolates the leader from the other nodes. Clients still reach it, so it could answer them with stale data.
+fn isolate_leader(rig: &mut Rig, _: &mut StdRng, _: &Clients) -> Option<(String, End)> {
+    let leader = rig.leader()?;
+    let mut others = rig.addresses();
+    let address = others.remove(leader);
+    Some((ids(rig, &[leader]), add_rules(rig, separate(&[address], &others))))
+}
+
+/// Enables a firewall on the host of the leader. Unlike with [`one_way`], connections from the other side still work.
+fn firewall(rig: &mut Rig, blocked: Blocked) -> Option<(String, End)> {
+    let leader = rig.leader()?;
+    let rule = block(rig.nodes[leader].host.address, blocked, &NODE_PORTS);
+    Some((ids(rig, &[leader]), add_rules(rig, vec![rule])))
 }
 
 // Faults of disks and clocks.

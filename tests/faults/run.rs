@@ -1,5 +1,4 @@
-//! Executes a run: starts a cluster with clients and watches, injects faults, lets the cluster recover, and checks
-//! the history.
+//! Executes a run: starts a cluster with clients and watches, injects faults, and lets the cluster recover.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use portwarden_client::{self as client, Client};
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_planted::CHOSEN;
 use portwarden_proto::v1;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -16,9 +16,8 @@ use tokio::sync::watch;
 
 use crate::caller::{Caller, Credentials};
 use crate::checker::inspect::{ADMIN, SCHEDULER};
-use crate::checker::{self, Report, Rule, Violation};
-use crate::history::{Header, History, Record, Recorder};
-use crate::nemesis::{self, End, Kind};
+use crate::history::{Header, Record, Recorder};
+use crate::nemesis::{self, Clients, End, Kind, Length, Needs, Planned};
 use crate::real::{self, Site};
 use crate::rig::certificates::TOKEN;
 use crate::rig::disk::Disk;
@@ -26,12 +25,13 @@ use crate::rig::net::Host;
 use crate::rig::{NodeState, Options, Rig};
 use crate::watcher::Watcher;
 use crate::workload::{self, Actor, REAL_WORKLOADS, WORKLOADS, Workload, queue};
+use crate::{checker, leaders, recovery};
 
 /// How long the cluster may take to serve again after the last fault. Elections and the replay of the log
 /// take a few seconds; the rest is reserve for busy machines.
 pub const AVAILABLE_WITHIN: Duration = Duration::from_secs(60);
 /// The default of `serve --confirm-within`, in milliseconds.
-pub const CONFIRM_WITHIN_MS: u64 = 600_000;
+const CONFIRM_WITHIN_MS: u64 = 600_000;
 /// The quarantine of conflicting ports. It is short, so that some quarantines expire during a run.
 const QUARANTINE: &str = "3s";
 /// How long agents may take to prove that all instances have ended. The longest lease, the longest
@@ -40,6 +40,7 @@ const QUARANTINE: &str = "3s";
 const EVIDENCE_WITHIN: Duration = Duration::from_secs(180);
 /// Timeout of the requests that test whether a node serves.
 const PROBE: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The parameters of a run.
 pub struct Plan {
@@ -52,17 +53,33 @@ pub struct Plan {
     /// Run nodes and clients without TLS.
     pub plain: bool,
     pub kinds: Vec<&'static Kind>,
+    /// Execute [`recovery`] instead of the usual workloads and faults.
+    pub recover: bool,
     pub binary: PathBuf,
-    /// Directory for the history, the logs and the timeline.
+    /// Directory for the history, the logs and the report.
     pub dir: PathBuf,
 }
 
-/// The result of a run.
-pub struct Outcome {
-    pub report: Report,
-    pub history: PathBuf,
-    /// A signal stopped the run, so the report is empty.
-    pub interrupted: bool,
+impl Plan {
+    pub fn needs_root(&self) -> bool {
+        self.real || self.kinds.iter().any(|kind| kind.needs != Needs::Nothing)
+    }
+
+    pub fn faults(&self) -> Vec<Planned> {
+        let mut rng = StdRng::seed_from_u64(self.seed);
+        nemesis::plan(&mut rng, &self.kinds, Duration::from_secs(self.seconds))
+    }
+}
+
+pub fn header(command: String, seed: u64, complete: bool) -> Header {
+    Header {
+        command,
+        seed,
+        complete,
+        confirm_within_ms: CONFIRM_WITHIN_MS,
+        available_within_ms: AVAILABLE_WITHIN.as_millis() as u64,
+        initial_size: None,
+    }
 }
 
 /// A client or a watcher: a thread in the network namespace of its own host. It runs until `stop` becomes
@@ -87,9 +104,9 @@ impl HostThread {
     }
 }
 
-/// Executes a run. This happens on a thread of its own, because the thread moves into the network namespace
-/// of the run.
-pub fn run(plan: Plan) -> Result<Outcome, String> {
+/// Executes a run, and returns the path of its history. This happens on a thread of its own, because the thread moves
+/// into the network namespace of the run.
+pub fn run(plan: Plan) -> Result<PathBuf, String> {
     let joined = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|e| e.to_string())?;
@@ -112,45 +129,31 @@ struct Run {
 }
 
 impl Run {
-    /// Executes all phases, and checks the history unless a signal stopped the run.
-    async fn execute(plan: Plan) -> Result<Outcome, String> {
+    /// Executes all phases, unless a signal stops the run.
+    async fn execute(plan: Plan) -> Result<PathBuf, String> {
         std::fs::create_dir_all(&plan.dir).map_err(|e| format!("{}: {e}", plan.dir.display()))?;
         let history = plan.dir.join("history.jsonl");
-        let mut failed = None;
-        let interrupted = {
-            let mut run = Run::prepare(plan, &history)?;
-            let interrupted = tokio::select! {
-                finished = run.run_phases() => {
-                    failed = finished.err();
-                    false
-                }
-                _ = tokio::signal::ctrl_c() => true,
-                () = terminated() => true,
-            };
-            run.recorder.flush();
-            interrupted
+        let mut run = Run::prepare(plan, &history)?;
+        let finished = tokio::select! {
+            finished = run.run_phases() => Some(finished),
+            _ = tokio::signal::ctrl_c() => None,
+            () = terminated() => None,
         };
-        let mut report = match interrupted {
-            true => Report::default(),
-            false => checker::check(&History::read(&history)?),
-        };
-        report.violations.extend(failed.map(|what| Violation { rule: Rule::Healing, what }));
-        Ok(Outcome { report, history, interrupted })
+        if let Some(Err(why)) = finished.clone() {
+            run.recorder.put(|at| Record::Aborted { at, why });
+        }
+        run.recorder.flush();
+        match finished {
+            Some(_) => Ok(history),
+            None => Err(format!("interrupted; the history so far is in {}", history.display())),
+        }
     }
 
     /// Creates the hosts, the disks and the recorder. The seed decides which node gets which kind of disk,
     /// and some flags of the servers.
     fn prepare(plan: Plan, history: &Path) -> Result<Run, String> {
-        let header = Header {
-            command: command_line(&plan),
-            seed: plan.seed,
-            // The requests of agents and supervisors are not recorded, so the checker cannot replay the
-            // history.
-            complete: !plan.real,
-            confirm_within_ms: CONFIRM_WITHIN_MS,
-            available_within_ms: AVAILABLE_WITHIN.as_millis() as u64,
-            initial_size: None,
-        };
+        // The checker cannot replay the unrecorded changes of agents, of supervisors and of `recover`.
+        let header = header(command_line(&plan), plan.seed, !plan.real && !plan.recover);
         let recorder = Recorder::create(history, header).map_err(|e| e.to_string())?;
         let recorder = Arc::new(recorder);
         let has = |name: &str| plan.kinds.iter().any(|kind| kind.name == name);
@@ -171,7 +174,9 @@ impl Run {
             flags: flags.clone(),
             faketime: has("clock"),
             plain: plan.plain,
-            proxies: has("slow-link") && rng.random(),
+            // A proxy hides refused connections from the peers, so some runs with namespaces have none.
+            proxies: has("slow-link") && (!plan.needs_root() || rng.random()),
+            namespaces: plan.needs_root(),
         };
         let mut rig = Rig::prepare(&plan.dir, options, recorder.clone(), disk)?;
         let host = rig.net.host("operator")?;
@@ -195,8 +200,7 @@ impl Run {
         Ok(Run { plan, rig, recorder, admin, schedulers, operator, clients: clients? })
     }
 
-    /// Executes the phases of the run. The watches stop last, because they must deliver the releases at the
-    /// end too.
+    /// Starts the cluster, and executes the phases of the run.
     async fn run_phases(&mut self) -> Result<(), String> {
         for at in 0..self.rig.nodes.len() {
             self.rig.start(at);
@@ -205,13 +209,33 @@ impl Run {
         self.wait_until_available().await?;
         self.prepare_workers().await?;
         let (stop, stopped) = watch::channel(false);
+        let (recorder, admin) = (self.recorder.clone(), self.admin.clone());
+        let endpoints = self.rig.endpoints();
+        let sample = move || leaders::record(recorder, admin.connect(&endpoints));
+        let sampler = HostThread::start(self.rig.net.host("sampler")?, stopped, sample);
+        let finished = match self.plan.recover {
+            true => recovery::run(&mut self.rig, &self.plan, &self.admin).await,
+            false => self.run_workloads().await,
+        };
+        stop.send_replace(true);
+        join(vec![sampler]).await;
+        finished
+    }
+
+    /// Runs the clients under faults, and cleans up. The watches stop last, because they must deliver the releases at
+    /// the end too.
+    async fn run_workloads(&mut self) -> Result<(), String> {
+        let (stop, stopped) = watch::channel(false);
         let (stop_watching, watching_stopped) = watch::channel(false);
         let watchers = self.watchers(&watching_stopped)?;
         let threads = self.clients(&stopped)?;
-        self.inject_faults().await;
+        let injected = self.inject_faults().await;
         stop.send_replace(true);
         join(threads).await;
+        injected?;
+        self.recorder.put(|at| Record::Healed { at });
         self.heal().await?;
+        self.recorder.put(|at| Record::Available { at });
         if let Some(site) = &mut self.rig.site {
             site.stop_instances();
         }
@@ -329,13 +353,11 @@ impl Run {
     }
 
     /// Injects the planned faults. At the end it stops all faults that are still active.
-    async fn inject_faults(&mut self) {
+    async fn inject_faults(&mut self) -> Result<(), String> {
         let over = Duration::from_secs(self.plan.seconds);
-        let mut rng = StdRng::seed_from_u64(self.plan.seed);
-        let plan = nemesis::plan(&mut rng, &self.plan.kinds, over);
         let addresses = self.clients.iter().map(|host| host.address).collect();
         let began = Instant::now();
-        let mut next = plan.into_iter().peekable();
+        let mut next = self.plan.faults().into_iter().peekable();
         let mut ends: Vec<(Duration, End)> = Vec::new();
         while began.elapsed() < over {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -347,14 +369,47 @@ impl Run {
             let (due, later): (Vec<_>, _) = ends.into_iter().partition(|(at, _)| *at <= now);
             ends = later;
             due.into_iter().for_each(|(_, end)| end(&mut self.rig));
-            if let Some(planned) = next.next_if(|planned| planned.at <= now) {
-                let kind = nemesis::by_name(planned.kind).expect("planned from the list");
-                let mut rng = StdRng::seed_from_u64(planned.seed);
-                let end = kind.begin(&mut self.rig, &mut rng, &addresses);
+            let Some(planned) = next.next_if(|planned| planned.at <= now) else { continue };
+            if planned.kind.length == Length::Brief {
+                let end = planned.begin(&mut self.rig, &addresses);
                 ends.extend(end.map(|end| (began.elapsed() + planned.lasts, end)));
+            } else {
+                ends.drain(..).for_each(|(_, end)| end(&mut self.rig));
+                self.inject_long_fault(&planned, &addresses).await?;
             }
         }
         ends.into_iter().for_each(|(_, end)| end(&mut self.rig));
+        Ok(())
+    }
+
+    /// Injects a fault into a healthy cluster, and waits for its end.
+    async fn inject_long_fault(
+        &mut self,
+        planned: &Planned,
+        clients: &Clients,
+    ) -> Result<(), String> {
+        self.heal().await?;
+        let Some(end) = planned.begin(&mut self.rig, clients) else { return Ok(()) };
+        let from = self.recorder.elapsed();
+        let endpoints = self.rig.endpoints().into_iter();
+        let writers = futures::future::join_all(endpoints.map(|to| self.keep_writing(to)));
+        let _ = tokio::time::timeout(planned.lasts, writers).await; // the writers never end
+        if planned.kind.length == Length::Long && self.rig.majority() < self.rig.nodes.len() {
+            self.recorder.put(|at| Record::MustServe { from, at });
+        }
+        end(&mut self.rig);
+        Ok(())
+    }
+
+    /// Sends writes to one node without end. The rule `Serving` needs them, because all other clients may be waiting
+    /// for the faulty node.
+    async fn keep_writing(&self, endpoint: String) {
+        let caller = admin_caller(self.recorder.clone(), &self.admin, &[endpoint], 0);
+        let mut caller = caller.with_timeout(PROBE);
+        loop {
+            let write = caller.call(Request::GrantLease(v1::GrantRequest { ttl_ms: 1000 }));
+            tokio::join!(write, tokio::time::sleep(PROBE_INTERVAL));
+        }
     }
 
     /// Restarts all nodes that are down, completes the membership, and waits until all nodes serve.
@@ -366,16 +421,11 @@ impl Run {
                 self.rig.start(at);
             }
         }
-        self.recorder.put(|at| Record::Healed { at });
         nemesis::complete_membership(&mut self.rig)?;
-        self.wait_until_available().await?;
-        self.recorder.put(|at| Record::Available { at });
-        Ok(())
+        self.wait_until_available().await
     }
 
-    /// Waits until each node serves a read and a write. If a node takes more than twice the limit, this
-    /// function gives up without an error: the checker reports it, because the history then contains no
-    /// `Available` record in time.
+    /// Waits until each node serves a read and a write. Fails after twice the limit that the checker applies.
     async fn wait_until_available(&mut self) -> Result<(), String> {
         let began = Instant::now();
         for at in 0..self.rig.nodes.len() {
@@ -387,8 +437,7 @@ impl Run {
                 }
                 if began.elapsed() > 2 * AVAILABLE_WITHIN {
                     let id = self.rig.nodes[at].server.id;
-                    self.recorder.fault(format!("node {id} does not serve requests"));
-                    return Ok(());
+                    return Err(format!("node {id} does not serve after {:?}", began.elapsed()));
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -564,9 +613,11 @@ async fn terminated() {
 
 /// The command that repeats this run.
 pub fn command_line(plan: &Plan) -> String {
-    let kinds: Vec<_> = plan.kinds.iter().map(|kind| kind.name).collect();
+    let kinds = plan.kinds.iter().map(|kind| kind.name);
+    let kinds: Vec<_> = kinds.chain(plan.recover.then_some(recovery::NAME)).collect();
+    let planted = std::env::var(CHOSEN).map(|bug| format!("{CHOSEN}={bug} ")).unwrap_or_default();
     format!(
-        "scripts/faults --seconds {} --seed {} --nodes {} --clients {} --nemesis {}{}{}",
+        "{planted}scripts/faults --seconds {} --seed {} --nodes {} --clients {} --nemesis {}{}{}",
         plan.seconds,
         plan.seed,
         plan.nodes,
@@ -575,24 +626,6 @@ pub fn command_line(plan: &Plan) -> String {
         if plan.real { " --real" } else { "" },
         if plan.plain { " --plain" } else { "" }
     )
-}
-
-/// Writes `timeline.txt` beside the history: all faults and recoveries with their times, for human readers.
-pub fn write_timelines(history: &Path) -> Result<(), String> {
-    let read = History::read(history)?;
-    let faults = read.records.iter().filter_map(|record| match record {
-        Record::Fault { at, what } => Some((*at, what.clone())),
-        Record::Ended { at, node, code } => {
-            Some((*at, format!("node {node} exited on its own with status {code}")))
-        }
-        Record::Healed { at } => Some((*at, "all faults have ended".into())),
-        Record::Available { at } => Some((*at, "available".into())),
-        Record::Emptied { at } => Some((*at, "all allocations are released".into())),
-        _ => None,
-    });
-    let lines = faults.map(|(at, what)| format!("{:>9.3} s  {what}\n", at as f64 / 1e9));
-    let timeline = history.with_file_name("timeline.txt");
-    std::fs::write(timeline, lines.collect::<String>()).map_err(|e| e.to_string())
 }
 
 /// True if the cluster ends this allocation on its own. An allocation with neither a lease nor a liveness

@@ -19,6 +19,8 @@ use anyhow::Context as _;
 use itertools::Itertools as _;
 use rustix::process::{Pid, Signal, kill_process};
 
+/// The port on which every node listens for clients.
+pub const CLIENT_PORT: u16 = 7601;
 /// The port on which every node listens for other nodes.
 pub const PEER_PORT: u16 = 7701;
 /// How long the threads of a process may take to stop after SIGSTOP.
@@ -121,7 +123,7 @@ impl Node {
 
     /// The address for clients (gRPC).
     pub fn client(&self) -> String {
-        format!("{}:7601", self.address)
+        format!("{}:{CLIENT_PORT}", self.address)
     }
 
     /// The address for the other nodes.

@@ -41,6 +41,7 @@ mod checker;
 mod clients;
 mod cluster;
 mod entropy;
+#[allow(dead_code)] // the part for the report
 #[path = "../faults/history.rs"]
 mod history;
 mod hunt;

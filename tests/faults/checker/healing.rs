@@ -2,7 +2,7 @@
 //!
 //! - All nodes serve requests again within the limit in the header of the history.
 //! - After everything was released, no port and no GPU memory is held any more, and no request waits.
-//! - No node exits on its own during the whole run.
+//! - No node exits on its own during the whole run, and the run is not aborted.
 
 use portwarden_grpc::replay::Response;
 
@@ -28,6 +28,7 @@ pub fn check(history: &History) -> Vec<String> {
             Record::Ended { node, code, .. } => {
                 broken.push(format!("node {node} exited on its own, with exit status {code}"));
             }
+            Record::Aborted { why, .. } => broken.push(why.clone()),
             _ => {}
         }
     }

@@ -1,21 +1,9 @@
 //! Checks whether a recorded history is one that a correct cluster can produce.
 //!
 //! A history ([`crate::history`]) lists every request with its response and times, every watch message, and
-//! what the test did to the cluster. [`check`] applies nine independent rules to it and returns a
+//! what the test did to the cluster. [`check`] applies the independent rules of [`Rule::ALL`] to it and returns a
 //! [`Report`] of all violations. Each rule is a module, reads the whole history, and explains at its top
-//! how it decides:
-//!
-//! | rule | module | requirement |
-//! |---|---|---|
-//! | `Holding` | [`holding`] | two allocations never hold the same port, GPU memory or exclusive GPU at once |
-//! | `Linear` | [`replay`] | all responses equal those of the table module, in an order that real time allows |
-//! | `Growth` | [`growth`] | revisions and tokens only grow; a (name, token) pair identifies one grant |
-//! | `Whole` | [`whole`] | a grant has everything that the request asked for |
-//! | `Survival` | [`survival`] | acknowledged grants persist, released grants stay released, leases last |
-//! | `Queue` | [`queue`] | a request keeps its place, is granted once with its own token, and is gone after its cancellation |
-//! | `Watches` | [`watches`] | no watch skips or repeats a revision; all agree with each other and the table |
-//! | `Replicas` | [`replicas`] | all nodes have the same table at the same revision |
-//! | `Healing` | [`healing`] | after the last fault the cluster recovers in time, and released resources are free |
+//! how it decides. The module of `Linear` is [`replay`].
 //!
 //! The rules overlap on purpose. `Linear` implies most of the others if the history is complete, but it
 //! uses the table module as its model. The other rules need less: no complete history, no revisions, or no
@@ -28,6 +16,7 @@ pub mod inspect;
 mod queue;
 mod replay;
 mod replicas;
+mod serving;
 mod survival;
 #[cfg(test)]
 mod tests;
@@ -36,7 +25,7 @@ mod whole;
 
 use std::fmt;
 
-use crate::history::{End, History};
+use crate::history::{End, History, Record};
 
 /// The rule that a [`Violation`] breaks. Reports print these names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +38,55 @@ pub enum Rule {
     Queue,
     Watches,
     Replicas,
+    Serving,
     Healing,
+}
+
+impl Rule {
+    /// Each rule with its requirement.
+    pub const ALL: [(Rule, &str); 10] = [
+        (
+            Rule::Holding,
+            "two allocations never hold the same port, GPU memory or exclusive GPU at once",
+        ),
+        (
+            Rule::Linear,
+            "all responses equal those of the table module, in an order that real time allows",
+        ),
+        (Rule::Growth, "revisions and tokens only grow; a (name, token) pair identifies one grant"),
+        (Rule::Whole, "a grant has everything that the request asked for"),
+        (Rule::Survival, "acknowledged grants persist, released grants stay released, leases last"),
+        (
+            Rule::Queue,
+            "a request keeps its place, is granted once with its own token, and is gone after its cancellation",
+        ),
+        (
+            Rule::Watches,
+            "no watch skips or repeats a revision; all agree with each other and the table",
+        ),
+        (Rule::Replicas, "all nodes have the same table at the same revision"),
+        (
+            Rule::Serving,
+            "a healthy majority acknowledges writes while the leader is paused or cut off",
+        ),
+        (
+            Rule::Healing,
+            "after the last fault the cluster recovers in time, and released resources are free",
+        ),
+    ];
+
+    /// Whether the history has the kind of records that the rule needs.
+    pub fn applies_to(self, history: &History) -> bool {
+        let mut records = history.records.iter();
+        match self {
+            Rule::Linear => history.header.complete,
+            Rule::Queue => inspect::all_events(history).any(|event| event.waiting.is_some()),
+            Rule::Watches => !history.streams.is_empty(),
+            Rule::Replicas => records.any(|record| matches!(record, Record::Copy { .. })),
+            Rule::Serving => records.any(|record| matches!(record, Record::MustServe { .. })),
+            Rule::Holding | Rule::Growth | Rule::Whole | Rule::Survival | Rule::Healing => true,
+        }
+    }
 }
 
 /// A contradiction in a history: the rule that it breaks, and a description with the operations involved.
@@ -104,6 +141,7 @@ pub fn check(history: &History) -> Report {
         (Rule::Queue, queue::check(history)),
         (Rule::Watches, watches::check(history)),
         (Rule::Replicas, replicas::check(history)),
+        (Rule::Serving, serving::check(history)),
         (Rule::Healing, healing::check(history)),
     ] {
         report.add(rule, broken);

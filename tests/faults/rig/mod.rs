@@ -1,4 +1,4 @@
-//! The test cluster: each node, client and watcher has its own network namespace. The functions start,
+//! The test cluster: each node, client and watcher has its own host. The functions start,
 //! stop, pause and replace nodes.
 
 pub mod certificates;
@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use rustix::thread::{CapabilitySet, capabilities};
 
 use self::certificates::Certificates;
 use self::disk::Disk;
@@ -23,7 +24,7 @@ use crate::checker::inspect::ADMIN;
 use crate::history::{Record, Recorder};
 use crate::lossy_fs::Cut;
 use crate::real::Site;
-use crate::runner::{self, PEER_PORT};
+use crate::runner::{self, CLIENT_PORT, PEER_PORT};
 
 /// How long a node may take to stop after SIGTERM. A leader first transfers its leadership and answers
 /// requests in flight.
@@ -53,6 +54,14 @@ pub struct Node {
 
 /// The port of the proxy before the peer port.
 const PROXY_PORT: u16 = 7711;
+/// The ports at which clients and peers call a node.
+pub const NODE_PORTS: [u16; 3] = [CLIENT_PORT, PEER_PORT, PROXY_PORT];
+
+/// Whether this process may create networks and mount disks. In a container, user 0 often may not.
+pub fn has_root() -> bool {
+    let own = capabilities(None).expect("a process can read its own capabilities");
+    own.effective.contains(CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN)
+}
 
 /// All parts of a running test cluster. Rust drops the fields in this order, so the network goes last.
 pub struct Rig {
@@ -78,6 +87,8 @@ pub struct Options {
     pub plain: bool,
     /// Each node gets a proxy, so that faults can delay the traffic of peers.
     pub proxies: bool,
+    /// Each host gets a network namespace.
+    pub namespaces: bool,
 }
 
 impl Rig {
@@ -88,7 +99,7 @@ impl Rig {
         recorder: Arc<Recorder>,
         disk: impl Fn(u64, &Path) -> Result<Disk, String>,
     ) -> Result<Rig, String> {
-        let mut net = Net::create()?;
+        let mut net = if options.namespaces { Net::create()? } else { Net::loopback() };
         let hosts = (1..=options.nodes).map(|id| net.host(&format!("node{id}")));
         let hosts = hosts.collect::<Result<Vec<_>, _>>()?;
         let addresses: Vec<_> = hosts.iter().map(|host| host.address).collect();
@@ -170,12 +181,27 @@ impl Rig {
         Ok(())
     }
 
+    /// Starts a new cluster from the data of one dead node, at the same address, and verifies a worker.
+    pub fn recover(&mut self, at: usize, worker: &str) -> Result<(), String> {
+        let server = &mut self.nodes[at].server;
+        let old = std::mem::replace(&mut server.data_dir, self.dir.join("recovered"));
+        server.entry = ["--initial-cluster".into(), format!("{}={}", server.id, server.peer())];
+        let mut recover = Command::new(&self.binary);
+        recover.args(["recover", "--id", &server.id.to_string()]).args(&server.entry);
+        succeed(recover.arg("--from").arg(old).arg("--data-dir").arg(&server.data_dir))?;
+        self.start(at);
+        succeed(&mut self.cli(&["worker", "verify", worker, "--timeout", "60s"]))
+    }
+
     /// Prepares a command line call of an admin with the addresses of all nodes. The calling thread must be
     /// in the network of the run.
     pub fn cli(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
         command.args(["--endpoints", &self.endpoints().join(",")]);
         command.args(self.certificates.flags(ADMIN)).args(args);
+        // The command saves facts about its cluster, which do not belong in the cache of the user.
+        let cache = std::path::absolute(self.dir.join("cache")).expect("a path");
+        command.env("XDG_CACHE_HOME", cache);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         command
     }
@@ -189,6 +215,13 @@ impl Rig {
             Some((member["id"].as_u64()?, member["role"].as_str()?.to_string()))
         };
         members.as_array()?.iter().map(role).collect()
+    }
+
+    /// The index of the leader; `None` if the status names none, or one that does not run.
+    pub fn leader(&self) -> Option<usize> {
+        let status = self.cli(&["status", "-o", "json", "--timeout", "4s"]).output().ok()?;
+        let status: serde_json::Value = serde_json::from_slice(&status.stdout).ok()?;
+        self.running().into_iter().find(|at| status["leader"] == self.nodes[*at].server.id)
     }
 
     /// Kills a node with SIGKILL. With `cut`, its disk loses power too.
@@ -248,5 +281,13 @@ impl Rig {
     /// The number of nodes in a majority.
     pub fn majority(&self) -> usize {
         self.nodes.len() / 2 + 1
+    }
+}
+
+fn succeed(command: &mut Command) -> Result<(), String> {
+    match command.stderr(Stdio::piped()).output() {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr))),
+        Err(error) => Err(format!("{command:?}: {error}")),
     }
 }

@@ -164,7 +164,7 @@ impl Actor {
     }
 }
 
-fn release(held: &v1::Allocation) -> Request {
+pub fn release(held: &v1::Allocation) -> Request {
     let authority = Some(v1::release_request::Authority::Token(held.token));
     Request::Release(v1::ReleaseRequest {
         name: held.name.clone(),

@@ -290,6 +290,22 @@ fn allocate(name: &str) -> Request {
 // Invalid histories, by rule.
 
 #[test]
+fn rejects_healthy_majority_that_acknowledges_no_write() {
+    let mut s = Script::new();
+    s.worker("w", 40_009);
+    for name in ["a", "b"] {
+        s.now += 9_000 * MS;
+        s.grant(name);
+    }
+    s.records.push(Record::MustServe { from: 0, at: s.now });
+    s.assert_valid();
+    s.now += 9_000 * MS;
+    s.call(list()).expect("a read");
+    s.records.push(Record::MustServe { from: 0, at: s.now + 2_000 * MS });
+    assert!(s.assert_breaks(Rule::Serving).contains("no write for 11002 ms"));
+}
+
+#[test]
 fn rejects_port_held_twice() {
     let mut s = Script::without_start();
     s.record_call(allocate("a"), fake_response("a", "u", 5, 40_000));
