@@ -195,7 +195,7 @@ paths:
 
         Idempotent by name and uid: a retry returns the existing allocations, with `repeated_request` set. The same name
         with another uid, or with any other difference, is refused with NAME_TAKEN. A retry ignores
-        `priority` and `time_ms`, because Update can have changed them.
+        `priority` and `time_ms`, because Update can have changed them. After TakeOver, a retry is refused too.
 
         With `wait_lease`, a request that does not fit now joins the queue. The service Queue describes the next steps.
 
@@ -258,8 +258,8 @@ paths:
   /portwarden.v1.Allocator/Attach:
     post:
       description: |-
-        Moves an allocation to another lease, or detaches it from its lease. Refused while the allocation is LINGERING:
-        confirm it first, with the new lease. Idempotent by name and token.
+        Puts the caller's own allocation on a lease, or detaches it from its lease. The token stays the same. Refused while
+        the allocation is on another lease (LEASED), or LINGERING. Idempotent by name and token.
 
         Role: `scheduler`.
       operationId: Allocator_Attach
@@ -278,6 +278,40 @@ paths:
             application/json:
               schema:
                 $ref: '#/components/schemas/AttachResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/TakeOver:
+    post:
+      description: |-
+        Makes the caller the holder of an allocation, for example after another replica of the scheduler has died. The
+        allocation moves to the caller's lease and gets a new token, and its instance keeps running. From then on, calls
+        with an earlier token fail with TAKEN_OVER. So of several callers with the same token, only one succeeds.
+
+        An allocation that lingers because its lease has ended returns to its former phase. FAILED_PRECONDITION if it lingers
+        for another reason (LINGERING), or if it is on another lease and `force` is false (LEASED).
+
+        Idempotent by name, token and lease.
+
+        Role: `scheduler`.
+      operationId: Allocator_TakeOver
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/TakeOverRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/TakeOverResponse'
           description: The call has succeeded.
         default:
           $ref: '#/components/responses/Failure'
@@ -645,7 +679,7 @@ paths:
       description: |-
         Withdraws a request in every state: removes it from the queue, or releases its allocations if it was granted
         meanwhile. Call it only if no instance of the request runs. The cluster never grants these uids afterwards, even if
-        the Allocate arrives later. Idempotent.
+        the Allocate arrives later. An allocation that was taken over stays. Idempotent.
 
         Role: `scheduler`.
       operationId: Queue_Cancel
@@ -2010,6 +2044,9 @@ components:
       - timeMs
       - priority
       - notice
+      - slot
+      - workerLost
+      - firstToken
       properties:
         name:
           type: string
@@ -2037,9 +2074,8 @@ components:
           pattern: ^[0-9]+$
           type: string
           description: |-
-            The fencing token: the revision at which the allocation was granted. It stays the same for the whole life of the
-            allocation, and a later allocation of the same name has a higher one. Confirm, Attach, Release and ReportConflict
-            need it.
+            The fencing token: the revision of the grant, or of the last TakeOver. So each later holder of the same name has a
+            higher one. Confirm, Attach, Release and ReportConflict need it.
         version:
           format: uint64
           pattern: ^[0-9]+$
@@ -2140,6 +2176,17 @@ components:
         notice:
           type: string
           description: 'A warning for the holder, as a sentence for people, for example that a request waits for its idle GPUs. Empty: none.'
+        slot:
+          type: string
+          description: 'The slot of the claim. Empty: none.'
+        workerLost:
+          type: boolean
+          description: 'The worker is LOST, so `phase` may be outdated: the instance may have died with its machine, or may still run.'
+        firstToken:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The token of the grant. It differs from `token` after TakeOver.
     AttachRequest:
       type: object
       additionalProperties: false
@@ -2479,6 +2526,15 @@ components:
 
             Without that role, a caller gets more than with an ordinary claim only if the worker's agent sees that the instance
             uses it. A Unix user must also own the process. The call fails with NOT_READY until the agent has reported.
+        slot:
+          type: string
+          description: |-
+            The slot that the instance fills, such as `qwen-3` for the fourth server of a model. Replicas of a scheduler use
+            slots to start exactly one replacement while the old allocation keeps its ports and GPUs. `name` must begin with the
+            slot, and should be new for each start. A claim with a slot cannot wait in the queue. Empty: no slot.
+
+            An allocation fills its slot until it ends, is asked to end, or has `worker_lost`. Until then, other claims for the
+            slot fail with NAME_TAKEN. A grant that replaces an allocation on a LOST worker also asks that one to end.
     ClaimExplanation:
       type: object
       description: Explains the placement of one claim, after the earlier claims of the request were placed.
@@ -2550,7 +2606,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: 'Attach the allocation to this lease. 0: keep the current lease, if any.'
+          description: 'Attach the allocation to this lease, as Attach does. 0: keep the current lease, if any.'
     ConfirmResponse:
       type: object
       required:
@@ -3266,6 +3322,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+          description: The `first_token` of the allocation.
         owner:
           type: string
         grantedBy:
@@ -5140,6 +5197,40 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+    TakeOverRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The current token of the allocation, from Get, List or Watch.
+        lease:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The lease of the new holder. It must not be 0.
+        force:
+          type: boolean
+          description: |-
+            Take the allocation even from a lease that has not ended. Equal replicas must not set this, or they would take the
+            same allocations from each other for ever.
+    TakeOverResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        allocation:
+          allOf:
+          - $ref: '#/components/schemas/Allocation'
+          description: The allocation with its new token.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
     UpdateAllocationRequest:
       type: object
       additionalProperties: false
@@ -5305,10 +5396,10 @@ components:
           description: |-
             The kind of the change. Clients must ignore unknown kinds.
 
-            - Allocations: allocated, confirmed, swapped (a port was replaced), attached, seen_open (the agent has seen a
-              port of an allocation without a handle in use), stopping (its instance was asked to end), overdue (it has not
-              ended in time), loopback (its `loopback_ports` have changed), updated (its time limit, priority or `notice` has
-              changed), lingering, released, reclaimed.
+            - Allocations: allocated, confirmed, swapped (a port was replaced), attached, taken_over, seen_open (the agent has
+              seen a port of an allocation without a handle in use), stopping (its instance was asked to end), overdue (it has
+              not ended in time), loopback (its `loopback_ports` have changed), updated (its time limit, priority, `notice` or
+              `worker_lost` has changed), lingering, released, reclaimed.
             - The queue: queued, dequeued (`reason` is "granted" or the cause of its end), queue_changed (it has a reservation,
               or exceeds a quota, or no longer does, or its rank or time limit has changed), cancelled (`reason` has a name that
               was not in the queue), quota (`reason` has the owner). A grant from the queue is also `allocated`.

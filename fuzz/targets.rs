@@ -81,6 +81,7 @@ fn next_request(bytes: &[u8]) -> Option<(Option<Request>, &[u8])> {
         Await: AwaitRequest,
         ListQueue: ListQueueRequest,
         UpdateAllocation: UpdateAllocationRequest,
+        TakeOver: TakeOverRequest,
     };
     Some((request, rest))
 }

@@ -225,7 +225,7 @@ async fn register(number: u32, client: &Client) -> anyhow::Result<v1::ReportRequ
     let gpus = Some(v1::GpuRequest { count: 1, share, ..Default::default() });
     let instance =
         |i| v1::Claim { gpus: gpus.clone(), ..claim(&format!("{worker}-{i}"), &worker, 1) };
-    let instances = client.allocate((0..INSTANCES).map(instance).collect()).await?.allocations;
+    let instances = client.allocate((0..INSTANCES).map(instance)).await?.allocations;
 
     let gpus = (0..GPUS).map(|index| v1::GpuInUse { index, ..Default::default() }).collect();
     let run = client.new_uid();

@@ -19,7 +19,7 @@ impl IdlePeriods {
     pub fn count(&mut self, gpus: &mut [v1::GpuInUse], view: &WorkerView, now: Instant) {
         let mut before = std::mem::take(&mut self.0);
         for gpu in gpus.iter_mut().filter(|gpu| gpu.utilization_percent == Some(0)) {
-            let newest = view.holders_of(gpu.index).map(|held| held.token).max().unwrap_or(0);
+            let newest = view.holders_of(gpu.index).map(|held| held.first_token).max().unwrap_or(0);
             let period = before.remove(&gpu.index).filter(|(_, revision)| newest <= *revision);
             let (since, revision) = period.unwrap_or((now, view.revision));
             gpu.idle_ms = portwarden_proto::ms(now - since);
@@ -50,9 +50,12 @@ mod tests {
             (Some(0), 8, 0),
             (Some(0), 8, 1),
         ];
-        for (second, (utilization_percent, token, idle)) in (0..).zip(samples) {
-            let held =
-                v1::Allocation { token, gpus: vec![Default::default()], ..Default::default() };
+        for (second, (utilization_percent, first_token, idle)) in (0..).zip(samples) {
+            let held = v1::Allocation {
+                first_token,
+                gpus: vec![Default::default()],
+                ..Default::default()
+            };
             let allocations = [("a".to_string(), held.into())].into();
             let view = WorkerView { revision: second + 1, allocations, ..Default::default() };
             let mut gpus = [v1::GpuInUse { utilization_percent, ..Default::default() }];

@@ -91,7 +91,10 @@ impl SeenOpen {
     /// have none now.
     fn newly_closed(&mut self, view: &WorkerView, in_use: &BTreeMap<u16, PortUse>) -> Vec<String> {
         let ports = |allocation: &v1::Allocation| -> Vec<(u64, u16)> {
-            port_numbers(allocation).into_iter().map(|number| (allocation.token, number)).collect()
+            port_numbers(allocation)
+                .into_iter()
+                .map(|number| (allocation.first_token, number))
+                .collect()
         };
         let held: BTreeSet<_> = view.held().flat_map(ports).collect();
         self.0.retain(|port| held.contains(port));
@@ -386,6 +389,7 @@ mod tests {
         let allocation = v1::Allocation {
             name: name.into(),
             token: 7,
+            first_token: 7,
             phase: phase.into(),
             ports: ports.iter().map(port).collect(),
             liveness: (pid != 0).then_some(liveness),
@@ -477,7 +481,12 @@ mod tests {
         let seen = Seen { alive: vec![Some(false); 2], instances, ..Seen::default() };
         let alive: Vec<_> = report_of(&view, &seen).handles.iter().map(|h| h.alive).collect();
         assert_eq!(alive, [true, false]);
-        let mut restored = view;
+        let mut taken_over = view;
+        Arc::make_mut(taken_over.allocations.get_mut("a").unwrap()).token += 5;
+        assert!(report_of(&taken_over, &seen).handles[0].alive, "the process has the first token");
+        let mut restored = taken_over;
+        Arc::make_mut(restored.allocations.get_mut("a").unwrap()).first_token +=
+            portwarden_table::RESTORE_GAP;
         restored
             .allocations
             .values_mut()
@@ -657,7 +666,7 @@ mod tests {
         assert_eq!(seen_open.newly_closed(&view, &BTreeMap::new()), ["a"]);
         assert_eq!(seen_open.newly_closed(&view, &open(20001)), [""; 0]);
         // Another grant of the name has another token.
-        Arc::make_mut(view.allocations.get_mut("a").unwrap()).token += 1;
+        Arc::make_mut(view.allocations.get_mut("a").unwrap()).first_token += 1;
         assert_eq!(seen_open.newly_closed(&view, &BTreeMap::new()), [""; 0]);
     }
 

@@ -1,6 +1,7 @@
-//! `portwarden attach`: moves an allocation to another lease, or detaches it from its lease.
+//! `portwarden attach`: puts an allocation on a lease, takes it over from another one, or detaches it.
 
 use clap::ArgGroup;
+use portwarden_proto::v1;
 
 use super::error::fenced_by;
 use super::globals::Globals;
@@ -13,9 +14,11 @@ use super::{output, parse};
   portwarden attach qwen-0 --token 7 --lease 12
   # Without a lease, the allocation lasts until it is released
   portwarden attach qwen-0 --token 7 --detach
+  # Become the holder of a running instance, for example after a restart
+  portwarden attach qwen-0 --token 7 --lease 13 --take-over
 
-After a restart, a scheduler can move its allocations to a new lease, so that
-the instances keep their ports."
+A takeover prints a new fencing token. The former holder can then no longer
+change or release the allocation, even if its lease has not ended."
 )]
 pub struct Args {
     #[command(flatten)]
@@ -26,12 +29,20 @@ pub struct Args {
     /// Detach the allocation from its lease
     #[arg(long)]
     detach: bool,
+    /// Take the allocation from its holder; it gets a new fencing token
+    #[arg(long, conflicts_with_all = ["detach", "version"])]
+    take_over: bool,
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let Args { holder: parse::Holder { name, token, version }, lease, detach: _ } = args;
+    let Args { holder: parse::Holder { name, token, version }, lease, take_over, detach: _ } = args;
     let client = globals.client()?;
-    let response =
-        client.attach(&name, token, version, lease.unwrap_or(0)).await.map_err(fenced_by(token))?;
-    output::print_grant(globals.output, &response.allocation.unwrap_or_default())
+    let lease = lease.unwrap_or(0);
+    let moved = if take_over {
+        client.take_over_with(v1::TakeOverRequest { name, token, lease, force: true }).await
+    } else {
+        let attached = client.attach(&name, token, version, lease).await;
+        attached.map(|response| response.allocation.unwrap_or_default())
+    };
+    output::print_grant(globals.output, &moved.map_err(fenced_by(token))?)
 }

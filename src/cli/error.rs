@@ -312,6 +312,9 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
             Some(Precondition::Lingering) => {
                 "its owner can confirm it again; an operator can use `portwarden release NAME --force`"
             }
+            Some(Precondition::Leased) => {
+                "`portwarden attach --take-over` takes it from its holder"
+            }
             Some(Precondition::PortNotFree) => "`portwarden worker get NAME` shows its ports",
             Some(Precondition::Bootstrapped) => CREATE_ADMIN,
             _ => return None,

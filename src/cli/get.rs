@@ -43,6 +43,7 @@ fn text(allocation: &v1::Allocation, has_uid: bool) -> String {
         _ => String::new(),
     };
     output::allocations([allocation])
+        .column(Wide, "SLOT", |a| &a.slot)
         .column(Wide, "TIME LIMIT", |a| output::time_limit(a.time_ms))
         .column(Wide, "PRIORITY", |a| a.priority)
         .column(Wide, "GRANTED BY", |a| &a.granted_by)

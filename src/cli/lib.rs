@@ -215,7 +215,7 @@ commands! {
         /// Manage leases, which release allocations when they expire
         #[command(subcommand)]
         Lease: lease,
-        /// Move an allocation to another lease
+        /// Put an allocation on a lease, or take it over
         Attach: attach,
         /// Stream the changes of allocations, workers and leases
         Watch: watch,

@@ -136,6 +136,8 @@ json_objects! {
         time_ms: NonZero::new(a.time_ms),
         remaining_ms,
         notice: non_empty(&a.notice),
+        slot: non_empty(&a.slot),
+        worker_lost,
     }
 
     Stop(s: v1::Stop) {
@@ -270,7 +272,8 @@ fn allocation_note(a: &v1::Allocation) -> String {
     let stop = a.stop.as_ref().map(|stop| format!("{stop} ({} ago)", since(stop.at_ms)));
     let notice = non_empty(&a.notice).filter(|_| stop.is_none()).map(String::from);
     let preemptible = a.preemptible.then(|| "preemptible".into());
-    [phase, stop, notice, preemptible].into_iter().flatten().join("; ")
+    let lost = a.worker_lost.then(|| "its worker is LOST".into());
+    [lost, phase, stop, notice, preemptible].into_iter().flatten().join("; ")
 }
 
 pub fn labels_text(labels: &BTreeMap<String, String>) -> String {
@@ -303,7 +306,8 @@ pub fn since(ms: u64) -> String {
 pub fn allocation_line(a: &v1::Allocation) -> String {
     let held = [ports_text(&a.ports), gpus_text(&a.gpus)];
     let held = held.into_iter().filter(|text| !text.is_empty()).join(" ");
-    format!("{} on {}: {held}, token {}", a.phase().as_str_name(), a.worker, a.token)
+    let lost = if a.worker_lost { " (LOST)" } else { "" };
+    format!("{} on {}{lost}: {held}, token {}", a.phase().as_str_name(), a.worker, a.token)
 }
 
 /// Formats Unix time in milliseconds, as `2026-11-25T06:20:00Z`.

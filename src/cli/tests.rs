@@ -111,6 +111,7 @@ fn documented_command_lines_parse() {
         "confirm a --token 7 --container 0123456789ab",
         "attach a --token 7 --version 8 --lease 9",
         "attach a --token 7 --detach",
+        "attach a --token 7 --lease 9 --take-over",
         "watch --from-revision 7 --worker w --selector k=v --prefix a",
         "lease grant --ttl 30s",
         "lease get 7",
@@ -503,6 +504,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("attach a --token 1 --lease 0", "1.."),
         ("status --members", "--check"),
         ("attach a --token 1 --lease 1 --detach", "--detach"),
+        ("attach a --token 1 --detach --take-over", "--take-over"),
         ("lease grant", "--ttl"),
         ("lease grant --ttl 500ms", "1s to 24h"),
         ("lease get 0", "1.."),
@@ -720,6 +722,7 @@ fn json_of_an_allocation_has_the_documented_fields() {
         "reason": "shown to people", "liveness": null, "granted_at_ms": 0, "granted_by": "alice",
         "changed_at_ms": 0, "changed_by": null, "confirm_within_ms": 0, "program": null, "stop": null, "preemptible": false, "swaps": 1,
         "memory_bytes": 0, "priority": 0, "time_ms": null, "remaining_ms": null, "notice": null,
+        "slot": null, "worker_lost": false,
     });
     assert_eq!(shown, expected);
 }

@@ -25,11 +25,13 @@ use super::{output, parse, queue};
 Each change is printed once and in order, even if nodes stop and start
 meanwhile.
 
-Types: allocated, confirmed, swapped, attached, seen_open, loopback, stopping,
-overdue, updated, lingering, released, reclaimed, queued, queue_changed,
-dequeued, cancelled, quota, worker, worker_removed, lease_granted, lease_ended,
-feature_level, sizing, token_created, token_revoked, certificates_recorded,
-certificates_revoked. With a filter, only changes of allocations are printed.
+Types: allocated, confirmed, swapped, attached, taken_over, seen_open, loopback,
+stopping, overdue, updated, lingering, released, reclaimed, queued,
+queue_changed, dequeued, cancelled, quota, worker, worker_removed,
+lease_granted, lease_ended, feature_level, sizing, token_created, token_revoked,
+certificates_recorded, certificates_revoked.
+
+With a filter, only changes of allocations are printed.
 --worker also prints the changes of that worker.
 
 Each node keeps the newest 100 000 changes in memory. After a restart it has

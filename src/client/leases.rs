@@ -47,7 +47,7 @@ impl Client {
         .await
     }
 
-    /// Moves an allocation to another lease. A `lease` of 0 detaches it from its lease.
+    /// Puts the caller's own allocation on a lease, or with 0 detaches it. [`Client::take_over_with`] moves it between leases.
     ///
     /// A `version` of 0 accepts any version of the allocation.
     pub async fn attach(

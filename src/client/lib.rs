@@ -3,33 +3,23 @@
 //! ```no_run
 //! use std::time::Duration;
 //!
-//! use portwarden_client::{Client, Keeper, Options};
-//! use portwarden_client::v1;
+//! use portwarden_client::{Claim, Client, Gpus, Options};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let endpoints = vec!["10.0.0.1:7601".to_string(), "10.0.0.2:7601".to_string()];
 //! let client = Client::connect(endpoints, Options::default())?;
 //!
-//! // The keeper renews the lease in the background until `lease` is dropped.
-//! let keeper = Keeper::start(client.clone());
-//! let lease = keeper.grant(Duration::from_secs(30)).await?;
+//! // The client renews the lease in the background. It expires 30 s after this process has died.
+//! let claim = Claim::new("llama-0").worker("gpu1").port("http").gpus(Gpus::count(1));
+//! let mut held = client.hold(claim, Duration::from_secs(30)).await?;
 //!
-//! // Two ports of the first range of worker `gpu1`.
-//! let ports = Some(v1::port_request::Ports::Count(2));
-//! let claim = v1::Claim {
-//!     name: "llama-0".into(),
-//!     placement: Some(v1::claim::Placement::Worker("gpu1".into())),
-//!     ports: vec![v1::PortRequest { ports, ..Default::default() }],
-//!     lease: lease.id(),
-//!     ..Default::default()
-//! };
-//! let allocation = client.allocate(vec![claim]).await?.allocations.remove(0);
+//! // Start the instance on this port, then confirm that it runs.
+//! let port = held.allocation().port("http");
+//! held.confirm().await?;
 //!
-//! // Start the instance on `allocation.ports`, then confirm that it runs.
-//! client.confirm(&allocation).await?;
-//!
-//! // After the instance has ended:
-//! client.release(&allocation.name, allocation.token).await?;
+//! // End the instance when the cluster asks for that, and then release the allocation.
+//! held.wait_for_ending().await?;
+//! held.release().await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -69,6 +59,15 @@
 //! is wrong, because a wrong token never becomes valid again. A wrong version is not conclusive,
 //! because the uncertain attempt may itself have changed the version.
 //!
+//! # Timeouts and cancellation
+//!
+//! `client.with_timeout(time).allocate(…)` gives one call its own timeout. Dropping a future cancels its call, whose
+//! outcome is then unknown.
+//!
+//! If `allocate`, `ensure` or `hold` ends in either way without a result, and no claim has a uid, the client withdraws the
+//! request in the background. So a retry with the same claims works. If the process exits before, a grant ends with its
+//! lease or its confirm deadline.
+//!
 //! # Many calls
 //!
 //! Concurrent calls of a client and its clones share requests automatically. So use one client for all tasks, and start
@@ -77,6 +76,7 @@
 //! # Longer-lived parts
 //!
 //! - [`Keeper`] keeps leases alive.
+//! - [`Client::ensure`] and [`Client::take_over`] let replicas of a scheduler share their instances.
 //! - [`Keeper::wait_for`] waits in the queue until a request is granted.
 //! - [`Client::watch`] returns every change of the table, in order and without gaps.
 //! - [`Client::follow`] maintains a local copy of the allocations.
@@ -87,17 +87,20 @@ mod backup;
 mod batch;
 mod batch_state;
 mod call;
+mod claim;
 mod conflicts;
 mod discovery;
 mod endpoints;
 mod error;
 mod follow;
 mod history;
+mod hold;
 mod keeper;
 mod leases;
 mod queue;
 mod release;
 mod replaced;
+mod replicas;
 mod rotation;
 mod saved_members;
 mod stop;
@@ -108,7 +111,9 @@ mod tests;
 mod tokens;
 mod waiter;
 mod watch;
+mod withdrawal;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -116,25 +121,30 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use portwarden_proto::methods;
+pub use portwarden_proto::v1::Policy;
 pub use portwarden_proto::{Reason, v1};
 use portwarden_runtime::guard;
 use portwarden_transport::coalesce::{channel_to, unix_channel};
 pub use portwarden_transport::tls::{ClientTls, TlsError};
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
+use scopeguard::ScopeGuard;
 use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 pub use self::backup::{BackupError, BackupSummary};
 use self::batch::Command;
+pub use self::claim::{Claim, Gpus, Ports};
 pub use self::conflicts::{NoPortLeft, StartAttempt, StartError};
 use self::endpoints::{Connect, Endpoints};
 pub use self::error::{ClientError, Refused, Result};
 pub use self::follow::{Filter, Follow, FollowUpdate};
 pub use self::history::HistoryResult;
+pub use self::hold::{Ending, Held};
 pub use self::keeper::{Clock, Holding, Keeper, LeaseStatus};
 use self::replaced::ReplacedClusters;
+pub use self::replicas::Ensured;
 use self::saved_members::SavedMembers;
 pub use self::tokens::{TOKEN_PREFIX, TokenFile, TokenFileError, read_token};
 pub use self::waiter::{Progress, WaitError, Waiter};
@@ -150,6 +160,8 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const SHORTEST_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a listing starts over because the node no longer keeps its revision.
 const LIST_RESTARTS_MAX: usize = 8;
+/// The name of an instance in a slot ends with this many characters of its uid.
+const NAME_SUFFIX_CHARS: usize = 8;
 
 /// Timeouts and intervals of a [`Client`]. The default is 10 s for a call, 3 s for one attempt.
 #[derive(Debug, Clone)]
@@ -169,7 +181,7 @@ pub struct Options {
     /// another cluster may run next time.
     pub saves_members: bool,
     /// Seed of the random numbers for uids, request ids and jitter. `None` takes it from the
-    /// operating system; tests set it to get the same numbers in each run.
+    /// operating system; tests set it to get the same numbers in each run. Two clients of one cluster need different seeds.
     pub seed: Option<u64>,
     /// Connects with TLS. `None` connects without it.
     pub tls: Option<ClientTls>,
@@ -221,6 +233,8 @@ struct Shared {
     rng: Mutex<StdRng>,
     /// The newest revision in any response; 0 before the first response.
     revision: AtomicU64,
+    /// The claims whose withdrawal the cluster has not acknowledged yet, by their slot or name.
+    withdrawals: Mutex<BTreeMap<String, Vec<v1::ClaimId>>>,
 }
 
 /// All pages of a listing, taken at one revision of the table.
@@ -321,6 +335,7 @@ impl Client {
             combines_calls: options.combines_calls,
             rng: Mutex::new(rng),
             revision: AtomicU64::new(0),
+            withdrawals: Default::default(),
         };
         Ok(Client { shared: Arc::new(shared), timeout: options.timeout, fails_fast: false })
     }
@@ -368,6 +383,11 @@ impl Client {
         Client { timeout, ..self.clone() }
     }
 
+    /// Returns a client for the next step of a call that ends at `deadline`.
+    fn until(&self, deadline: Instant) -> Self {
+        self.with_timeout(deadline.saturating_duration_since(Instant::now()))
+    }
+
     /// Returns a client that shares these connections, and does not wait for a cluster that is not
     /// there.
     ///
@@ -399,7 +419,11 @@ impl Client {
     ///
     /// Common reasons of a refusal ([`ClientError::reason`]) are [`Reason::Capacity`],
     /// [`Reason::PortsClosing`] and [`Reason::NameTaken`].
-    pub async fn allocate(&self, claims: Vec<v1::Claim>) -> Result<v1::AllocateResponse> {
+    pub async fn allocate(
+        &self,
+        claims: impl IntoIterator<Item = impl Into<v1::Claim>>,
+    ) -> Result<v1::AllocateResponse> {
+        let claims = claims.into_iter().map(Into::into).collect();
         self.submit(v1::AllocateRequest { claims, ..Default::default() }).await
     }
 
@@ -410,17 +434,36 @@ impl Client {
             return self.call(methods::DRY_RUN, request).await;
         }
         let deadline = Instant::now() + self.timeout;
-        let client = || self.with_timeout(deadline.saturating_duration_since(Instant::now()));
-        let chosen = client().choose_uids(&mut request.claims).await?;
-        let renewable = chosen.then(|| request.clone());
-        let mut answer = client().call_command(methods::ALLOCATE, Command::Allocate(request)).await;
-        if let Some(mut request) = renewable
+        self.finish_withdrawals(&request.claims).await?;
+        let chosen = self.until(deadline).choose_uids(&mut request.claims).await?;
+        let mut answer = self.until(deadline).send_claims(&request, chosen).await;
+        if chosen
             && let Err(ClientError::Refused(refused)) = &answer
             && self.renew_uids(&mut request.claims, refused)
         {
-            answer = client().call_command(methods::ALLOCATE, Command::Allocate(request)).await;
+            answer = self.until(deadline).send_claims(&request, chosen).await;
         }
         self.record_revision(answer.as_ref().map_or(0, |answer| answer.revision));
+        answer
+    }
+
+    /// Sends a request. If only this client has its uids, it withdraws the request unless the caller receives the outcome.
+    async fn send_claims(
+        &self,
+        request: &v1::AllocateRequest,
+        has_chosen_uids: bool,
+    ) -> Result<v1::AllocateResponse> {
+        // An adopted instance already runs, so it needs its grant.
+        let adopts = request.claims.iter().any(|claim| claim.adopt.is_some());
+        let withdrawal = scopeguard::guard(&request.claims, |claims| {
+            if has_chosen_uids && !adopts {
+                self.withdraw(claims);
+            }
+        });
+        let answer = self.call_command(methods::ALLOCATE, Command::Allocate(request.clone())).await;
+        if !matches!(answer, Err(ClientError::OutcomeUnknown { .. })) {
+            ScopeGuard::into_inner(withdrawal);
+        }
         answer
     }
 
@@ -485,11 +528,14 @@ impl Client {
         self.call(methods::EXPLAIN, v1::ExplainRequest { claims, read }).await
     }
 
-    /// Sets a new uid and this revision in each claim without a uid.
+    /// Sets a new uid and this revision in each claim without a uid. A claim that has only a slot also gets a name.
     fn give_uids(&self, claims: &mut [v1::Claim], known: u64) {
         for claim in claims.iter_mut().filter(|claim| claim.uid.is_empty()) {
             claim.uid = self.new_uid();
             claim.known_revision = known;
+            if claim.name.is_empty() && !claim.slot.is_empty() {
+                claim.name = format!("{}.{}", claim.slot, &claim.uid[..NAME_SUFFIX_CHARS]);
+            }
         }
     }
 
@@ -511,8 +557,7 @@ impl Client {
             let token = *token;
             let lease = *lease;
             let request = v1::ConfirmRequest { name, token, version, lease, liveness };
-            let left = deadline.saturating_duration_since(Instant::now());
-            let client = self.with_timeout(left);
+            let client = self.until(deadline);
             let command = Command::Confirm(request);
             async move { client.call_after(methods::CONFIRM, command, uncertain).await }
         };
@@ -525,9 +570,8 @@ impl Client {
             ClientError::OutcomeUnknown { why } => Some(why.clone()),
             _ => None,
         };
-        let left = deadline.saturating_duration_since(Instant::now());
         let Ok(v1::GetResponse { allocation: Some(found), revision, .. }) =
-            self.with_timeout(left).get(name, None).await
+            self.until(deadline).get(name, None).await
         else {
             return Err(failed);
         };
@@ -542,7 +586,7 @@ impl Client {
     }
 
     /// Confirms an allocation with full control over the request: a liveness handle for the agent,
-    /// or another lease.
+    /// or a new lease after the last one has ended.
     ///
     /// A `version` of 0 accepts any version. A lingering allocation becomes `BOUND` again, without
     /// a lease if the request names none.

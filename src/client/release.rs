@@ -26,6 +26,18 @@ impl Client {
         })
         .await
     }
+
+    /// Gives an allocation up although its instance may still run. On a worker with an agent, it keeps its GPUs until the
+    /// agent has seen them unused.
+    pub async fn release_may_run(&self, held: &v1::Allocation) -> Result<v1::ReleaseResponse> {
+        self.release_with(v1::ReleaseRequest {
+            name: held.name.clone(),
+            authority: Some(v1::release_request::Authority::Token(held.token)),
+            may_run: true,
+            ..Default::default()
+        })
+        .await
+    }
 }
 
 /// In another pid namespace than that of the host, a live process can seem not to exist.

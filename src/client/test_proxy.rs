@@ -41,6 +41,8 @@ pub struct Proxy {
     pub writes: Mutex<usize>,
     /// The number of requests with at least one read, after their delay.
     pub reads: Mutex<usize>,
+    /// The node applies this many writes, but their responses never arrive.
+    pub lost_responses: Mutex<usize>,
     /// The proxy denies this many batches as a whole.
     pub batch_denials: Mutex<usize>,
 }
@@ -55,6 +57,7 @@ impl Proxy {
             members: Mutex::default(),
             writes: Mutex::default(),
             reads: Mutex::default(),
+            lost_responses: Mutex::default(),
             batch_denials: Mutex::default(),
         })
     }
@@ -95,10 +98,17 @@ impl Proxy {
             return self.relay_batch(v1::BatchRequest::decode(request).unwrap()).await;
         }
         *self.reads.lock().unwrap() += usize::from(!method.writes());
-        match self.next_failure(method) {
-            Some(status) => Err(status),
-            None => self.forward(method, request).await,
+        if let Some(status) = self.next_failure(method) {
+            return Err(status);
         }
+        let responses = self.forward(method, request).await;
+        if method.writes()
+            && let left @ 1.. = &mut *self.lost_responses.lock().unwrap()
+        {
+            *left -= 1;
+            return Ok(stream::pending().boxed());
+        }
+        responses
     }
 
     /// Forwards the commands that do not fail, and merges their results with the errors of the others.

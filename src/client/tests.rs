@@ -1,6 +1,8 @@
 //! Tests of the client against nodes that serve, endpoints without a listener, and endpoints that
 //! accept connections and never answer.
 
+mod replicas;
+
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;

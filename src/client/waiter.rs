@@ -170,6 +170,7 @@ impl Waiter {
             let lease = self.keeper.grant(WAITING_LEASE_TTL).await?;
             self.request.wait_lease = self.lease.insert(lease).id();
         }
+        self.client.finish_withdrawals(&self.request.claims).await?;
         self.client.choose_uids(&mut self.request.claims).await?;
         let before = replace(&mut self.stage, Stage::Sent);
         let response = match self.client.call(methods::ALLOCATE, self.request.clone()).await {
@@ -257,9 +258,14 @@ impl Waiter {
         self.request.claims.iter().map(v1::ClaimId::from).collect()
     }
 
+    /// Ends the wait. Returns true if the cluster may have a request or a grant that the caller has not received.
+    fn close(&mut self) -> bool {
+        !matches!(replace(&mut self.stage, Stage::New), Stage::New | Stage::Granted)
+    }
+
     /// Returns a future that cancels the request, unless its grant was returned, and revokes the waiter's own lease.
     fn withdrawal(&mut self) -> impl Future<Output = Result<()>> + use<> {
-        let is_open = !matches!(replace(&mut self.stage, Stage::New), Stage::New | Stage::Granted);
+        let is_open = self.close();
         let client = self.client.clone();
         let claims = self.claim_ids();
         let lease = self.lease.take();
@@ -278,6 +284,9 @@ impl Waiter {
 impl Drop for Waiter {
     fn drop(&mut self) {
         // If this fails, the request ends with its waiting lease, and an unconfirmed grant expires.
+        if self.close() {
+            self.client.withdraw(&self.request.claims);
+        }
         let withdrawal = self.withdrawal();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(withdrawal);

@@ -92,6 +92,7 @@ pub fn refusal(refusal: Refusal) -> Status {
         }
         Refusal::NoLease(id) => not_found("lease", &id.to_string()),
         Refusal::NameTaken { holder, difference, .. } => name_taken(&text, holder, difference),
+        Refusal::SlotFilled { occupant, .. } => name_taken(&text, occupant, "occupant"),
         Refusal::IdentityTaken { what, value, owner } => {
             let mut details = ErrorDetails::with_resource_info(*what, value, owner.as_str(), &text);
             details.set_error_info(
@@ -121,6 +122,16 @@ pub fn refusal(refusal: Refusal) -> Status {
             Status::with_error_details(Code::AlreadyExists, text, details)
         }
         Refusal::WrongToken { name, .. } => precondition(Precondition::Token, name.as_str()),
+        Refusal::TakenOver { name, .. } => {
+            let mut details = ErrorDetails::with_precondition_failure_violation(
+                Precondition::Token,
+                name.as_str(),
+                &text,
+            );
+            details.set_error_info(Reason::TakenOver, DOMAIN, HashMap::new());
+            Status::with_error_details(Code::FailedPrecondition, text, details)
+        }
+        Refusal::Leased { name, .. } => precondition(Precondition::Leased, name.as_str()),
         Refusal::WrongVersion { name, .. } => precondition(Precondition::Version, name.as_str()),
         Refusal::PortNotHeld { name, .. } => precondition(Precondition::PortNotHeld, name.as_str()),
         Refusal::WorkerNotReady { worker, .. } => {
@@ -220,6 +231,7 @@ fn name_taken(text: &str, holder: &Allocation, difference: &str) -> Status {
         text,
     );
     let facts = metadata([
+        ("name", holder.name().to_string()),
         ("worker", holder.worker.to_string()),
         ("uid", holder.claim.uid.to_string()),
         ("token", holder.token.to_string()),

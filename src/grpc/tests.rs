@@ -357,7 +357,7 @@ fn name_taken_reports_holder_and_difference() {
 
 #[test]
 fn each_difference_has_the_name_of_its_enum_value() {
-    let differences = (1i32..).map_while(|number| Difference::try_from(number).ok());
+    let differences = (1i32..100).filter_map(|number| Difference::try_from(number).ok());
     for difference in differences {
         let mut claims = vec![claim("a")];
         let changed = &mut claims[0];
@@ -382,6 +382,9 @@ fn each_difference_has_the_name_of_its_enum_value() {
             Difference::Memory => changed.memory_bytes = 1,
             // The ports of `a` are not specific, so an adoption differs in them first.
             Difference::Adopt => continue,
+            Difference::Slot => changed.slot = "a".into(),
+            // The tests of the client's `ensure` have this one.
+            Difference::Occupant => continue,
             // The tests of the queue have these.
             Difference::Preemptible | Difference::Wait => continue,
         }

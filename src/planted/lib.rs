@@ -34,6 +34,7 @@ bugs! {
     ReadJoinsRound = "read-joins-round": "a read joins a quorum check that began before it";
     ReadFromFollower = "read-from-follower": "any node answers reads from its own copy";
     ReleaseIgnoresToken = "release-ignores-token": "a release ignores the fencing token";
+    TakeoverKeepsToken = "takeover-keeps-token": "a takeover leaves the token of the former holder valid";
     ExpiryOutsideLog = "expiry-outside-log": "a leader expires leases outside of the log";
     DeposedExpiry = "deposed-expiry": "commands from the timers of a former leader are applied";
     RenewedTooLate = "renewed-too-late": "a keepalive succeeds after the expiry was proposed";

@@ -3,6 +3,7 @@
 
 #![allow(missing_docs, clippy::all)]
 
+mod allocation;
 mod bytes_codec;
 mod discovery;
 mod foreign;

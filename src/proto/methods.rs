@@ -101,6 +101,8 @@ methods! {
     ALLOCATE: Idempotent, Normal, Scheduler, "Allocator/Allocate", AllocateRequest => AllocateResponse;
     CONFIRM: Fenced, Urgent, Scheduler, "Allocator/Confirm", ConfirmRequest => ConfirmResponse;
     ATTACH: Fenced, Urgent, Scheduler, "Allocator/Attach", AttachRequest => AttachResponse;
+    // A refused retry proves nothing: the first attempt may itself have replaced the token.
+    TAKE_OVER: Idempotent, Urgent, Scheduler, "Allocator/TakeOver", TakeOverRequest => TakeOverResponse;
     RELEASE: Fenced, Urgent, Scheduler, "Allocator/Release", ReleaseRequest => ReleaseResponse;
     STOP: Fenced, Urgent, Scheduler, "Allocator/Stop", StopRequest => StopResponse;
     // A refused retry proves nothing: the first attempt may have let a request start, which replaces its ticket.

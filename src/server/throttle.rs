@@ -65,7 +65,10 @@ impl Throttle {
         let is_repeatable = allocates
             || matches!(
                 command,
-                Command::Attach { .. } | Command::Update { .. } | Command::ReportConflict { .. }
+                Command::Attach { .. }
+                    | Command::TakeOver { .. }
+                    | Command::Update { .. }
+                    | Command::ReportConflict { .. }
             );
         let (why, remaining) = if allocates && let Some(debt) = debt(&self.buckets) {
             let share_mib = self.share_bytes? >> 20;

@@ -61,8 +61,14 @@ pub struct Allocation {
     pub ports: HeldPorts,
     /// In ascending order of index.
     pub gpus: Box<[HeldGpu]>,
-    /// The revision of the grant. All members of a gang have the same token.
+    /// The fencing token of the current holder: the revision of the grant, or of the last takeover.
     pub token: Token,
+    /// The revision of the grant, which all members of a gang share.
+    pub first_token: Token,
+    /// The token that the last takeover has replaced. `None` while the allocation has its first holder.
+    pub taken_from: Option<Token>,
+    /// Whether the worker is `Lost`. It is stored here too, so that a watch of the allocation shows each change.
+    pub worker_lost: bool,
     /// The revision of the last change.
     pub version: Revision,
     pub phase: Phase,
@@ -132,6 +138,16 @@ pub struct Replacement {
 impl Allocation {
     pub fn name(&self) -> &InstanceName {
         &self.claim.name
+    }
+
+    /// Whether the token is that of the current holder or of an earlier one.
+    pub fn has_had_token(&self, token: Token) -> bool {
+        (self.first_token..=self.token).contains(&token)
+    }
+
+    /// The slot of the claim, until the instance is asked to end.
+    pub fn occupied_slot(&self) -> Option<&InstanceName> {
+        self.claim.slot.as_ref().filter(|_| self.request_to_end().is_none())
     }
 
     /// Whether the allocation was released, and lingers only until there is evidence that its instance has ended.
@@ -435,4 +451,5 @@ pub enum ChangeKind {
     Swapped {
         port: u16,
     },
+    TakenOver,
 }

@@ -25,6 +25,8 @@ use super::worker::{GpuShare, Worker};
 pub struct Claim {
     pub name: InstanceName,
     pub uid: Uid,
+    /// At most one allocation occupies a slot (see `rules::replicas`). The name begins with it.
+    pub slot: Option<InstanceName>,
     pub placement: Placement,
     pub ports: PortRequests,
     pub gpus: Option<Box<GpuRequest>>,
@@ -208,7 +210,8 @@ impl Claim {
             Placement::Worker(_) => 0,
             Placement::Select { selector, .. } => selector.data_bytes(),
         };
-        let names = self.name.as_str().len() + self.uid.as_str().len();
+        let slot = self.slot.as_ref().map_or("", InstanceName::as_str);
+        let names = self.name.as_str().len() + self.uid.as_str().len() + slot.len();
         let models = self.gpus.iter().flat_map(|gpus| &gpus.filter.models);
         let models: usize = models.map(|model| ITEM_BYTES + model.len()).sum();
         let port_names =
@@ -232,6 +235,12 @@ impl Claim {
 
     /// Checks all limits that the field types do not enforce themselves.
     pub fn validate(&self) -> Result<(), Invalid> {
+        // The scope of a caller limits its names, and so its slots too.
+        if let Some(slot) = &self.slot
+            && !self.name.as_str().starts_with(slot.as_str())
+        {
+            return Err(Invalid::new("slot", slot, format!("a prefix of the name {}", self.name)));
+        }
         check_count("labels", self.labels.len(), LABELS_MAX)?;
         check_count("ports", self.ports.len(), PORT_REQUESTS_MAX)?;
         let mut total: u32 = 0;
@@ -326,6 +335,7 @@ impl Claim {
     pub fn first_difference(&self, other: &Claim) -> Option<&'static str> {
         [
             ("uid", self.uid != other.uid),
+            ("slot", self.slot != other.slot),
             ("placement", self.placement != other.placement),
             ("ports", self.ports != other.ports),
             ("gpus", self.gpus != other.gpus),

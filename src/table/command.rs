@@ -104,7 +104,7 @@ pub enum Command {
         liveness: Option<Liveness>,
         lease: Option<LeaseId>,
     },
-    /// Moves an allocation to another lease, or to none.
+    /// Puts an allocation on a lease, or detaches it from its lease.
     Attach {
         name: InstanceName,
         token: Token,
@@ -307,6 +307,13 @@ pub enum Command {
         idle: Vec<(InstanceName, Token)>,
         under: Leader,
     },
+    /// Gives an allocation to a new holder, with a new token. Without `force`, it must not be on another lease.
+    TakeOver {
+        name: InstanceName,
+        token: Token,
+        lease: LeaseId,
+        force: bool,
+    },
 }
 
 /// The facts about a command that the table and the layers above it need before it is applied.
@@ -406,6 +413,9 @@ impl Command {
             }
             Command::Confirm { name, lease, .. } | Command::Attach { name, lease, .. } => {
                 (Urgent, Steady, 0, None, Instance(name, *lease))
+            }
+            Command::TakeOver { name, lease, .. } => {
+                (Urgent, Steady, 0, None, Instance(name, Some(*lease)))
             }
             Command::Release { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::Stop { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
@@ -539,6 +549,7 @@ impl Command {
             | Command::RemoveWorker { .. }
             | Command::Confirm { .. }
             | Command::Attach { .. }
+            | Command::TakeOver { .. }
             | Command::Release { .. }
             | Command::Reclaim { .. }
             | Command::RevokeLease { .. }
@@ -596,6 +607,9 @@ impl Command {
             }
             Command::Attach { name, token, version, lease } => {
                 change.attach(name, *token, *version, *lease)
+            }
+            Command::TakeOver { name, token, lease, force } => {
+                change.take_over(name, *token, *lease, *force)
             }
             Command::Release { name, authority } => change.release(name, authority),
             Command::Stop { name, token, reason } => change.stop(name, *token, reason),

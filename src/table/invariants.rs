@@ -233,8 +233,15 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if !worker.allocations.contains_key(name) {
         return fail("its worker does not list it");
     }
-    let granted = Revision(held.token.0);
-    if granted <= worker.created || granted > held.version || held.version > state.revision {
+    if held.worker_lost != (worker.phase == WorkerPhase::Lost) {
+        return fail("it does not show whether its worker is lost");
+    }
+    if held.occupied_slot().is_some_and(|slot| state.indexes.occupants.get(slot) != Some(name)) {
+        return fail("another allocation occupies its slot");
+    }
+    let granted = Revision(held.first_token.0);
+    let revisions = [granted, Revision(held.token.0), held.version, state.revision];
+    if granted <= worker.created || !revisions.is_sorted() {
         return fail("its revisions are out of order");
     }
     let starts = held.limit.map(|limit| limit.starts);

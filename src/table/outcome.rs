@@ -51,6 +51,7 @@ pub enum Outcome {
     QuotaSet,
     Confirmed(Arc<Allocation>),
     Attached(Arc<Allocation>),
+    TakenOver(Arc<Allocation>),
     SeenOpen(Arc<Allocation>),
     LoopbackPortsSet,
     /// The allocation after a change of its time limit, priority or notice.
@@ -102,6 +103,7 @@ impl Outcome {
             Outcome::Allocated { allocations, .. } => allocations,
             Outcome::Confirmed(allocation)
             | Outcome::Attached(allocation)
+            | Outcome::TakenOver(allocation)
             | Outcome::Lingers(allocation)
             | Outcome::Stopping(Some(allocation))
             | Outcome::Released(Some(allocation))
@@ -189,7 +191,7 @@ pub enum Event {
     Quota(Option<Owner>),
     /// The cluster clock advanced to this value.
     Tick(Millis),
-    /// The time limit, the priority or the notice of an allocation changed.
+    /// The time limit, the priority, the notice or `worker_lost` of an allocation changed.
     Updated(Arc<Allocation>),
 }
 

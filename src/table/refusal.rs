@@ -42,6 +42,16 @@ pub enum Refusal {
     },
     #[error("{name} has token {held}, and not {given}")]
     WrongToken { name: InstanceName, given: Token, held: Token },
+    #[error(
+        "another holder has taken {name} over at revision {held}, so token {given} is no longer valid"
+    )]
+    TakenOver { name: InstanceName, given: Token, held: Token },
+    #[error(
+        "{name} is on lease {lease}, which has not ended; only a forced takeover moves it to another lease"
+    )]
+    Leased { name: InstanceName, lease: LeaseId },
+    #[error("slot {slot} is already filled by {} on worker {}", .occupant.name(), .occupant.worker)]
+    SlotFilled { slot: InstanceName, occupant: Arc<Allocation> },
     #[error("{name} has changed: its version is {held}, and not {given}")]
     WrongVersion { name: InstanceName, given: Revision, held: Revision },
     #[error("{name} does not hold port {port}")]

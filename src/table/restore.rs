@@ -88,6 +88,8 @@ impl State {
         for held in self.allocations.values() {
             state.put_allocation(Allocation {
                 token: Token(revision.0),
+                first_token: Token(revision.0),
+                worker_lost: false,
                 version: revision,
                 last_change: None,
                 ..Allocation::clone(held)

@@ -112,6 +112,8 @@ pub(super) struct Indexes {
     pub leaving: OrdSet<InstanceName>,
     /// The overdue allocations that do not linger: they were asked to end, and their holders have not released them.
     pub overdue: OrdSet<InstanceName>,
+    /// The name of the allocation that occupies each slot.
+    pub occupants: OrdMap<InstanceName, InstanceName>,
     /// The preemptible allocations by gang.
     pub preemptible: OrdSet<(Revision, InstanceName)>,
     /// The number of preemptible allocations on each worker that has any.
@@ -510,6 +512,11 @@ impl State {
         allocation
     }
 
+    /// The allocation that occupies a slot, even if its worker is lost.
+    pub(super) fn occupant(&self, slot: &InstanceName) -> Option<&Arc<Allocation>> {
+        self.allocation(self.indexes.occupants.get(slot)?)
+    }
+
     pub(super) fn drop_allocation(&mut self, name: &InstanceName) {
         let old = self.allocations.remove(name);
         self.update_allocation_indexes(old.as_deref(), None);
@@ -579,6 +586,14 @@ impl Indexes {
         old: Option<&Allocation>,
         new: Option<&Allocation>,
     ) {
+        if let Some(slot) = old.and_then(Allocation::occupied_slot) {
+            self.occupants.remove(slot);
+        }
+        if let Some(new) = new
+            && let Some(slot) = new.occupied_slot()
+        {
+            self.occupants.insert(slot.clone(), new.name().clone());
+        }
         let Some(held) = new.or(old) else { return };
         let update = |set: &mut OrdSet<InstanceName>, belongs: fn(&Allocation) -> bool| match (
             old.is_some_and(belongs),

@@ -25,7 +25,7 @@ def channel(
     cluster: Cluster, compiled: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[grpc.Channel]:
     monkeypatch.syspath_prepend(compiled)
-    monkeypatch.setenv("no_grpc_proxy", cluster.hosts[1])
+    monkeypatch.setenv("no_grpc_proxy", cluster.host)
     credentials = grpc.composite_channel_credentials(
         grpc.ssl_channel_credentials(cluster.ca.read_bytes()),
         grpc.access_token_call_credentials(cluster.token_file.read_text()),

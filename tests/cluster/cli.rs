@@ -65,6 +65,7 @@ fn allocation() -> Value {
         "owner": "string?", "granted_by": "string?", "changed_at_ms": "number", "changed_by": "string?",
         "program": "string?", "stop": "object?", "preemptible": "bool",
         "priority": "number", "time_ms": "number?", "remaining_ms": "number?", "notice": "string?",
+        "slot": "string?", "worker_lost": "bool",
         "confirm_within_ms": "number", "swaps": "number", "memory_bytes": "number",
     })
 }

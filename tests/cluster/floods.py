@@ -488,8 +488,8 @@ def responses():
 
 
 def attachments(held):
-    """Returns two commands that move an allocation between two leases."""
-    leases = [Api().grant_lease() for _ in range(2)]
+    """Returns two commands that put an allocation on a lease, and detach it again."""
+    leases = [Api().grant_lease(), 0]
     return [{"name": held["name"], "token": held["token"], "lease": lease} for lease in leases]
 
 

@@ -68,9 +68,11 @@ fn revoked_lease_ends_its_allocations_and_its_keepalives() {
     let (first, second) = (granted(&cluster, "60s"), granted(&cluster, "60s"));
     let token = allocated(&cluster, "a", &first)["token"].to_string();
     let attach = ["attach", "a", "--token", &token, "--lease"];
-    let moved = cluster.cli(&[&attach[..], &[&second, "-o", "json"]].concat()).ok();
+    cluster.cli(&[&attach[..], &[&second]].concat()).refused(4, "attach --take-over");
+    cluster.cli(&[&attach[..], &["999999", "--take-over"]].concat()).refused(3, "no lease 999999");
+    let moved = cluster.cli(&[&attach[..], &[&second, "--take-over", "-o", "json"]].concat()).ok();
     assert_eq!(moved["lease"].to_string(), second);
-    cluster.cli(&[&attach[..], &["999999"]].concat()).refused(3, "no lease 999999");
+    cluster.cli(&["release", "a", "--token", &token]).refused(4, "has taken a over");
 
     let mut keeper = Spawned::cli(&cluster, &["lease", "keep-alive", &first]);
     wait_for("a keepalive", || keeper.stdout().contains("was renewed").then_some(()));

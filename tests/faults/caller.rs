@@ -254,6 +254,7 @@ async fn send(
     match request {
         Request::Allocate(m) => over!(AllocatorClient, allocate, m, Allocate),
         Request::Confirm(m) => over!(AllocatorClient, confirm, m, Confirm),
+        Request::TakeOver(m) => over!(AllocatorClient, take_over, m, TakeOver),
         Request::Attach(m) => over!(AllocatorClient, attach, m, Attach),
         Request::Release(m) => over!(AllocatorClient, release, m, Release),
         Request::Stop(m) => over!(AllocatorClient, stop, m, Stop),

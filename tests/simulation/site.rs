@@ -176,7 +176,7 @@ impl Kernel {
     /// instance, the cluster has allocated the port twice, and the run fails.
     fn in_use(&self, held: &v1::Allocation) -> Option<u32> {
         let mut machine = self.machine();
-        let own = (held.name.as_str(), held.token);
+        let own = (held.name.as_str(), held.first_token);
         let shares_gpu = |user: &&Running| {
             user.confirmed && held.gpus.iter().any(|gpu| user.gpu == Some(gpu.index))
         };
@@ -211,7 +211,7 @@ impl Kernel {
     /// any more. The agent or its holder saw it end, or its holder gave up the lease.
     pub fn check_ended(&self, reclaimed: &v1::Allocation) -> Result<(), String> {
         let machine = self.machine();
-        let own = (reclaimed.name.clone(), reclaimed.token);
+        let own = (reclaimed.name.clone(), reclaimed.first_token);
         let runs = |p: &Running| p.confirmed && p.of.as_ref() == Some(&own);
         match machine.worker == reclaimed.worker && machine.processes.values().any(runs) {
             true => Err(format!(
@@ -500,9 +500,13 @@ impl Supervisor {
         if let Some(last) = self.last.take().filter(|_| self.rng.random_bool(0.3)) {
             claim.ports[0].ports = Some(v1::port_request::Ports::Specific(last.ports[0].number));
             claim.name = last.name;
+        } else if self.rng.random_bool(0.2) {
+            // Another client replaces the instance if this machine is lost.
+            claim.slot = format!("slot{}", self.rng.random_range(0..crate::workload::SLOTS));
+            claim.name = format!("{}.{}", claim.slot, claim.name);
         }
         let request = v1::AllocateRequest {
-            wait_lease: claim.lease,
+            wait_lease: if claim.slot.is_empty() { claim.lease } else { 0 },
             preemptible: self.rng.random_bool(0.3),
             claims: vec![claim],
             ..Default::default()
@@ -670,11 +674,18 @@ impl Supervisor {
         }
     }
 
-    /// After the loss of its lease, an instance on a site with an agent continues under a new lease.
+    /// After the loss of its lease, an instance on a site with an agent continues under a new lease. Sometimes that is
+    /// the lease of another replica, so all later requests of this holder are refused, and the agent must end the allocation.
     async fn replace_lease(&mut self, held: &v1::Allocation, pid: u32) -> Option<Holding> {
         self.pause(10, 1_500).await;
         let lease = self.lease().await?;
-        let _ = self.confirm(held, pid, lease.id(), 3).await;
+        if self.rng.random_bool(0.3) {
+            let (name, token) = (held.name.clone(), held.token);
+            let request = v1::TakeOverRequest { name, token, lease: lease.id(), force: true };
+            self.call_until_answered(Request::TakeOver(request), 3).await;
+        } else {
+            self.confirm(held, pid, lease.id(), 3).await;
+        }
         Some(lease)
     }
 

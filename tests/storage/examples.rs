@@ -41,6 +41,7 @@ fn other_commands() -> Vec<Command> {
     vec![
         Command::SetSizing { sizing, initial: false },
         make::stop("a", Token(7), "r"),
+        make::take_over("a", Token(7), LeaseId(8), true),
         make::release_may_run("a", Token(7)),
         make::release_exited("a", Token(7), 3),
         make::force_now("a", "r"),

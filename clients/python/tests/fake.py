@@ -91,10 +91,11 @@ class Fake:
                 difference = "lease" if found["uid"] == claim["uid"] else "uid"
                 return reason("already_exists", "NAME_TAKEN", difference=difference)
         token = str(self.change())
+        repeated = claims[0]["name"] in self.held
         for claim in claims:
             self.held.setdefault(claim["name"], self.grant(claim, token))
         allocations = [self.held[claim["name"]] for claim in claims]
-        return 200, {"allocations": allocations, "revision": str(self.revision)}
+        return 200, {"allocations": allocations, "repeatedRequest": repeated, "revision": token}
 
     def grant(self, claim: Json, token: str) -> Json:
         ports: list[Json] = []
@@ -146,6 +147,9 @@ class Fake:
 
     def allocator_attach(self, request: Json) -> Answer:
         return self.update(request, lease=request["lease"])
+
+    def allocator_takeover(self, request: Json) -> Answer:
+        return self.update(request, lease=request["lease"], token=str(self.revision + 1))
 
     def allocator_update(self, request: Json) -> Answer:
         return self.update(request, timeMs=request["timeMs"])

@@ -81,9 +81,19 @@ def test_outcome_is_unknown_if_the_repeat_is_refused(node: Fake, pw: Client) -> 
     node.answers["Allocator/Allocate"].extend([LOST_RESPONSE, full])
     with pytest.raises(OutcomeUnknown, match="a repeat was refused: CAPACITY") as unknown:
         pw.allocate(WEB)
-    allocation = pw.allocate(unknown.value.claims)[0]
-    assert allocation.uid == unknown.value.claims[0].uid
-    assert len(node.held) == 1
+    assert unknown.value.claims == [WEB]
+    assert pw.allocate(WEB).uid == node.held["web"]["uid"]
+    assert len(node.ended) == 1, "the first grant was withdrawn"
+
+
+def test_grant_with_the_callers_uid_is_not_withdrawn(node: Fake, pw: Client) -> None:
+    full = reason("resource_exhausted", "CAPACITY")
+    node.answers["Allocator/Allocate"].extend([LOST_RESPONSE, full])
+    with pytest.raises(OutcomeUnknown) as unknown:
+        pw.allocate([Claim("db", ports=[Ports()], uid="mine"), WEB])
+    repeated = unknown.value.claims
+    assert [held.uid for held in pw.allocate(repeated)] == [claim.uid for claim in repeated]
+    assert not node.ended
 
 
 def test_stale_token_is_conclusive_after_a_lost_response(node: Fake, pw: Client) -> None:
@@ -245,18 +255,21 @@ def test_lingering_allocation_is_confirmed_again(node: Fake, pw: Client) -> None
     assert node.requests[-1][1]["version"] == "50"
 
 
-def test_ensure_adopts_an_allocation(node: Fake, pw: Client) -> None:
-    granted = pw.ensure(Claim("web", ports=[Ports()], uid="mine"))
-    with pw.lease() as lease:
-        adopted = pw.ensure(Claim("web", ports=[Ports()], uid="mine", lease=lease.id))
-        assert (adopted.token, adopted.lease) == (granted.token, lease.id)
-        node.held["web"].update(phase="LINGERING", lease="0")
-        adopted = pw.ensure(Claim("web", ports=[Ports()], uid="mine", lease=lease.id))
-        assert pw.confirm(adopted).lease == lease.id
-        with pytest.raises(NameTaken):
-            pw.ensure(Claim("web", ports=[Ports()], uid="other"))
-    with pytest.raises(ValueError, match="uid"):
-        pw.ensure(WEB)
+@pytest.mark.parametrize(("uid", "created"), [("", True), ("shared", False)])
+def test_repeat_counts_as_created_only_with_a_private_uid(
+    node: Fake, pw: Client, uid: str, created: bool
+) -> None:
+    node.answers["Allocator/Allocate"].append(LOST_RESPONSE)
+    assert pw.ensure(Claim("web", ports=[Ports()], uid=uid)).created == created
+
+
+def test_follow_lists_again_if_the_changes_are_lost(node: Fake, pw: Client) -> None:
+    node.answers["Allocator/Watch"].append(reason("out_of_range", "AHEAD"))
+    web = pw.allocate(WEB)
+    with pw.follow() as states:
+        assert next(states) == {"web": web}
+        pw.release(web)
+        assert next(states) == {}
 
 
 def test_listing_starts_again_if_a_page_has_expired(node: Fake, pw: Client) -> None:

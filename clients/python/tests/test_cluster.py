@@ -50,19 +50,10 @@ def register_worker(cluster: Cluster) -> None:
     cluster.run("worker", "register", "gpu1", "--address=127.0.0.1", *resources)
 
 
-def wait_for_leader(cluster: Cluster, other_than: int | None = None) -> int:
-    deadline = time.monotonic() + READY_TIMEOUT
-    while (leader := cluster.run("status")["leader"]) in (None, other_than):
-        assert time.monotonic() < deadline, "the nodes elect no leader"
-        time.sleep(0.1)
-    return int(leader)
-
-
 def kill_leader(cluster: Cluster) -> None:
     """Kills the leader, and starts it again after the others have elected a new one."""
-    leader = wait_for_leader(cluster)
-    cluster.kill(leader)
-    wait_for_leader(cluster, other_than=leader)
+    leader = cluster.kill_leader()
+    cluster.wait_for_leader()
     cluster.start(leader)
     cluster.wait_until_healthy()
 
@@ -266,10 +257,11 @@ def test_preemptible_holder_is_asked_to_leave(cluster: Cluster) -> None:
                 assert not urgent.done()
                 urgent.cancel()
                 await asyncio.wait([urgent])
-                assert not await pw.queue()
+                await asyncio.to_thread(wait_for_queue, observer)
             assert not await pw.allocations()
 
-    asyncio.run(main())
+    with Client(cluster.endpoints) as observer:
+        asyncio.run(main())
 
 
 def test_holder_is_asked_to_leave_at_its_updated_time(cluster: Cluster) -> None:
@@ -344,9 +336,10 @@ def test_running_process_is_adopted(cluster: Cluster) -> None:
 
 @pytest.mark.usefixtures("program")
 def test_code_of_the_readme(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, portwarden_cluster: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run_readme(f"http://{cluster.endpoints[0]}", tmp_path, monkeypatch)
+    names = run_readme(f"http://{cluster.endpoints[0]}", tmp_path, monkeypatch)
+    names["test_port_survives_the_leader"](portwarden_cluster)
 
 
 @pytest.mark.usefixtures("program")

@@ -199,16 +199,16 @@ def test_async_client(node: Fake) -> None:
 
 
 def test_async_hold_is_released_when_its_task_is_cancelled(node: Fake) -> None:
-    async def hold(pw: AsyncClient) -> None:
+    async def hold(pw: AsyncClient, entered: asyncio.Event) -> None:
         async with pw.hold(WEB):
-            await asyncio.sleep(9)
+            entered.set()
+            await asyncio.sleep(60)
 
     async def main() -> None:
         async with AsyncClient(node.url, timeout=2) as pw:
-            task = asyncio.create_task(hold(pw))
-            while not node.held:
-                assert not task.done()
-                await asyncio.sleep(0.01)
+            entered = asyncio.Event()
+            task = asyncio.create_task(hold(pw, entered))
+            await asyncio.wait_for(entered.wait(), 60)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task

@@ -52,7 +52,7 @@ def test_request_is_submitted_again_only_if_it_was_lost(
     node.answers[method].append((200, loss))
     node.answers["Allocator/Allocate"].append(QUEUED)
     with pw.hold(JOB, wait=math.inf) as held:
-        [old] = sent(node, "Cancel")
+        [old] = set(sent(node, "Cancel"))
         assert sent(node, "Allocate") == [old, held.allocation.uid]
         assert held.allocation.uid != old
         assert list(node.leases) == [held.allocation.lease]

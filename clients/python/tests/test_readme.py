@@ -20,7 +20,8 @@ def code() -> str:
     return "\n".join(blocks)
 
 
-def run_readme(url: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def run_readme(url: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """Runs the code, and returns its global names."""
     (directory / "ca.crt").write_text(Path(certifi.where()).read_text())
     (directory / "team-a.token").write_text("pwt_test")
     monkeypatch.chdir(directory)
@@ -28,6 +29,7 @@ def run_readme(url: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> No
     names: dict[str, Any] = {"__name__": "readme"}
     exec(compile(code(), str(README), "exec"), names)
     names["pw"].close()
+    return names
 
 
 def test_code_runs(
@@ -36,8 +38,6 @@ def test_code_runs(
     # The command cannot use the fake node. `test_cluster.py` runs the code with the real one.
     program.unlink()
     program.symlink_to("/bin/true")
-    allocation = '{"revision":"999","type":"allocated","allocation":{"name":"qwen-2"}}'
-    node.events = [f"id: 999\nevent: allocated\ndata: {allocation}\n\n".encode()]
     run_readme(node.url, tmp_path, monkeypatch)
     assert not node.held
     assert not node.leases

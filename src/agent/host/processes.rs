@@ -180,10 +180,12 @@ fn environment_of(pid: u32) -> io::Result<Vec<u8>> {
     read()
 }
 
-/// Whether an environment names this allocation. A process keeps its token when a restore gives the allocation a new one.
+/// Whether an environment names this allocation. A process keeps its token when a takeover or a restore gives the
+/// allocation a new one.
 pub fn is_instance((name, token): &AllocationId, held: &v1::Allocation) -> bool {
     *name == held.name
-        && (*token == held.token || Revision(held.token).is_restored_since(Revision(*token)))
+        && ((held.first_token..=held.token).contains(token)
+            || Revision(held.token).is_restored_since(Revision(*token)))
 }
 
 /// The name that the real user of a process has as a caller. The lookup can wait for a directory service.

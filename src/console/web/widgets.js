@@ -10,7 +10,7 @@ const ITEMS_SHOWN = 100;
 const TONES = {
   good: ["READY", "BOUND", "leader"],
   warning: ["CORDONED", "DRAINING", "UNVERIFIED", "LINGERING", "STOPPING", "candidate"],
-  bad: ["LOST", "unreachable"],
+  bad: ["LOST", "WORKER LOST", "unreachable"],
 };
 
 /** Shows a phase, or the state of a member. */
@@ -19,7 +19,11 @@ export function badge(state) {
   return h("span.badge", { class: tone }, state.toLowerCase());
 }
 
-export const allocationBadge = ({ phase, stop }) => badge(stop && phase !== "LINGERING" ? "STOPPING" : phase);
+export function allocationBadge({ phase, stop, workerLost }) {
+  if (workerLost) return badge("WORKER LOST");
+  return badge(stop && phase !== "LINGERING" ? "STOPPING" : phase);
+}
+
 export const workerLink = (name) => h("a", { href: href("worker", { name }) }, name);
 export const allocationLink = ({ name }) => h("a", { href: href("allocation", { name }) }, name);
 /** A name can have several records, which differ in their uid. The time makes the query cheap. */

@@ -182,6 +182,31 @@ impl Write for Attach {
     }
 }
 
+pub(crate) struct TakeOver;
+
+impl Write for TakeOver {
+    type Request = v1::TakeOverRequest;
+    type Response = v1::TakeOverResponse;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::TAKE_OVER;
+
+    fn command(request: &v1::TakeOverRequest) -> Result<Command, Status> {
+        let no_lease =
+            || errors::invalid(Invalid::new("lease", 0, "the id of the new holder's lease"));
+        Ok(Command::TakeOver {
+            name: convert::instance(&request.name)?,
+            token: Token(request.token),
+            lease: convert::lease(request.lease).ok_or_else(no_lease)?,
+            force: request.force,
+        })
+    }
+
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<Self::Response> {
+        let Outcome::TakenOver(allocation) = outcome else { return None };
+        let allocation = Some(convert::allocation(&allocation, lookup));
+        Some(v1::TakeOverResponse { allocation, revision })
+    }
+}
+
 pub(crate) struct Release;
 
 impl Write for Release {
@@ -525,9 +550,12 @@ impl Simulation {
         };
         let shown = allocations.iter().map(|allocation| match repeated {
             true => convert::allocation_for(&self.context.caller, allocation, copy),
-            false => {
-                v1::Allocation { token: 0, version: 0, ..convert::allocation(allocation, copy) }
-            }
+            false => v1::Allocation {
+                token: 0,
+                first_token: 0,
+                version: 0,
+                ..convert::allocation(allocation, copy)
+            },
         });
         Ok((shown.collect(), repeated))
     }

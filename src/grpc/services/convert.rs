@@ -93,6 +93,10 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
     Ok(Claim {
         name: InstanceName::parse(&claim.name)?,
         uid: Uid::parse(&claim.uid)?,
+        slot: non_empty(&claim.slot)
+            .map(InstanceName::parse)
+            .transpose()
+            .map_err(|e| with_field("slot", e))?,
         placement: parse_placement(claim.placement.as_ref())?,
         ports: parse_each("ports", &claim.ports, parse_port_request)?,
         gpus: claim
@@ -532,8 +536,11 @@ impl Lookup for NodeLookup<'_> {
 
 /// Converts an allocation for a caller. The fencing token is 0 unless the caller can change the allocation.
 pub fn allocation_for(caller: &Caller, held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
-    let token = if sees_token(caller, held) { held.token.0 } else { 0 };
-    v1::Allocation { token, ..allocation(held, lookup) }
+    let mut shown = allocation(held, lookup);
+    if !sees_token(caller, held) {
+        shown.hide_tokens();
+    }
+    shown
 }
 
 /// Returns true if the caller can see the fencing token of an allocation.
@@ -563,6 +570,9 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         ports: ports.collect(),
         gpus: held.gpus.iter().map(|gpu| held_gpu(spec, gpu)).collect(),
         token: held.token.0,
+        first_token: held.first_token.0,
+        slot: claim.slot.as_ref().map_or("", InstanceName::as_str).into(),
+        worker_lost: held.worker_lost,
         version: held.version.0,
         phase: phase(held.phase).into(),
         lease: held.lease.map_or(0, |id| id.0),

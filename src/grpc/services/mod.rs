@@ -61,6 +61,7 @@ const HANDLERS: &[Handler<Services>] = &[
     method::<batch::Batch>(),
     write::<allocator::Confirm>(),
     write::<allocator::Attach>(),
+    write::<allocator::TakeOver>(),
     write::<allocator::Release>(),
     write::<allocator::Stop>(),
     write::<allocator::Update>(),

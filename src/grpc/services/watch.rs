@@ -97,6 +97,7 @@ pub(crate) fn watch_event(
         Event::Changed(allocation) => {
             let kind = match allocation.last_change.as_ref().map(|last| &last.kind) {
                 Some(ChangeKind::Attached) => "attached",
+                Some(ChangeKind::TakenOver) => "taken_over",
                 Some(ChangeKind::Lingered { .. }) => "lingering",
                 Some(ChangeKind::Swapped { .. }) => "swapped",
                 Some(ChangeKind::Confirmed) | None => "confirmed",
@@ -348,7 +349,7 @@ fn shown_event(
     event.at_ms = group.at.0;
     event.by = group.by.as_deref().unwrap_or_default().into();
     if let (Some(allocation), false) = (&mut event.allocation, shows_token) {
-        allocation.token = 0;
+        allocation.hide_tokens();
     }
     event
 }

@@ -58,6 +58,7 @@ calls! {
     writes {
         Confirm: ConfirmRequest => ConfirmResponse, allocator::Confirm;
         Attach: AttachRequest => AttachResponse, allocator::Attach;
+        TakeOver: TakeOverRequest => TakeOverResponse, allocator::TakeOver;
         Release: ReleaseRequest => ReleaseResponse, allocator::Release;
         Stop: StopRequest => StopResponse, allocator::Stop;
         UpdateAllocation: UpdateAllocationRequest => UpdateAllocationResponse, allocator::Update;

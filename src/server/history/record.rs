@@ -59,7 +59,7 @@ pub fn record_of(
     v1::HistoryRecord {
         name: claim.name.as_str().into(),
         uid: claim.uid.as_str().into(),
-        token: held.token.0,
+        token: held.first_token.0,
         owner: held.owner.as_str().into(),
         granted_by: held.granted_by.as_deref().unwrap_or_default().into(),
         program: claim.program.as_deref().unwrap_or_default().into(),

@@ -259,9 +259,13 @@ impl Change<'_> {
             if let Some(request) = request.cloned() {
                 self.dequeue(&request, Departure::Cancelled);
             } else if let Some(held) = self.state.allocation(name).filter(|a| is_meant(&a.claim)) {
+                if held.taken_from.is_some() {
+                    continue; // the uid is that of a former holder
+                }
                 // A client that cancels has normally not received the grant, so no instance runs. A confirmation, a
                 // replaced port or an earlier release shows that it has.
-                let authority = match held.confirmed || held.swaps > 0 || held.is_released() {
+                let was_confirmed = held.confirmed && !held.claim.bound;
+                let authority = match was_confirmed || held.swaps > 0 || held.is_released() {
                     true => Authority::HolderMayRun(held.token),
                     false => Authority::Holder(held.token),
                 };
@@ -283,6 +287,15 @@ pub(crate) fn check_terms(claims: &[Arc<Claim>], terms: Terms) -> Result<(), Inv
         if claim.adopt.is_some() && (terms.wait.is_some() || terms.priority != 0) {
             let limit = "absent in a request that waits or has a priority";
             return Err(Invalid::new(format!("claims[{i}].adopt"), "", limit));
+        }
+        if let Some(slot) = &claim.slot
+            && terms.wait.is_some()
+        {
+            return Err(Invalid::new(
+                format!("claims[{i}].slot"),
+                slot,
+                "empty in a request that waits",
+            ));
         }
         if claim.bound && terms.wait.is_some() {
             let limit = "false in a request that waits, so that an uncollected grant expires";

@@ -69,7 +69,10 @@ impl Change<'_> {
         token: Token,
     ) -> Result<Outcome, Refusal> {
         let Some(held) = self.state.allocation(name) else { return Ok(Outcome::Stopping(None)) };
-        check_token(name, held.token, token)?;
+        // The timer may have started before a takeover, which must not postpone the end.
+        if !held.has_had_token(token) {
+            check_token(name, held.token, token)?;
+        }
         if held.overdue {
             return Ok(Outcome::Stopping(Some(held.clone())));
         }
@@ -185,7 +188,7 @@ fn least_loss_on<'a>(
     let greedy = clear(may_end, budget)?;
     let holders = worker.gpus.iter().flat_map(|gpu| gpu.holders.keys()).sorted().dedup();
     let holders = holders.filter_map(|name| state.allocation(name)).filter(|held| may_end(held));
-    let jobs = gangs(holders.sorted_by_key(|held| held.token).rev().collect());
+    let jobs = gangs(holders.sorted_by_key(|held| held.first_token).rev().collect());
     if greedy.0 <= (1, 1) || jobs.len() > EXACT_JOBS_MAX {
         return Some(greedy);
     }

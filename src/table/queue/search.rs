@@ -319,7 +319,7 @@ impl<'a> QueueSearch<'a> {
                 holders.push(held);
             }
         }
-        holders.sort_by_key(|held| held.token);
+        holders.sort_by_key(|held| held.first_token);
         for held in holders.iter() {
             copy.free(held, None);
         }

@@ -20,7 +20,7 @@ use crate::place::{Budget, Place, Plan};
 use crate::queue::{Owner, QueueSearch, Rank, Terms};
 use crate::refusal::Refusal;
 use crate::state::State;
-use crate::worker::Worker;
+use crate::worker::{Worker, WorkerPhase};
 
 /// The sender of a request, and the rank that the request has or would have in the queue.
 pub(crate) struct Grantee {
@@ -70,6 +70,7 @@ impl Change<'_> {
         if let Some(request) = self.find_waiting(claims, terms)? {
             return Ok(Outcome::Waiting(request));
         }
+        self.check_slots(claims)?;
         let owner = self.state.owner_of(self.caller);
         let standing = self.state.standing_of_new(&owner, claims, terms.preemptible);
         let rank = Rank::new(terms, standing, self.revision);
@@ -238,6 +239,8 @@ impl Change<'_> {
                 self.caller.is_some_and(|caller| !may_change(caller, held.granted_by.as_ref()));
             let difference = match claim.first_difference(&held.claim) {
                 _ if is_foreign => Some("owner"),
+                // The former holder must not receive the new token.
+                None if held.taken_from.is_some() => Some("lease"),
                 None if is_other_grant => Some("gang"),
                 difference => difference,
             };
@@ -278,6 +281,10 @@ impl Change<'_> {
         to: &Grantee,
     ) -> Arc<Allocation> {
         let Place { worker, ports, gpus } = place;
+        self.vacate_slot(claim);
+        // Only an adoption is granted on a worker that is not ready.
+        let worker_lost = claim.adopt.is_some()
+            && self.state.worker(&worker).is_some_and(|worker| worker.phase == WorkerPhase::Lost);
         if let Some(request) = &claim.gpus {
             self.state.record_demand(request, &worker, &gpus);
         }
@@ -290,6 +297,9 @@ impl Change<'_> {
             ports,
             gpus: gpus.into(),
             token: Token(self.revision.0),
+            first_token: Token(self.revision.0),
+            taken_from: None,
+            worker_lost,
             version: self.revision,
             phase: if confirmed { Phase::Bound } else { Phase::Reserved },
             confirmed,
@@ -340,6 +350,7 @@ pub(crate) fn check_claims(claims: &[Arc<Claim>], confirm_within: Millis) -> Res
         return Err(Invalid::new("claims", claims.len(), limit));
     }
     let mut names = BTreeSet::new();
+    let mut slots = BTreeSet::new();
     let mut ports: u32 = 0;
     for (i, claim) in claims.iter().enumerate() {
         claim.validate().map_err(|e| e.within(format!("claims[{i}]")))?;
@@ -349,6 +360,11 @@ pub(crate) fn check_claims(claims: &[Arc<Claim>], confirm_within: Millis) -> Res
         if claims.len() > 1 && !names.insert(&claim.name) {
             let limit = "unique in the request";
             return Err(Invalid::new(format!("claims[{i}].name"), &claim.name, limit));
+        }
+        if let Some(slot) = &claim.slot
+            && !slots.insert(slot)
+        {
+            return Err(Invalid::new(format!("claims[{i}].slot"), slot, "unique in the request"));
         }
         ports += claim.ports.iter().map(|request| request.ports.count()).sum::<u32>();
     }

@@ -26,7 +26,7 @@ impl Change<'_> {
     /// Finds an allocation whose holder may still change it.
     ///
     /// Each change invalidates the agent's evidence. So a holder could keep a preempted allocation for ever by changing it.
-    fn changeable_allocation(
+    pub(super) fn changeable_allocation(
         &self,
         name: &InstanceName,
         token: Token,
@@ -63,6 +63,7 @@ impl Change<'_> {
         }
         let from = check_version(&held, version)?;
         if lease != held.lease {
+            check_not_on_other_lease(&held, lease)?;
             self.check_lease(lease, 0)?;
         }
         if let Some(new) = liveness.filter(|new| Some(*new) != held.liveness.as_deref()) {
@@ -84,7 +85,7 @@ impl Change<'_> {
         Ok(Outcome::Confirmed(confirmed))
     }
 
-    /// Moves an allocation to another lease, or to none. A `Lingering` allocation must be confirmed first.
+    /// Puts an allocation on a lease, or detaches it. A `Lingering` allocation must be confirmed first.
     pub(crate) fn attach(
         &mut self,
         name: &InstanceName,
@@ -94,13 +95,13 @@ impl Change<'_> {
     ) -> Result<Outcome, Refusal> {
         let held = self.changeable_allocation(name, token)?;
         if held.phase == Phase::Lingering {
-            let reason = held.reason.as_deref().unwrap_or_default().into();
-            return Err(Refusal::Lingers { name: name.clone(), reason });
+            return Err(lingers(&held));
         }
         if held.lease == lease && is_done(&held, version, &ChangeKind::Attached) {
             return Ok(Outcome::Attached(held));
         }
         let from = check_version(&held, version)?;
+        check_not_on_other_lease(&held, lease)?;
         self.check_lease(lease, 0)?;
         Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
             lease,
@@ -235,6 +236,25 @@ impl Change<'_> {
             .map(|(position, old)| Replacement { position, number: old.number, at: self.at });
         held.replaced.iter().copied().chain(latest).collect()
     }
+}
+
+/// Refuses a move from one lease to another. The holder of the first lease may be alive, so the move must fence it.
+pub(super) fn check_not_on_other_lease(
+    held: &Allocation,
+    new: Option<LeaseId>,
+) -> Result<(), Refusal> {
+    match (held.lease, new) {
+        (Some(lease), Some(new)) if lease != new => {
+            Err(Refusal::Leased { name: held.name().clone(), lease })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The refusal of a change that a `Lingering` allocation does not allow.
+pub(super) fn lingers(held: &Allocation) -> Refusal {
+    let reason = held.reason.as_deref().unwrap_or_default().into();
+    Refusal::Lingers { name: held.name().clone(), reason }
 }
 
 /// Refuses a handle from another boot than the one that the worker's agent reports. The agent could never find that

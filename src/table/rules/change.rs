@@ -108,7 +108,7 @@ impl Change<'_> {
         self.worker(&held.worker).map(|worker| Worker::clone(&worker))
     }
 
-    /// The allocation with this name, if the token is the one of its grant.
+    /// The allocation with this name, if the token is that of its current holder.
     pub(crate) fn allocation_with_token(
         &self,
         name: &InstanceName,
@@ -118,7 +118,7 @@ impl Change<'_> {
             let departed = self.state.tombstone(name).cloned();
             return Err(Refusal::NoAllocation { name: name.clone(), departed });
         };
-        check_token(name, held.token, token)?;
+        check_holder(held, token)?;
         Ok(held.clone())
     }
 
@@ -152,6 +152,14 @@ pub(crate) fn check_room(
         return Err(Refusal::TableFull { what, limit });
     }
     Ok(())
+}
+
+/// Refuses a token other than that of the current holder, and tells an earlier holder about the takeover.
+pub(crate) fn check_holder(held: &Allocation, given: Token) -> Result<(), Refusal> {
+    if given != held.token && held.has_had_token(given) {
+        return Err(Refusal::TakenOver { name: held.name().clone(), given, held: held.token });
+    }
+    check_token(held.name(), held.token, given)
 }
 
 /// Refuses a token other than that of the allocation or the waiting request with this name.

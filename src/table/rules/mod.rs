@@ -17,4 +17,5 @@ pub(crate) mod cluster;
 pub(crate) mod leases;
 pub(crate) mod quarantines;
 pub(crate) mod release;
+mod replicas;
 pub(crate) mod workers;

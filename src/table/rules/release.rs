@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bincode::{BorrowDecode, Encode};
 use portwarden_planted::{self as planted, Bug};
 
-use super::change::{Change, check_token};
+use super::change::{Change, check_holder, check_token};
 use crate::allocation::{
     Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
 };
@@ -84,7 +84,7 @@ impl Change<'_> {
         let Some(held) = self.state.allocation(name).cloned() else {
             return Ok(Outcome::Stopping(None));
         };
-        check_token(name, held.token, token)?;
+        check_holder(&held, token)?;
         Ok(Outcome::Stopping(Some(self.ask_to_stop(&held, StopCause::Requested, reason))))
     }
 
@@ -151,7 +151,7 @@ impl Change<'_> {
             | Authority::HolderSawEnded { token, .. }
             | Authority::HolderMayRun(token) => {
                 let token = if planted::is(Bug::ReleaseIgnoresToken) { &held.token } else { token };
-                check_token(name, held.token, *token)?;
+                check_holder(&held, *token)?;
                 ReleaseReason::ByHolder
             }
             Authority::Operator { reason } | Authority::OperatorSawEnded { reason } => {

@@ -195,7 +195,23 @@ impl Change<'_> {
             return Outcome::Worker(worker.clone());
         }
         let version = self.revision;
-        self.put_worker(Worker { phase, phase_before, version, ..Worker::clone(worker) })
+        let outcome =
+            self.put_worker(Worker { phase, phase_before, version, ..Worker::clone(worker) });
+        let is_lost = phase == WorkerPhase::Lost;
+        if is_lost != (worker.phase == WorkerPhase::Lost) {
+            self.set_worker_lost(worker, is_lost);
+        }
+        outcome
+    }
+
+    /// Updates all allocations of a worker. They keep their versions, because their holders have no part in this.
+    fn set_worker_lost(&mut self, worker: &Worker, worker_lost: bool) {
+        for name in worker.allocations.keys() {
+            if let Some(held) = self.state.allocation(name) {
+                let changed = Allocation { worker_lost, ..Allocation::clone(held) };
+                self.events.push(Event::Updated(self.state.put_allocation(changed)));
+            }
+        }
     }
 
     /// Removes a worker. With `force`, this first frees all its allocations; without it, they are a reason to

@@ -156,6 +156,7 @@ pub fn claim(name: &str, worker_name: &str) -> Claim {
         labels: Labels::new(),
         program: None,
         adopt: None,
+        slot: None,
     }
 }
 
@@ -329,6 +330,10 @@ pub fn process(boot: &str, pid: u32) -> Option<Liveness> {
 
 pub fn attach(name: &str, token: Token, version: u64, lease: Option<LeaseId>) -> Command {
     Command::Attach { name: instance(name), token, version: Revision(version), lease }
+}
+
+pub fn take_over(name: &str, token: Token, lease: LeaseId, force: bool) -> Command {
+    Command::TakeOver { name: instance(name), token, lease, force }
 }
 
 /// Reclaims an allocation as the leader. The command contains the token and the version of `held`.

@@ -14,6 +14,7 @@ fn after(change: &str) -> (Table, Revision) {
     let granted = t.grant(asked);
     if change == "attached" {
         t.ok(confirm("a", granted.token, 0));
+        t.ok(attach("a", granted.token, 0, None));
     }
     let from = t.get("a").version;
     match change {

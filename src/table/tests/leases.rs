@@ -91,7 +91,8 @@ fn attached_allocation_survives_its_first_lease() {
     let mut t = Table::with_ports(40003);
     let (old, new) = (t.lease(), t.lease());
     let a = t.bound(claim("a", "w").count(1).on(old));
-    t.ok(attach("a", a.token, a.version.0, Some(new)));
+    t.ok(attach("a", a.token, a.version.0, None));
+    t.ok(attach("a", a.token, 0, Some(new)));
     let moved = t.get("a").clone();
     assert_eq!((moved.lease, moved.token, moved.phase), (Some(new), a.token, Phase::Bound));
     assert_eq!(moved.version, t.state.revision);
@@ -230,6 +231,7 @@ fn repeated_request_is_recognised_after_a_change_of_lease() {
     let (old, new) = (t.lease(), t.lease());
     let asked = claim("a", "w").count(1).on(old);
     let a = t.grant(asked.clone());
+    t.ok(attach("a", a.token, 0, None));
     t.ok(attach("a", a.token, 0, Some(new)));
     assert!(matches!(
         t.noop(allocate(std::slice::from_ref(&asked))),

@@ -217,6 +217,7 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
         Ok(Outcome::Clock(now)) => format!("clock {now}"),
         Ok(Outcome::Confirmed(a)) => format!("confirmed {}", describe_allocation(a)),
         Ok(Outcome::Attached(a)) => format!("attached {}", describe_allocation(a)),
+        Ok(Outcome::TakenOver(a)) => format!("taken {}", describe_allocation(a)),
         Ok(Outcome::SeenOpen(a)) => format!("marked {}", a.name()),
         Ok(Outcome::NotSwapped { allocation, reason }) => {
             format!("kept {}: {reason}", describe_allocation(allocation))

@@ -72,6 +72,8 @@ pub struct Held {
     pub ports: Vec<Vec<u16>>,
     pub gpus: BTreeSet<u32>,
     pub token: u64,
+    pub first_token: u64,
+    pub taken_from: Option<u64>,
     pub version: u64,
     pub phase: Phase,
     pub confirmed: bool,
@@ -122,6 +124,7 @@ impl Model {
         self.workers.values_mut().for_each(|host| host.phase = WorkerPhase::Unverified);
         for held in self.held.values_mut() {
             (held.token, held.version, held.last) = (self.revision, self.revision, None);
+            held.first_token = self.revision;
         }
     }
 
@@ -172,18 +175,23 @@ impl Model {
                 match claims.iter().find(|claim| claim.adopt.is_some()) {
                     Some(claim) if ended(claim) => return Err("UidExpired"),
                     Some(claim) if !self.held.contains_key(&claim.name) => {
+                        self.vacate_slot(claim)?;
                         return self.adopt(claim);
                     }
                     _ => {}
                 }
                 let Some(first) = claims.iter().find_map(|c| self.held.get(&c.name)) else {
-                    if (1..self.oldest).contains(&known.0) || claims.iter().any(ended) {
+                    let is_late = (1..self.oldest).contains(&known.0) || claims.iter().any(ended);
+                    claims.iter().try_for_each(|claim| self.vacate_slot(claim))?;
+                    if is_late {
                         return Err("UidExpired");
                     }
                     return self.place_with_kept_ports(claims);
                 };
                 let mut held = claims.iter().map(|c| Some((c, self.held.get(&c.name)?)));
-                let same = |(c, h): (&Arc<Claim>, &Held)| h.claim == **c && h.token == first.token;
+                let same = |(c, h): (&Arc<Claim>, &Held)| {
+                    h.claim == **c && h.token == first.token && h.taken_from.is_none()
+                };
                 if held.all(|pair| pair.is_some_and(same)) {
                     Ok("repeated")
                 } else {
@@ -208,6 +216,9 @@ impl Model {
                 }
                 let next = Held { lease: *lease, ..held.clone() };
                 self.change(held, next, version.0, ChangeKind::Attached, "attached")
+            }
+            Command::TakeOver { name, token, lease, force } => {
+                self.take_over(name, token.0, *lease, *force)
             }
             Command::Release { name, .. } if !self.held.contains_key(name) => Ok("released false"),
             Command::Release { name, authority } => match authority {
@@ -407,6 +418,9 @@ impl Model {
         }
         let from = held.resolve_version(version)?;
         if next.lease != held.lease {
+            if held.lease.is_some() && next.lease.is_some() {
+                return Err("Leased");
+            }
             self.check_lease(next.lease)?;
         }
         let host = &self.workers[&held.worker];
@@ -421,6 +435,51 @@ impl Model {
         let name = held.claim.name.clone();
         self.held.insert(name, Held { version: self.revision, last, ..next });
         Ok(short)
+    }
+
+    fn take_over(
+        &mut self,
+        name: &InstanceName,
+        token: u64,
+        to: LeaseId,
+        force: bool,
+    ) -> ShortResult {
+        let (taken_from, lease) = (Some(token), Some(to));
+        if self.held.get(name).is_some_and(|h| h.taken_from == taken_from && h.lease == lease) {
+            return Ok("taken");
+        }
+        let held = self.unreleased(name, token)?;
+        let phase = match held.last.as_ref().map(|last| &last.kind) {
+            Some(ChangeKind::Lingered { cause: Cause::LeaseEnded }) if held.confirmed => {
+                Phase::Bound
+            }
+            Some(ChangeKind::Lingered { cause: Cause::LeaseEnded }) => Phase::Reserved,
+            _ if held.phase == Phase::Lingering => return Err("Lingers"),
+            _ => held.phase,
+        };
+        if !force && held.lease.is_some_and(|own| own != to) {
+            return Err("Leased");
+        }
+        self.check_lease(lease)?;
+        let last = Some(LastChange { from: Revision(held.version), kind: ChangeKind::TakenOver });
+        let (token, version) = (self.revision, self.revision);
+        self.held
+            .insert(name.clone(), Held { token, version, taken_from, lease, phase, last, ..held });
+        Ok("taken")
+    }
+
+    /// Asks the allocation in the slot of a claim to end if its worker is lost. Otherwise the claim is refused.
+    fn vacate_slot(&mut self, claim: &Claim) -> Result<(), &'static str> {
+        for held in self.held.values_mut() {
+            let is_wanted = matches!(held.stop, None | Some(StopCause::Unlisted));
+            if is_wanted && claim.slot.is_some() && held.claim.slot == claim.slot {
+                if self.workers[&held.worker].phase != WorkerPhase::Lost {
+                    return Err("SlotFilled");
+                }
+                held.stop = Some(StopCause::Requested);
+            }
+        }
+        Ok(())
     }
 
     /// Releases an allocation whose instance may still run. Its GPUs and host memory wait for the agent.
@@ -780,6 +839,7 @@ impl Model {
     pub fn follow(&mut self, gang: &[Arc<Allocation>]) -> ShortResult {
         self.revision += 1;
         for granted in gang {
+            self.vacate_slot(&granted.claim)?;
             let mut exact = Claim { ports: Default::default(), ..Claim::clone(&granted.claim) };
             exact = granted.ports.iter().fold(exact, |exact, port| exact.specific(port.number));
             if let Some(gpus) = &mut exact.gpus {
@@ -907,6 +967,8 @@ impl Model {
             lease: claim.lease,
             liveness: None,
             last: None,
+            first_token: self.revision,
+            taken_from: None,
             swaps: 0,
             stop: None,
             seen_open: false,
@@ -1035,6 +1097,9 @@ impl Model {
     /// The allocation, if the token is correct.
     fn owned(&mut self, name: &InstanceName, token: u64) -> Result<&mut Held, &'static str> {
         let held = self.held.get_mut(name).ok_or("NoAllocation")?;
+        if held.first_token <= token && token < held.token {
+            return Err("TakenOver");
+        }
         if held.token == token { Ok(held) } else { Err("WrongToken") }
     }
 

@@ -27,13 +27,14 @@ const CASES: u32 = 1000;
 const STEPS: usize = 80;
 
 /// Results that must occur at least ten times in a full run. Otherwise the test would not cover them.
-const RESULTS: [&str; 36] = [
+const RESULTS: [&str; 40] = [
     "worker",
     "removed true",
     "granted",
     "repeated",
     "confirmed",
     "attached",
+    "taken",
     "lingers",
     "released true",
     "released false",
@@ -50,6 +51,7 @@ const RESULTS: [&str; 36] = [
     "refused Deposed",
     "refused IdentityTaken",
     "refused Invalid",
+    "refused Leased",
     "refused Lingers",
     "refused NameTaken",
     "refused NoAllocation",
@@ -58,6 +60,8 @@ const RESULTS: [&str; 36] = [
     "refused NotProven",
     "refused PortNotFree",
     "refused PortNotHeld",
+    "refused SlotFilled",
+    "refused TakenOver",
     "refused UidExpired",
     "refused WorkerInUse",
     "refused WorkerNotReady",
@@ -119,6 +123,10 @@ enum Op {
     Again(usize),
     Confirm(Target, Option<Liveness>, Option<usize>),
     Attach(Target, Option<usize>),
+    /// Takes an allocation over to the n-th lease. `true` forces that.
+    TakeOver(Target, usize, bool),
+    /// The first holder of an allocation that was taken over releases it, or takes it to the n-th lease.
+    FormerHolder(Option<usize>),
     /// Releases an allocation. `true` if the holder has seen its ports closed.
     Release(Target, bool),
     /// The same, and the holder states that the instance has ended.
@@ -191,6 +199,15 @@ impl Op {
             Op::Attach(target, to) => {
                 let (name, token, version) = target.choose(model);
                 attach(name.as_str(), token, version.0, on(*to))
+            }
+            Op::TakeOver(target, to, force) => {
+                let (name, token, _) = target.choose(model);
+                take_over(name.as_str(), token, lease(*to), *force)
+            }
+            Op::FormerHolder(to) => {
+                let held = model.held.values().find(|held| held.taken_from.is_some())?;
+                let (name, token) = (held.claim.name.as_str(), Token(held.first_token));
+                to.map_or(release(name, token), |to| take_over(name, token, lease(to), true))
             }
             Op::Release(target, false) => {
                 let (name, token, _) = target.choose(model);
@@ -548,6 +565,11 @@ fn any_worker_op() -> impl Strategy<Value = Op> {
     ]
 }
 
+/// Makes a claim compete for the only slot.
+fn in_slot(claim: Claim) -> Claim {
+    Claim { name: instance(&format!("slot.{}", claim.name)), slot: Some(instance("slot")), ..claim }
+}
+
 /// Commands of clients, and the reclaims by the leader.
 fn any_holder_op() -> impl Strategy<Value = Op> {
     let lease = || proptest::option::weighted(0.6, 0..=SOME);
@@ -559,6 +581,9 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         2 => (0..=SOME).prop_map(Op::Again),
         5 => (any_target(), any_handle(), lease()).prop_map(|(target, how, on)| Op::Confirm(target, how, on)),
         3 => (any_target(), lease()).prop_map(|(target, to)| Op::Attach(target, to)),
+        3 => (any_target(), 0..=SOME, any::<bool>()).prop_map(|(target, to, force)| Op::TakeOver(target, to, force)),
+        1 => lease().prop_map(Op::FormerHolder),
+        3 => (any_claim(), lease()).prop_map(|(claim, on)| Op::Allocate(vec![in_slot(claim)], on, None)),
         3 => (any_target(), any::<bool>()).prop_map(|(target, closed)| Op::Release(target, closed)),
         1 => select(&NAMES[..]).prop_map(|n| Op::As(force_now(n, "stuck"))),
         3 => (any_target(), any::<bool>()).prop_map(|(target, forced)| Op::ReleaseRunning(target, forced)),
@@ -610,6 +635,7 @@ fn is_in_table(
         Command::Allocate { claims, .. } => claims.iter().map(|c| &c.name).collect(),
         Command::Confirm { name, .. }
         | Command::Attach { name, .. }
+        | Command::TakeOver { name, .. }
         | Command::Reclaim { name, .. }
         | Command::Release { name, .. }
         | Command::Stop { name, .. }
@@ -626,6 +652,7 @@ fn is_in_table(
         Ok(
             Outcome::Confirmed(a)
             | Outcome::Attached(a)
+            | Outcome::TakenOver(a)
             | Outcome::Lingers(a)
             | Outcome::SeenOpen(a)
             | Outcome::Updated(a)
@@ -699,6 +726,8 @@ fn held(a: &Allocation) -> Held {
         ports,
         gpus: a.gpus.iter().map(|g| g.index).collect(),
         token: a.token.0,
+        first_token: a.first_token.0,
+        taken_from: a.taken_from.map(|token| token.0),
         version: a.version.0,
         phase: a.phase,
         confirmed: a.confirmed,

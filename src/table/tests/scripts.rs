@@ -91,6 +91,8 @@ enum Line {
         #[arg(key)]
         uid: Option<String>,
         #[arg(key)]
+        slot: Option<String>,
+        #[arg(key)]
         gpus: Option<u32>,
         #[arg(key)]
         model: Option<String>,
@@ -152,6 +154,15 @@ enum Line {
         #[arg(key)]
         lease: Option<u64>,
     },
+    TakeOver {
+        name: String,
+        #[arg(key)]
+        token: Option<u64>,
+        #[arg(key)]
+        lease: u64,
+        #[arg(key, optional)]
+        force: bool,
+    },
     /// Adopts a process of this boot, with a port and a whole GPU.
     Adopt {
         name: String,
@@ -169,6 +180,8 @@ enum Line {
     /// With `force`, an operator releases the allocation for this reason. `may_run` and `now` are those of the API.
     Release {
         name: String,
+        #[arg(key)]
+        token: Option<u64>,
         #[arg(key)]
         force: Option<String>,
         #[arg(key, optional)]
@@ -299,6 +312,7 @@ impl goldenscript::Runner for Runner {
                 gpu_gib,
                 lease,
                 uid,
+                slot,
                 gpus,
                 model,
                 wait,
@@ -316,6 +330,7 @@ impl goldenscript::Runner for Runner {
                 asked = gpus.iter().fold(asked, |asked, count| asked.gpus_alone(*count));
                 asked = model.iter().fold(asked, |asked, model| asked.filter(models(model)));
                 asked = uid.iter().fold(asked, |asked, uid| asked.uid(uid));
+                asked.slot = slot.as_deref().map(instance);
                 self.gang.push(Claim { lease: lease.map(LeaseId), ..asked });
                 if context.tags.contains("gang") {
                     return Ok(String::new());
@@ -397,6 +412,9 @@ impl goldenscript::Runner for Runner {
             Line::Attach { name, token, version, lease } => {
                 attach(name, token_of(name, *token), *version, lease.map(LeaseId))
             }
+            Line::TakeOver { name, token, lease, force } => {
+                take_over(name, token_of(name, *token), LeaseId(*lease), *force)
+            }
             Line::Adopt { name, worker, boot, port, gpu, preemptible } => {
                 let whole = |index| GpuChoice::indexes([index], GpuShare::Exclusive);
                 let asked = port.iter().copied().fold(claim(name, worker), Ask::specific);
@@ -407,10 +425,10 @@ impl goldenscript::Runner for Runner {
                     false => allocate_knowing(1, &claims),
                 }
             }
-            Line::Release { name, force: reason, may_run, now } => match reason {
-                None if *may_run => release_may_run(name, token_of(name, None)),
-                None if *now => release_ended(name, token_of(name, None), false),
-                None => release(name, token_of(name, None)),
+            Line::Release { name, token, force: reason, may_run, now } => match reason {
+                None if *may_run => release_may_run(name, token_of(name, *token)),
+                None if *now => release_ended(name, token_of(name, *token), false),
+                None => release(name, token_of(name, *token)),
                 Some(reason) if *now => force_now(name, reason),
                 Some(reason) => force(name, reason),
             },

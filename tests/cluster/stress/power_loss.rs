@@ -258,7 +258,7 @@ impl LossyCluster {
                 labels: labels.clone(),
                 ..Default::default()
             };
-            (0..64).map(claim).collect()
+            (0..64).map(claim).collect::<Vec<_>>()
         };
         let bytes_each = 64 * 32 * 2 * 63;
         for number in 0..bytes.div_ceil(bytes_each) {

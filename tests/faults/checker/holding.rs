@@ -119,6 +119,7 @@ fn ending_ops(history: &History) -> BTreeMap<&str, Vec<&Op>> {
             Request::Release(r) => ending_ops.entry(&r.name).or_default().push(op),
             Request::ReportConflict(r) => ending_ops.entry(&r.name).or_default().push(op),
             Request::Confirm(r) if r.lease != 0 => ending_ops.entry(&r.name).or_default().push(op),
+            Request::TakeOver(r) => ending_ops.entry(&r.name).or_default().push(op),
             Request::Attach(r) if r.lease != 0 => ending_ops.entry(&r.name).or_default().push(op),
             Request::Remove(r) if r.force.is_some() => removals.push(op),
             _ => {}
@@ -132,6 +133,7 @@ fn ending_ops(history: &History) -> BTreeMap<&str, Vec<&Op>> {
 fn ends(op: &Op, allocation: &v1::Allocation) -> bool {
     let loosened = match &op.request {
         Request::Confirm(r) => r.token == allocation.token,
+        Request::TakeOver(r) => r.token == allocation.token,
         Request::Attach(r) => r.token == allocation.token,
         _ => false,
     };

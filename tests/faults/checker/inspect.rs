@@ -50,6 +50,7 @@ pub fn allocations(response: &Response) -> &[v1::Allocation] {
         Response::Allocate(r) => &r.allocations,
         Response::Confirm(r) => r.allocation.as_slice(),
         Response::Attach(r) => r.allocation.as_slice(),
+        Response::TakeOver(r) => r.allocation.as_slice(),
         Response::Stop(r) | Response::Unlist(r) => r.allocation.as_slice(),
         Response::ReportConflict(r) if !r.reclaimed => r.allocation.as_slice(),
         Response::UpdateAllocation(r) => r.allocation.as_slice(),
@@ -77,6 +78,7 @@ pub fn revision(response: &Response) -> Option<u64> {
         Response::Allocate(r) => r.revision,
         Response::Confirm(r) => r.revision,
         Response::Attach(r) => r.revision,
+        Response::TakeOver(r) => r.revision,
         Response::Release(r) => r.revision,
         Response::Stop(r) | Response::Unlist(r) => r.revision,
         Response::ReportConflict(r) => r.revision,
@@ -145,6 +147,7 @@ pub fn of_version(allocation: &v1::Allocation) -> v1::Allocation {
         time_ms: 0,
         priority: 0,
         notice: String::new(),
+        worker_lost: false,
         loopback_ports: Vec::new(),
         ..without_times(allocation)
     }
@@ -176,6 +179,7 @@ pub fn response_without_times(response: &Response) -> Response {
         }
         Response::Confirm(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Attach(r) => r.allocation.iter_mut().for_each(clear_times),
+        Response::TakeOver(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Release(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Stop(r) | Response::Unlist(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::ReportConflict(r) => r.allocation.iter_mut().for_each(clear_times),

@@ -108,6 +108,7 @@ fn permanent_grants(history: &History) -> Vec<Grant<'_>> {
 fn attaches_lease(op: &Op, grant: &Grant) -> bool {
     match &op.request {
         Request::Confirm(r) => r.token == grant.token && r.lease != 0,
+        Request::TakeOver(r) => r.token == grant.token,
         Request::Attach(r) => r.token == grant.token && r.lease != 0,
         _ => false,
     }
@@ -118,6 +119,7 @@ fn named(request: &Request) -> Option<&str> {
     Some(match request {
         Request::Get(r) => &r.name,
         Request::Confirm(r) => &r.name,
+        Request::TakeOver(r) => &r.name,
         Request::Attach(r) => &r.name,
         Request::Release(r) => &r.name,
         Request::ReportConflict(r) => &r.name,

@@ -27,6 +27,8 @@ const MANY: usize = 6;
 const GPU_BYTES: u64 = 24 << 30;
 /// Number of instance names that several clients allocate at the same time.
 const SHARED_NAMES: u32 = 12;
+/// Number of slots for which clients compete. The instances of simulated machines use them too.
+pub const SLOTS: u32 = 4;
 /// Workers with a real agent, in runs that have them.
 pub const REAL_WORKERS: [&str; 2] = ["real0", "real1"];
 
@@ -305,12 +307,16 @@ async fn gangs(a: &mut Actor) {
 }
 
 /// Holds an allocation on a lease of 1 to 3 s. It renews the lease for a while, and then replaces it,
-/// revokes it or lets it expire.
+/// revokes it, lets it expire, or loses the allocation in a takeover.
 async fn leases(a: &mut Actor) {
     let Some(lease) = grant_lease(a).await else { return };
     let (name, uid) = (a.own_name(), a.uid());
     let mut claim = random_claim(name, uid, &mut a.rng);
     claim.lease = lease;
+    if a.rng.random() {
+        claim.slot = format!("slot{}", a.rng.random_range(0..SLOTS));
+        claim.name = format!("{}.{}", claim.slot, claim.name);
+    }
     let held = a.allocate(vec![claim]).await.pop();
     let keep = Request::KeepAlive(v1::KeepAliveRequest { ids: vec![lease] });
     for _ in 0..a.rng.random_range(0..4) {
@@ -326,13 +332,20 @@ async fn leases(a: &mut Actor) {
         1 => {
             let Some(next) = grant_lease(a).await else { return };
             let (name, token) = (held.name.clone(), held.token);
-            let request = v1::AttachRequest { name, token, version: 0, lease: next };
-            a.call(Request::Attach(request)).await;
+            let request =
+                v1::TakeOverRequest { name, token, lease: next, force: a.rng.random_bool(0.8) };
+            a.call(Request::TakeOver(request)).await;
+            // The former holder cleans up.
+            a.release(&held).await;
             a.call(Request::RevokeLease(v1::RevokeRequest { id: lease })).await;
         }
         2 => {
             let Some(next) = grant_lease(a).await else { return };
-            a.confirm(&held, next).await;
+            let (name, token) = (held.name.clone(), held.token);
+            a.call(Request::Attach(v1::AttachRequest { name, token, version: 0, lease: 0 })).await;
+            if a.confirm(&held, next).await.ok().is_none() {
+                a.release(&held).await;
+            }
         }
         3 => {} // the lease expires
         _ => a.release(&held).await,

@@ -1,9 +1,15 @@
-//! Fencing: a release with a token changes only the allocation that has this token (decision 3).
+//! Fencing: a release with a token changes only the allocation that has this token (decision 3), and a takeover
+//! raises the token (decision 37).
 
 use portwarden_table::{Authority, Command, Event};
 
 pub fn check(command: &Command, events: &[Event]) -> Result<(), String> {
     use Authority::{Holder, HolderMayRun, HolderSawClosed, HolderSawExit};
+    if let (Command::TakeOver { name, token, .. }, [Event::Changed(held), ..]) = (command, events)
+        && held.token <= *token
+    {
+        return Err(format!("fencing: the takeover of {name} has left token {token} valid"));
+    }
     let Command::Release {
         name,
         authority:

@@ -8,6 +8,7 @@
 
 from ._client import AsyncClient, Client, Held
 from ._core import AsyncHeld
+from ._follow import AsyncFollow, Follow
 from ._leases import Lease
 from ._watch import AsyncWatch, Watch
 from .errors import (
@@ -22,12 +23,14 @@ from .errors import (
     Refused,
     RequestEnded,
     StaleToken,
+    TakenOver,
     Unavailable,
     WorkerNotReady,
 )
 from .types import (
     Allocation,
     Claim,
+    Ensured,
     Event,
     Explanation,
     Gpu,
@@ -52,12 +55,15 @@ from .types import (
 __all__ = [
     "Allocation",
     "AsyncClient",
+    "AsyncFollow",
     "AsyncHeld",
     "AsyncWatch",
     "Claim",
     "Client",
+    "Ensured",
     "Event",
     "Explanation",
+    "Follow",
     "Gpu",
     "Gpus",
     "Held",
@@ -86,6 +92,7 @@ __all__ = [
     "RequestEnded",
     "StaleToken",
     "Stop",
+    "TakenOver",
     "Unavailable",
     "WaitingRequest",
     "Watch",

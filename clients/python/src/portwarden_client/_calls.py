@@ -90,6 +90,7 @@ class AllocationResponse:
 @dataclass(frozen=True)
 class AllocationsResponse:
     allocations: list[Allocation] = field(default_factory=list)
+    repeated_request: bool = False
     next_page_token: str = ""
     revision: int = 0
 
@@ -157,6 +158,8 @@ class MembersResponse:
 ALLOCATE = Method("Allocator/Allocate", Effect.REPEATABLE, AllocationsResponse)
 CONFIRM = Method("Allocator/Confirm", Effect.FENCED, AllocationResponse)
 ATTACH = Method("Allocator/Attach", Effect.FENCED, AllocationResponse)
+# The first attempt may have replaced the token, so that the repeat is refused.
+TAKE_OVER = Method("Allocator/TakeOver", Effect.REPEATABLE, AllocationResponse)
 RELEASE = Method("Allocator/Release", Effect.FENCED, AllocationResponse)
 STOP = Method("Allocator/Stop", Effect.FENCED, AllocationResponse)
 UPDATE = Method("Allocator/Update", Effect.REPEATABLE, AllocationResponse)
@@ -416,5 +419,5 @@ def _is_conclusive(effect: Effect, refused: errors.Refused) -> bool:
     if isinstance(refused, errors.InvalidRequest) or refused.reason == "UID_EXPIRED":
         return True
     if effect is Effect.FENCED:
-        return isinstance(refused, errors.StaleToken)
+        return isinstance(refused, (errors.StaleToken, errors.TakenOver))
     return effect is not Effect.REPEATABLE

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import threading
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -11,6 +12,7 @@ from typing import Any, Generic, TypeVar, overload
 
 from ._core import LEASE_TTL, AsyncHeld, Core
 from ._credentials import File, Sources
+from ._follow import Follow
 from ._leases import Lease
 from ._transport import AsyncTransport, BlockingTransport, blocking, run
 from ._watch import Watch
@@ -57,7 +59,7 @@ class Client:
     - `ca`: the file with the certificate of the CA, for TLS.
     - `token` or `token_file`: the access token.
     - `cert` and `key`: a client certificate, instead of a token.
-    - `timeout`: the limit for one call with all its retries, in seconds.
+    - `timeout`: the limit for one call with all its retries, in seconds. See `with_timeout`.
     - `members_dir`: a directory in which the client saves the members of the cluster. After a
       restart, it finds them there if none of its `endpoints` answers. It also saves the ids of
       replaced clusters there, so that it still refuses them after a restart.
@@ -124,6 +126,7 @@ class Client:
     allocate.__doc__ = Core.allocate.__doc__
 
     ensure = blocking(Core.ensure)
+    take_over = blocking(Core.take_over)
     confirm = blocking(Core.confirm)
     release = blocking(Core.release)
     stop = blocking(Core.stop)
@@ -155,6 +158,14 @@ class Client:
         filters = {"worker": worker, "selector": selector, "name_prefix": name_prefix}
         return Watch(self._core.watch(from_revision, **filters))
 
+    def follow(self, *, worker: str = "", selector: str = "", name_prefix: str = "") -> Follow:
+        return Follow(self._core.follow(worker=worker, selector=selector, name_prefix=name_prefix))
+
+    def with_timeout(self, seconds: float) -> Client:
+        other = copy.copy(self)
+        other._core = self._core.with_timeout(seconds)
+        return other
+
     def lease(self, ttl: float = LEASE_TTL) -> AbstractContextManager[Lease[threading.Event]]:
         return _BlockingContext(self._core.lease(ttl), lambda lease: lease)
 
@@ -174,6 +185,8 @@ class Client:
         return _BlockingContext(held, Held)
 
     watch.__doc__ = Core.watch.__doc__
+    follow.__doc__ = Core.follow.__doc__
+    with_timeout.__doc__ = Core.with_timeout.__doc__
     lease.__doc__ = Core.lease.__doc__
     hold.__doc__ = Core.hold.__doc__
 

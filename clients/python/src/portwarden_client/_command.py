@@ -28,8 +28,8 @@ def find_binary() -> str:
     found = shutil.which("portwarden", path=scripts) or shutil.which("portwarden")
     if found is None:
         raise FileNotFoundError(
-            f"`run` needs the program portwarden, which is neither in {scripts} nor in PATH; "
-            "install the wheel or the Debian package of a release, or use `hold`"
+            f"the program portwarden is neither in {scripts} nor in PATH; "
+            "install the wheel or the Debian package of a release"
         )
     return found
 
@@ -42,7 +42,7 @@ def flags(**values: object) -> list[str]:
 
 def claim_flags(claim: Claim) -> list[str]:
     """Describes a claim with flags. Raises `ValueError` if the command has none for a field."""
-    for field in ("lease", "bound", "uid", "program", "adopt"):
+    for field in ("lease", "bound", "uid", "program", "adopt", "slot"):
         if getattr(claim, field):
             raise _unsupported(f"Claim.{field}")
     return [

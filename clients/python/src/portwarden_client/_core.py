@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import copy
 import logging
 import math
 import os
@@ -19,16 +21,19 @@ from . import _command, _config, errors
 from ._calls import Caller, Method
 from ._credentials import Credentials, File, Sources
 from ._endpoints import Endpoints, parse_endpoints
+from ._follow import AsyncFollow
 from ._leases import E, Keeper, Lease, clock
 from ._liveness import Handles, Instance, liveness
 from ._queue import Forgotten, Queue
 from ._replaced import ReplacedClusters
 from ._saved_members import SavedMembers
-from ._transport import Transport
+from ._transport import BlockingTransport, Transport, run
 from ._watch import AsyncWatch
+from ._withdrawals import Withdrawals
 from .types import (
     Allocation,
     Claim,
+    Ensured,
     Explanation,
     History,
     HistoryFilter,
@@ -44,6 +49,7 @@ from .types import (
 
 T = TypeVar("T")
 R = TypeVar("R")
+C = TypeVar("C", bound="Core[Any]")
 
 log = logging.getLogger("portwarden_client")
 
@@ -52,8 +58,12 @@ CONFIRM_WITHIN_MAX = 24 * 3600.0
 LIST_RESTARTS_MAX = 8
 """How often a listing starts again because the node no longer has its revision."""
 WATCH_RETRY_DELAY = 1.0
-ADOPTED_DIFFERENCES = {"lease", "confirm_within", "bound", "labels"}
-"""`ensure` adopts an allocation that differs from the claim only in these fields."""
+SAME_START = {"lease", "confirm_within", "bound", "labels"}
+"""For a claim with a uid, `ensure` finds an allocation that differs only in these fields."""
+ANY_START = {"uid", "occupant"}
+"""For a claim without a uid, it finds every allocation that has the name or fills the slot."""
+NAME_SUFFIX_CHARS = 8
+"""The name of an instance in a slot ends with this many characters of its uid."""
 
 
 class Core(Generic[E]):
@@ -80,7 +90,8 @@ class Core(Generic[E]):
         found = Endpoints(names, saved, ReplacedClusters(members_dir))
         self._caller = Caller(transport, credentials, scheme, found, timeout)
         self._keeper = Keeper(self._caller)
-        self._queue = Queue(self._caller)
+        self._withdrawals = Withdrawals(self._caller)
+        self._queue = Queue(self._caller, self._withdrawals)
         self._handles = Handles()
         self._revision = 0
         _cores.add(self)
@@ -88,7 +99,22 @@ class Core(Generic[E]):
     async def aclose(self) -> None:
         """Closes all connections. Leases that are still held expire."""
         self._keeper.clear()
-        await self._caller.transport.close()
+        try:
+            await self._withdrawals.close()
+        finally:
+            await self._caller.transport.close()
+
+    def with_timeout(self: C, seconds: float) -> C:
+        """Returns this client with another timeout for each call: `pw.with_timeout(2).get("web")`.
+
+        Both share their connections and leases, so close only one of them.
+        """
+        other = copy.copy(self)
+        other._caller = copy.copy(self._caller)
+        other._caller.timeout = seconds
+        other._queue = self._queue.with_caller(other._caller)
+        _cores.add(other)
+        return other
 
     @overload
     async def allocate(
@@ -125,12 +151,15 @@ class Core(Generic[E]):
         request without a second allocation, because it keeps the uids. If the ports were just
         released, it waits within its timeout until the worker's agent has seen them closed.
 
-        - `wait`: seconds to wait in the queue if the claims do not fit now, or `math.inf`. If the
-          call fails or is cancelled while it waits, nothing stays allocated for its uids.
+        - `wait`: seconds to wait in the queue if the claims do not fit now, or `math.inf`.
         - `priority`: requests with a higher one go first.
         - `preemptible`: uses idle capacity, and gets a stop mark when another request needs it.
         - `time`: seconds from the grant until the allocations get a stop mark. None: `max_time_ms`
           of the quota for claims with GPUs, or else no limit.
+
+        A call that is cancelled returns at once, and its outcome is unknown. If the request waits
+        or no claim has a uid, the client then withdraws it in the background, as it does after
+        `OutcomeUnknown`. So the same call works again.
 
         Raises `NoCapacity`, `NameTaken`, `WorkerNotReady` or `RequestEnded`.
         """
@@ -141,11 +170,11 @@ class Core(Generic[E]):
             try:
                 await self._end(lease)
             except BaseException:
-                await self._queue.cancel(allocations)
-                await self._end(lease)
+                self._withdrawals.add(allocations)
+                self._abandon(lease)
                 raise
         else:
-            allocations = await self._allocate(gang, terms)
+            allocations = (await self._allocate(gang, terms, self._caller.deadline())).allocations
         return allocations[0] if isinstance(claims, Claim) else allocations
 
     async def _wait(
@@ -169,13 +198,15 @@ class Core(Generic[E]):
                     is_lost = isinstance(error, Forgotten) or not await self._keeper.renew(lease)
                     if not is_lost or any(claim.uid for claim in claims):
                         raise
-            except BaseException:
-                await self._end(lease)
+            except BaseException as cause:
+                await self._end_unused(lease, cause)
                 raise
             await self._end(lease)
 
-    async def _allocate(self, claims: Sequence[Claim], terms: dict[str, Any]) -> list[Allocation]:
-        deadline = self._caller.deadline()
+    async def _allocate(
+        self, claims: Sequence[Claim], terms: dict[str, Any], deadline: float
+    ) -> calls.AllocationsResponse:
+        await self._withdrawals.finish(claims, deadline)
         revision = 0
         if not all(claim.uid for claim in claims):
             revision = await self._known_revision(deadline)
@@ -190,17 +221,24 @@ class Core(Generic[E]):
 
     async def _submit(
         self, claims: Sequence[Claim], terms: dict[str, Any], revision: int, deadline: float
-    ) -> list[Allocation]:
+    ) -> calls.AllocationsResponse:
         named, request = _request(claims, terms, revision)
         try:
             response = await self._wait_for_closing_ports(request, deadline)
-        except errors.OutcomeUnknown as error:
-            error.claims = named
+            if len(response.allocations) != len(claims):
+                raise errors.OutcomeUnknown("the response lacks the allocation of a claim")
+        except (errors.Refused, errors.Unavailable):
             raise
-        if len(response.allocations) != len(claims):
-            raise errors.OutcomeUnknown("the response does not have one allocation for each claim")
+        except BaseException as cause:
+            # The caller can find a grant by its own uid, and an adopted instance needs its grant.
+            keeps_grant = any(claim.uid or claim.adopt for claim in claims)
+            if not keeps_grant:
+                self._withdrawals.add(named)
+            if isinstance(cause, errors.OutcomeUnknown):
+                cause.claims = named if keeps_grant else list(claims)
+            raise
         self._revision = max(self._revision, response.revision)
-        return response.allocations
+        return response
 
     async def _wait_for_closing_ports(
         self, request: dict[str, Any], deadline: float
@@ -230,29 +268,50 @@ class Core(Generic[E]):
             self._revision = max(self._revision, response.revision)
         return self._revision
 
-    async def ensure(self, claim: Claim) -> Allocation:
-        """Returns the allocation of a claim that may have been granted before, or allocates now.
+    async def ensure(self, claim: Claim) -> Ensured:
+        """Returns the allocation that has the name or fills the slot of the claim, or creates it.
 
-        With it, a scheduler finds the allocations of its instances after a restart. The claim must
-        have the same uid as before. Call `confirm` afterwards if the instance still runs.
+        Of racing callers, at most one gets `created`, and it must start the instance. An allocation
+        that is found keeps its holder and its lease: see `take_over`.
 
-        Raises `StaleToken` if the allocation has ended meanwhile, `NameTaken` if the claim has
-        another uid or requests other ports or GPUs, and the errors of `allocate`.
+        An allocation fills its slot until it ends, is asked to end, or has `worker_lost`. So with a
+        slot, this call also starts the one replacement for an instance on a lost worker.
+
+        A claim with a uid finds only that start of the instance. Replicas may share such a uid, so
+        after a lost response `created` is false for all of them. Without a uid, it is exact.
+
+        Raises the errors of `allocate`. With a uid, it raises `StaleToken` if the allocation has
+        ended, and `NameTaken` if it has another uid, or other ports or GPUs.
         """
-        if not claim.uid:
-            raise ValueError("ensure needs a claim with the uid of its first request")
-        try:
-            return await self.allocate(claim)
-        except errors.NameTaken as taken:
-            if taken.metadata.get("difference") not in ADOPTED_DIFFERENCES:
-                raise
-        found = await self.get(claim.name)
-        if found.lease == claim.lease:
-            return found
-        if found.phase == "LINGERING":
-            # The cluster attaches it to the lease with the next confirmation.
-            return replace(found, lease=claim.lease)
-        return await self.attach(found, claim.lease)
+        deadline = self._caller.deadline()
+        while True:
+            try:
+                granted = await self._allocate([claim], {}, deadline)
+                # Only a retry within this call can repeat a uid that the client has chosen.
+                created = not claim.uid or not granted.repeated_request
+                return Ensured(granted.allocations[0], created)
+            except errors.NameTaken as taken:
+                existing, accepted = taken.metadata, SAME_START if claim.uid else ANY_START
+                if "ticket" in existing or existing.get("difference") not in accepted:
+                    raise
+            # If that allocation has ended meanwhile, the next turn can create a new one.
+            with contextlib.suppress(errors.NotFound):
+                found = await self._caller.call(calls.GET, {"name": existing["name"]}, deadline)
+                if found.allocation.uid == existing["uid"]:
+                    return Ensured(found.allocation, False)
+
+    async def take_over(self, found: Allocation, lease: int, *, force: bool = False) -> Allocation:
+        """Makes the caller the holder of an allocation, for example after its replica has died.
+
+        Returns the allocation on this lease, with a new token. The former holder, and every replica
+        that loses the race, gets `TakenOver` from then on.
+
+        Raises `Refused` if the allocation is on another lease, unless `force` is set.
+        """
+        request = {**_target(found), "lease": str(lease), "force": force}
+        taken = (await self._caller.call(calls.TAKE_OVER, request)).allocation
+        self._handles.forget(found.name, found.token)
+        return taken
 
     async def confirm(
         self, allocation: Allocation, *, pid: int | None = None, container: str | None = None
@@ -286,7 +345,7 @@ class Core(Generic[E]):
             failure: errors.PortwardenError = error
             unknown = error.args[0]
         except errors.Refused as error:
-            if error.code != "failed_precondition" or isinstance(error, errors.StaleToken):
+            if error.code != "failed_precondition" or "TOKEN" in error.preconditions:
                 raise
             failure = error
         # The allocation may linger, because the deadline for the confirmation has passed.
@@ -305,7 +364,12 @@ class Core(Generic[E]):
         raise failure
 
     async def release(
-        self, allocation: Allocation, *, closed: bool = False, exit_code: int | None = None
+        self,
+        allocation: Allocation,
+        *,
+        closed: bool = False,
+        exit_code: int | None = None,
+        may_run: bool = False,
     ) -> bool:
         """Ends an allocation after its instance has ended. Returns false if it did not exist.
 
@@ -316,10 +380,13 @@ class Core(Generic[E]):
         On a worker with an agent, the ports can be granted again after the agent has seen them
         closed. `closed`: you have checked that by binding them. `exit_code` is for the history. It
         also states that the instance has ended, unless the client sees its process run.
+
+        `may_run`: the instance may not have ended yet, so the agent must check that. It overrides
+        both other arguments.
         """
         request: dict[str, Any] = {"name": allocation.name, "token": str(allocation.token)}
         instance = self._handles.check(allocation.name, allocation.token)
-        if instance is Instance.RUNNING:
+        if may_run or instance is Instance.RUNNING:
             request["mayRun"] = True
         else:
             request.update(closed=closed, now=instance is Instance.ENDED)
@@ -364,18 +431,15 @@ class Core(Generic[E]):
         def is_own(found: Allocation) -> bool:
             return (found.name, found.uid) == (held.name, held.uid)
 
-        def must_end(found: Allocation) -> bool:
-            return found.stop is not None and found.stop.cause != "UNLISTED"
-
         listing = await self.allocations(worker=held.worker, name_prefix=held.name)
         found = next(filter(is_own, listing), None)
-        if found is None or must_end(found):
+        if found is None or found.must_end:
             return found.stop if found else None
         changes = self.watch(listing.revision + 1, worker=held.worker, name_prefix=held.name)
         async with changes:
             async for event in changes:
                 found, has_ended = event.allocation, event.type in ("released", "reclaimed")
-                if found and is_own(found) and (must_end(found) or has_ended):
+                if found and is_own(found) and (found.must_end or has_ended):
                     return found.stop
         return None
 
@@ -397,7 +461,7 @@ class Core(Generic[E]):
         return replace(response.allocation, lease=allocation.lease)
 
     async def attach(self, allocation: Allocation, lease: int) -> Allocation:
-        """Moves an allocation to the lease with this id. 0: detaches it from its lease."""
+        """Puts your own allocation on a lease, or with 0 detaches it. See also `take_over`."""
         request = {**_holder(allocation), "lease": str(lease)}
         return (await self._caller.call(calls.ATTACH, request)).allocation
 
@@ -520,12 +584,16 @@ class Core(Generic[E]):
         selector: str = "",
         name_prefix: str = "",
     ) -> AsyncWatch:
-        """Returns every change from a revision on, in order and without gaps. 0: from now on.
-
-        To follow the cluster, call `allocations()`, then watch from its `revision` + 1.
-        """
+        """Returns every change from a revision on, in order and without gaps. 0: from now on."""
         filters = {"worker": worker, "selector": selector, "namePrefix": name_prefix}
         return AsyncWatch(self._caller, from_revision, filters)
+
+    def follow(self, *, worker: str = "", selector: str = "", name_prefix: str = "") -> AsyncFollow:
+        """Returns the allocations that match the filters: at once, and again after each change."""
+        filters = {"worker": worker, "selector": selector, "name_prefix": name_prefix}
+        return AsyncFollow(
+            lambda: self.allocations(**filters), lambda revision: self.watch(revision, **filters)
+        )
 
     @asynccontextmanager
     async def lease(self, ttl: float = LEASE_TTL) -> AsyncIterator[Lease[E]]:
@@ -556,7 +624,8 @@ class Core(Generic[E]):
 
         The allocation is on a lease of its own, which the client keeps alive in the background. If
         this process stops, the allocation ends after `ttl` seconds (1 to 86 400). End the instance
-        inside the block: see `release`. To start a program, prefer `run`.
+        inside the block: see `release`. To start a program, prefer `run`. An allocation that was
+        taken over stays with its new holder.
 
         The instance starts on this machine. So a claim without `worker`, `selector` and `spread`
         gets the worker that `PORTWARDEN_WORKER` or `client.toml` names, if there is one.
@@ -576,14 +645,21 @@ class Core(Generic[E]):
             granted, lease = await self._wait(gang, terms, wait, ttl)
         else:
             lease = await self._grant(ttl)
-        held = None
         try:
-            [allocation] = granted or await self._allocate(gang(lease.id), terms)
-            held = AsyncHeld(self, allocation, lease)
+            if not granted:
+                response = await self._allocate(gang(lease.id), terms, self._caller.deadline())
+                granted = response.allocations
             if lease._ends_soon():
                 # After an outage of the cluster, `lost` would be set although the lease exists.
                 with contextlib.suppress(errors.Unavailable):
                     await self._keeper.renew(lease)
+        except BaseException as cause:
+            if granted:
+                self._withdrawals.add(granted)
+            await self._end_unused(lease, cause)
+            raise
+        held = AsyncHeld(self, granted[0], lease)
+        try:
             yield held
         finally:
             await self._end(lease, held)
@@ -658,17 +734,30 @@ class Core(Generic[E]):
         try:
             if held is not None:
                 held._has_ended = True
-                with contextlib.suppress(errors.StaleToken):
+                with contextlib.suppress(errors.StaleToken, errors.TakenOver):
                     await self.release(held.allocation)
             await self._caller.call(calls.LEASE_REVOKE, {"id": str(lease.id)})
         except errors.PortwardenError as error:
             log.warning("cannot end lease %d, so it expires after its TTL: %s", lease.id, error)
 
+    async def _end_unused(self, lease: Lease[E], cause: BaseException) -> None:
+        """Ends the lease of a call that has failed. It waits only if the cluster has responded."""
+        if isinstance(cause, errors.Refused):
+            await self._end(lease)
+        else:
+            self._abandon(lease)
+
+    def _abandon(self, lease: Lease[E]) -> None:
+        """Ends a lease in the background."""
+        self._keeper.remove(lease)
+        self._withdrawals.add_lease(lease.id)
+
     def _reset(self) -> None:
         """Begins anew in a fork, without the connections and leases of the parent process."""
         self._caller.transport.reset()
-        self._keeper = Keeper(self._caller)
-        self._queue = Queue(self._caller)
+        self._keeper.reset()
+        self._queue.reset()
+        self._withdrawals.reset()
 
 
 class AsyncHeld(Generic[E]):
@@ -776,7 +865,13 @@ def _request(
 
 
 def _with_uid(claim: Claim) -> Claim:
-    return claim if claim.uid else replace(claim, uid=str(uuid.uuid4()))
+    """Chooses a missing uid. A claim that has only a slot also gets a name."""
+    if claim.uid:
+        return claim
+    uid = str(uuid.uuid4())
+    if claim.slot and not claim.name:
+        return replace(claim, uid=uid, name=f"{claim.slot}.{uid[:NAME_SUFFIX_CHARS]}")
+    return replace(claim, uid=uid)
 
 
 _cores: weakref.WeakSet[Core[Any]] = weakref.WeakSet()
@@ -785,6 +880,14 @@ _cores: weakref.WeakSet[Core[Any]] = weakref.WeakSet()
 def _reset_all() -> None:
     for core in list(_cores):
         core._reset()
+
+
+@atexit.register
+def _finish_withdrawals() -> None:
+    """After Ctrl-C, a program usually exits before its background thread has sent anything."""
+    for core in list(_cores):
+        if isinstance(core._caller.transport, BlockingTransport):
+            run(core._withdrawals.close())
 
 
 if hasattr(os, "register_at_fork"):

@@ -75,6 +75,9 @@ class Keeper(Generic[E]):
 
     def __init__(self, caller: Caller[E]) -> None:
         self._caller = caller
+        self.reset()
+
+    def reset(self) -> None:
         self._lock = threading.Lock()
         self._leases: dict[int, Lease[E]] = {}
         self._is_running: Callable[[], bool] = lambda: False

@@ -2,12 +2,12 @@
 
 The request keeps its place while the cluster is unavailable, so the client retries until the end
 of the wait. If it gives up, it cancels the request. This also releases a grant that came too late.
-If the cancellation fails, the request ends with its lease.
 """
 
 from __future__ import annotations
 
-import logging
+import contextlib
+import copy
 import threading
 import time
 from collections.abc import Sequence
@@ -16,11 +16,10 @@ from typing import Any, TypeVar
 from . import _calls as calls
 from . import errors
 from ._calls import Caller, Method
+from ._withdrawals import Withdrawals, claim_ids
 from .types import Allocation, Claim, WaitingRequest
 
 T = TypeVar("T")
-
-log = logging.getLogger("portwarden_client")
 
 LONG_POLL = 5.0
 """How long a node may delay its response while the request waits."""
@@ -36,9 +35,19 @@ class Forgotten(errors.RequestEnded):
 
 
 class Queue:
-    def __init__(self, caller: Caller[Any]) -> None:
+    def __init__(self, caller: Caller[Any], withdrawals: Withdrawals) -> None:
         self._caller = caller
+        self._withdrawals = withdrawals
+        self.reset()
+
+    def reset(self) -> None:
         self._long_polls = threading.Semaphore(LONG_POLLS_MAX)
+
+    def with_caller(self, caller: Caller[Any]) -> Queue:
+        """Returns a queue that shares the limit of long polls with this one."""
+        other = copy.copy(self)
+        other._caller = caller
+        return other
 
     async def wait_for(
         self, claims: Sequence[Claim], request: dict[str, Any], until: float
@@ -47,24 +56,26 @@ class Queue:
 
         Raises `RequestEnded` if it leaves the queue without a grant, and `NoCapacity` at `until`.
         """
+        await self._withdrawals.finish(claims, max(until, self._caller.deadline()))
         try:
             response = await self._retry(calls.ALLOCATE, request, until)
         except errors.Refused:
             raise  # the uids may belong to an instance that runs
-        except BaseException:
-            await self.cancel(claims)
+        except BaseException as cause:
+            await self._withdraw(claims, cause)
             raise
         try:
             return response.allocations or await self._wait_for_grant(claims, until)
-        except BaseException:
-            await self.cancel(claims)
+        except BaseException as cause:
+            await self._withdraw(claims, cause)
             raise
 
-    async def cancel(self, claims: Sequence[Claim | Allocation]) -> None:
-        try:
-            await self._caller.call(calls.CANCEL, _ids(claims))
-        except errors.PortwardenError as error:
-            log.warning("cannot cancel the request for %s: %s", claims[0].name, error)
+    async def _withdraw(self, claims: Sequence[Claim], cause: BaseException) -> None:
+        self._withdrawals.add(claims)
+        # After a cancellation or a timeout, the caller must not wait for the cluster any longer.
+        if isinstance(cause, errors.Refused):
+            with contextlib.suppress(errors.Unavailable):
+                await self._withdrawals.finish(claims, self._caller.deadline())
 
     async def _wait_for_grant(self, claims: Sequence[Claim], until: float) -> list[Allocation]:
         name = claims[0].name
@@ -83,10 +94,10 @@ class Queue:
 
     async def _poll(self, claims: Sequence[Claim], until: float) -> calls.AwaitResponse:
         if not self._long_polls.acquire(blocking=False):
-            return await self._retry(calls.AWAIT, _ids(claims), until)
+            return await self._retry(calls.AWAIT, claim_ids(claims), until)
         try:
             delay = max(min(LONG_POLL, until - time.monotonic()), 0)
-            request = {**_ids(claims), "waitMs": str(round(delay * 1000))}
+            request = {**claim_ids(claims), "waitMs": str(round(delay * 1000))}
             return await self._retry(calls.AWAIT, request, until, delay)
         finally:
             self._long_polls.release()
@@ -102,10 +113,6 @@ class Queue:
                     # The request is cancelled or expires, so its outcome does not matter.
                     raise errors.Unavailable(error.args[0]) from error
             await self._caller.transport.sleep(POLL_INTERVAL)
-
-
-def _ids(claims: Sequence[Claim | Allocation]) -> dict[str, Any]:
-    return {"claims": [{"name": claim.name, "uid": claim.uid} for claim in claims]}
 
 
 def _timed_out(name: str, waiting: WaitingRequest) -> errors.NoCapacity:

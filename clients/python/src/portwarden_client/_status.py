@@ -87,7 +87,9 @@ def classify(problem: dict[str, Any], has_token: bool) -> NotDone | Uncertain | 
     missing = details.get("ResourceInfo", {}).get("resourceType") if code == "not_found" else None
     has_ended = has_token and missing == "allocation"
     refused: type[errors.Refused]
-    if has_ended or "TOKEN" in preconditions or reason == "UID_EXPIRED":
+    if reason == "TAKEN_OVER":
+        refused = errors.TakenOver
+    elif has_ended or "TOKEN" in preconditions or reason == "UID_EXPIRED":
         refused = errors.StaleToken
     elif "WORKER_NOT_READY" in preconditions:
         refused = errors.WorkerNotReady

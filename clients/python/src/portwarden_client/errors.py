@@ -30,8 +30,8 @@ class Unavailable(PortwardenError):
 class OutcomeUnknown(PortwardenError):
     """The change may or may not be done. Repeat the call to find out.
 
-    To repeat `allocate`, pass `claims`: they have the uids of the first request, so the cluster
-    does not allocate twice.
+    If the client has chosen all uids of an `allocate`, it withdraws the request, so the same call
+    works again. If only some claims of a gang have your own uid, repeat the call with `claims`.
     """
 
     claims: list[Claim]
@@ -91,10 +91,10 @@ class RequestEnded(Refused):
 
 
 class NameTaken(Refused):
-    """Another instance has the name. Use another name, or release that allocation first.
+    """Another instance has the name or fills the slot. `ensure` returns it instead.
 
-    `metadata` has its `worker`, `uid`, `token`, `version` and `phase`, and the first `difference`
-    between the two requests.
+    `metadata` has its `name`, `worker`, `uid`, `token`, `version` and `phase`, and the first
+    `difference` between the two requests.
     """
 
 
@@ -102,6 +102,13 @@ class StaleToken(Refused):
     """The allocation has ended, and its ports may belong to another instance. Stop using them.
 
     To start the instance again, allocate again. If you choose uids yourself, choose a new one.
+    """
+
+
+class TakenOver(Refused):
+    """Another holder has taken the allocation over, and is responsible for its instance now.
+
+    Leave the instance running, and make no further changes.
     """
 
 

@@ -9,7 +9,7 @@ import typing
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
 from datetime import datetime
-from typing import Any, Generic, Optional, TypeVar
+from typing import Any, Generic, NamedTuple, Optional, TypeVar
 
 from ._liveness import liveness
 
@@ -103,8 +103,8 @@ class Gpus:
 class Claim:
     """The ports and GPUs that one instance requests, all on one worker."""
 
-    name: str
-    """The name of the instance, unique in the cluster."""
+    name: str = ""
+    """The name of the instance, unique in the cluster. It can be empty if there is a `slot`."""
     ports: Sequence[Ports] = ()
     gpus: Gpus | None = None
     memory: int | str = 0
@@ -129,6 +129,9 @@ class Claim:
     adopt: int | None = None
     """The pid of a process on this machine that already uses the ports and GPUs. The claim must
     name its worker, its ports and its GPUs. The allocation needs no `confirm`."""
+    slot: str = ""
+    """The slot that the instance fills, such as `qwen-3`: see `ensure`. Without a `name`, the
+    client names each start after the slot, such as `qwen-3.9f41c2d7`."""
 
     def _message(self, revision: int) -> dict[str, Any]:
         """`revision` is one that the client received before it chose the uid, or 0."""
@@ -148,6 +151,7 @@ class Claim:
             "confirmWithinMs": str(round((self.confirm_within or 0) * 1000)),
             "knownRevision": str(revision),
             "program": self.program,
+            **({"slot": self.slot} if self.slot else {}),
             **({"adopt": liveness(self.adopt, None) or {}} if self.adopt else {}),
         }
 
@@ -228,7 +232,7 @@ class Allocation:
     ports: list[Port] = field(default_factory=list)
     gpus: list[Gpu] = field(default_factory=list)
     token: int = 0
-    """The fencing token. A later allocation of the same name has a higher one."""
+    """The fencing token. Each later holder of the same name has a higher one."""
     version: int = 0
     phase: str = ""
     """`RESERVED`, `BOUND` after `confirm`, or `LINGERING`."""
@@ -256,6 +260,19 @@ class Allocation:
     priority: int = 0
     notice: str = ""
     """A warning for the holder, for example that a request waits for its idle GPUs."""
+    slot: str = ""
+    worker_lost: bool = False
+    """The worker is `LOST`: the instance may have died with its machine, or may still run."""
+
+    @property
+    def must_end(self) -> bool:
+        """Whether the instance was asked to end. `stop` has the cause."""
+        return self.stop is not None and self.stop.cause != "UNLISTED"
+
+    @property
+    def fills_slot(self) -> bool:
+        """Whether the cluster refuses other claims for the slot of this allocation."""
+        return bool(self.slot) and not self.worker_lost and not self.must_end
 
     def port(self, name: str | None = None) -> int:
         """Returns the first port with this name, or the first of all ports."""
@@ -288,6 +305,14 @@ class Allocation:
         env["PORTWARDEN_WORKER"] = self.worker
         env["PORTWARDEN_ADDRESS"] = self.address
         return env
+
+
+class Ensured(NamedTuple):
+    """The result of `ensure`."""
+
+    allocation: Allocation
+    created: bool
+    """This call has created the allocation, so the caller must start its instance."""
 
 
 @dataclass(frozen=True)

@@ -610,14 +610,14 @@ impl WorkerEvidence {
         let mut reclaims_of = BTreeMap::<_, usize>::new();
         for held in state.allocations_on(worker, None) {
             let was_open = held.seen_open
-                || seen_open.get(held.name()) == Some(&held.token)
+                || seen_open.get(held.name()) == Some(&held.first_token)
                 || sample.closed.contains(held.name())
                 || held.ports.iter().any(|port| sample.in_use.contains_key(&port.number));
             if was_open {
-                self.seen_open.insert(held.name().clone(), held.token);
+                self.seen_open.insert(held.name().clone(), held.first_token);
             }
             let is_past_grace = held.preemption_grace().is_some_and(|grace| {
-                let key = (held.name().clone(), held.token);
+                let key = (held.name().clone(), held.first_token);
                 let end = *grace_ends.get(&key).unwrap_or(&(now + Duration::from_millis(grace.0)));
                 self.grace_ends.insert(key, end);
                 end <= now

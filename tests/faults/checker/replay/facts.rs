@@ -114,8 +114,8 @@ impl<'a> Facts<'a> {
     /// Adds an allocation from a response or an event.
     fn add_seen(&mut self, held: &v1::Allocation) {
         let (name, uid) = (held.name.clone(), held.uid.clone());
-        self.granted.entry(held.token).or_default().insert(name.clone());
-        self.grants.entry((name, uid)).or_default().insert(held.token);
+        self.granted.entry(held.first_token).or_default().insert(name.clone());
+        self.grants.entry((name, uid)).or_default().insert(held.first_token);
         let seen = self.seen.entry(held.version).or_default();
         let held = inspect::of_version(held);
         if !seen.contains(&held) {
@@ -280,6 +280,7 @@ pub fn subjects(request: &Request) -> Vec<String> {
         }
         Request::Confirm(r) => instance(&r.name),
         Request::Attach(r) => instance(&r.name),
+        Request::TakeOver(r) => instance(&r.name),
         Request::Release(r) => instance(&r.name),
         Request::Stop(r) | Request::Unlist(r) => instance(&r.name),
         Request::ReportConflict(r) => instance(&r.name),

@@ -1,0 +1,152 @@
+"""A real cluster for the tests of a scheduler. pytest loads this module as a plugin.
+
+The nodes are processes of the program `portwarden`. The variable `PORTWARDEN_BINARY` names it, if
+it is neither in this Python environment nor in `PATH`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+from ._command import find_binary
+
+C = TypeVar("C", bound="Cluster")
+
+READY_TIMEOUT = 60
+POLL_INTERVAL = 0.1
+
+
+@pytest.fixture
+def portwarden_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Three nodes of portwarden without workers. Each test gets a new cluster."""
+    with Cluster(tmp_path_factory.mktemp("portwarden")) as cluster:
+        yield cluster
+
+
+class Cluster:
+    """Nodes with the ids from 1, on free ports. They run for the duration of a `with` block.
+
+    Their data and logs are in `directory`. `serve_flags` are further flags of `portwarden serve`.
+    """
+
+    endpoints: list[str]
+    """The addresses for a `Client`, in the order of the ids."""
+
+    def __init__(
+        self,
+        directory: Path,
+        size: int = 3,
+        *,
+        serve_flags: Sequence[str] = (),
+        host: str = "127.0.0.1",
+    ) -> None:
+        self.directory = directory
+        self.host = host
+        self._binary = os.environ.get("PORTWARDEN_BINARY") or find_binary()
+        self._reserved: list[socket.socket] = []
+        self._peers = {id: self._reserve_address() for id in range(1, size + 1)}
+        self._serve_flags = {id: list(serve_flags) for id in self._peers}
+        self._nodes: dict[int, subprocess.Popen[bytes]] = {}
+        self.endpoints = [self._reserve_address() for _ in self._peers]
+        self.client_flags = [f"--endpoints={','.join(self.endpoints)}"]
+
+    def __enter__(self: C) -> C:
+        try:
+            for id in self._peers:
+                self.start(id)
+            self.wait_until_healthy()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.kill_all()
+        for reserved in self._reserved:
+            reserved.close()
+
+    def run(self, *command: str) -> Any:
+        """Runs a subcommand of `portwarden` for this cluster, and returns its JSON output."""
+        arguments = [self._binary, "--output=json", *self.client_flags, *command]
+        return json.loads(subprocess.check_output(arguments, env=self._environment()))
+
+    def start(self, id: int) -> None:
+        """Starts a node, or restarts one that was killed."""
+        members = ",".join(f"{member}={peer}" for member, peer in self._peers.items())
+        flags = [f"--id={id}", f"--data-dir={self.directory}/{id}", f"--initial-cluster={members}"]
+        flags += [f"--listen={self.endpoints[id - 1]}", f"--listen-peer={self._peers[id]}"]
+        self._nodes[id] = self._spawn(f"node{id}", "serve", *flags, *self._serve_flags[id])
+
+    def kill(self, id: int) -> None:
+        """Ends a node with SIGKILL."""
+        node = self._nodes.pop(id)
+        node.kill()
+        node.wait()
+
+    def kill_all(self) -> None:
+        for id in list(self._nodes):
+            self.kill(id)
+
+    def kill_leader(self) -> int:
+        """Kills the leader, and returns its id. It does not wait for the next election."""
+        leader = self.wait_for_leader()
+        self.kill(leader)
+        return leader
+
+    def wait_for_leader(self) -> int:
+        """Waits until a running node leads, and returns its id."""
+        deadline = time.monotonic() + READY_TIMEOUT
+        while (leader := self.run("status")["leader"]) not in self._nodes:
+            self._pause(deadline, "the nodes elect no leader")
+        return int(leader)
+
+    def wait_until_healthy(self) -> None:
+        """Waits until all nodes run and have caught up."""
+        deadline = time.monotonic() + READY_TIMEOUT
+        check = [*self.client_flags, "--timeout=2s", "status", "--check", "--members"]
+        while self._spawn("status", *check).wait() != 0:
+            self._pause(deadline, "the cluster does not become healthy")
+
+    def _pause(self, deadline: float, problem: str) -> None:
+        for id, node in self._nodes.items():
+            if node.poll() is not None:
+                log = (self.directory / f"node{id}.log").read_text()
+                raise RuntimeError(f"node {id} has exited:\n{log}")
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"{problem}; the logs are in {self.directory}")
+        time.sleep(POLL_INTERVAL)
+
+    def _reserve_address(self) -> str:
+        """Binds a free port, so that the kernel assigns it to nobody else while its node is down.
+
+        The socket never listens, so `SO_REUSEADDR` lets the node bind the port too.
+        """
+        reserved = socket.socket()
+        self._reserved.append(reserved)
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind((self.host, 0))
+        return f"{self.host}:{reserved.getsockname()[1]}"
+
+    def _environment(self) -> dict[str, str]:
+        """Returns the environment without the settings for any real cluster of this machine."""
+        kept = {key: text for key, text in os.environ.items() if not key.startswith("PORTWARDEN_")}
+        return {**kept, "PORTWARDEN_CLIENT_CONFIG": os.devnull, "PORTWARDEN_ONLY_ENDPOINTS": "true"}
+
+    def _spawn(self, log: str, *command: str) -> subprocess.Popen[bytes]:
+        with open(self.directory / f"{log}.log", "ab") as output:
+            return subprocess.Popen(
+                [self._binary, *command],
+                env=self._environment(),
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )

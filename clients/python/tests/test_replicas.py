@@ -1,0 +1,125 @@
+"""Replicas of a scheduler, on the cluster that the package offers to its users."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+from fake import Fake
+from nodes import BINARY, READY_TIMEOUT
+
+from portwarden_client import (
+    AsyncClient,
+    Claim,
+    Client,
+    Gpus,
+    NameTaken,
+    NoCapacity,
+    Ports,
+    Refused,
+    TakenOver,
+    Unavailable,
+)
+from portwarden_client.testing import Cluster
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="PORTWARDEN_BINARY is not set")
+
+WEB = Claim("web", ports=[Ports("http")])
+
+
+@pytest.fixture
+def pw(portwarden_cluster: Cluster) -> Iterator[Client]:
+    resources = ["--gpu=memory=24GiB", "--range=service=40000-40199"]
+    portwarden_cluster.run("worker", "register", "gpu1", "--address=127.0.0.1", *resources)
+    with Client(portwarden_cluster.endpoints, timeout=READY_TIMEOUT) as client:
+        yield client
+
+
+def test_former_holder_cannot_free_the_gpu(pw: Client) -> None:
+    claim = Claim("qwen", gpus=Gpus(1), uid="start-1")
+    with pw.lease() as lease:
+        with pw.hold(claim) as former:
+            assert pw.ensure(replace(claim, lease=lease.id)) == (former.allocation, False)
+            with pytest.raises(NameTaken):
+                pw.ensure(replace(claim, uid="start-2"))
+            for move in (pw.take_over, pw.attach):
+                with pytest.raises(Refused, match="which has not ended"):
+                    move(former.allocation, lease.id)
+            taken = pw.take_over(former.allocation, lease.id, force=True)
+            with pytest.raises(TakenOver, match="another holder has taken qwen over"):
+                former.confirm()
+        with pytest.raises(NoCapacity):
+            pw.allocate(Claim("other", gpus=Gpus(1)))
+        assert pw.release(taken)
+
+
+def test_one_of_racing_replicas_creates(portwarden_cluster: Cluster, pw: Client) -> None:
+    claims = [WEB, replace(WEB, name="", slot="api"), replace(WEB, name="db", uid="shared")]
+    portwarden_cluster.kill_leader()
+    assert not pw.allocations()
+    with ThreadPoolExecutor(8) as pool:
+        for claim in claims:
+            results = list(pool.map(pw.ensure, [claim] * 8))
+            assert [result.created for result in results].count(True) == 1
+            assert len({result.allocation.uid for result in results}) == 1
+
+
+def test_cancelled_calls_leak_nothing(portwarden_cluster: Cluster, pw: Client) -> None:
+    async def cancel_after_grant(client: AsyncClient, claim: Claim) -> None:
+        call = asyncio.create_task(client.allocate(claim))
+        # The blocking client keeps the event loop from passing the response to the task.
+        while not pw.allocations(name_prefix=claim.name):
+            await asyncio.sleep(0)
+        assert call.cancel()
+        await asyncio.wait([call])
+
+    async def main() -> None:
+        async with AsyncClient(portwarden_cluster.endpoints, timeout=READY_TIMEOUT) as client:
+            await cancel_after_grant(client, WEB)
+            assert await client.release(await client.allocate(WEB))
+            await cancel_after_grant(client, WEB)
+            deadline = time.monotonic() + READY_TIMEOUT
+            while await client.allocations():
+                assert time.monotonic() < deadline, "the grant is not withdrawn"
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("wait", [0, math.inf])
+def test_cancelled_hold_does_not_wait_for_the_cluster(node: Fake, wait: float) -> None:
+    node.stalled_method = "Allocate"
+
+    async def main() -> None:
+        async with AsyncClient(node.url, timeout=3600) as client:
+            call = asyncio.create_task(client.hold(WEB, wait=wait).__aenter__())
+            assert await asyncio.to_thread(node.is_stalled.wait, READY_TIMEOUT)
+            with node.lock:  # the node responds to nothing
+                call.cancel()
+                await asyncio.wait([call], timeout=READY_TIMEOUT)
+                assert call.cancelled()
+
+    asyncio.run(main())
+    assert not node.held
+    assert not node.leases
+
+
+def test_call_has_its_own_timeout(pw: Client) -> None:
+    with pytest.raises(Unavailable, match="the timeout is too short"):
+        pw.with_timeout(0).allocate(WEB)
+    assert pw.allocate(WEB) == pw.with_timeout(READY_TIMEOUT).get("web")
+
+
+def test_follow_shows_whole_revisions(portwarden_cluster: Cluster, pw: Client) -> None:
+    web = pw.allocate(WEB)
+    with pw.follow() as states, pw.lease():
+        assert next(states) == {"web": web}
+        pw.allocate([replace(WEB, name="a"), replace(WEB, name="b")])
+        assert set(next(states)) == {"web", "a", "b"}
+        portwarden_cluster.kill_leader()
+        pw.release(web)
+        assert set(next(states)) == {"a", "b"}

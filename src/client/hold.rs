@@ -1,0 +1,101 @@
+//! An allocation on a lease of its own, for a program that starts and ends the instance itself.
+
+use std::time::Duration;
+
+use portwarden_proto::{Precondition, ms, v1};
+
+use super::{Client, ClientError, Holding, Keeper, Result, StartAttempt, StartError};
+
+/// The longest time that the cluster accepts. The lease protects the allocation, so its instance can take long to start.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// An allocation that [`Client::hold`] keeps alive. End the instance, and then call [`Held::release`].
+///
+/// A drop only stops the renewals, because the instance may still run. The lease then expires as if this process had died.
+#[must_use]
+pub struct Held {
+    client: Client,
+    allocation: v1::Allocation,
+    lease: Holding,
+}
+
+/// The reason why the instance of a [`Held`] must end.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Ending {
+    /// Somebody has asked it to end, within the `grace_ms` of the mark if it has one.
+    Stopped(v1::Stop),
+    /// The allocation has ended, or its lease may have expired.
+    Lost,
+}
+
+impl Client {
+    /// Allocates a claim on a new lease with this TTL (1 s to 24 h), and renews the lease in the background. The errors are
+    /// those of [`Client::allocate`].
+    pub async fn hold(&self, claim: impl Into<v1::Claim>, ttl: Duration) -> Result<Held> {
+        let lease = Keeper::start(self.clone()).grant(ttl).await?;
+        let mut claim = v1::Claim { lease: lease.id(), ..claim.into() };
+        if claim.confirm_within_ms == 0 {
+            claim.confirm_within_ms = ms(CONFIRM_TIMEOUT);
+        }
+        match self.allocate([claim]).await {
+            Ok(mut granted) => {
+                let allocation = granted.allocations.pop().unwrap_or_default();
+                Ok(Held { client: self.clone(), allocation, lease })
+            }
+            Err(error) => {
+                // A caller that retries must not pile up leases. If the revocation fails, the lease expires.
+                let client = self.clone();
+                tokio::spawn(async move { client.lease_revoke(lease.id()).await });
+                Err(error)
+            }
+        }
+    }
+}
+
+impl Held {
+    /// The allocation as the cluster last returned it.
+    pub fn allocation(&self) -> &v1::Allocation {
+        &self.allocation
+    }
+
+    /// Starts the instance, and replaces ports that are in use: see [`Client::start_on`].
+    pub async fn start<T, E>(
+        &mut self,
+        retries: u32,
+        start: impl AsyncFnMut(&v1::Allocation) -> Result<StartAttempt<T>, E>,
+    ) -> Result<T, StartError<E>> {
+        let (allocation, instance) =
+            self.client.start_on(self.allocation.clone(), retries, start).await?;
+        self.allocation = allocation;
+        Ok(instance)
+    }
+
+    /// Reports that the instance runs and listens: see [`Client::confirm`].
+    pub async fn confirm(&mut self) -> Result<()> {
+        self.allocation =
+            self.client.confirm(&self.allocation).await?.allocation.unwrap_or_default();
+        Ok(())
+    }
+
+    /// Waits until the instance must end. The caller may drop the future.
+    pub async fn wait_for_ending(&mut self) -> Result<Ending> {
+        tokio::select! {
+            biased;
+            _ = self.lease.lost() => Ok(Ending::Lost),
+            stop = self.client.wait_for_stop(&self.allocation) => Ok(stop?.map_or(Ending::Lost, Ending::Stopped)),
+        }
+    }
+
+    /// Releases the allocation after its instance has ended, and revokes the lease. Returns false if the allocation has
+    /// already ended, or was taken over.
+    pub async fn release(self) -> Result<bool> {
+        let released = match self.client.release_allocation(&self.allocation).await {
+            Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => false,
+            response => response?.released,
+        };
+        if let Err(error) = self.client.lease_revoke(self.lease.id()).await {
+            tracing::debug!(%error, "cannot revoke the lease; it will expire");
+        }
+        Ok(released)
+    }
+}

@@ -1,0 +1,81 @@
+//! Calls with which equal replicas of a scheduler share their instances. `examples/scheduler.rs` uses both.
+
+use portwarden_proto::v1::name_taken::Difference;
+use portwarden_proto::{Reason, methods, v1};
+use tokio::time::Instant;
+use tonic::Code;
+
+use super::{Client, ClientError, Result};
+
+/// The result of [`Client::ensure`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct Ensured {
+    pub allocation: v1::Allocation,
+    /// This call has created the allocation, so the caller must start its instance. At most one call is told so.
+    pub created: bool,
+}
+
+impl Client {
+    /// Returns the allocation that has the name or fills the slot of the claim, or creates it.
+    ///
+    /// An allocation that is found keeps its holder and its lease: see [`Client::take_over`].
+    ///
+    /// A claim with a uid finds only that start of the instance, with the same ports and GPUs. Replicas may share such a uid,
+    /// so after a lost response `created` is false for all of them. Without a uid, it is exact.
+    pub async fn ensure(&self, claim: impl Into<v1::Claim>) -> Result<Ensured> {
+        let claim = claim.into();
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            let error = match self.until(deadline).allocate([claim.clone()]).await {
+                Ok(mut granted) => {
+                    // Only a retry within this call can repeat a uid that the client has chosen.
+                    let created = claim.uid.is_empty() || !granted.repeated_request;
+                    let allocation = granted.allocations.pop().unwrap_or_default();
+                    return Ok(Ensured { allocation, created });
+                }
+                Err(error) => error,
+            };
+            let Some(existing) = existing_allocation(&claim, &error) else { return Err(error) };
+            match self.until(deadline).get(&existing.name, None).await {
+                Ok(v1::GetResponse { allocation: Some(allocation), .. })
+                    if allocation.uid == existing.uid =>
+                {
+                    return Ok(Ensured { allocation, created: false });
+                }
+                Err(error) if error.code() != Some(Code::NotFound) => return Err(error),
+                _ => {} // it has ended meanwhile
+            }
+        }
+    }
+
+    /// Makes the caller the holder of an allocation that has no lease, for example because its replica has died. Returns
+    /// the allocation on `lease`, with a new token.
+    ///
+    /// The former holder, and every replica that loses the race, gets [`Reason::TakenOver`] from then on.
+    pub async fn take_over(&self, found: &v1::Allocation, lease: u64) -> Result<v1::Allocation> {
+        let name = found.name.clone();
+        self.take_over_with(v1::TakeOverRequest { name, token: found.token, lease, force: false })
+            .await
+    }
+
+    /// Like [`Client::take_over`]. With `force`, it also takes an allocation from a lease that has not ended.
+    pub async fn take_over_with(&self, request: v1::TakeOverRequest) -> Result<v1::Allocation> {
+        Ok(self.call(methods::TAKE_OVER, request).await?.allocation.unwrap_or_default())
+    }
+}
+
+/// The allocation that has caused a refusal, if `ensure` accepts it for the claim.
+fn existing_allocation(claim: &v1::Claim, error: &ClientError) -> Option<v1::ClaimId> {
+    use Difference::{Bound, ConfirmWithin, Labels, Lease, Occupant, Uid};
+    let (ClientError::Refused(refused), Some(Reason::NameTaken)) = (error, error.reason()) else {
+        return None;
+    };
+    let facts = &refused.details.error_info()?.metadata;
+    let is_accepted = match Difference::from_str_name(&facts.get("difference")?.to_uppercase())? {
+        Uid | Occupant => claim.uid.is_empty(),
+        Lease | ConfirmWithin | Bound | Labels => true,
+        _ => false,
+    };
+    is_accepted
+        .then_some(v1::ClaimId { name: facts.get("name")?.clone(), uid: facts.get("uid")?.clone() })
+}

@@ -1,0 +1,86 @@
+//! Tests of the calls for replicas of a scheduler, and of cancelled calls.
+
+use super::*;
+use crate::{Claim, Ending, Reason};
+
+/// Drops a call after the node has granted it.
+async fn cancel_after_grant(proxy: &Proxy, client: &Client, claim: Claim) {
+    *proxy.lost_responses.lock().unwrap() = 1;
+    let granted = async {
+        while *proxy.lost_responses.lock().unwrap() > 0 {
+            yield_now().await;
+        }
+    };
+    tokio::select! {
+        result = client.allocate([claim]) => panic!("the call has returned {result:?}"),
+        () = granted => {}
+    }
+}
+
+#[tokio::test]
+async fn cancelled_allocation_is_withdrawn_unless_the_caller_has_its_uid() {
+    let (proxy, address) = proxied().await;
+    let client = patient(&address);
+    for claim in [Claim::new("retried").port("http"), Claim::for_slot("retried-slot").port("http")]
+    {
+        cancel_after_grant(&proxy, &client, claim.clone()).await;
+        assert!(client.ensure(claim).await.unwrap().created);
+    }
+
+    let own = Claim::new("own").port("http").uid("start-1");
+    cancel_after_grant(&proxy, &client, own.clone()).await;
+    assert!(client.allocate([own]).await.unwrap().repeated_request);
+
+    cancel_after_grant(&proxy, &client, Claim::new("abandoned").port("http")).await;
+    let withdrawn = async { while client.get("abandoned", None).await.is_ok() {} };
+    timeout(PATIENT, withdrawn).await.unwrap();
+}
+
+#[tokio::test]
+async fn one_of_racing_replicas_creates_the_allocation() {
+    let (_, address) = node().await;
+    let options = Options { timeout: PATIENT, attempt_timeout: PATIENT, ..Options::default() };
+    let replicas =
+        [(); 4].map(|()| Client::connect(vec![address.clone()], options.clone()).unwrap());
+    for claim in [Claim::new("web"), Claim::for_slot("api"), Claim::new("db").uid("shared")] {
+        let calls = replicas.iter().map(|replica| replica.ensure(claim.clone().port("http")));
+        let results: Vec<_> = join_all(calls).await.into_iter().map(Result::unwrap).collect();
+        assert_eq!(results.iter().filter(|result| result.created).count(), 1);
+        assert!(results.iter().all(|result| result.allocation == results[0].allocation));
+    }
+    let other_start = replicas[0].ensure(Claim::new("db").port("http").uid("other")).await;
+    assert_eq!(other_start.unwrap_err().reason(), Some(Reason::NameTaken));
+}
+
+#[tokio::test]
+async fn takeover_fences_the_former_holder() {
+    let (_, address) = node().await;
+    let client = patient(&address);
+    let claim = Claim::new("web").port("http");
+    let mut former = client.hold(claim.clone(), PATIENT).await.unwrap();
+    let lease = client.lease_grant(PATIENT).await.unwrap().lease.unwrap().id;
+    let found = client.ensure(claim.lease(lease)).await.unwrap().allocation;
+    assert_eq!(&found, former.allocation());
+    let refused = client.take_over(&found, lease).await.unwrap_err();
+    assert_eq!(refused.code(), Some(Code::FailedPrecondition));
+
+    let forced = v1::TakeOverRequest { name: found.name, token: found.token, lease, force: true };
+    let taken = client.take_over_with(forced).await.unwrap();
+    assert_eq!(former.confirm().await.unwrap_err().reason(), Some(Reason::TakenOver));
+    assert!(!former.release().await.unwrap());
+    assert!(client.release("web", taken.token).await.unwrap().released);
+}
+
+#[tokio::test]
+async fn holder_sees_a_stop_and_leaves_nothing_behind() {
+    let (_, address) = node().await;
+    let client = patient(&address);
+    let mut held = client.hold(Claim::new("web").port("http"), PATIENT).await.unwrap();
+    held.confirm().await.unwrap();
+    let v1::Allocation { token, lease, .. } = *held.allocation();
+    client.stop("web", token, "enough").await.unwrap();
+    let ending = held.wait_for_ending().await.unwrap();
+    assert!(matches!(ending, Ending::Stopped(stop) if stop.reason == "enough"));
+    assert!(held.release().await.unwrap());
+    assert_eq!(client.lease_get(lease, None).await.unwrap_err().code(), Some(Code::NotFound));
+}

@@ -1,0 +1,22 @@
+//! Accessors of an allocation for schedulers.
+
+use crate::v1::Allocation;
+
+impl Allocation {
+    /// The first port with this name.
+    pub fn port(&self, name: &str) -> Option<u16> {
+        let port = self.ports.iter().find(|port| port.name == name)?;
+        port.number.try_into().ok()
+    }
+
+    /// Whether the cluster refuses other claims for the slot of this allocation.
+    pub fn fills_slot(&self) -> bool {
+        !self.slot.is_empty() && !self.worker_lost && self.request_to_end().is_none()
+    }
+
+    /// Removes the fencing tokens, for a caller that cannot change the allocation.
+    pub fn hide_tokens(&mut self) {
+        self.token = 0;
+        self.first_token = 0;
+    }
+}

@@ -1,0 +1,106 @@
+//! Rules that let equal replicas of a scheduler share their instances without an election (decision 37).
+//!
+//! A *takeover* gives a running instance to another replica, and fences the former holder:
+//!
+//! ```text
+//! A: allocate web on lease 2          token 4
+//!    lease 2 expires                  web lingers
+//! B: take over web, token 4, lease 3  token 6
+//! A: release web, token 4             refused: taken over
+//! ```
+//!
+//! A *slot* lets exactly one replica start an instance, or the replacement of one:
+//!
+//! ```text
+//! A: allocate web.a for slot web      granted on worker w1
+//! B: allocate web.b for slot web      refused: web.a fills the slot
+//!    w1 becomes LOST
+//! B: allocate web.c for slot web      granted on w2; web.a is asked to end, and keeps its ports and GPUs
+//! A: allocate web.d for slot web      refused: web.c fills the slot
+//! ```
+//!
+//! `tests/scripts/replicas` runs both cases.
+
+use std::sync::Arc;
+
+use portwarden_planted::{self as planted, Bug};
+
+use super::access::{Target, check_access};
+use super::allocations::{check_not_on_other_lease, lingers};
+use super::change::Change;
+use crate::allocation::{Allocation, Cause, ChangeKind, LastChange, Phase, StopCause};
+use crate::claim::Claim;
+use crate::name::{InstanceName, LeaseId, Token};
+use crate::outcome::Outcome;
+use crate::refusal::Refusal;
+
+impl Change<'_> {
+    /// Moves an allocation to the lease of a new holder, and gives it a new token.
+    pub(crate) fn take_over(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        lease: LeaseId,
+        force: bool,
+    ) -> Result<Outcome, Refusal> {
+        if let Some(held) = self.state.allocation(name)
+            && held.taken_from == Some(token)
+            && held.lease == Some(lease)
+        {
+            return Ok(Outcome::TakenOver(held.clone())); // a retry
+        }
+        let held = self.changeable_allocation(name, token)?;
+        // The other causes of lingering suggest that the instance does not run. Replicas that take over everything
+        // without a lease would revive such an allocation again and again.
+        let lease_ended = ChangeKind::Lingered { cause: Cause::LeaseEnded };
+        let has_lost_lease = held.last_change.as_ref().is_some_and(|last| last.kind == lease_ended);
+        if held.phase == Phase::Lingering && !has_lost_lease {
+            return Err(lingers(&held));
+        }
+        if !force {
+            check_not_on_other_lease(&held, Some(lease))?;
+        }
+        self.check_lease(Some(lease), 0)?;
+        let taken = self.put_changed_allocation(Allocation {
+            token: if planted::is(Bug::TakeoverKeepsToken) {
+                token
+            } else {
+                Token(self.revision.0)
+            },
+            taken_from: Some(token),
+            phase: if held.confirmed { Phase::Bound } else { Phase::Reserved },
+            overdue: held.overdue && held.request_to_end().is_some(),
+            reason: None,
+            lease: Some(lease),
+            last_change: Some(LastChange { from: held.version, kind: ChangeKind::TakenOver }),
+            ..Allocation::clone(&held)
+        });
+        if held.overdue {
+            self.state.schedule_worker_scan(&held.worker);
+        }
+        Ok(Outcome::TakenOver(taken))
+    }
+
+    /// Refuses claims whose slots have an occupant, unless its worker is lost and the caller may ask it to end.
+    pub(super) fn check_slots(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
+        for slot in claims.iter().filter_map(|claim| claim.slot.as_ref()) {
+            let Some(occupant) = self.state.occupant(slot) else { continue };
+            if !occupant.worker_lost {
+                return Err(Refusal::SlotFilled { slot: slot.clone(), occupant: occupant.clone() });
+            }
+            if let Some(caller) = self.caller {
+                check_access(self.state, caller, Target::Instance(occupant.name(), None))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the occupant that a granted claim replaces to end. So it does not fill the slot again if its worker returns.
+    pub(super) fn vacate_slot(&mut self, claim: &Claim) {
+        if let Some(slot) = &claim.slot
+            && let Some(occupant) = self.state.occupant(slot).cloned()
+        {
+            self.ask_to_stop(&occupant, StopCause::Requested, "replaced while its worker was lost");
+        }
+    }
+}
