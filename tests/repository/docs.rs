@@ -107,6 +107,18 @@ fn dependencies_page_lists_every_dependency() {
     assert_eq!(used, listed);
 }
 
+/// A row of that page begins with the methods of one service, such as "`Leases.Get`, `List`".
+#[test]
+fn guarantees_page_lists_every_method() {
+    let mut listed = BTreeSet::new();
+    for row in rows(&read("docs/guarantees.md")) {
+        let Some((service, methods)) = row[0].split_once('.') else { continue };
+        listed.extend(methods.split("`, `").map(|name| format!("/portwarden.v1.{service}/{name}")));
+    }
+    let methods = portwarden_proto::methods::ALL.iter().map(|method| method.path.to_string());
+    assert_eq!(listed, methods.collect());
+}
+
 /// Checks that each row of `docs/field-failures.md` names existing tests. A cell contains the path of a
 /// file, then the names of tests in that file, and possibly further files with their tests.
 #[test]
