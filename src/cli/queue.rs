@@ -221,7 +221,8 @@ pub(super) async fn allocations_of(
     }
     // Another request may have taken these names since. The uid identifies the first allocation of this request, and
     // the other allocations of its gang have the same token.
-    let token = found.first().filter(|first| first.uid == request.uid).map(|first| first.token);
-    found.retain(|held| Some(held.token) == token);
+    let token =
+        found.first().filter(|first| first.uid == request.uid).map(|first| first.first_token);
+    found.retain(|held| Some(held.first_token) == token);
     Ok(found)
 }

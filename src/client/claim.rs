@@ -92,6 +92,7 @@ impl Claim {
     }
 
     /// Identifies this start of the instance, for a scheduler that stores it. By default each call has a new uid.
+    /// A claim for a slot needs the default.
     pub fn uid(mut self, uid: impl Into<String>) -> Self {
         self.0.uid = uid.into();
         self

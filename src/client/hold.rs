@@ -11,12 +11,16 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// An allocation that [`Client::hold`] keeps alive. End the instance, and then call [`Held::release`].
 ///
-/// A drop only stops the renewals, because the instance may still run. The lease then expires as if this process had died.
+/// A drop calls [`Client::release_may_run`] in the background. So on a worker with an agent, the GPUs stay allocated until the
+/// instance has ended.
+///
+/// The instance must end when the lease is lost. An instance that should outlive its replica needs [`Client::ensure`] instead.
 #[must_use]
 pub struct Held {
     client: Client,
     allocation: v1::Allocation,
     lease: Holding,
+    is_released: bool,
 }
 
 /// The reason why the instance of a [`Held`] must end.
@@ -39,8 +43,8 @@ impl Client {
         }
         match self.allocate([claim]).await {
             Ok(mut granted) => {
-                let allocation = granted.allocations.pop().unwrap_or_default();
-                Ok(Held { client: self.clone(), allocation, lease })
+                let allocation = granted.allocations.remove(0);
+                Ok(Held { client: self.clone(), allocation, lease, is_released: false })
             }
             Err(error) => {
                 // A caller that retries must not pile up leases. If the revocation fails, the lease expires.
@@ -88,14 +92,24 @@ impl Held {
 
     /// Releases the allocation after its instance has ended, and revokes the lease. Returns false if the allocation has
     /// already ended, or was taken over.
-    pub async fn release(self) -> Result<bool> {
+    pub async fn release(mut self) -> Result<bool> {
         let released = match self.client.release_allocation(&self.allocation).await {
             Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => false,
             response => response?.released,
         };
+        self.is_released = true;
         if let Err(error) = self.client.lease_revoke(self.lease.id()).await {
             tracing::debug!(%error, "cannot revoke the lease; it will expire");
         }
         Ok(released)
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if let (false, Ok(runtime)) = (self.is_released, tokio::runtime::Handle::try_current()) {
+            let (client, allocation) = (self.client.clone(), self.allocation.clone());
+            runtime.spawn(async move { client.release_may_run(&allocation).await });
+        }
     }
 }

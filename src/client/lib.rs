@@ -64,9 +64,9 @@
 //! `client.with_timeout(time).allocate(…)` gives one call its own timeout. Dropping a future cancels its call, whose
 //! outcome is then unknown.
 //!
-//! If `allocate`, `ensure` or `hold` ends in either way without a result, and no claim has a uid, the client withdraws the
-//! request in the background. So a retry with the same claims works. If the process exits before, a grant ends with its
-//! lease or its confirm deadline.
+//! If `allocate`, `ensure` or `hold` is cancelled or has an unknown outcome, and no claim has a uid, the client withdraws the
+//! request in the background. So a retry with the same claims works. If the process exits first, the grant is reclaimed like
+//! that of any holder that has died.
 //!
 //! # Many calls
 //!
@@ -461,6 +461,13 @@ impl Client {
             }
         });
         let answer = self.call_command(methods::ALLOCATE, Command::Allocate(request.clone())).await;
+        if let Ok(response) = &answer
+            && response.waiting.is_none()
+            && response.allocations.len() != request.claims.len()
+        {
+            let why = "the response lacks the allocation of a claim".into();
+            return Err(ClientError::OutcomeUnknown { why });
+        }
         if !matches!(answer, Err(ClientError::OutcomeUnknown { .. })) {
             ScopeGuard::into_inner(withdrawal);
         }

@@ -18,10 +18,11 @@ pub struct Ensured {
 impl Client {
     /// Returns the allocation that has the name or fills the slot of the claim, or creates it.
     ///
-    /// An allocation that is found keeps its holder and its lease: see [`Client::take_over`].
+    /// An allocation that is found keeps its holder and its lease, so call [`Client::take_over`] before you change it.
+    /// Without a uid in the claim, it can have other ports and GPUs, and be in any phase.
     ///
     /// A claim with a uid finds only that start of the instance, with the same ports and GPUs. Replicas may share such a uid,
-    /// so after a lost response `created` is false for all of them. Without a uid, it is exact.
+    /// so after a lost response `created` is false for all of them.
     pub async fn ensure(&self, claim: impl Into<v1::Claim>) -> Result<Ensured> {
         let claim = claim.into();
         let deadline = Instant::now() + self.timeout;
@@ -30,7 +31,7 @@ impl Client {
                 Ok(mut granted) => {
                     // Only a retry within this call can repeat a uid that the client has chosen.
                     let created = claim.uid.is_empty() || !granted.repeated_request;
-                    let allocation = granted.allocations.pop().unwrap_or_default();
+                    let allocation = granted.allocations.remove(0);
                     return Ok(Ensured { allocation, created });
                 }
                 Err(error) => error,

@@ -284,7 +284,10 @@ impl Waiter {
 impl Drop for Waiter {
     fn drop(&mut self) {
         // If this fails, the request ends with its waiting lease, and an unconfirmed grant expires.
-        if self.close() {
+        // Until the cluster has queued the request, a uid of the caller may be that of an instance which already runs.
+        let may_be_a_repeat = self.stage == Stage::Sent
+            && self.given.claims.iter().any(|claim| !claim.uid.is_empty());
+        if self.close() && !may_be_a_repeat {
             self.client.withdraw(&self.request.claims);
         }
         let withdrawal = self.withdrawal();

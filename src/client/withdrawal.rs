@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Client, ClientError, Result};
 
-/// The client gives a withdrawal up after this time. The grant then ends with its lease or its confirm deadline.
+/// The client gives a withdrawal up after this time. The cluster then reclaims the grant as if its holder had died.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

@@ -212,6 +212,6 @@ def test_async_hold_is_released_when_its_task_is_cancelled(node: Fake) -> None:
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            assert not node.held
 
     asyncio.run(main())
+    assert not node.held

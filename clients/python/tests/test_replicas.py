@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
-from fake import Fake
+from fake import LOST_REQUEST, Fake
 from nodes import BINARY, READY_TIMEOUT
 
 from portwarden_client import (
@@ -106,6 +106,36 @@ def test_cancelled_hold_does_not_wait_for_the_cluster(node: Fake, wait: float) -
     asyncio.run(main())
     assert not node.held
     assert not node.leases
+
+
+def test_cancelled_repeat_leaves_the_running_instance_alone(node: Fake) -> None:
+    claim = replace(WEB, uid="start-1")
+
+    async def main() -> None:
+        async with AsyncClient(node.url, timeout=3600) as client:
+            await client.allocate(claim)
+            node.stalled_method = "Allocate"
+            call = asyncio.create_task(client.allocate(claim, wait=math.inf))
+            assert await asyncio.to_thread(node.is_stalled.wait, READY_TIMEOUT)
+            call.cancel()
+            await asyncio.wait([call])
+
+    asyncio.run(main())
+    assert list(node.held) == ["web"]
+
+
+def test_block_that_is_cancelled_in_an_outage_is_released_later(node: Fake) -> None:
+    async def main() -> None:
+        async with AsyncClient(node.url, timeout=3600) as client:
+            with pytest.raises(asyncio.CancelledError):
+                async with client.hold(WEB) as held:
+                    node.answers["Allocator/Release"].extend([LOST_REQUEST] * 1000)
+                    raise asyncio.CancelledError
+            node.answers["Allocator/Release"].clear()
+            await client.allocate(WEB)
+            assert node.ended == {held.allocation.uid}
+
+    asyncio.run(main())
 
 
 def test_call_has_its_own_timeout(pw: Client) -> None:

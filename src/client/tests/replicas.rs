@@ -83,4 +83,8 @@ async fn holder_sees_a_stop_and_leaves_nothing_behind() {
     assert!(matches!(ending, Ending::Stopped(stop) if stop.reason == "enough"));
     assert!(held.release().await.unwrap());
     assert_eq!(client.lease_get(lease, None).await.unwrap_err().code(), Some(Code::NotFound));
+
+    drop(client.hold(Claim::new("dropped").port("http"), 10 * PATIENT).await.unwrap());
+    let released = async { while client.get("dropped", None).await.is_ok() {} };
+    timeout(PATIENT, released).await.unwrap();
 }

@@ -264,7 +264,9 @@ impl Change<'_> {
                 }
                 // A client that cancels has normally not received the grant, so no instance runs. A confirmation, a
                 // replaced port or an earlier release shows that it has.
-                let was_confirmed = held.confirmed && !held.claim.bound;
+                let is_only_granted_as_bound =
+                    held.claim.bound && held.last_change.is_none() && !held.seen_open;
+                let was_confirmed = held.confirmed && !is_only_granted_as_bound;
                 let authority = match was_confirmed || held.swaps > 0 || held.is_released() {
                     true => Authority::HolderMayRun(held.token),
                     false => Authority::Holder(held.token),

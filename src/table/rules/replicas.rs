@@ -51,10 +51,11 @@ impl Change<'_> {
         }
         let held = self.changeable_allocation(name, token)?;
         // The other causes of lingering suggest that the instance does not run. Replicas that take over everything
-        // without a lease would revive such an allocation again and again.
+        // without a lease would revive such an allocation again and again. A restore forgets the cause.
         let lease_ended = ChangeKind::Lingered { cause: Cause::LeaseEnded };
-        let has_lost_lease = held.last_change.as_ref().is_some_and(|last| last.kind == lease_ended);
-        if held.phase == Phase::Lingering && !has_lost_lease {
+        let has_other_cause =
+            held.last_change.as_ref().is_some_and(|last| last.kind != lease_ended);
+        if held.phase == Phase::Lingering && has_other_cause {
             return Err(lingers(&held));
         }
         if !force {

@@ -449,14 +449,12 @@ impl Model {
             return Ok("taken");
         }
         let held = self.unreleased(name, token)?;
-        let phase = match held.last.as_ref().map(|last| &last.kind) {
-            Some(ChangeKind::Lingered { cause: Cause::LeaseEnded }) if held.confirmed => {
-                Phase::Bound
-            }
-            Some(ChangeKind::Lingered { cause: Cause::LeaseEnded }) => Phase::Reserved,
-            _ if held.phase == Phase::Lingering => return Err("Lingers"),
-            _ => held.phase,
-        };
+        if let Some(LastChange { kind: ChangeKind::Lingered { cause }, .. }) = held.last
+            && cause != Cause::LeaseEnded
+        {
+            return Err("Lingers");
+        }
+        let phase = if held.confirmed { Phase::Bound } else { Phase::Reserved };
         if !force && held.lease.is_some_and(|own| own != to) {
             return Err("Leased");
         }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import contextlib
 import copy
@@ -58,12 +59,23 @@ CONFIRM_WITHIN_MAX = 24 * 3600.0
 LIST_RESTARTS_MAX = 8
 """How often a listing starts again because the node no longer has its revision."""
 WATCH_RETRY_DELAY = 1.0
+CANCELLED_EXIT_TIMEOUT = 0.5
+"""A cancelled block waits this long for the end of its lease, which then continues without it."""
 SAME_START = {"lease", "confirm_within", "bound", "labels"}
 """For a claim with a uid, `ensure` finds an allocation that differs only in these fields."""
 ANY_START = {"uid", "occupant"}
 """For a claim without a uid, it finds every allocation that has the name or fills the slot."""
 NAME_SUFFIX_CHARS = 8
 """The name of an instance in a slot ends with this many characters of its uid."""
+
+
+class _NewestRevision:
+    """The newest revision in any response. The clients of `with_timeout` share it."""
+
+    value = 0
+
+    def record(self, revision: int) -> None:
+        self.value = max(self.value, revision)
 
 
 class Core(Generic[E]):
@@ -93,7 +105,7 @@ class Core(Generic[E]):
         self._withdrawals = Withdrawals(self._caller)
         self._queue = Queue(self._caller, self._withdrawals)
         self._handles = Handles()
-        self._revision = 0
+        self._revision = _NewestRevision()
         _cores.add(self)
 
     async def aclose(self) -> None:
@@ -157,9 +169,9 @@ class Core(Generic[E]):
         - `time`: seconds from the grant until the allocations get a stop mark. None: `max_time_ms`
           of the quota for claims with GPUs, or else no limit.
 
-        A call that is cancelled returns at once, and its outcome is unknown. If the request waits
-        or no claim has a uid, the client then withdraws it in the background, as it does after
-        `OutcomeUnknown`. So the same call works again.
+        A call that is cancelled returns at once, and its outcome is unknown. If no claim has a uid,
+        the client then withdraws the request in the background, as it does after `OutcomeUnknown`.
+        So the same call works again. A waiting request always leaves the queue.
 
         Raises `NoCapacity`, `NameTaken`, `WorkerNotReady` or `RequestEnded`.
         """
@@ -170,8 +182,8 @@ class Core(Generic[E]):
             try:
                 await self._end(lease)
             except BaseException:
-                self._withdrawals.add(allocations)
-                self._abandon(lease)
+                if not _has_uid(gang):
+                    self._withdrawals.add(allocations)
                 raise
         else:
             allocations = (await self._allocate(gang, terms, self._caller.deadline())).allocations
@@ -190,13 +202,15 @@ class Core(Generic[E]):
             lease = await self._grant(ttl)
             try:
                 claims = gang(lease.id)
-                named, request = _request(claims, terms, self._revision)
+                named, request = _request(claims, terms, self._revision.value)
                 request["waitLease"] = str(lease.id)
                 try:
-                    return await self._queue.wait_for(named, request, until), lease
+                    return await self._queue.wait_for(
+                        named, request, until, _has_uid(claims)
+                    ), lease
                 except (errors.RequestEnded, errors.StaleToken, errors.NotFound) as error:
                     is_lost = isinstance(error, Forgotten) or not await self._keeper.renew(lease)
-                    if not is_lost or any(claim.uid for claim in claims):
+                    if not is_lost or _has_uid(claims):
                         raise
             except BaseException as cause:
                 await self._end_unused(lease, cause)
@@ -213,7 +227,7 @@ class Core(Generic[E]):
         try:
             return await self._submit(claims, terms, revision, deadline)
         except errors.StaleToken as refused:
-            if refused.reason != "UID_EXPIRED" or any(claim.uid for claim in claims):
+            if refused.reason != "UID_EXPIRED" or _has_uid(claims):
                 raise
             # The cluster never grants the old uids, so new ones are safe.
             revision = int(refused.metadata.get("revision", 0))
@@ -237,7 +251,7 @@ class Core(Generic[E]):
             if isinstance(cause, errors.OutcomeUnknown):
                 cause.claims = named if keeps_grant else list(claims)
             raise
-        self._revision = max(self._revision, response.revision)
+        self._revision.record(response.revision)
         return response
 
     async def _wait_for_closing_ports(
@@ -263,22 +277,23 @@ class Core(Generic[E]):
         A claim has the revision from before its uid was chosen. The cluster then refuses copies of
         the request that arrive after the allocation has ended.
         """
-        if not self._revision:
+        if not self._revision.value:
             response = await self._caller.call(calls.LIST, {"pageSize": 1}, deadline)
-            self._revision = max(self._revision, response.revision)
-        return self._revision
+            self._revision.record(response.revision)
+        return self._revision.value
 
     async def ensure(self, claim: Claim) -> Ensured:
         """Returns the allocation that has the name or fills the slot of the claim, or creates it.
 
         Of racing callers, at most one gets `created`, and it must start the instance. An allocation
-        that is found keeps its holder and its lease: see `take_over`.
+        that is found keeps its holder and its lease, so call `take_over` before you change it.
+        Without a uid in the claim, it can have other ports and GPUs, and be in any phase.
 
         An allocation fills its slot until it ends, is asked to end, or has `worker_lost`. So with a
         slot, this call also starts the one replacement for an instance on a lost worker.
 
         A claim with a uid finds only that start of the instance. Replicas may share such a uid, so
-        after a lost response `created` is false for all of them. Without a uid, it is exact.
+        after a lost response `created` is false for all of them.
 
         Raises the errors of `allocate`. With a uid, it raises `StaleToken` if the allocation has
         ended, and `NameTaken` if it has another uid, or other ports or GPUs.
@@ -384,7 +399,20 @@ class Core(Generic[E]):
         `may_run`: the instance may not have ended yet, so the agent must check that. It overrides
         both other arguments.
         """
-        request: dict[str, Any] = {"name": allocation.name, "token": str(allocation.token)}
+        request = self._release_request(allocation, closed, exit_code, may_run)
+        response = await self._caller.call(calls.RELEASE, request)
+        self._handles.forget(allocation.name, allocation.token)
+        self._revision.record(response.revision)
+        return response.released
+
+    def _release_request(
+        self,
+        allocation: Allocation,
+        closed: bool = False,
+        exit_code: int | None = None,
+        may_run: bool = False,
+    ) -> dict[str, Any]:
+        request = _target(allocation)
         instance = self._handles.check(allocation.name, allocation.token)
         if may_run or instance is Instance.RUNNING:
             request["mayRun"] = True
@@ -392,10 +420,7 @@ class Core(Generic[E]):
             request.update(closed=closed, now=instance is Instance.ENDED)
             if exit_code is not None:
                 request["exitCode"] = exit_code
-        response = await self._caller.call(calls.RELEASE, request)
-        self._handles.forget(allocation.name, allocation.token)
-        self._revision = max(self._revision, response.revision)
-        return response.released
+        return request
 
     async def stop(self, allocation: Allocation | WaitingRequest, reason: str = "") -> None:
         """Asks the holder of an allocation to end its instance, and does not wait for that.
@@ -604,10 +629,8 @@ class Core(Generic[E]):
         until the agent has seen their instances end, so release them inside the block.
         """
         lease = await self._grant(ttl)
-        try:
+        async with self._ending(lease):
             yield lease
-        finally:
-            await self._end(lease)
 
     @asynccontextmanager
     async def hold(
@@ -624,8 +647,8 @@ class Core(Generic[E]):
 
         The allocation is on a lease of its own, which the client keeps alive in the background. If
         this process stops, the allocation ends after `ttl` seconds (1 to 86 400). End the instance
-        inside the block: see `release`. To start a program, prefer `run`. An allocation that was
-        taken over stays with its new holder.
+        inside the block: see `release`. To start a program, prefer `run`. An instance that should
+        outlive this process needs `ensure`. An allocation that was taken over is not released.
 
         The instance starts on this machine. So a claim without `worker`, `selector` and `spread`
         gets the worker that `PORTWARDEN_WORKER` or `client.toml` names, if there is one.
@@ -659,10 +682,8 @@ class Core(Generic[E]):
             await self._end_unused(lease, cause)
             raise
         held = AsyncHeld(self, granted[0], lease)
-        try:
+        async with self._ending(lease, held):
             yield held
-        finally:
-            await self._end(lease, held)
 
     async def run(
         self,
@@ -720,14 +741,28 @@ class Core(Generic[E]):
     async def _grant(self, ttl: float) -> Lease[E]:
         sent_at = clock()
         response = await self._caller.call(calls.LEASE_GRANT, {"ttlMs": str(round(ttl * 1000))})
-        self._revision = max(self._revision, response.revision)
+        self._revision.record(response.revision)
         granted = response.lease
         lease = Lease(granted.id, granted.ttl_ms / 1000, sent_at, self._caller.transport)
         self._keeper.add(lease)
         return lease
 
+    @asynccontextmanager
+    async def _ending(
+        self, lease: Lease[E], held: AsyncHeld[E] | None = None
+    ) -> AsyncIterator[None]:
+        """Calls `_end` at the end of the block."""
+        client = self
+        try:
+            yield
+        except asyncio.CancelledError:
+            client = self.with_timeout(CANCELLED_EXIT_TIMEOUT)
+            raise
+        finally:
+            await client._end(lease, held)
+
     async def _end(self, lease: Lease[E], held: AsyncHeld[E] | None = None) -> None:
-        """Releases an allocation and ends its lease. After a failure, both end with the TTL."""
+        """Releases an allocation and ends its lease. After a failure, the background retries."""
         if not lease._is_own():
             return
         self._keeper.remove(lease)
@@ -737,20 +772,23 @@ class Core(Generic[E]):
                 with contextlib.suppress(errors.StaleToken, errors.TakenOver):
                     await self.release(held.allocation)
             await self._caller.call(calls.LEASE_REVOKE, {"id": str(lease.id)})
-        except errors.PortwardenError as error:
-            log.warning("cannot end lease %d, so it expires after its TTL: %s", lease.id, error)
+        except BaseException as error:
+            if held is not None:
+                self._withdrawals.add_release(
+                    held.allocation, self._release_request(held.allocation)
+                )
+            self._withdrawals.add_lease(lease.id)
+            if not isinstance(error, errors.PortwardenError):
+                raise
+            log.warning("cannot end lease %d yet: %s", lease.id, error)
 
     async def _end_unused(self, lease: Lease[E], cause: BaseException) -> None:
         """Ends the lease of a call that has failed. It waits only if the cluster has responded."""
         if isinstance(cause, errors.Refused):
             await self._end(lease)
         else:
-            self._abandon(lease)
-
-    def _abandon(self, lease: Lease[E]) -> None:
-        """Ends a lease in the background."""
-        self._keeper.remove(lease)
-        self._withdrawals.add_lease(lease.id)
+            self._keeper.remove(lease)
+            self._withdrawals.add_lease(lease.id)
 
     def _reset(self) -> None:
         """Begins anew in a fork, without the connections and leases of the parent process."""
@@ -862,6 +900,10 @@ def _request(
     named = [_with_uid(claim) for claim in claims]
     messages = [one._message(0 if given.uid else revision) for given, one in zip(claims, named)]
     return named, {"claims": messages, **terms}
+
+
+def _has_uid(claims: Sequence[Claim]) -> bool:
+    return any(claim.uid for claim in claims)
 
 
 def _with_uid(claim: Claim) -> Claim:

@@ -50,9 +50,11 @@ class Queue:
         return other
 
     async def wait_for(
-        self, claims: Sequence[Claim], request: dict[str, Any], until: float
+        self, claims: Sequence[Claim], request: dict[str, Any], until: float, may_repeat: bool
     ) -> list[Allocation]:
         """Submits the request for these claims, and returns its allocations.
+
+        `may_repeat`: the caller has chosen a uid, which may be that of a running instance.
 
         Raises `RequestEnded` if it leaves the queue without a grant, and `NoCapacity` at `until`.
         """
@@ -60,9 +62,10 @@ class Queue:
         try:
             response = await self._retry(calls.ALLOCATE, request, until)
         except errors.Refused:
-            raise  # the uids may belong to an instance that runs
-        except BaseException as cause:
-            await self._withdraw(claims, cause)
+            raise
+        except BaseException:
+            if not may_repeat:
+                self._withdrawals.add(claims)
             raise
         try:
             return response.allocations or await self._wait_for_grant(claims, until)

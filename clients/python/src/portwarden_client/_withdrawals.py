@@ -1,4 +1,4 @@
-"""Withdraws grants that no caller has received, and ends their leases.
+"""Withdraws grants that no caller has received, and completes the interrupted ends of leases.
 
 A request may be granted although its call was cancelled, or its response was lost. The client then
 cancels the request in the background, which also fences a copy that is still in flight. A new
@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from . import errors
-from ._calls import CANCEL, LEASE_REVOKE, Caller, Method
+from ._calls import CANCEL, LEASE_REVOKE, RELEASE, Caller, Method
 from .types import Allocation, Claim
 
 log = logging.getLogger("portwarden_client")
 
 WITHDRAWAL_TIMEOUT = 600.0
-"""The client gives up after this time. The grant then ends with its lease or confirm deadline."""
+"""The client gives up after this time. The cluster then acts as if the holder had died."""
 CLOSE_TIMEOUT = 2.0
 """A client that closes waits this long for each of its remaining withdrawals, until one fails."""
 RETRY_DELAY = 1.0
@@ -60,6 +60,9 @@ class Withdrawals:
     def add(self, claims: Sequence[Claim | Allocation]) -> None:
         """Cancels these claims in the background. No instance of them may run."""
         self._add(_Withdrawal(CANCEL, claim_ids(claims), _subjects(claims)))
+
+    def add_release(self, allocation: Allocation, request: dict[str, Any]) -> None:
+        self._add(_Withdrawal(RELEASE, request, _subjects([allocation])))
 
     def add_lease(self, id: int) -> None:
         self._add(_Withdrawal(LEASE_REVOKE, {"id": str(id)}, set()))

@@ -130,8 +130,8 @@ class Claim:
     """The pid of a process on this machine that already uses the ports and GPUs. The claim must
     name its worker, its ports and its GPUs. The allocation needs no `confirm`."""
     slot: str = ""
-    """The slot that the instance fills, such as `qwen-3`: see `ensure`. Without a `name`, the
-    client names each start after the slot, such as `qwen-3.9f41c2d7`."""
+    """The slot that the instance fills, such as `qwen-3`: see `ensure`. Without `name` and `uid`,
+    the client names each start after the slot, such as `qwen-3.9f41c2d7`."""
 
     def _message(self, revision: int) -> dict[str, Any]:
         """`revision` is one that the client received before it chose the uid, or 0."""
