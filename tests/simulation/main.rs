@@ -17,6 +17,7 @@
 //! | [`site`] | workers with agents and instances |
 //! | [`clients`] | clients and watchers |
 //! | [`nemesis`] | the faults |
+//! | [`links`] | a leader behind a firewall, or without responses |
 //! | [`moves`] | nodes that move to other machines, and copies of data directories |
 //! | [`spares`] | clusters that replace lost voters automatically |
 //! | [`backlog`] | a leader that fails while it serves a long queue |
@@ -46,6 +47,7 @@ mod entropy;
 mod history;
 mod hunt;
 mod invariants;
+mod links;
 mod log;
 mod moves;
 mod nemesis;

@@ -13,7 +13,7 @@ use rand::{Rng as _, SeedableRng as _};
 use crate::cluster::{NodeSlot, NodeState};
 use crate::sim::{Ambush, Failure, Sim};
 use crate::world::HostId;
-use crate::world::net::Quality;
+use crate::world::net::{Block, Quality};
 
 /// Ends a fault.
 type End = Box<dyn FnOnce(&mut Sim)>;
@@ -42,6 +42,8 @@ pub const KINDS: &[Kind] = &[
     Kind { name: "isolate-leader", begin: isolate_leader, weight: 3 },
     Kind { name: "halves", begin: halves, weight: 2 },
     Kind { name: "one-way", begin: one_way, weight: 2 },
+    Kind { name: "firewall", begin: firewall, weight: 2 },
+    Kind { name: "no-responses", begin: no_responses, weight: 2 },
     Kind { name: "bridge", begin: bridge, weight: 1 },
     Kind { name: "slow-links", begin: slow_links, weight: 2 },
     Kind { name: "lossy", begin: lossy, weight: 2 },
@@ -308,6 +310,31 @@ fn one_way(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let pairs = others.into_iter().map(pair).collect();
     let what = format!("{}, {}", ids(sim, &[at]), if outward { "out" } else { "in" });
     Some((what, cut_between(sim, pairs)))
+}
+
+/// Blocks the connections to the leader or to a random node. Its own connections still work.
+fn firewall(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
+    let at =
+        if rng.random() { sim.cluster.leader()? } else { sim.cluster.running().choose(rng)? };
+    let block = *[Block::All, Block::New].choose(rng)?;
+    Some(block_links(sim, rng, at, block))
+}
+
+/// Drops the responses to the leader, while its heartbeats still arrive.
+fn no_responses(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
+    let leader = sim.cluster.leader()?;
+    Some(block_links(sim, rng, leader, Block::Responses))
+}
+
+/// Blocks all links of a node, or a random half of them.
+fn block_links(sim: &mut Sim, rng: &mut StdRng, at: usize, block: Block) -> (String, End) {
+    let mut links = sim.links_of(at, block);
+    if rng.random_bool(0.3) {
+        links.retain(|_| rng.random());
+    }
+    sim.set_block(&links, Some(block));
+    let what = format!("{}: {block:?} on {links:?}", ids(sim, &[at]));
+    (what, Box::new(move |sim| sim.set_block(&links, None)))
 }
 
 /// Splits the nodes into two groups that can only reach each other through one node.

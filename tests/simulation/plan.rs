@@ -10,7 +10,7 @@ use rand::{Rng as _, SeedableRng as _};
 
 use crate::cluster::Settings;
 use crate::nemesis::{self, Planned};
-use crate::world::net::Quality;
+use crate::world::net::{Block, Quality};
 
 /// Default duration of the faults, in simulated seconds.
 pub const SECONDS: u64 = 30;
@@ -42,6 +42,8 @@ pub struct Plan {
     pub checks_members: bool,
     /// True if the run lets the leader fail while it serves a long queue.
     pub checks_backlog: bool,
+    /// The block under which the run checks, after the faults, that a majority serves without its leader.
+    pub blocks_leader: Option<Block>,
     /// True if the run ends with the restore of a backup.
     pub restores: bool,
 }
@@ -51,7 +53,10 @@ impl Plan {
     pub fn is_small(&self) -> bool {
         let has_three_nodes = self.nodes + u64::from(self.spares) == 3;
         let has_few_requests = self.clients <= 8 && self.pace > 10 && self.sites == 1;
-        let has_optional_phase = self.checks_members || self.checks_backlog || self.restores;
+        let has_optional_phase = self.checks_members
+            || self.checks_backlog
+            || self.restores
+            || self.blocks_leader.is_some();
         !self.faults.is_empty() && has_three_nodes && has_few_requests && !has_optional_phase
     }
 
@@ -96,6 +101,10 @@ impl Plan {
             checks_members: rng.random_bool(0.3),
             restores: rng.random_bool(0.3),
             checks_backlog: rng.random_bool(0.2),
+            blocks_leader: [Block::All, Block::New, Block::Responses]
+                .choose(&mut rng)
+                .copied()
+                .filter(|_| rng.random_bool(0.4)),
         }
     }
 }

@@ -3,9 +3,12 @@
 //! The new cluster lacks all changes after the backup, so it grants the same names and ports again. It must
 //! not reuse the tokens: otherwise a holder from the old cluster could release an allocation of the new
 //! one.
+//!
+//! Then the old nodes return. The new cluster must report them, and its client must refuse them.
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::time::Duration;
 
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
@@ -26,8 +29,19 @@ impl Sim {
     /// allocations and that all its tokens are above the last revision of the old cluster.
     pub fn restore(&mut self, backup: &State) -> Result<(), Failure> {
         let old = self.reference().revision.0;
-        self.start_restored_cluster(backup.clone())?;
-        let client = self.operator();
+        let leader = self.cluster.leader().and_then(|at| self.cluster.nodes[at].node());
+        let members = leader
+            .ok_or("restore: the old cluster has no leader")?
+            .raft_metrics()
+            .membership_config;
+        let predecessor = portwarden_raft::predecessor(members.nodes().map(|(_, member)| member));
+        let returning: Vec<_> = self.cluster.running().collect();
+        for at in &returning {
+            self.kill(*at, 0, false);
+        }
+        let mut old_cluster =
+            self.start_restored_cluster(backup.successor(predecessor, Millis(0)))?;
+        let client = self.operator_of([self.cluster.endpoints(), old_cluster.endpoints()].concat());
         let asked = client.clone();
         let listed = self.until_answered("the first listing", move || {
             let client = asked.clone();
@@ -44,7 +58,7 @@ impl Sim {
         if wanted != found {
             return Err(format!("restore: the backup holds {wanted:?}, the new cluster {found:?}"));
         }
-        let granted = self.grant(client)?;
+        let granted = self.grant(client.clone())?;
         for held in listed.items.iter().chain(&granted) {
             if held.token <= old {
                 return Err(format!(
@@ -53,26 +67,60 @@ impl Sim {
                 ));
             }
         }
-        Ok(())
+        for at in returning {
+            if old_cluster.nodes[at].may_end.is_none() {
+                old_cluster.start(&mut self.world, at);
+            }
+        }
+        self.check_predecessor(&old_cluster, client)
     }
 
-    /// Kills all old hosts, writes the backup to the disk of the first new node, and starts the new nodes.
-    fn start_restored_cluster(&mut self, backup: State) -> Result<(), Failure> {
+    /// Checks that the new cluster reports the old one, and that its client does not fail over to the old one.
+    fn check_predecessor(&mut self, old: &Cluster, client: Client) -> Result<(), Failure> {
+        let grant_lease = async |client: Client| client.lease_grant(Duration::from_secs(10)).await;
+        let unaware = self.operator_of(old.endpoints());
+        self.until_answered("a client of only the old cluster", || grant_lease(unaware.clone()))?;
+        self.run_until_empty("the status reports the old cluster", AVAILABLE_WITHIN, |sim| {
+            let status = sim.until_answered("the status", || {
+                let client = client.clone();
+                async move { client.status().await }
+            })?;
+            let is_reported =
+                status.problems.iter().any(|problem| problem.contains("the replaced cluster"));
+            Ok(if is_reported { Vec::new() } else { vec![format!("{:?}", status.problems)] })
+        })?;
+        for at in 0..self.cluster.nodes.len() {
+            self.kill(at, 0, false);
+        }
+        // The read finds the broken connections, on which a write would have an unknown outcome.
+        let client = client.failing_fast();
+        let read_then_write =
+            async move { [client.status().await.map(drop), grant_lease(client).await.map(drop)] };
+        match self.run_as_operator(read_then_write)? {
+            [Err(read), Err(write)] if read.is_replaced() && write.is_replaced() => Ok(()),
+            other => {
+                Err(format!("restore: a client of the new cluster got {other:?} from the old one"))
+            }
+        }
+    }
+
+    /// Kills all old hosts, writes the table to the disk of the first new node, and starts the new nodes. Returns the
+    /// old cluster.
+    fn start_restored_cluster(&mut self, table: State) -> Result<Cluster, Failure> {
         for host in (0..self.world.hosts()).filter(|host| *host != self.operator) {
             self.world.kill(host);
         }
         self.checks_invariants = false;
         let ids = FIRST_ID..FIRST_ID + NODES;
-        self.cluster = Cluster::new(&mut self.world, &self.dir, ids, self.plan.settings.clone());
+        let new = Cluster::new(&mut self.world, &self.dir, ids, self.plan.settings.clone());
+        let old = std::mem::replace(&mut self.cluster, new);
         let members: BTreeMap<_, _> =
             self.cluster.nodes.iter().map(|slot| (slot.id, slot.peer())).collect();
         let slot = &self.cluster.nodes[0];
         let (host, disk, dir) = (slot.host, slot.disk.clone(), slot.dir().to_path_buf());
         self.world.start(host, || {
             Box::pin(async move {
-                let restored =
-                    Cluster::restore(dir, FIRST_ID, disk, backup.restored(Millis(0)), members)
-                        .await;
+                let restored = Cluster::restore(dir, FIRST_ID, disk, table, members).await;
                 restored.map_or_else(|why| why, |_| RESTORED.into())
             })
         });
@@ -86,7 +134,7 @@ impl Sim {
             return Err(format!("restore: {}", exit.why));
         }
         (0..self.cluster.nodes.len()).for_each(|at| self.start(at));
-        Ok(())
+        Ok(old)
     }
 
     /// Repeats a request until it succeeds. Fails after [`AVAILABLE_WITHIN`].

@@ -103,6 +103,9 @@ impl Sim {
         nemesis::inject_faults(self)?;
         let backup = self.reference().clone();
         self.heal()?;
+        if let Some(block) = self.plan.blocks_leader {
+            self.check_blocked_leader(block)?;
+        }
         if self.plan.checks_members {
             self.check_moves()?;
             self.check_spares()?;
@@ -215,7 +218,7 @@ impl Sim {
     }
 
     /// True if the node answers a read and a write.
-    fn serves(&mut self, at: usize) -> Result<bool, Failure> {
+    pub fn serves(&mut self, at: usize) -> Result<bool, Failure> {
         let one = self.operator_endpoints(vec![self.cluster.nodes[at].client()]);
         let mut caller = Caller::new(self.recorder.clone(), 0, one, 0).with_timeout(PROBE);
         self.run_as_operator(async move { caller.serves().await })

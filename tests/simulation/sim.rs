@@ -227,12 +227,17 @@ impl Sim {
     /// A client library on the operator's host. Its requests are not in the history, so it may only change
     /// the membership.
     pub fn operator(&self) -> Client {
+        self.operator_of(self.cluster.endpoints())
+    }
+
+    /// Like [`Sim::operator`], with these endpoints.
+    pub fn operator_of(&self, endpoints: Vec<String>) -> Client {
         let options = Options {
             timeout: Duration::from_secs(8),
             attempt_timeout: Duration::from_secs(2),
             ..Options::default()
         };
-        let endpoints = self.operator_endpoints(self.cluster.endpoints());
+        let endpoints = self.operator_endpoints(endpoints);
         Client::from_channels(endpoints, options).expect("there are endpoints")
     }
 

@@ -57,6 +57,27 @@ impl Default for Quality {
     }
 }
 
+/// A fault of the connections that one host opens to another. Those that the other host opens still work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Block {
+    /// A firewall drops all their segments.
+    All,
+    /// A stateful firewall drops new connections, and established ones continue.
+    New,
+    /// Connections are accepted and requests arrive, but responses do not, as behind a broken proxy.
+    Responses,
+}
+
+impl Block {
+    fn drops(self, segment: &Segment) -> bool {
+        match self {
+            Block::All => true,
+            Block::New => matches!(segment.payload, Payload::Connect(_)),
+            Block::Responses => segment.side == 0 && !matches!(segment.payload, Payload::Accepted),
+        }
+    }
+}
+
 /// The network. Clones refer to the same one.
 #[derive(Clone)]
 pub struct Net(Arc<Mutex<State>>);
@@ -98,6 +119,8 @@ struct Listener {
 struct Link {
     quality: Quality,
     cut: bool,
+    /// Applies to the connections that the sender of this link has opened.
+    block: Option<Block>,
     /// Segments that wait for the repair of the link.
     waiting: Vec<Segment>,
 }
@@ -225,6 +248,16 @@ impl Net {
         state.send_again(waiting);
     }
 
+    /// Sets or removes the block of the connections from `client` to `server`.
+    pub fn set_block(&self, client: HostId, server: HostId, block: Option<Block>) {
+        let mut state = self.state();
+        state.link(client, server).block = block;
+        for (from, to) in [(client, server), (server, client)] {
+            let waiting = std::mem::take(&mut state.link(from, to).waiting);
+            state.send_again(waiting);
+        }
+    }
+
     /// Repairs all links, and resets their quality.
     pub fn mend_all(&self) {
         let mut state = self.state();
@@ -234,15 +267,17 @@ impl Net {
             let Some(link) = state.links.get_mut(&key) else { continue };
             link.cut = false;
             link.quality = healthy;
+            link.block = None;
             let waiting = std::mem::take(&mut link.waiting);
             state.send_again(waiting);
         }
     }
 
-    /// The hosts with a link that is cut, slow or lossy.
+    /// The hosts with a link that is cut, blocked, slow or lossy.
     pub fn disturbed(&self) -> BTreeSet<HostId> {
         let state = self.state();
-        let is_bad = |link: &Link| link.cut || link.quality != state.quality;
+        let is_bad =
+            |link: &Link| link.cut || link.block.is_some() || link.quality != state.quality;
         let bad = state.links.iter().filter(|(_, link)| is_bad(link));
         bad.flat_map(|((from, to), _)| [*from, *to]).collect()
     }
@@ -321,7 +356,7 @@ fn wake(waker: &mut Option<Waker>) {
 impl State {
     fn link(&mut self, from: HostId, to: HostId) -> &mut Link {
         let quality = self.quality;
-        let new = || Link { quality, cut: false, waiting: Vec::new() };
+        let new = || Link { quality, cut: false, block: None, waiting: Vec::new() };
         self.links.entry((from, to)).or_insert_with(new)
     }
 
@@ -370,11 +405,13 @@ impl State {
         self.in_flight.insert((end.next_arrival, self.next), segment);
     }
 
-    /// Delivers a segment, or keeps it if the link is cut or the machine is down.
+    /// Delivers a segment, or keeps it if the link is cut or blocked, or the machine is down.
     fn arrive(&mut self, segment: Segment) {
         let Some((from, to)) = self.route(&segment) else { return };
+        let (client, server) = if segment.side == 0 { (to, from) } else { (from, to) };
+        let is_blocked = self.link(client, server).block.is_some_and(|block| block.drops(&segment));
         let link = self.link(from, to);
-        if link.cut {
+        if link.cut || is_blocked {
             link.waiting.push(segment);
             return;
         }
