@@ -130,6 +130,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         owner: args.owner.unwrap_or_default(),
         selector: args.selector.unwrap_or_default(),
         with_gpus: false,
+        any_prefix: false,
     };
     let client = globals.client()?;
     let format = globals.output;

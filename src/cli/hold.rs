@@ -1,13 +1,13 @@
 //! `portwarden hold`: allocates ports and GPUs without a program, and prints their environment variables.
 //!
-//! A hold is a `BOUND` allocation without a lease, whose program is [`HOLD_PROGRAM`]. No process has to keep it alive.
+//! A hold is a `BOUND` allocation without a lease. No process has to keep it alive.
 
 use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_agent::run;
 use portwarden_enforce::{USER_LABEL, is_enforced};
-use portwarden_proto::{HOLD_PROGRAM, v1};
+use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 
 use super::allocate::ClaimFlags;
@@ -54,9 +54,9 @@ pub struct Args {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     globals.wait_for_up(args.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
     let client = globals.client()?;
-    let name = args.name.unwrap_or_else(|| generated_name(HOLD_PROGRAM.as_ref()));
+    let name = args.name.unwrap_or_else(|| generated_name("hold".as_ref()));
     let claim = args.claim.or_worker(|| globals.own_worker())?.claim(name.clone())?;
-    let mut claim = v1::Claim { program: HOLD_PROGRAM.into(), ..claim };
+    let mut claim = v1::Claim { program: "hold".into(), holder: Some(v1::Holder::HOLD), ..claim };
     // The caller may have a token in place of a Unix account, and a hold has no process that shows its user.
     if matches!(&claim.placement, Some(v1::claim::Placement::Worker(it)) if is_enforced(it)?) {
         claim.labels.entry(USER_LABEL.into()).or_insert(nix::unistd::getuid().to_string());

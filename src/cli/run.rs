@@ -13,7 +13,7 @@ use portwarden_client::Client;
 use portwarden_jobs::free_elsewhere;
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1::claim::Placement;
-use portwarden_proto::{HOLD_PROGRAM, PRIVATE_LABEL, v1};
+use portwarden_proto::{PRIVATE_LABEL, v1};
 use portwarden_table::{InstanceName, limits};
 use tonic::codegen::http::uri::PathAndQuery;
 use tracing::info;
@@ -365,12 +365,12 @@ fn equivalent_of(command: &str) -> Option<&'static str> {
     })
 }
 
-/// The file name of a program, in a form that a claim accepts and that does not mark it as a hold.
+/// The file name of a program, in a form that a claim accepts.
 pub(super) fn program_name(program: &OsStr) -> String {
     let file = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
     let mut name = file.replace(char::is_control, "?");
     name.truncate(name.floor_char_boundary(limits::PROGRAM_MAX_BYTES));
-    if name == HOLD_PROGRAM { format!("./{name}") } else { name }
+    name
 }
 
 /// A name such as `python3-5f3a9c01`. It has nothing of the arguments, which can contain secrets.

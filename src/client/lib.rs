@@ -837,6 +837,12 @@ impl Client {
         Ok(self.call(methods::MEMBERS, request).await?.members)
     }
 
+    /// Returns the name of this client as a caller, such as `unix:alice`. It is empty without authentication.
+    pub async fn caller(&self) -> Result<String> {
+        let request = v1::ListMembersRequest { endpoints_only: true };
+        Ok(self.call(methods::MEMBERS, request).await?.caller)
+    }
+
     /// Returns the members, and the number of voters that the cluster maintains automatically.
     pub async fn members_and_sizing(&self) -> Result<v1::ListMembersResponse> {
         self.call(methods::MEMBERS, v1::ListMembersRequest::default()).await

@@ -40,6 +40,19 @@ impl Client {
         Ok(response)
     }
 
+    /// Records that `runner` is about to start the program of a grant, and moves the grant to its lease. Only the claims
+    /// of `portwarden run` and `portwarden submit` need this.
+    pub async fn collect(
+        &self,
+        held: &v1::Allocation,
+        lease: u64,
+        runner: v1::Runner,
+    ) -> Result<v1::Allocation> {
+        let name = held.name.clone();
+        let request = v1::CollectRequest { name, token: held.token, lease, runner: Some(runner) };
+        Ok(self.call(methods::COLLECT, request).await?.allocation.unwrap_or_default())
+    }
+
     /// Changes the time limit or the priority of an allocation, or of a waiting request with its ticket as `token`.
     /// `None` keeps a value. A changed limit still counts from the grant.
     pub async fn update(
@@ -76,6 +89,16 @@ impl Client {
     /// Replaces the members of a team, whose name begins with `@`.
     pub async fn team_set(&self, team: &str, members: Vec<String>) -> Result<v1::SetQuotaResponse> {
         self.call(methods::TEAM_SET, v1::SetTeamRequest { team: team.into(), members }).await
+    }
+
+    /// Reads the quotas, and returns a function from an owner to its grace. That is `default_ms` if no quota sets one.
+    pub async fn graces(&self, default_ms: u64) -> Result<impl Fn(&str) -> Duration + use<>> {
+        let (default, owners) = self.quotas("").await?;
+        Ok(move |owner: &str| {
+            let own =
+                owners.iter().find(|it| it.owner == owner).and_then(|it| it.quota?.max_grace_ms);
+            Duration::from_millis(own.or(default.max_grace_ms).unwrap_or(default_ms))
+        })
     }
 
     /// Returns the default quota, and the quota and the use of `owner`, or of all owners if it is empty.

@@ -1,5 +1,6 @@
 //! Both sides of a stop: the request that an instance should end, and the holder's wait for it.
 
+use portwarden_proto::v1::stop_request::Kind;
 use portwarden_proto::{methods, v1};
 
 use super::{Client, ClientError, Filter, Result};
@@ -10,13 +11,30 @@ impl Client {
     ///
     /// The response has no allocation if there was none.
     pub async fn stop(&self, name: &str, token: u64, reason: &str) -> Result<v1::StopResponse> {
-        let request = v1::StopRequest { name: name.into(), token, reason: reason.into() };
+        self.stop_as(Kind::Instance, name, token, reason).await
+    }
+
+    /// Like [`Client::stop`], for a whole array or for an eviction.
+    pub async fn stop_as(
+        &self,
+        kind: Kind,
+        name: &str,
+        token: u64,
+        reason: &str,
+    ) -> Result<v1::StopResponse> {
+        let request =
+            v1::StopRequest { name: name.into(), token, reason: reason.into(), kind: kind.into() };
         self.call(methods::STOP, request).await
     }
 
     /// Takes an instance out of service discovery for good, without asking it to end.
     pub async fn unlist(&self, name: &str, token: u64, reason: &str) -> Result<v1::StopResponse> {
-        let request = v1::StopRequest { name: name.into(), token, reason: reason.into() };
+        let request = v1::StopRequest {
+            name: name.into(),
+            token,
+            reason: reason.into(),
+            ..Default::default()
+        };
         self.call(methods::UNLIST, request).await
     }
 

@@ -57,7 +57,12 @@ fn members(cluster_id: &str, endpoints: &[String]) -> v1::ListMembersResponse {
     let member =
         |endpoint: &String| v1::Member { endpoint: endpoint.clone(), ..Default::default() };
     let members = endpoints.iter().map(member).collect();
-    v1::ListMembersResponse { members, cluster_id: cluster_id.into(), sizing: None }
+    v1::ListMembersResponse {
+        members,
+        cluster_id: cluster_id.into(),
+        sizing: None,
+        caller: String::new(),
+    }
 }
 
 /// A client whose attempts do not time out, for tests that count the requests of a node.

@@ -138,6 +138,12 @@ pub fn refusal(refusal: Refusal) -> Status {
             precondition(Precondition::WorkerNotReady, worker.as_str())
         }
         Refusal::Lingers { name, .. } => precondition(Precondition::Lingering, name.as_str()),
+        Refusal::Collected { name } => precondition(Precondition::Collected, name.as_str()),
+        Refusal::JobStopped { name } => {
+            let facts = metadata([("name", name.to_string())]);
+            let details = ErrorDetails::with_error_info(Reason::JobStopped, DOMAIN, facts);
+            Status::with_error_details(Code::FailedPrecondition, text, details)
+        }
         Refusal::NotProven { name, .. } => precondition(Precondition::NotProven, name.as_str()),
         Refusal::Deposed { leader, .. } => precondition(Precondition::Leader, &leader.to_string()),
         Refusal::FeatureLevelPassed { .. } | Refusal::FeatureLevelUnknown { .. } => {

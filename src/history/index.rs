@@ -23,7 +23,9 @@ const VALUE_BITS: u32 = 30;
 pub struct IndexTerm(u32);
 
 impl IndexTerm {
+    /// Only the part after the last slash counts, so that one query finds a name with the prefix of any user.
     pub fn name(name: &str) -> IndexTerm {
+        let name = name.rsplit_once('/').map_or(name, |(_, bare)| bare);
         IndexTerm::new(0, crc32fast::hash(name.as_bytes()))
     }
 

@@ -66,6 +66,8 @@ bugs! {
     VictimsPlaceIsLent = "victims-place-is-lent": "the place of a victim goes to a preemptible request";
     EndsEarly = "ends-early": "a time limit also counts time from before its grant";
     BacklogAbandoned = "backlog-abandoned": "the leader does not serve the queue beyond the budget of an entry";
+    UncollectedGrantLingers = "uncollected-grant-lingers": "a grant that nobody has collected waits for evidence";
+    StartNotRecorded = "start-not-recorded": "the start of a submitted job is not stored";
     DependsOnProcess = "depends-on-process": "a stored reason contains the process id";
 }
 

@@ -4,12 +4,10 @@ use crate::v1::{Allocation, Phase, Port};
 
 /// The label with the value `true` that `run --private` sets.
 pub const PRIVATE_LABEL: &str = "portwarden/private";
-/// The `program` of an allocation that `portwarden hold` has made.
-pub const HOLD_PROGRAM: &str = "hold";
 
 impl Allocation {
-    pub fn is_hold(&self) -> bool {
-        self.program == HOLD_PROGRAM
+    pub fn port_numbers(&self) -> Vec<u16> {
+        self.ports.iter().filter_map(|port| u16::try_from(port.number).ok()).collect()
     }
 
     /// Whether the instance serves only its own machine, and so is never listed.
@@ -65,7 +63,7 @@ mod tests {
             Allocation { phase: Phase::Lingering.into(), ..bound.clone() },
             Allocation { stop: Some(Default::default()), ..bound.clone() },
             Allocation { ports: Vec::new(), ..bound.clone() },
-            Allocation { program: HOLD_PROGRAM.into(), ..bound.clone() },
+            Allocation { holder: Some(crate::v1::Holder::HOLD), ..bound.clone() },
             Allocation { labels: private, ..bound.clone() },
         ] {
             assert_eq!(found(&hidden, None), None, "{hidden:?}");

@@ -8,6 +8,7 @@ mod bytes_codec;
 mod discovery;
 mod foreign;
 mod history;
+mod holder;
 mod identity;
 mod liveness;
 pub mod methods;
@@ -17,7 +18,7 @@ mod stop;
 pub use v1::error::{Precondition, Reason};
 
 pub use self::bytes_codec::BytesCodec;
-pub use self::discovery::{HOLD_PROGRAM, PRIVATE_LABEL};
+pub use self::discovery::PRIVATE_LABEL;
 
 pub mod v1 {
     tonic::include_proto!("portwarden.v1");

@@ -103,6 +103,7 @@ methods! {
     ATTACH: Fenced, Urgent, Scheduler, "Allocator/Attach", AttachRequest => AttachResponse;
     // A refused retry proves nothing: the first attempt may itself have replaced the token.
     TAKE_OVER: Idempotent, Urgent, Scheduler, "Allocator/TakeOver", TakeOverRequest => TakeOverResponse;
+    COLLECT: Fenced, Urgent, Scheduler, "Allocator/Collect", CollectRequest => AttachResponse;
     RELEASE: Fenced, Urgent, Scheduler, "Allocator/Release", ReleaseRequest => ReleaseResponse;
     STOP: Fenced, Urgent, Scheduler, "Allocator/Stop", StopRequest => StopResponse;
     // A refused retry proves nothing: the first attempt may have let a request start, which replaces its ticket.

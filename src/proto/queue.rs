@@ -2,11 +2,17 @@
 
 use std::fmt;
 
-use crate::v1::{Claim, ClaimId, WaitingRequest};
+use crate::v1::{Allocation, Claim, ClaimId, WaitingRequest};
 
 impl From<&Claim> for ClaimId {
     fn from(claim: &Claim) -> ClaimId {
         ClaimId { name: claim.name.clone(), uid: claim.uid.clone() }
+    }
+}
+
+impl From<&Allocation> for ClaimId {
+    fn from(held: &Allocation) -> ClaimId {
+        ClaimId { name: held.name.clone(), uid: held.uid.clone() }
     }
 }
 

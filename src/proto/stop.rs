@@ -19,6 +19,7 @@ impl fmt::Display for Stop {
             Cause::Released => "released",
             Cause::Forced => "forced out",
             Cause::Preempted => "preempted",
+            Cause::Evicted => "evicted",
             Cause::Idle => "stopped as idle",
             Cause::Expired => "out of time",
             Cause::Unlisted => "unlisted",

@@ -25,6 +25,7 @@ pub fn stop_message(Stop { cause, reason, by, at, grace }: &Stop) -> v1::Stop {
     let cause = match cause {
         StopCause::Unlisted => v1::stop::Cause::Unlisted,
         StopCause::Preempted => v1::stop::Cause::Preempted,
+        StopCause::Evicted => v1::stop::Cause::Evicted,
         StopCause::Idle => v1::stop::Cause::Idle,
         StopCause::Expired => v1::stop::Cause::Expired,
         StopCause::Requested => v1::stop::Cause::Requested,

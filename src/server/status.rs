@@ -133,6 +133,7 @@ impl Node {
                 cluster_id,
                 members: members.collect(),
                 sizing: sizing_message(state),
+                caller: String::new(),
             }
         })
     }

@@ -9,8 +9,10 @@ use imbl::OrdMap;
 use strum::{IntoStaticStr, VariantArray};
 
 use super::claim::Claim;
+use super::holder::Runner;
 use super::limits::{
-    ADDRESS_MAX_BYTES, CGROUP_MAX_BYTES, CONTAINER_ID_MAX_BYTES, CONTAINER_ID_MIN_BYTES,
+    ADDRESS_MAX_BYTES, CGROUP_MAX_BYTES, COLLECT_MAX_MS, CONTAINER_ID_MAX_BYTES,
+    CONTAINER_ID_MIN_BYTES,
 };
 use super::name::{
     InstanceName, Invalid, LeaseId, Millis, PortName, RangeName, Revision, Token, WorkerName,
@@ -27,7 +29,7 @@ use super::worker::GpuShare;
 /// - A grant creates the allocation as `Reserved`, or as `Bound` if the claim asks for it.
 /// - A confirmation makes it `Bound`.
 /// - If the holder misses the time to confirm, or the lease ends, it becomes `Lingering`. On a worker without
-///   an agent it is freed instead.
+///   an agent it is freed instead, and so is an uncollected grant.
 /// - A release makes it `Lingering` too, if the instance may still use its GPUs or host memory.
 /// - A reported port conflict makes it `Reserved` again, with another port.
 #[derive(
@@ -122,6 +124,11 @@ pub struct Allocation {
     pub backfilled: bool,
     /// A warning from the leader to the holder, for example that a request waits for its idle GPUs.
     pub notice: Option<Arc<str>>,
+    /// The grant waits for its runner, so no program uses it, and its end needs no evidence (decision 38). Every change by
+    /// a holder clears this.
+    pub uncollected: bool,
+    /// The process that has collected the grant.
+    pub runner: Option<Arc<Runner>>,
 }
 
 /// A port, or a block of contiguous ports, that an allocation held until a conflict replaced it.
@@ -148,6 +155,14 @@ impl Allocation {
     /// The slot of the claim, until the instance is asked to end.
     pub fn occupied_slot(&self) -> Option<&InstanceName> {
         self.claim.slot.as_ref().filter(|_| self.request_to_end().is_none())
+    }
+
+    /// The time for which this version of the allocation may stay `Reserved`.
+    pub fn reserved_for(&self) -> Millis {
+        match self.uncollected {
+            true => self.confirm_within.min(Millis(COLLECT_MAX_MS)),
+            false => self.confirm_within,
+        }
     }
 
     /// Whether the allocation was released, and lingers only until there is evidence that its instance has ended.
@@ -188,7 +203,8 @@ impl Allocation {
         });
         let gpus: usize = self.gpus.iter().map(|gpu| size_of_val(gpu) + gpu.uuid.len()).sum();
         let ports = size_of_val(self.ports.as_slice()) + size_of_val(&*self.replaced);
-        self.claim.data_bytes() + handle + ports + gpus
+        let runner = self.runner.as_ref().map_or(0, |runner| runner.boot_id.len());
+        self.claim.data_bytes() + runner + handle + ports + gpus
     }
 
     /// The name that the claim gives to one of the ports.
@@ -226,6 +242,8 @@ pub enum StopCause {
     Unlisted,
     /// A waiting request needs the place of this preemptible allocation. The holder keeps it until it has ended.
     Preempted,
+    /// An operator needs the worker for maintenance. The instance can start again in a new allocation.
+    Evicted,
     /// A waiting request needs the GPUs, which were idle for longer than the owner's quota allows.
     Idle,
     /// The time limit is over.

@@ -11,6 +11,7 @@ use itertools::Either;
 
 use super::allocation::Liveness;
 use super::gpu_filter::{GpuFilter, GpuKind};
+use super::holder::Holder;
 use super::limits::*;
 use super::name::{
     ITEM_BYTES, InstanceName, Invalid, Labels, LeaseId, Millis, Port, PortName, RangeName, Uid,
@@ -42,6 +43,8 @@ pub struct Claim {
     pub program: Option<Arc<str>>,
     /// The handle of an instance that already runs on the requested ports and GPUs (see `rules::adopt`).
     pub adopt: Option<Arc<Liveness>>,
+    /// A retry may have another one.
+    pub holder: Holder,
 }
 
 /// The claims of one request. Most requests have one, which needs no heap allocation.
@@ -217,7 +220,7 @@ impl Claim {
         let port_names =
             self.ports.iter().map(|ask| ask.name.as_ref().map_or("", PortName::as_str));
         let ports: usize = port_names.map(|name| ITEM_BYTES + name.len()).sum();
-        names + terms + ports + models + label_bytes(&self.labels)
+        names + terms + ports + models + label_bytes(&self.labels) + self.holder.data_bytes()
     }
 
     pub(super) fn has_selector(&self) -> bool {
@@ -310,6 +313,9 @@ impl Claim {
             return Err(Invalid::new("ports", 0, limit));
         }
         check_text("program", self.program.as_deref().unwrap_or_default(), PROGRAM_MAX_BYTES)?;
+        if let Holder::Run(requester) = &self.holder {
+            requester.validate().map_err(|e| e.within("holder.run"))?;
+        }
         self.adopt.as_deref().map_or(Ok(()), |handle| self.validate_adoption(handle))
     }
 

@@ -14,6 +14,7 @@ use super::access::TokenHash;
 use super::allocation::Liveness;
 use super::certificates::CertificateRecord;
 use super::claim::{Claim, ClaimList};
+use super::holder::Runner;
 use super::levels::FEATURE_LEVEL_MIN;
 use super::limits::{
     ALSO_IN_USE_MAX, GPUS_PER_WORKER_MAX, IDLE_ALLOCATIONS_MAX, NAME_MAX_BYTES, REASON_MAX_BYTES,
@@ -34,7 +35,7 @@ use super::rules::cluster::Checkpoint;
 use super::rules::quarantines::{
     SuspectGpu, check_gpu_indexes, check_port_count, check_suspect_gpus,
 };
-use super::rules::release::{Authority, ReclaimReason};
+use super::rules::release::{Authority, ReclaimReason, StopKind};
 use super::rules::workers::check_phase_change;
 use super::sizing::Sizing;
 use super::time::check_time;
@@ -122,6 +123,7 @@ pub enum Command {
         name: InstanceName,
         token: Token,
         reason: String,
+        kind: StopKind,
     },
     /// Reports that a process outside the table uses `port`, so that the instance could not open it. The table
     /// quarantines the port and replaces it with another one.
@@ -314,6 +316,13 @@ pub enum Command {
         lease: LeaseId,
         force: bool,
     },
+    /// Records the process that will start the program of a grant, and moves the grant to its lease.
+    Collect {
+        name: InstanceName,
+        token: Token,
+        lease: LeaseId,
+        runner: Arc<Runner>,
+    },
 }
 
 /// The facts about a command that the table and the layers above it need before it is applied.
@@ -400,10 +409,11 @@ impl Command {
             Command::RemoveWorker { name, .. } => (Normal, Steady, 0, None, Worker(name)),
             Command::Allocate { claims, .. } | Command::Submit { claims, .. } => {
                 let handle = |c: &Claim| if c.adopt.is_some() { 8 } else { 0 };
+                let holder = |c: &Claim| c.holder.data_bytes().div_ceil(ITEM_WEIGHT_BYTES);
                 let models = |c: &Claim| c.gpus.as_ref().map_or(0, |gpus| gpus.filter.models.len());
                 let items = claims
                     .iter()
-                    .map(|c| 8 + c.ports.len() + c.labels.len() + handle(c) + models(c))
+                    .map(|c| 8 + c.ports.len() + c.labels.len() + handle(c) + holder(c) + models(c))
                     .sum();
                 let wait = match self {
                     Command::Submit { terms, .. } => terms.wait,
@@ -416,6 +426,9 @@ impl Command {
             }
             Command::TakeOver { name, lease, .. } => {
                 (Urgent, Steady, 0, None, Instance(name, Some(*lease)))
+            }
+            Command::Collect { name, lease, .. } => {
+                (Urgent, Steady, 1, None, Instance(name, Some(*lease)))
             }
             Command::Release { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::Stop { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
@@ -527,6 +540,7 @@ impl Command {
                 check_count("gpus", gpus.len(), GPUS_PER_WORKER_MAX)
             }
             Command::Confirm { liveness: Some(liveness), .. } => liveness.validate(),
+            Command::Collect { runner, .. } => runner.validate().map_err(|e| e.within("runner")),
             Command::GrantLease { ttl } => Millis::span("ttl", ttl.0).map(drop),
             Command::RemoveWorker { force: Some(reason), .. }
             | Command::Reclaim { ground: ReclaimReason::Gone { reason, .. }, .. }
@@ -612,7 +626,10 @@ impl Command {
                 change.take_over(name, *token, *lease, *force)
             }
             Command::Release { name, authority } => change.release(name, authority),
-            Command::Stop { name, token, reason } => change.stop(name, *token, reason),
+            Command::Collect { name, token, lease, runner } => {
+                change.collect(name, *token, *lease, runner)
+            }
+            Command::Stop { name, token, reason, kind } => change.stop(name, *token, reason, *kind),
             Command::Unlist { name, token, reason } => change.unlist(name, *token, reason),
             Command::SetLoopbackPorts { name, token, ports } => {
                 change.set_loopback_ports(name, *token, ports)

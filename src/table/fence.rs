@@ -22,10 +22,13 @@
 //!   with a revision below 900 is refused, because it may be that late copy.
 //!
 //! The second rule also refuses a uid that was chosen long ago and never used. The client then chooses another uid.
+//!
+//! The stops of submitted jobs are stored among the pairs, and evicted like them (decision 38).
 
 use imbl::{OrdSet, Vector};
 use sha2::{Digest as _, Sha256};
 
+use super::holder::SubmittedJob;
 use super::limits::ENDED_UIDS_MAX;
 use super::name::{InstanceName, Revision, Uid};
 
@@ -69,7 +72,30 @@ impl Fence {
 
     /// Records that the allocation of a name and uid has ended. Evicts the oldest pair if there are too many.
     pub(super) fn record(&mut self, name: &InstanceName, uid: &Uid, revision: Revision) {
-        let fingerprint = fingerprint(name, uid);
+        self.insert(fingerprint(name, uid), revision);
+    }
+
+    /// Records that a job of this user was stopped. `name` is that of the job, or that of its array.
+    pub(super) fn record_stop(
+        &mut self,
+        name: &InstanceName,
+        job: &SubmittedJob,
+        user: Option<&str>,
+        revision: Revision,
+    ) {
+        self.insert(stop_fingerprint(name, job, user), revision);
+    }
+
+    pub(super) fn is_stopped(
+        &self,
+        name: &InstanceName,
+        job: &SubmittedJob,
+        user: Option<&str>,
+    ) -> bool {
+        self.fingerprints.contains(&stop_fingerprint(name, job, user))
+    }
+
+    fn insert(&mut self, fingerprint: Fingerprint, revision: Revision) {
         if self.fingerprints.insert(fingerprint).is_some() {
             return;
         }
@@ -109,9 +135,22 @@ impl Fence {
 }
 
 fn fingerprint(name: &InstanceName, uid: &Uid) -> Fingerprint {
-    // A zero byte separates the two. Names and uids cannot contain it.
-    let hash =
-        Sha256::new().chain_update(name.as_str()).chain_update([0]).chain_update(uid.as_str());
+    hash(name, &[uid.as_str().as_bytes()])
+}
+
+/// The user is a part of it, because anybody can copy the other parts into a claim, and stop that.
+fn stop_fingerprint(name: &InstanceName, job: &SubmittedJob, user: Option<&str>) -> Fingerprint {
+    let user = user.unwrap_or_default().as_bytes();
+    hash(name, &[job.submission.as_str().as_bytes(), user, &job.generation.to_be_bytes()])
+}
+
+fn hash(name: &InstanceName, parts: &[&[u8]]) -> Fingerprint {
+    let mut hash = Sha256::new().chain_update(name.as_str());
+    for part in parts {
+        // A zero byte separates the parts. Names and uids cannot contain it.
+        hash.update([0]);
+        hash.update(part);
+    }
     let [a, b, c, d, e, f, g, h, ..]: [u8; 32] = hash.finalize().into();
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }

@@ -86,6 +86,8 @@ pub const SPAN_MAX_MS: u64 = 86_400_000;
 pub const TIME_MAX_MS: u64 = 3650 * 86_400_000;
 /// The grace of a stop by the cluster if no quota sets another one, in milliseconds.
 pub const GRACE_DEFAULT_MS: u64 = 300_000;
+/// The time after which an uncollected grant ends, in milliseconds.
+pub const COLLECT_MAX_MS: u64 = 60_000;
 /// Most allocations that one `Tick` asks to end. The others follow with the next ticks.
 pub const EXPIRIES_PER_TICK_MAX: usize = 4096;
 /// Most allocations in one `StopIdle` command.

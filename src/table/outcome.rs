@@ -185,7 +185,7 @@ pub enum Event {
     Overdue(Arc<Allocation>),
     /// The worker's agent has seen a port of the allocation in use.
     SeenOpen(Arc<Allocation>),
-    /// A claim was cancelled before it arrived.
+    /// A claim was cancelled before it arrived, or a submitted job or array with this name was stopped.
     UidFenced(InstanceName),
     /// The quota or the members of this owner changed, or the default quota.
     Quota(Option<Owner>),

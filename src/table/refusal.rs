@@ -25,6 +25,10 @@ pub enum Refusal {
     LeaseFull { lease: LeaseId, limit: usize },
     #[error("{name} is LINGERING ({reason}): it must be confirmed first")]
     Lingers { name: InstanceName, reason: String },
+    #[error("{name} cannot be collected, because another process may use it")]
+    Collected { name: InstanceName },
+    #[error("{name} was stopped")]
+    JobStopped { name: InstanceName },
     #[error("{name} is not reclaimed: {what}")]
     NotProven { name: InstanceName, what: String },
     #[error("the command was proposed by {proposed}, and the leader is {leader} now")]

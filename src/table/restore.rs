@@ -10,6 +10,7 @@
 //!   agent has reported or an operator has verified it.
 //! - **Uids.** Uids that were chosen before the restore are refused, because it is unknown which of them have
 //!   ended since.
+//! - **Grants.** None counts as uncollected, because its program may have started since the backup.
 //! - **Queue.** It is empty, because its requests may have run since the backup. Quotas and teams stay.
 //! - **Members.** The new cluster may use all node ids again.
 //! - **Access tokens.** The new cluster has none: some may have been revoked since the backup.
@@ -92,6 +93,7 @@ impl State {
                 worker_lost: false,
                 version: revision,
                 last_change: None,
+                uncollected: false,
                 ..Allocation::clone(held)
             });
         }

@@ -638,7 +638,8 @@ impl Supervisor {
     async fn finish(&mut self, held: &v1::Allocation, pid: u32) {
         if self.rng.random_bool(0.2) {
             let (name, token) = (held.name.clone(), held.token);
-            let unlist = v1::StopRequest { name, token, reason: "SIGTERM".into() };
+            let unlist =
+                v1::StopRequest { name, token, reason: "SIGTERM".into(), ..Default::default() };
             self.call_until_answered(Request::Unlist(unlist), 3).await;
         }
         match self.rng.random_range(0..10) {
@@ -652,7 +653,8 @@ impl Supervisor {
             // A user asks the instance to stop.
             2 => {
                 let (name, token) = (held.name.clone(), held.token);
-                let stop = v1::StopRequest { name, token, reason: "a user".into() };
+                let stop =
+                    v1::StopRequest { name, token, reason: "a user".into(), ..Default::default() };
                 self.call_until_answered(Request::Stop(stop), 3).await;
                 self.pause(10, 1_000).await;
                 self.kernel.end(pid);

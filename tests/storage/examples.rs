@@ -6,8 +6,8 @@ use portwarden_storage::codec::*;
 use portwarden_storage::write_snapshot;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
-    CertificateRecord, Claim, Command, GpuFilter, GpuLinks, Leader, LeaseId, Link, Millis, Policy,
-    Quota, Revision, Sizing, State, Status, Terms, Token, WorkerPatch, WorkerSpec,
+    CertificateRecord, Claim, Command, GpuFilter, GpuLinks, Holder, Leader, LeaseId, Link, Millis,
+    Policy, Quota, Revision, Sizing, State, Status, Terms, Token, WorkerPatch, WorkerSpec,
 };
 
 use crate::samples;
@@ -38,6 +38,7 @@ fn other_commands() -> Vec<Command> {
     let overdue = Command::MarkOverdue { name, token, under };
     let times = Quota { max_time: time, max_grace: Some(Millis(8)), ..Quota::default() };
     let quota = Quota { gpus: Some(4), ..Quota::default() };
+    let holders = [Holder::Run(make::runner(9)), Holder::Hold, make::job_of_sweep(3)];
     vec![
         Command::SetSizing { sizing, initial: false },
         make::stop("a", Token(7), "r"),
@@ -71,6 +72,8 @@ fn other_commands() -> Vec<Command> {
         make::report_many("a", Token(7), 8, 9, false, &[10]),
         make::allocate(&[make::claim("a", "w").select("@worker notin (v,w)", Policy::Spread)]),
         make::allocate(&[make::claim("a", "w").specific(1).adopts("b")]),
+        make::collect("a", Token(7), LeaseId(8), 9),
+        make::allocate(&holders.map(|holder| Claim { holder, ..make::claim("a", "w") })),
     ]
 }
 

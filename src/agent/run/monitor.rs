@@ -227,7 +227,7 @@ pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<RunE
     if let Some(stop) = found.request_to_end() {
         return Some(match stop.cause() {
             Cause::Released | Cause::Forced => RunError::Gone(format!("{name} was {stop}")),
-            Cause::Preempted => RunError::Preempted(format!("{name} was {stop}")),
+            Cause::Preempted | Cause::Evicted => RunError::Preempted(format!("{name} was {stop}")),
             Cause::Expired => RunError::Expired(format!("{name} was {stop}")),
             Cause::Requested | Cause::Idle | Cause::Unlisted | Cause::Unspecified => {
                 RunError::Requested(format!("{name} was {stop}"))
@@ -286,6 +286,11 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
         memory_bytes: held.memory_bytes,
         labels: held.labels.clone(),
         program: held.program.clone(),
+        // The process that has requested the grant may be on another machine.
+        holder: match held.requester() {
+            Some(_) => held.runner.clone().map(v1::Holder::from),
+            None => held.holder.clone(),
+        },
         adopt: Some(handle),
         ..Default::default()
     }

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use portwarden_identity::Principal;
 use portwarden_proto::{methods, v1};
 use portwarden_table::{
-    self as table, Authority, Claim, ClaimList, Command, GpuChoice, InstanceName, Invalid, Millis,
-    Origin, Outcome, Owner, Placement, Port, PortRequest, Ports, Refusal, Revision, State, Terms,
-    Token, WorkerName, limits,
+    self as table, Authority, Claim, ClaimList, Command, GpuChoice, InstanceName, Invalid, LeaseId,
+    Millis, Origin, Outcome, Owner, Placement, Port, PortRequest, Ports, Refusal, Revision, State,
+    StopKind, Terms, Token, WorkerName, limits,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -207,6 +207,27 @@ impl Write for TakeOver {
     }
 }
 
+pub(crate) struct Collect;
+
+impl Write for Collect {
+    type Request = v1::CollectRequest;
+    type Response = v1::AttachResponse;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::COLLECT;
+
+    fn command(request: &v1::CollectRequest) -> Result<Command, Status> {
+        Ok(Command::Collect {
+            name: convert::instance(&request.name)?,
+            token: Token(request.token),
+            lease: LeaseId(request.lease),
+            runner: super::holder::parse_runner(request.runner.clone().unwrap_or_default()),
+        })
+    }
+
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::AttachResponse> {
+        <Attach as Write>::answer(revision, outcome, lookup)
+    }
+}
+
 pub(crate) struct Release;
 
 impl Write for Release {
@@ -267,7 +288,17 @@ impl Write for Stop {
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::STOP;
 
     fn command(request: &v1::StopRequest) -> Result<Command, Status> {
+        let kind = match request.kind.try_into() {
+            Ok(v1::stop_request::Kind::Instance) => StopKind::Instance,
+            Ok(v1::stop_request::Kind::Array) => StopKind::Array,
+            Ok(v1::stop_request::Kind::Evict) => StopKind::Evict,
+            Err(_) => {
+                let limit = "INSTANCE, ARRAY or EVICT";
+                return Err(errors::invalid(Invalid::new("kind", request.kind, limit)));
+            }
+        };
         Ok(Command::Stop {
+            kind,
             name: convert::instance(&request.name)?,
             token: Token(request.token),
             reason: request.reason.clone(),

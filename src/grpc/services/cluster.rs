@@ -66,7 +66,13 @@ impl Method for ListMembers {
 
     async fn run(services: &Services, endpoints_only: &bool, context: &Context) -> Reply<Self> {
         Ok(match endpoints_only {
-            true => Encoded::new(&services.node().membership()),
+            true => {
+                let mut members = services.node().membership();
+                if let Some(caller) = context.caller.principal() {
+                    members.caller = caller.name.to_string();
+                }
+                Encoded::new(&members)
+            }
             // The read confirms that this node still leads. A node that was removed or partitioned would return
             // outdated members.
             false => {
@@ -214,7 +220,7 @@ fn address(field: &str, text: &str) -> Result<String, tonic::Status> {
 
 fn members(status: v1::StatusResponse) -> Encoded<v1::ListMembersResponse> {
     let v1::StatusResponse { members, sizing, cluster_id, .. } = status;
-    Encoded::new(&v1::ListMembersResponse { members, sizing, cluster_id })
+    Encoded::new(&v1::ListMembersResponse { members, sizing, cluster_id, caller: String::new() })
 }
 
 /// The messages of a backup.

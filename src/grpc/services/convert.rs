@@ -25,6 +25,7 @@ use portwarden_table::{
 };
 use tonic::Status;
 
+use super::holder;
 use crate::address::check_host;
 use crate::errors;
 
@@ -112,6 +113,7 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
         },
         bound: claim.bound,
         labels: parse_labels(&claim.labels)?,
+        holder: holder::parse(claim.holder.as_ref())?,
         program: non_empty(&claim.program).map(Arc::from),
         adopt: claim
             .adopt
@@ -594,6 +596,9 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         time_ms: held.limit.map_or(0, |limit| limit.time.0),
         remaining_ms: held.limit.map(|limit| limit.remaining(lookup.now()).0),
         priority: held.priority,
+        holder: holder::message(&claim.holder),
+        uncollected: held.uncollected,
+        runner: held.runner.as_deref().map(holder::runner_message),
         notice: held.notice.as_deref().unwrap_or_default().into(),
     }
 }

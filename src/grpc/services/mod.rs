@@ -16,6 +16,7 @@ pub mod convert;
 mod filter;
 mod freshness;
 mod history;
+mod holder;
 pub mod leases;
 pub mod method;
 pub mod pagination;
@@ -62,6 +63,7 @@ const HANDLERS: &[Handler<Services>] = &[
     write::<allocator::Confirm>(),
     write::<allocator::Attach>(),
     write::<allocator::TakeOver>(),
+    write::<allocator::Collect>(),
     write::<allocator::Release>(),
     write::<allocator::Stop>(),
     write::<allocator::Update>(),

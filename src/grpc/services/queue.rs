@@ -65,6 +65,7 @@ pub(crate) fn message(request: &Request) -> v1::WaitingRequest {
     v1::WaitingRequest {
         names: claims().map(|claim| claim.name.to_string()).collect(),
         uid: request.claims[0].uid.to_string(),
+        holder: super::holder::message(&request.claims[0].holder),
         ticket: request.arrived.0,
         owner: request.owner.to_string(),
         priority: request.priority,

@@ -193,7 +193,7 @@ impl TimerQueue {
         if allocation.phase != Phase::Reserved {
             return self.stop(&key);
         }
-        self.start(key, allocation.confirm_within, move |under| {
+        self.start(key, allocation.reserved_for(), move |under| {
             let ground = ReclaimReason::Unconfirmed;
             Command::Reclaim { name: name.clone(), token, version, ground, under }
         });
@@ -765,7 +765,12 @@ mod tests {
             make::allocate(&[Claim { bound: true, ..make::claim("a", "w").count(1) }]),
         );
         let (token, mut timers) = (state.allocation(&name).unwrap().token, leading());
-        let stop = Command::Stop { name: name.clone(), token, reason: String::new() };
+        let stop = Command::Stop {
+            name: name.clone(),
+            token,
+            reason: String::new(),
+            kind: Default::default(),
+        };
         change(&mut state, stop).iter().for_each(|event| timers.on_event(event));
         let mut successor = leading();
         successor.catch_up(&state);

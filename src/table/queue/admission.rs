@@ -262,6 +262,10 @@ impl Change<'_> {
                 if held.taken_from.is_some() {
                     continue; // the uid is that of a former holder
                 }
+                // The requester cannot know whether the runner has started the program.
+                if held.runner.is_some() {
+                    continue;
+                }
                 // A client that cancels has normally not received the grant, so no instance runs. A confirmation, a
                 // replaced port or an earlier release shows that it has.
                 let is_only_granted_as_bound =

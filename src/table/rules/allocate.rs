@@ -13,6 +13,7 @@ use super::change::{Change, PORTS_PER_UNIT};
 use crate::accounts::Cap;
 use crate::allocation::{Allocation, Phase};
 use crate::claim::Claim;
+use crate::holder::Holder;
 use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
 use crate::name::{Invalid, Millis, Revision, Token, check_count};
 use crate::outcome::{Event, Granted, Outcome};
@@ -83,6 +84,7 @@ impl Change<'_> {
             return Ok(Outcome::Allocated { allocations: [held].into(), repeated: false });
         }
         self.check_uids(claims, known)?;
+        claims.iter().try_for_each(|claim| self.check_not_stopped(claim, to.by.as_deref()))?;
         self.check_allocation_room(claims)?;
         self.check_max_priority(&to.owner, terms.priority)?;
         let gpu_time = terms.time.filter(|_| claims.iter().any(|claim| claim.gpus.is_some()));
@@ -274,6 +276,16 @@ impl Change<'_> {
         }
     }
 
+    /// Refuses the claim of a submitted job that was stopped, alone or with its array.
+    fn check_not_stopped(&self, claim: &Claim, user: Option<&str>) -> Result<(), Refusal> {
+        let Holder::Job(job) = &claim.holder else { return Ok(()) };
+        let mut names = job.array.iter().chain([&claim.name]);
+        match names.find(|name| self.state.fence.is_stopped(name, job, user)) {
+            Some(name) => Err(Refusal::JobStopped { name: name.clone() }),
+            None => Ok(()),
+        }
+    }
+
     pub(super) fn create_allocation(
         &mut self,
         claim: &Arc<Claim>,
@@ -326,6 +338,11 @@ impl Change<'_> {
             priority: to.terms.priority,
             backfilled: false,
             notice: None,
+            uncollected: claim.holder.collects() && !confirmed,
+            runner: match &claim.holder {
+                Holder::Run(requester) if confirmed => Some(requester.clone()),
+                _ => None,
+            },
         };
         allocation.backfilled = to.terms.time.is_some()
             && !to.rank.preemptible

@@ -1,5 +1,5 @@
-//! Rules for the changes that a holder makes to its allocation: it confirms it, attaches it to a lease, or reports
-//! loopback ports or a port conflict.
+//! Rules for the changes that a holder makes to its allocation: it collects or confirms it, attaches it to a lease,
+//! or reports loopback ports or a port conflict.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use crate::allocation::{
     Replacement,
 };
 use crate::claim::{PortRequest, Ports};
+use crate::holder::Runner;
 use crate::limits::{CONFLICTS_PER_ALLOCATION_MAX, CONFLICTS_PER_RANGE_DIVISOR, SWAPS_MAX};
 use crate::name::{InstanceName, Invalid, LeaseId, Port, Revision, Token};
 use crate::outcome::{Event, Outcome};
@@ -106,6 +107,33 @@ impl Change<'_> {
         Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
             lease,
             last_change: Some(LastChange { from, kind: ChangeKind::Attached }),
+            ..Allocation::clone(&held)
+        })))
+    }
+
+    /// Gives a grant to the process that will start its program, and moves it to the lease of that process. Only one
+    /// process succeeds.
+    pub(crate) fn collect(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        lease: LeaseId,
+        runner: &Arc<Runner>,
+    ) -> Result<Outcome, Refusal> {
+        let held = self.changeable_allocation(name, token)?;
+        if held.runner.as_ref() == Some(runner) && held.lease == Some(lease) {
+            return Ok(Outcome::Attached(held));
+        }
+        if held.runner.is_some() || held.phase != Phase::Reserved {
+            return Err(Refusal::Collected { name: name.clone() });
+        }
+        if held.lease != Some(lease) {
+            self.check_lease(Some(lease), 0)?;
+        }
+        Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
+            lease: Some(lease),
+            runner: Some(runner.clone()),
+            last_change: Some(LastChange { from: held.version, kind: ChangeKind::Attached }),
             ..Allocation::clone(&held)
         })))
     }

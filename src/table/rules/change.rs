@@ -134,6 +134,7 @@ impl Change<'_> {
             version: self.revision,
             changed_at: self.at,
             changed_by: self.by(),
+            uncollected: false,
             ..allocation
         });
         self.events.push(Event::Changed(allocation.clone()));

@@ -10,6 +10,8 @@ use super::change::{Change, check_holder, check_token};
 use crate::allocation::{
     Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
 };
+use crate::claim::Claim;
+use crate::holder::Holder;
 use crate::limits::GRACE_DEFAULT_MS;
 use crate::name::{InstanceName, Millis, Revision, Token};
 use crate::outcome::{Event, Outcome};
@@ -67,6 +69,17 @@ pub enum ReclaimReason {
     Gone { identity: WorkerIdentity, seen: Revision, reason: String },
 }
 
+/// The meaning of a [`Command::Stop`](crate::Command).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, BorrowDecode)]
+pub enum StopKind {
+    #[default]
+    Instance,
+    /// For a job of an array, the table also refuses all further claims of that array.
+    Array,
+    /// The instance must leave its worker, and can start again. A waiting request stays.
+    Evict,
+}
+
 impl Change<'_> {
     /// Asks the instance of an allocation to end, or removes a waiting request. This succeeds even if neither
     /// exists any more.
@@ -75,9 +88,14 @@ impl Change<'_> {
         name: &InstanceName,
         token: Token,
         reason: &str,
+        kind: StopKind,
     ) -> Result<Outcome, Refusal> {
-        if let Some(request) = self.state.request(name).cloned() {
+        if let Some(request) = self.state.request(name).filter(|_| kind != StopKind::Evict).cloned()
+        {
             check_token(name, request.token(), token)?;
+            for claim in &request.claims {
+                self.remember_stop(claim, request.requested_by.as_deref(), kind);
+            }
             self.dequeue(&request, Departure::Stopped { reason: reason.into() });
             return Ok(Outcome::Cancelled);
         }
@@ -85,7 +103,31 @@ impl Change<'_> {
             return Ok(Outcome::Stopping(None));
         };
         check_holder(&held, token)?;
-        Ok(Outcome::Stopping(Some(self.ask_to_stop(&held, StopCause::Requested, reason))))
+        if kind == StopKind::Evict {
+            return Ok(Outcome::Stopping(Some(self.ask_to_stop(
+                &held,
+                StopCause::Evicted,
+                reason,
+            ))));
+        }
+        let marked = self.ask_to_stop(&held, StopCause::Requested, reason);
+        self.remember_stop(&held.claim, held.granted_by.as_deref(), kind);
+        // A waiting `run` must see the mark. The scheduler of a job may be down, and its next claim is refused anyway.
+        if held.uncollected && matches!(held.claim.holder, Holder::Job(_)) {
+            self.free(&marked, ReleaseReason::ByHolder, false);
+            return Ok(Outcome::Stopping(None));
+        }
+        Ok(Outcome::Stopping(Some(marked)))
+    }
+
+    /// Makes the table refuse the further claims of a submitted job, or of its whole array.
+    fn remember_stop(&mut self, claim: &Claim, user: Option<&str>, kind: StopKind) {
+        let Holder::Job(job) = &claim.holder else { return };
+        let name = job.array.as_ref().filter(|_| kind == StopKind::Array).unwrap_or(&claim.name);
+        if !self.state.fence.is_stopped(name, job, user) {
+            self.state.fence.record_stop(name, job, user, self.revision);
+            self.events.push(Event::UidFenced(name.clone()));
+        }
     }
 
     /// Takes an instance out of service discovery, without asking it to end.
@@ -120,7 +162,9 @@ impl Change<'_> {
         // request to end sets it if a waiting request could stop the allocation.
         let sets_grace = match cause {
             StopCause::Unlisted => false,
-            StopCause::Preempted | StopCause::Idle | StopCause::Expired => true,
+            StopCause::Preempted | StopCause::Evicted | StopCause::Idle | StopCause::Expired => {
+                true
+            }
             StopCause::Requested | StopCause::Released | StopCause::Forced => {
                 held.preemptible.is_some() || quota.max_idle.is_some() && !held.gpus.is_empty()
             }
@@ -191,6 +235,7 @@ impl Change<'_> {
     /// they are closing until the agent has seen them closed.
     fn needs_evidence(&self, held: &Allocation) -> Result<bool, Refusal> {
         Ok((!held.gpus.is_empty() || held.claim.memory_bytes > 0)
+            && !held.uncollected
             && self.worker(&held.worker)?.has_agent()
             && !planted::is(Bug::ReleaseFreesBusyGpu))
     }
@@ -245,7 +290,8 @@ impl Change<'_> {
         }
         match ground {
             ReclaimReason::Unconfirmed => {
-                let reason = format!("not confirmed within {}", held.confirm_within);
+                let step = if held.uncollected { "collected" } else { "confirmed" };
+                let reason = format!("not {step} within {}", held.reserved_for());
                 self.linger_or_free(&held, Cause::Unconfirmed, reason)
             }
             ReclaimReason::Gone { reason, .. } => {
@@ -296,7 +342,7 @@ impl Change<'_> {
     ///
     /// On a worker with an agent, the allocation becomes `Lingering` and keeps its ports and GPUs until the agent has
     /// evidence that the instance has ended. Without an agent there will be no evidence, so the allocation is freed
-    /// immediately.
+    /// immediately. So is an uncollected grant, which has no instance.
     pub(super) fn linger_or_free(
         &mut self,
         held: &Arc<Allocation>,
@@ -305,7 +351,8 @@ impl Change<'_> {
     ) -> Result<Outcome, Refusal> {
         let watched = self.worker(&held.worker)?.has_agent();
         let watched = watched && !planted::is(Bug::LeaseLossFrees);
-        if !watched {
+        let is_unused = held.uncollected && !planted::is(Bug::UncollectedGrantLingers);
+        if !watched || is_unused {
             self.free(held, ReleaseReason::Reclaimed { cause, reason }, false);
             return Ok(Outcome::Released(Some(held.clone())));
         }
@@ -323,10 +370,11 @@ impl Change<'_> {
     /// allocation leads here (field failure kubernetes-120536).
     ///
     /// On a worker with an agent, the ports become closing, and are [`Kept`](crate::Kept) for the same name and owner.
-    /// With `seen_closed`, the holder has checked that they are closed, and they are free immediately.
+    /// With `seen_closed`, the holder has checked that they are closed, and they are free immediately. So are those of an
+    /// uncollected grant.
     pub(super) fn free(&mut self, held: &Arc<Allocation>, why: ReleaseReason, seen_closed: bool) {
         let name = held.name();
-        let closing = (!seen_closed).then_some(self.revision);
+        let closing = (!seen_closed && !held.uncollected).then_some(self.revision);
         self.state.change_worker(&held.worker, |worker| {
             let closing = closing.filter(|_| worker.has_agent());
             worker.free(held, closing);
@@ -365,6 +413,7 @@ pub(crate) fn check_not_released(held: &Allocation) -> Result<(), Refusal> {
     let why = match cause {
         StopCause::Unlisted
         | StopCause::Preempted
+        | StopCause::Evicted
         | StopCause::Idle
         | StopCause::Expired
         | StopCause::Requested => return Ok(()),

@@ -1,5 +1,7 @@
 //! Short functions that build commands, claims and workers for tests.
 
+use std::sync::Arc;
+
 use portwarden_identity::{Principal, Role, Scope};
 
 use crate::*;
@@ -157,6 +159,7 @@ pub fn claim(name: &str, worker_name: &str) -> Claim {
         program: None,
         adopt: None,
         slot: None,
+        holder: Holder::Scheduler,
     }
 }
 
@@ -404,7 +407,22 @@ pub fn release_may_run(name: &str, token: Token) -> Command {
 }
 
 pub fn stop(name: &str, token: Token, reason: &str) -> Command {
-    Command::Stop { name: instance(name), token, reason: reason.into() }
+    Command::Stop { name: instance(name), token, reason: reason.into(), kind: StopKind::Instance }
+}
+
+pub fn runner(pid: u32) -> Arc<Runner> {
+    let boot_id = "b".into();
+    Arc::new(Runner { pid, start_ticks: 1, boot_id, pid_namespace: 2, has_container: false })
+}
+
+/// The holder of a job of the array `sweep`.
+pub fn job_of_sweep(generation: u64) -> Holder {
+    let submission = Uid::parse("s").expect("a valid uid");
+    Holder::Job(Arc::new(SubmittedJob { submission, array: Some(instance("sweep")), generation }))
+}
+
+pub fn collect(name: &str, token: Token, lease: LeaseId, pid: u32) -> Command {
+    Command::Collect { name: instance(name), token, lease, runner: runner(pid) }
 }
 
 pub fn unlist(name: &str, token: Token) -> Command {

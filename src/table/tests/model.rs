@@ -380,6 +380,7 @@ impl Model {
             }
             Command::Submit { .. }
             | Command::Cancel { .. }
+            | Command::Collect { .. }
             | Command::Dispatch
             | Command::MarkOverdue { .. }
             | Command::Tick { .. }

@@ -104,7 +104,16 @@ enum Line {
         preemptible: bool,
         #[arg(key)]
         time: Option<String>,
+        /// The claim is that of a `run` with this pid.
+        #[arg(key)]
+        run: Option<u32>,
+        /// The claim is that of a job of the array `sweep`, in this generation.
+        #[arg(key)]
+        job: Option<u64>,
     },
+    Collect(String, #[arg(key = "lease")] u64, #[arg(key = "pid")] u32),
+    StopArray(String),
+    Evict(String),
     /// Lets this much time pass, such as `"90m"`. Only the last tick is shown.
     Wait(String),
     /// One tick, from this value of the clock.
@@ -247,6 +256,10 @@ impl goldenscript::Runner for Runner {
             let waiting = state.request(&instance(name)).map(|request| request.token());
             given.map(Token).or(held(name).map(|held| held.token)).or(waiting).unwrap_or_default()
         };
+        let stop_as = |name: &str, kind| {
+            let token = token_of(name, None);
+            Command::Stop { name: instance(name), token, reason: String::new(), kind }
+        };
         let command = match line {
             Line::RegisterWorker { name, ports, gpu_gib, boot, gpus, model } => {
                 let mut spec = spec(&[("service", 40000, 39999 + ports)], gpu_gib.as_slice());
@@ -319,6 +332,8 @@ impl goldenscript::Runner for Runner {
                 priority,
                 preemptible,
                 time,
+                run,
+                job,
             } => {
                 let mut asked = match worker {
                     Some(worker) => claim(name, worker),
@@ -331,7 +346,9 @@ impl goldenscript::Runner for Runner {
                 asked = model.iter().fold(asked, |asked, model| asked.filter(models(model)));
                 asked = uid.iter().fold(asked, |asked, uid| asked.uid(uid));
                 asked.slot = slot.as_deref().map(instance);
-                self.gang.push(Claim { lease: lease.map(LeaseId), ..asked });
+                let run = run.map(|pid| Holder::Run(runner(pid)));
+                let holder = run.or(job.map(job_of_sweep)).unwrap_or_default();
+                self.gang.push(Claim { lease: lease.map(LeaseId), holder, ..asked });
                 if context.tags.contains("gang") {
                     return Ok(String::new());
                 }
@@ -432,6 +449,11 @@ impl goldenscript::Runner for Runner {
                 Some(reason) if *now => force_now(name, reason),
                 Some(reason) => force(name, reason),
             },
+            Line::Collect(name, lease, pid) => {
+                collect(name, token_of(name, None), LeaseId(*lease), *pid)
+            }
+            Line::StopArray(name) => stop_as(name, StopKind::Array),
+            Line::Evict(name) => stop_as(name, StopKind::Evict),
             Line::Unlist(name) => unlist(name, token_of(name, None)),
             Line::Stop(name, token) => stop(name, token_of(name, *token), ""),
             Line::Quarantine(name, port) if by == Actor::Operator => quarantine(name, &[*port]),

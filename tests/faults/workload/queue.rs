@@ -275,7 +275,13 @@ async fn operate(a: &mut Actor) {
             if a.rng.random() {
                 return update(a, name, token).await;
             }
-            a.call(Request::Stop(v1::StopRequest { name, token, reason: "a user".into() })).await;
+            a.call(Request::Stop(v1::StopRequest {
+                name,
+                token,
+                reason: "a user".into(),
+                ..Default::default()
+            }))
+            .await;
         }
     }
 }

@@ -211,7 +211,8 @@ class Stop:
 
     cause: str = ""
     """`REQUESTED` by `stop`, `RELEASED` while the instance may run, `FORCED` by an operator,
-    `PREEMPTED` or `IDLE` for a waiting request, or `EXPIRED` at the end of the time limit.
+    `PREEMPTED` or `IDLE` for a waiting request, `EVICTED` for maintenance, or `EXPIRED` at the end
+    of the time limit.
     With `UNLISTED`, the holder has left service discovery, and nobody has asked for the end."""
     reason: str = ""
     by: str = ""

@@ -27,6 +27,7 @@ import { phaseNote } from "./fleet.js";
 const ADDRESSES_MAX = 16;
 const STOP_TITLES = {
   PREEMPTED: "Preempted",
+  EVICTED: "Evicted",
   IDLE: "Stopped as idle",
   EXPIRED: "Out of time",
   UNLISTED: "Left service discovery",

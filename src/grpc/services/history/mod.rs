@@ -46,6 +46,7 @@ struct Filter {
     port: Option<u32>,
     gpu: Option<u32>,
     name: Option<InstanceName>,
+    any_prefix: bool,
     /// A record matches if it has one of these owners, or if the list is empty.
     owners: Vec<String>,
     selector: Selector,
@@ -79,6 +80,7 @@ impl Filter {
                 .transpose()?,
             gpu: filter.gpu,
             name: (!name.is_empty()).then(|| convert::instance(name)).transpose()?,
+            any_prefix: filter.any_prefix,
             owners,
             selector: convert::selector(&filter.selector)?,
             with_gpus: filter.with_gpus,
@@ -97,9 +99,13 @@ impl Filter {
             let mut periods = record.ports.iter();
             periods.any(|p| p.numbers().contains(&port) && self.overlaps(p.from_ms, p.until_ms))
         };
+        let has_name = |name: &InstanceName| {
+            let prefix = record.name.strip_suffix(name.as_str());
+            prefix.is_some_and(|it| it.is_empty() || self.any_prefix && it.ends_with('/'))
+        };
         self.overlaps(record.granted_at_ms, record.end.as_ref().map_or(0, |end| end.at_ms))
             && self.worker.as_ref().is_none_or(|worker| worker.as_str() == record.worker)
-            && self.name.as_ref().is_none_or(|name| name.as_str() == record.name)
+            && self.name.as_ref().is_none_or(has_name)
             && (self.owners.is_empty() || self.owners.contains(&record.owner))
             && self.port.is_none_or(had_port)
             && (self.gpu.is_none() && !self.with_gpus || self.gpus(record).next().is_some())
@@ -302,7 +308,8 @@ impl Walk<'_> {
 
     /// The allocations of the first page's revision that still exist, by name.
     fn in_table(&self, after: Option<&InstanceName>) -> impl Iterator<Item = v1::HistoryRecord> {
-        let prefix = self.filter.name.as_ref().map_or("", |name| name.as_str());
+        let name = self.filter.name.as_ref().filter(|_| !self.filter.any_prefix);
+        let prefix = name.map_or("", |name| name.as_str());
         let held = match self.filter.worker.as_ref().and_then(|name| self.view.worker(name)) {
             Some(worker) => Either::Left(self.view.allocations_on(worker, after)),
             None => Either::Right(self.view.allocations_named(prefix, after)),

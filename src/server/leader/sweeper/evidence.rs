@@ -69,12 +69,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use portwarden_planted::{self as planted, Bug};
-use portwarden_proto::{HOLD_PROGRAM, v1};
+use portwarden_proto::v1;
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
-    Actor, Allocation, Cause, ChangeKind, Command, Gpu, GpuShare, GpuSpec, HeldGpu, InstanceName,
-    Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State, SuspectGpu, Token,
-    Worker, WorkerIdentity, WorkerName, WorkerPhase,
+    Actor, Allocation, Cause, ChangeKind, Command, Gpu, GpuShare, GpuSpec, HeldGpu, Holder,
+    InstanceName, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State,
+    SuspectGpu, Token, Worker, WorkerIdentity, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
@@ -400,7 +400,7 @@ fn unused_evidence(held: &Allocation, sample: &Sample) -> Option<(Proof, String)
 /// Whether the allocation is one of `portwarden hold`. It is meant to be unused at times, so it ends only after a stop
 /// mark, a release or a boot.
 fn is_hold(held: &Allocation) -> bool {
-    held.confirmed && held.claim.program.as_deref() == Some(HOLD_PROGRAM)
+    held.confirmed && held.claim.holder == Holder::Hold
 }
 
 /// Whether anything suggests that the instance runs or starts, or that its holder is alive.

@@ -256,7 +256,7 @@ fn gpu_use(processes: u32) -> GpuUse {
 }
 
 fn hold(name: &str) -> Claim {
-    Claim { bound: true, program: Some("hold".into()), ..make::claim(name, "w") }
+    Claim { bound: true, holder: portwarden_table::Holder::Hold, ..make::claim(name, "w") }
 }
 
 const SHARED: GpuChoice = GpuChoice::Count(1, GpuShare::MemoryBytes(10));

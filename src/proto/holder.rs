@@ -1,0 +1,64 @@
+//! Helpers for the holder of a claim: a `run`, a hold or a submitted job.
+
+use crate::v1::holder::{Hold, Kind};
+use crate::v1::{Allocation, Holder, Runner, SubmittedJob, WaitingRequest};
+
+impl Holder {
+    pub const HOLD: Holder = Holder { kind: Some(Kind::Hold(Hold {})) };
+
+    pub fn job(&self) -> Option<&SubmittedJob> {
+        match &self.kind {
+            Some(Kind::Job(job)) => Some(job),
+            _ => None,
+        }
+    }
+
+    /// The name of the array, if this is one of its jobs.
+    pub fn array(&self) -> Option<&str> {
+        self.job().map(|job| job.array.as_str()).filter(|array| !array.is_empty())
+    }
+}
+
+impl From<Runner> for Holder {
+    fn from(requester: Runner) -> Holder {
+        Holder { kind: Some(Kind::Run(requester)) }
+    }
+}
+
+impl From<SubmittedJob> for Holder {
+    fn from(job: SubmittedJob) -> Holder {
+        Holder { kind: Some(Kind::Job(job)) }
+    }
+}
+
+impl Allocation {
+    pub fn is_hold(&self) -> bool {
+        self.holder == Some(Holder::HOLD)
+    }
+
+    pub fn job(&self) -> Option<&SubmittedJob> {
+        self.holder.as_ref()?.job()
+    }
+
+    pub fn array(&self) -> Option<&str> {
+        self.holder.as_ref()?.array()
+    }
+
+    /// The `run` that has requested the allocation. With `--anywhere`, another process may supervise the program.
+    pub fn requester(&self) -> Option<&Runner> {
+        match &self.holder.as_ref()?.kind {
+            Some(Kind::Run(requester)) => Some(requester),
+            _ => None,
+        }
+    }
+}
+
+impl WaitingRequest {
+    pub fn job(&self) -> Option<&SubmittedJob> {
+        self.holder.as_ref()?.job()
+    }
+
+    pub fn array(&self) -> Option<&str> {
+        self.holder.as_ref()?.array()
+    }
+}
