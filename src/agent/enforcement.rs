@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use portwarden_client::Client;
 use portwarden_enforce::{Enforcer, Observation, Owner, Scope};
+use portwarden_host::{Host, LocalPorts, SampleRequest, Seen, pid_namespace, start_ticks};
 use portwarden_proto::v1;
+use portwarden_run::local_requester;
+use portwarden_table::limits;
 
 use crate::gpu_record;
-use crate::host::{Host, SampleRequest, Seen, pid_namespace, start_ticks};
-use crate::ranges::LocalPorts;
-use crate::run::{graces, local_requester};
 
 /// The interval at which the agent checks whether a job needs the grace of its owner.
 const GRACE_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ pub async fn run(enforcer: Arc<Enforcer>, client: Client, host: Arc<dyn Host>) -
         loop {
             tokio::time::sleep(GRACE_INTERVAL).await;
             if enforcer.needs_graces()
-                && let Ok(grace_of) = graces(&client).await
+                && let Ok(grace_of) = client.graces(limits::GRACE_DEFAULT_MS).await
             {
                 enforcer.apply_graces(grace_of);
             }
@@ -61,7 +61,7 @@ fn check_driver(host: &dyn Host, held: &v1::Allocation) -> io::Result<()> {
     let seen = host.look(&SampleRequest::default())?;
     let look = seen.gpus.unwrap_or_default();
     for v1::Gpu { index, uuid, .. } in held.gpus.iter().filter(|gpu| gpu.exclusive) {
-        let why = match gpu_record::find(&look, *index, uuid) {
+        let why = match look.find(*index, uuid) {
             Some(gpu) => match gpu.processes.keys().find(|pid| !gpu.graphics_only.contains(pid)) {
                 Some(pid) => format!("process {pid} still uses GPU {index}"),
                 None => continue,
@@ -101,7 +101,7 @@ pub fn observation(
     let updated = shown.and_then(|look| gpu_record::follow(&spec.gpus, &[].into(), look, false));
     let look = seen.gpus.clone().unwrap_or_default();
     let with_uuid = |v1::GpuSpec { index, uuid, .. }: &v1::GpuSpec| {
-        (*index, gpu_record::find(&look, *index, uuid).map_or(uuid, |gpu| &gpu.uuid).clone())
+        (*index, look.find(*index, uuid).map_or(uuid, |gpu| &gpu.uuid).clone())
     };
     let devices = look.gpus.iter().filter_map(|gpu| Some((gpu.uuid.clone(), gpu.devices.clone()?)));
     let has_responded = seen.gpus.is_some() && look.failed.is_empty() && look.pending.is_empty();
@@ -119,8 +119,9 @@ pub fn observation(
 
 #[cfg(test)]
 mod tests {
+    use portwarden_host::gpus::{GpuSeen, Look};
+
     use super::*;
-    use crate::host::gpus::{GpuSeen, Look};
 
     #[test]
     fn change_of_the_mig_mode_takes_effect_before_the_record_follows() {

@@ -6,12 +6,10 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use portwarden_host::sockets::SocketState;
+use portwarden_host::{Host, SampleRequest, Seen};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
-
-use super::gpu_record;
-use super::host::sockets::SocketState;
-use super::host::{Host, SampleRequest, Seen};
 
 /// Samples the host once, and answers each inquiry. `gpus` are those in the worker's record. This blocks.
 pub fn answer(
@@ -81,7 +79,7 @@ fn find(
     }
     for v1::GpuSpec { index, uuid, .. } in gpus {
         let Some(exclusive) = inquiry.gpus.get(index) else { continue };
-        let gpu = seen.gpus.as_ref().and_then(|look| gpu_record::find(look, *index, uuid));
+        let gpu = seen.gpus.as_ref().and_then(|look| look.find(*index, uuid));
         let Some(processes) = gpu.map(|gpu| &gpu.processes) else { continue };
         own.extend(processes.keys().copied().filter(belongs));
         if processes.keys().any(belongs) {
@@ -107,10 +105,11 @@ fn find(
 
 #[cfg(test)]
 mod tests {
+    use portwarden_host::Process;
+    use portwarden_host::gpus::{GpuSeen, Look};
+    use portwarden_host::sockets::Socket;
+
     use super::*;
-    use crate::host::gpus::{GpuSeen, Look};
-    use crate::host::sockets::Socket;
-    use crate::processes::Process;
 
     /// Process 51, a child of 50, has port 1 and most of GPU 0. Process 90 has port 2, and a little of that GPU.
     fn seen() -> Seen {

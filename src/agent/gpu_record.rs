@@ -18,11 +18,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use portwarden_host::gpus::{GpuSeen, Look, gpu_of_slice};
 use portwarden_proto::v1;
 use portwarden_table::GpuLinks;
 use portwarden_table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX, REASON_MAX_BYTES};
-
-use super::host::gpus::{GpuSeen, Look, gpu_of_slice};
 
 /// Maximum number of holders of one GPU whose memory a report lists. A node refuses more.
 const GPU_HOLDERS_MAX: usize = 64;
@@ -37,7 +36,7 @@ pub fn report<'a>(
 ) -> (Vec<v1::GpuInUse>, Vec<v1::GpuFault>) {
     let (mut in_use, mut faults) = (Vec::new(), Vec::new());
     for v1::GpuSpec { index, uuid, .. } in record {
-        if let Some(seen) = find(look, *index, uuid) {
+        if let Some(seen) = look.find(*index, uuid) {
             in_use.push(gpu_in_use(*index, seen, |pid| holder(*index, pid)));
             if look.hidden.contains(&seen.uuid) {
                 let reason = "it is not in CUDA_VISIBLE_DEVICES of the agent".into();
@@ -79,14 +78,6 @@ fn gpu_in_use<'a>(
         holders: holders.collect(),
         ..Default::default()
     }
-}
-
-/// Finds a GPU by its UUID, or by its index if the record has no UUID.
-pub fn find<'a>(look: &'a Look, index: u32, uuid: &str) -> Option<&'a GpuSeen> {
-    look.gpus.iter().find(|seen| match uuid {
-        "" => seen.index == index,
-        uuid => seen.uuid == uuid,
-    })
 }
 
 /// Returns the reason for which an unresponsive GPU is unusable, if that is certain.
@@ -162,7 +153,7 @@ pub fn follow(
 /// they have not been read.
 pub fn links(record: &[v1::GpuSpec], look: &Look) -> Option<Vec<v1::GpuLink>> {
     let uuids =
-        record.iter().filter_map(|gpu| Some((&find(look, gpu.index, &gpu.uuid)?.uuid, gpu.index)));
+        record.iter().filter_map(|gpu| Some((&look.find(gpu.index, &gpu.uuid)?.uuid, gpu.index)));
     let indexes: BTreeMap<_, _> = uuids.collect();
     let pairs = look.links.as_ref()?.iter();
     let pairs =

@@ -1,4 +1,4 @@
-//! The code that runs on a worker host: the agent, and `portwarden run`.
+//! The agent, which reports a worker host to the cluster.
 //!
 //! There is one agent for each worker. It works in three steps:
 //!
@@ -20,7 +20,7 @@
 //! - The agent reports a process or cgroup as gone only if it would have seen it ([`Host::blind_spots`]).
 //! - If a probe fails, the report proves nothing that depends on it. If that lasts, `status` shows the reason.
 //! - A user's slow processes cannot hold a report back, and its allocations cannot crowd others out of it
-//!   ([`host`], [`worker_view`]).
+//!   ([`portwarden_host`], [`worker_view`]).
 //! - An agent on another boot or in another network namespace can take a worker over only after the previous agent
 //!   has been silent for `--worker-lost-after`. Until then the new agent waits.
 //! - If the worker is removed, or another agent takes it over, the agent exits with an error. It does not register
@@ -31,17 +31,11 @@ mod enforcement;
 mod error;
 mod findings;
 mod gpu_record;
-pub mod host;
 mod idle;
-mod loopback;
-mod processes;
-mod ranges;
 mod register;
-pub mod run;
 mod sample;
 #[cfg(test)]
 mod testing;
-mod warning;
 mod worker_view;
 
 use std::collections::BTreeSet;
@@ -53,22 +47,19 @@ use std::time::Duration;
 use futures::future::{FutureExt as _, OptionFuture, join};
 use portwarden_client::{Client, ClientError};
 use portwarden_enforce::{Enforcer, Scope};
+use portwarden_host::gpus::Look;
+use portwarden_host::{Host, LocalPorts, Seen, loopback};
 use portwarden_proto::{Precondition, Reason, v1};
-use portwarden_runtime::{guard, spawn_blocking};
+use portwarden_runtime::{REPEAT_WARNING_AFTER, RepeatedWarning, guard, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
 use tracing::{info, warn};
 
 pub use self::error::AgentError;
-use self::host::gpus::Look;
-use self::host::{Host, Seen};
 use self::idle::IdlePeriods;
-pub use self::processes::{Process, Processes};
-pub use self::ranges::LocalPorts;
 pub use self::register::WorkerOptions;
 use self::sample::{Plan, SeenOpen};
-use self::warning::{REPEAT_WARNING_AFTER, RepeatedWarning};
 use self::worker_view::WorkerView;
 
 /// Delay between two attempts to register the worker.

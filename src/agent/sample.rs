@@ -14,16 +14,15 @@ use std::io;
 use std::ops::RangeInclusive;
 
 use itertools::Itertools as _;
+use portwarden_host::gpus::GpuSeen;
+use portwarden_host::loopback::Listeners;
+use portwarden_host::sockets::SocketState;
+use portwarden_host::{GpuProgram, LocalPorts, SampleRequest, Seen, is_instance};
 use portwarden_proto::v1;
+use portwarden_run::supervisor_handle;
 use prost::Message as _;
 
 use super::gpu_record;
-use super::host::gpus::GpuSeen;
-use super::host::sockets::SocketState;
-use super::host::{GpuProgram, SampleRequest, Seen, is_instance};
-use super::loopback::Listeners;
-use super::ranges::LocalPorts;
-use super::run::{port_numbers, supervisor_handle};
 use super::worker_view::WorkerView;
 
 /// Maximum number of drift entries in one report. More of them have a single cause, such as a wrong range.
@@ -91,7 +90,8 @@ impl SeenOpen {
     /// have none now.
     fn newly_closed(&mut self, view: &WorkerView, in_use: &BTreeMap<u16, PortUse>) -> Vec<String> {
         let ports = |allocation: &v1::Allocation| -> Vec<(u64, u16)> {
-            port_numbers(allocation)
+            allocation
+                .port_numbers()
                 .into_iter()
                 .map(|number| (allocation.first_token, number))
                 .collect()
@@ -242,7 +242,7 @@ fn gpus(view: &WorkerView, seen: &Seen) -> (Vec<v1::GpuInUse>, Vec<v1::GpuFault>
     let (mut in_use, faults) = gpu_record::report(&spec.gpus, look, holder);
     for v1::GpuSpec { index, uuid, .. } in &spec.gpus {
         let reported = in_use.iter_mut().find(|gpu| gpu.index == *index);
-        if let Some((reported, gpu)) = reported.zip(gpu_record::find(look, *index, uuid)) {
+        if let Some((reported, gpu)) = reported.zip(look.find(*index, uuid)) {
             reported.foreign =
                 foreign_processes(gpu, &Vec::from_iter(view.holders_of(*index)), seen);
         }
@@ -293,7 +293,7 @@ fn drift(view: &WorkerView, ports: &BTreeMap<u16, PortUse>, seen: &Seen) -> Vec<
     let mut known = unallocatable_ports(view);
     let listeners = Listeners::of(seen);
     for allocation in view.in_fair_order() {
-        for number in port_numbers(allocation) {
+        for number in allocation.port_numbers() {
             known.insert(number);
             let port = ports.get(&number);
             drift.extend(drift_of_held_port(allocation, number, port, seen, &listeners));
@@ -369,12 +369,12 @@ fn describe_users(pids: &BTreeSet<u32>) -> String {
 mod tests {
     use std::sync::Arc;
 
+    use portwarden_host::Process;
+    use portwarden_host::gpus::Look;
+    use portwarden_host::sockets::Socket;
     use portwarden_proto::v1::liveness::Handle;
 
     use super::*;
-    use crate::host::gpus::Look;
-    use crate::host::sockets::Socket;
-    use crate::processes::Process;
 
     const KERNEL: LocalPorts = LocalPorts { first: 32768, last: 60999, reserved: vec![] };
 

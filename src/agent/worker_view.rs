@@ -19,11 +19,10 @@ use portwarden_client::{Client, ClientError, Listing};
 use portwarden_enforce::{AllocationKey, Enforcer, USER_LABEL};
 use portwarden_proto::v1::stop::Cause;
 use portwarden_proto::{PRIVATE_LABEL, v1};
+use portwarden_runtime::RepeatedWarning;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
-
-use super::warning::RepeatedWarning;
 
 /// Pause before a new listing after a failure.
 const RELIST_PAUSE: Duration = Duration::from_secs(1);

@@ -6,8 +6,8 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use clap::ArgGroup;
-use portwarden_agent::host::sockets::SocketState;
-use portwarden_agent::host::{self, Host as _, SampleRequest};
+use portwarden_host::sockets::SocketState;
+use portwarden_host::{self as host, Host as _, SampleRequest};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_table::{InstanceName, WorkerName};

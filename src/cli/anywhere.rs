@@ -7,13 +7,13 @@ use std::io::{self, IsTerminal as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_agent::host::gpus::NoGpus;
-use portwarden_agent::host::signals::{self, Signals, raise_with_default_action};
-use portwarden_agent::host::{Host as _, Linux, wall_clock_ms};
-use portwarden_agent::run::{self, Grant, Job, RunError, SUMMARY_TARGET};
 use portwarden_client::{Client, ClientError, Keeper};
+use portwarden_host::gpus::NoGpus;
+use portwarden_host::{Host as _, Linux, wall_clock_ms};
 use portwarden_jobs::{Action, Plan, Sender, Spec, State, Submission};
 use portwarden_proto::v1;
+use portwarden_run::signals::{self, Signals, raise_with_default_action};
+use portwarden_run::{self as run, Grant, Job, RunError, SUMMARY_TARGET};
 use rustix::process::Signal;
 use tokio::time::Instant;
 use tonic::Code;

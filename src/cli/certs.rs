@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use portwarden_agent::host::wall_clock_ms;
+use portwarden_host::wall_clock_ms;
 use portwarden_identity::{Principal, Role, Scope};
 use portwarden_net::tls::{
     CA_LIFETIME, CERTIFICATE_LIFETIME, CertificateAuthority, SigningError, new_key,

@@ -4,7 +4,7 @@
 //! detects the end of the instance by this handle, and not by its ports.
 
 use clap::ArgGroup;
-use portwarden_agent::host;
+use portwarden_host as host;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use console::Term;
 use itertools::Itertools as _;
-use portwarden_agent::host::wall_clock_ms;
 use portwarden_client::{Client, ClientError};
+use portwarden_host::wall_clock_ms;
 use portwarden_machine::service::stop_signals;
 use portwarden_machine::terminal::printable;
 use portwarden_proto::v1;

@@ -5,7 +5,7 @@ use std::num::NonZero;
 use itertools::Itertools as _;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Timestamp, civil};
-use portwarden_agent::host::wall_clock_ms;
+use portwarden_host::wall_clock_ms;
 use portwarden_proto::v1;
 use portwarden_proto::v1::sum_history_request::Group;
 use portwarden_table::{InstanceName, WorkerName};

@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_agent::run;
 use portwarden_enforce::{USER_LABEL, is_enforced};
 use portwarden_proto::v1;
+use portwarden_run as run;
 use portwarden_table::InstanceName;
 
 use super::allocate::ClaimFlags;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use portwarden_agent::host::wall_clock_ms;
+use portwarden_host::wall_clock_ms;
 use portwarden_identity::Role;
 use portwarden_machine::join;
 use portwarden_proto::v1;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, TryStreamExt as _};
 use itertools::Itertools as _;
-use portwarden_agent::host::boot_clock;
 use portwarden_client::{Client, Holding, Keeper, LeaseStatus};
+use portwarden_host::boot_clock;
 use portwarden_machine::service::stop_signals;
 use portwarden_proto::v1;
 use serde_json::json;

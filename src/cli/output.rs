@@ -12,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytesize::ByteSize;
 use indicatif::{ProgressBar, ProgressStyle};
 use itertools::Itertools as _;
-use portwarden_agent::host::wall_clock_ms;
+use portwarden_host::wall_clock_ms;
 use portwarden_machine::terminal::Escaping;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;

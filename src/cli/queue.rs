@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use portwarden_agent::run::report_places;
 use portwarden_client::{Client, ClientError, Keeper, WaitError};
 use portwarden_jobs::array_of;
 use portwarden_machine::service::stop_signals;
 use portwarden_proto::{Precondition, v1};
+use portwarden_run::report_places;
 use portwarden_table::WorkerName;
 use tokio::time::Instant;
 use tonic::Code;

@@ -1,6 +1,6 @@
 //! `portwarden run`: allocates ports and GPUs, runs a program on them, and releases them when it has ended.
 //!
-//! This file turns the flags into a [`Job`]. [`portwarden_agent::run`] does the work, and `to_exit_code` maps its
+//! This file turns the flags into a [`Job`]. [`portwarden_run`] does the work, and `to_exit_code` maps its
 //! errors to exit codes.
 
 use std::ffi::{OsStr, OsString};
@@ -8,12 +8,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
-use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
 use portwarden_client::Client;
 use portwarden_jobs::free_elsewhere;
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{PRIVATE_LABEL, v1};
+use portwarden_run::{self as run, ContainerSource, Job, OnLeaseLost, Ready, RunError};
 use portwarden_table::{InstanceName, limits};
 use tonic::codegen::http::uri::PathAndQuery;
 use tracing::info;

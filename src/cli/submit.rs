@@ -2,10 +2,10 @@
 
 use clap::builder::Resettable;
 use itertools::Itertools as _;
-use portwarden_agent::run::check_executable;
 use portwarden_jobs::{
     Array, Dependency, INDEX, LOGOUT_KILLS, ORIGIN_VARIABLE, logout_kills, resume,
 };
+use portwarden_run::check_executable;
 use serde_json::json;
 use tracing::warn;
 

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use portwarden_agent::host::wall_clock_ms;
 use portwarden_client::{Client, ClientError, Options, TOKEN_PREFIX};
+use portwarden_host::wall_clock_ms;
 use portwarden_identity::Role;
 use portwarden_machine::paths::{self, BOOTSTRAP_SECRET};
 use portwarden_proto::v1;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use portwarden_agent::AgentError;
-use portwarden_agent::host::host_name;
 use portwarden_enforce::Scope;
+use portwarden_host::host_name;
 use portwarden_transport::hosts;
 
 use crate::error::{conflict, not_found};

@@ -26,10 +26,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use portwarden_agent::AgentError;
-use portwarden_agent::host::gpus::NoGpus;
-use portwarden_agent::host::probe::describe_owner;
-use portwarden_agent::host::{Host as _, Linux, boot_id};
 use portwarden_client::Client;
+use portwarden_host::gpus::NoGpus;
+use portwarden_host::probe::describe_owner;
+use portwarden_host::{Host as _, Linux, boot_id};
 use portwarden_proto::v1;
 use portwarden_storage::DataDir;
 use tokio::time::{Instant, sleep};

@@ -5,8 +5,10 @@ mod background;
 mod file;
 mod lock;
 mod token_bucket;
+mod warning;
 
 pub use background::*;
 pub use file::write_file;
 pub use lock::guard;
 pub use token_bucket::TokenBucket;
+pub use warning::{REPEAT_WARNING_AFTER, RepeatedWarning};

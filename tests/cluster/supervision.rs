@@ -373,7 +373,7 @@ fn port_of_a_container_is_replaced_only_after_its_engine_has_failed() {
     let cgroup = Cgroup::new(2);
     let (program, request_file) = client(&cluster, &cgroup);
     let program: Vec<_> = program.iter().map(String::as_str).collect();
-    let mut run = run(&cluster, "a", &["--log-level", "info,portwarden_agent=debug"], &program);
+    let mut run = run(&cluster, "a", &["--log-level", "info,portwarden_run=debug"], &program);
     assert_eq!(requested_port(&request_file), first.to_string());
     fs::remove_file(&request_file).expect("it is there");
     let _listener = foreign_listener(first);

@@ -77,10 +77,10 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
     (
         "the result says that it is unknown",
         &[
-            "enforcement.rs user_of_process",
+            "agent/enforcement.rs user_of_process",
             "host/amd.rs seen",
             "host/cgroups.rs is_populated",
-            "host/child.rs scan",
+            "run/child.rs scan",
             "host/devices.rs of_amd",
             "host/devices.rs of_nvidia",
             "host/devices.rs of_slice",
@@ -95,7 +95,11 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
     ("the owner of a port is unknown", &["host/probe.rs describe_owner", "host/proxies.rs index"]),
     (
         "the probe is repeated",
-        &["host/cgroups.rs processes", "host/processes.rs environment_of", "lib.rs find_gpus"],
+        &[
+            "host/cgroups.rs processes",
+            "host/processes.rs environment_of",
+            "agent/lib.rs find_gpus",
+        ],
     ),
     ("each user id is read as an account of its own", &["host/bounded.rs by_account"]),
     ("only a name in /proc that is no pid is discarded", &["host/processes.rs with_ancestors"]),
@@ -103,7 +107,7 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
     (
         "only job control and the order of signals depend on it",
         &[
-            "host/child.rs stop_status",
+            "run/child.rs stop_status",
             "host/processes.rs foreground_group",
             "host/processes.rs ignores",
         ],
@@ -112,16 +116,18 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
 
 #[test]
 fn errors_of_probes_are_not_discarded() {
-    let agent = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/agent");
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut sources = Vec::new();
-    read_sources(&agent, &agent, &mut sources);
+    for name in ["agent", "host", "run"] {
+        read_sources(&src, &src.join(name), &mut sources);
+    }
     let mut found = BTreeSet::new();
     for (file, text) in &sources {
         let product = text.split("#[cfg(test)]\nmod tests").next().unwrap();
         found.extend(discarding_functions(product).map(|name| format!("{file} {name}")));
     }
     let allowed = MAY_DISCARD.iter().flat_map(|(_, functions)| *functions);
-    let advice = "pass the error on (src/agent/host/absence.rs), or update MAY_DISCARD";
+    let advice = "pass the error on (src/host/absence.rs), or update MAY_DISCARD";
     assert_eq!(found, allowed.map(|function| function.to_string()).collect(), "{advice}");
 }
 

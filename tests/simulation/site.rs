@@ -20,12 +20,12 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use portwarden_agent::host::gpus::{GpuSeen, Look};
-use portwarden_agent::host::sockets::{Socket, SocketState};
-use portwarden_agent::host::{Host, SampleRequest, Seen};
-use portwarden_agent::{Agent, LocalPorts, Process, WorkerOptions};
+use portwarden_agent::{Agent, WorkerOptions};
 use portwarden_client::{Client, Clock, Holding, Keeper, LeaseStatus, Options};
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_host::gpus::{GpuSeen, Look};
+use portwarden_host::sockets::{Socket, SocketState};
+use portwarden_host::{Host, LocalPorts, Process, SampleRequest, Seen};
 use portwarden_proto::v1;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};

@@ -4,7 +4,7 @@
 
 use console::{Alignment, measure_text_width, pad_str, style, truncate_str};
 use itertools::Itertools as _;
-use portwarden_agent::host::wall_clock_ms;
+use portwarden_host::wall_clock_ms;
 use portwarden_machine::terminal::printable;
 
 use super::{ForeignProcess, Gpu, Holder, Overview};

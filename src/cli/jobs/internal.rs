@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::Parser as _;
-use portwarden_agent::host::signals::Signals;
-use portwarden_agent::run::{Grant, Job, RunError, check_executable, check_host, run_in};
 use portwarden_jobs::{
     Action, INDEX, Order, Service, State, Submission, accept, schedule, with_index,
 };
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1;
+use portwarden_run::signals::Signals;
+use portwarden_run::{Grant, Job, RunError, check_executable, check_host, run_in};
 use tracing::warn;
 
 use crate::anywhere::host;

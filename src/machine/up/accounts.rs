@@ -8,7 +8,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use portwarden_agent::host::accounts::{account_of, administers};
+use portwarden_host::accounts::{account_of, administers};
 use portwarden_net::caps::{ACCOUNT_CONNECTIONS_MAX, ACCOUNT_SENT_PER_SECOND_MAX_BYTES};
 use portwarden_runtime::{TokenBucket, guard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

@@ -1,20 +1,19 @@
 //! A machine of `portwarden up`: its settings, its certificates, and the start of its node.
 
-use std::fs;
-use std::io;
 use std::net::{IpAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::Context as _;
 use itertools::Itertools as _;
-use portwarden_agent::host::Linux;
-use portwarden_agent::host::gpus::Driver;
 use portwarden_agent::{Agent, AgentError, WorkerOptions};
 use portwarden_client::Client;
 use portwarden_grpc::startup::Server;
+use portwarden_host::Linux;
+use portwarden_host::gpus::Driver;
 use portwarden_net::host_of;
 use portwarden_net::tls::{ClientTls, MachineCertificates, NodeTls, TlsFiles};
 use portwarden_proto::{ms, v1};

@@ -10,19 +10,18 @@
 //! When its node no longer qualifies, the socket closes the connection, and the client connects again.
 
 use std::convert::Infallible;
-use std::fs;
 use std::future::pending;
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::Uid;
-use portwarden_agent::host::accounts::administers;
 use portwarden_client::{Client, ClientTls};
 use portwarden_enforce::{accept_in_turn, listen_for_all_users};
+use portwarden_host::accounts::administers;
 use portwarden_identity::{CertificateId, Principal, Role, Scope};
 use portwarden_net::caps::ACCOUNT_SENT_PER_SECOND_MAX_BYTES;
 use portwarden_net::connections::{Entrance, raise_file_limit};

@@ -1,0 +1,410 @@
+//! Access to the host: its sockets, processes, cgroups, GPUs and firewall rules.
+//!
+//! The agent and `run` read the host only through the trait [`Host`]. The rest of the agent consists of rules over a
+//! sample ([`Seen`]), so tests can run the rules over a fake host. [`Linux`] is the real implementation.
+//!
+//! An error of a probe means "unknown", and never "absent" ([`absence`]). Reads from the processes of users have limits
+//! of size and time ([`bounded`]).
+//!
+//! The probes block, because they read `/proc` and wait for the kernel. Asynchronous callers use
+//! `portwarden_runtime::spawn_blocking`.
+
+#![expect(clippy::disallowed_types, reason = "this crate is the adapter to the host")]
+#![cfg_attr(test, expect(clippy::disallowed_methods, reason = "a test polls the GPU driver"))]
+
+mod absence;
+pub mod accounts;
+mod amd;
+mod bounded;
+pub mod cgroups;
+mod clock;
+mod devices;
+mod firewall;
+pub mod gpus;
+mod identity;
+mod links;
+mod local_ports;
+pub mod loopback;
+mod netlink;
+pub mod probe;
+mod process_tree;
+pub mod processes;
+mod proxies;
+mod ranges;
+pub mod sockets;
+#[cfg(test)]
+mod stand_in;
+#[cfg(test)]
+mod testing;
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+use portwarden_runtime::guard;
+use rustix::process::{Pid, Signal, kill_process};
+
+pub use self::absence::{GONE, absent_if};
+use self::bounded::{by_account, read_each};
+pub use self::clock::{boot_clock, wall_clock_ms};
+use self::firewall::Firewall;
+use self::gpus::Gpus;
+pub use self::identity::{boot_id, host_name};
+pub use self::process_tree::{Process, Processes, UNKNOWN_START};
+pub use self::processes::{
+    AllocationId, NAME_VARIABLE, TOKEN_VARIABLE, is_instance, pid_namespace, read_starts,
+    sees_other_users,
+};
+use self::processes::{Owners, instance_of};
+pub use self::processes::{describe as describe_process, start_ticks};
+pub use self::proxies::is_port_proxy;
+use self::proxies::{Containers, Target};
+pub use self::ranges::LocalPorts;
+use self::sockets::{Socket, SocketState};
+
+/// The ports and liveness handles to look at in one sample.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct SampleRequest {
+    pub ports: Vec<RangeInclusive<u16>>,
+    pub handles: Vec<Handle>,
+}
+
+/// A sample of the host.
+#[derive(Debug, Clone, Default)]
+pub struct Seen {
+    /// The sockets on the requested ports, each with the processes that have it open, as far as they are known. A port
+    /// that a firewall rule publishes appears as a listening socket, with the processes of the container that the
+    /// rule leads to.
+    pub sockets: Vec<(Socket, BTreeSet<u32>)>,
+    /// Not all file descriptors were read, so a socket without processes may have some.
+    pub may_miss_owners: bool,
+    /// For each requested handle, whether it is alive; `None` if that cannot be determined on this host.
+    pub alive: Vec<Option<bool>>,
+    pub processes: Processes,
+    /// The allocations that the environments of living processes name. They are read only if the process of a handle
+    /// has ended.
+    pub instances: BTreeSet<AllocationId>,
+    /// The users with a process whose environment is needed, but unknown. `None` if that user is root or unknown.
+    pub unread_users: BTreeSet<Option<String>>,
+    /// `None` if the host has no GPU driver, or if the GPUs cannot be read.
+    pub gpus: Option<gpus::Look>,
+    /// The processes on GPUs that could be read, by their pids.
+    pub gpu_programs: BTreeMap<u32, GpuProgram>,
+    /// The reason for which the GPUs cannot be read.
+    pub gpu_error: Option<String>,
+}
+
+/// A process on a GPU.
+#[derive(Debug, Clone, Default)]
+pub struct GpuProgram {
+    /// The user and the name are empty if they are unknown.
+    pub user: String,
+    pub name: String,
+    /// The allocation that its environment names.
+    pub instance: Option<AllocationId>,
+}
+
+impl Seen {
+    /// Finds a process that may be an orphan of the allocation's instance: it runs on a GPU that only this allocation
+    /// holds, and was started after the process of the handle. This finds daemons that have left the session and
+    /// cleared their environment.
+    pub fn orphan_on_gpus(&self, held: &v1::Allocation) -> Option<u32> {
+        let root = process_of(held.handle()?)?;
+        let look = self.gpus.as_ref()?;
+        let whole = held.gpus.iter().filter(|gpu| gpu.exclusive);
+        let gpus = whole.filter_map(|gpu| look.find(gpu.index, &gpu.uuid));
+        let mut on_gpus = self.processes.select(gpus.flat_map(|gpu| gpu.processes.keys()));
+        on_gpus.find(|process| process.start_ticks >= root.start_ticks).map(|process| process.pid)
+    }
+
+    /// Reads the environments of the processes that have started at `start_ticks` or later. Returns the allocations that
+    /// they name, by pid.
+    pub fn read_instances(&mut self, start_ticks: u64) -> BTreeMap<u32, AllocationId> {
+        let read = move |pid| match absent_if(&[GONE], processes::start_ticks(pid))? {
+            Some(start) if start >= start_ticks => instance_of(pid),
+            _ => Ok(None),
+        };
+        let named = read_each(self.processes.iter(), read);
+        let unread = self.processes.iter().filter(|process| !named.contains_key(&process.pid));
+        let user = |uid| accounts::account_of(uid).ok().filter(|_| uid != 0);
+        self.unread_users = by_account(unread).into_keys().map(user).collect();
+        named.into_iter().filter_map(|(pid, instance)| Some((pid, instance?))).collect()
+    }
+
+    /// Whether an unknown environment may name this allocation. The programs of a Unix user run as that user, or as root
+    /// below `sudo`. Those of root and of a scheduler can run as any user.
+    pub fn may_miss_instance(&self, held: &v1::Allocation) -> bool {
+        let holder = &held.granted_by;
+        let is_ordinary = holder.strip_prefix("unix:").is_some_and(|account| account != "root");
+        let may_run_as = |user: &String| !is_ordinary || user == holder;
+        self.unread_users.iter().any(|user| user.as_ref().is_none_or(may_run_as))
+    }
+
+    /// Whether [`Seen::orphan_on_gpus`] may miss a process, because the driver or one of these GPUs has not responded.
+    pub fn may_miss_orphan(&self, held: &v1::Allocation) -> bool {
+        let is_unread = |gpu: &v1::Gpu| match &self.gpus {
+            None => self.gpu_error.is_some(),
+            Some(look) => !look.pending.is_empty() && look.find(gpu.index, &gpu.uuid).is_none(),
+        };
+        held.handle().and_then(process_of).is_some()
+            && held.gpus.iter().any(|gpu| gpu.exclusive && is_unread(gpu))
+    }
+}
+
+/// A host that an agent or `run` can look at.
+pub trait Host: Send + Sync + 'static {
+    fn identity(&self) -> io::Result<v1::Identity>;
+    fn local_ports(&self) -> io::Result<LocalPorts>;
+    /// The reasons for which the host is only partly visible, as text. The agent logs them when it starts.
+    fn blind_spots(&self) -> Vec<String>;
+    /// Takes one sample.
+    fn look(&self, wanted: &SampleRequest) -> io::Result<Seen>;
+    /// The name that the user of a process has as a caller. `None` if the process has ended.
+    fn user_of(&self, pid: u32) -> Option<String>;
+}
+
+/// The owners of sockets are looked up again after this many samples. The lookup scans the file descriptors of all
+/// processes, so it is avoided while every requested socket is known and has a living owner. But a socket can get
+/// additional owners.
+const OWNERS_RESCAN_SAMPLES: u32 = 12;
+/// How long a sample checks cgroups and containers.
+const CGROUPS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// This host.
+pub struct Linux {
+    gpus: Box<dyn Gpus>,
+    owners: Mutex<SocketOwners>,
+    firewall: Mutex<Firewall>,
+}
+
+/// The processes that have each socket open, as of the last scan.
+#[derive(Default)]
+struct SocketOwners {
+    last: Owners,
+    samples: u32,
+}
+
+impl SocketOwners {
+    fn of(&mut self, sockets: &[Socket], all: &Processes) -> &Owners {
+        self.samples += 1;
+        let inodes: BTreeSet<_> = sockets.iter().map(|it| it.inode).filter(|it| *it != 0).collect();
+        // An owner may have passed its socket to a child and exited.
+        let is_known = |pids: &BTreeSet<u32>| {
+            (pids.is_empty() && !self.last.is_partial) || pids.iter().any(|pid| all.lives(*pid))
+        };
+        let known = inodes.iter().all(|inode| self.last.of.get(inode).is_some_and(is_known));
+        if !known || (self.samples >= OWNERS_RESCAN_SAMPLES && !inodes.is_empty()) {
+            *self = SocketOwners { last: processes::owners(&inodes, all), samples: 0 };
+        }
+        &self.last
+    }
+}
+
+impl Linux {
+    pub fn new(gpus: Box<dyn Gpus>) -> Self {
+        Linux { gpus, owners: Mutex::default(), firewall: Mutex::default() }
+    }
+
+    /// Adds the sockets to a sample, with their owners.
+    fn add_sockets(&self, sockets: Vec<Socket>, seen: &mut Seen) {
+        let mut owners = guard(&self.owners);
+        let owners = owners.of(&sockets, &seen.processes);
+        let owned = |s: Socket| (s, owners.of.get(&s.inode).cloned().unwrap_or_default());
+        seen.sockets = sockets.into_iter().map(owned).collect();
+        seen.may_miss_owners = owners.is_partial;
+    }
+
+    /// The requested ports that a firewall rule publishes, each with the address that the rule sends connections to, if
+    /// it is known.
+    fn published(&self, wanted: &[RangeInclusive<u16>]) -> io::Result<Vec<(u16, Option<IpAddr>)>> {
+        let mut firewall = guard(&self.firewall);
+        let in_rules = |error| io::Error::other(format!("firewall rules: {error}"));
+        let published = firewall.published().map_err(in_rules)?;
+        let is_wanted = |port: &u16| wanted.iter().any(|ports| ports.contains(port));
+        let ports =
+            published.iter().flat_map(|rule| rule.ports.clone().map(|port| (port, rule.to)));
+        Ok(ports.filter(|(port, _)| is_wanted(port)).collect())
+    }
+}
+
+impl Host for Linux {
+    fn identity(&self) -> io::Result<v1::Identity> {
+        identity::identity()
+    }
+
+    fn local_ports(&self) -> io::Result<LocalPorts> {
+        local_ports::local_ports()
+    }
+
+    fn blind_spots(&self) -> Vec<String> {
+        let blind_spots = [processes::blind_spot(), cgroups::Hierarchies::mounted().err()];
+        let blind_spots = blind_spots.into_iter().flatten();
+        let blind_spots = blind_spots.map(|why| {
+            format!("{why}; the agent does not report that a program or container there has ended")
+        });
+        let firewall = firewall::blind_spot();
+        let firewall =
+            firewall.map(|why| format!("{why}; ports that only such rules publish seem free"));
+        blind_spots.chain(firewall).collect()
+    }
+
+    fn user_of(&self, pid: u32) -> Option<String> {
+        processes::user_of(pid)
+    }
+
+    fn look(&self, wanted: &SampleRequest) -> io::Result<Seen> {
+        let SampleRequest { ports, handles } = wanted;
+        let mut sockets = sockets::sockets(ports)?;
+        sockets.retain(|socket| socket.state != SocketState::Closing);
+        let published = self.published(ports)?;
+        let mut seen = Seen::default();
+        match self.gpus.look() {
+            Ok(gpus) => seen.gpus = gpus,
+            Err(why) => {
+                seen.gpu_error = Some(format!("cannot read the GPUs from the driver: {why}"))
+            }
+        }
+        let devices = seen.gpus.iter().flat_map(|look| &look.gpus);
+        let on_gpus = BTreeSet::from_iter(devices.flat_map(|gpu| gpu.processes.keys().copied()));
+        if !(handles.is_empty() && sockets.is_empty() && on_gpus.is_empty()) {
+            seen.processes = processes::processes()?;
+        }
+        let named = handles.iter().filter_map(process_of).map(|process| process.pid);
+        let compared: BTreeSet<_> = named.chain(on_gpus.iter().copied()).collect();
+        read_starts(&mut seen.processes, |it| it.pids().any(|pid| compared.contains(&pid)));
+        self.add_sockets(sockets, &mut seen);
+        let owners = add_containers(published, &mut seen);
+        seen.gpu_programs = read_each(seen.processes.select(&on_gpus), |pid| {
+            let (user, name) =
+                processes::user_of(pid).zip(processes::name(pid)).unwrap_or_default();
+            Ok(GpuProgram { user, name, instance: instance_of(pid)? })
+        });
+        if handles.iter().any(|handle| process_of(handle).is_none()) {
+            let users = seen.processes.select(owners.union(&on_gpus));
+            let mut cgroups = read_each(users, processes::cgroups_of);
+            seen.gpu_programs.retain(|pid, _| cgroups.contains_key(pid));
+            for process in seen.processes.iter_mut() {
+                process.cgroups = cgroups.remove(&process.pid).unwrap_or_default();
+            }
+        }
+        seen.alive = check_liveness(handles, &seen.processes);
+        let ended = handles.iter().zip(&seen.alive).filter(|(_, alive)| **alive == Some(false));
+        if let Some(first) = ended.filter_map(|(it, _)| Some(process_of(it)?.start_ticks)).min() {
+            seen.instances = seen.read_instances(first).into_values().collect();
+        }
+        Ok(seen)
+    }
+}
+
+/// Adds the ports that firewall rules publish to a sample, and links the port proxies to their containers. Returns all
+/// processes behind the ports of the sample.
+fn add_containers(published: Vec<(u16, Option<IpAddr>)>, seen: &mut Seen) -> BTreeSet<u32> {
+    let containers = Containers::of(&seen.processes);
+    let state = SocketState::Listening;
+    for (port, to) in published {
+        let socket = Socket { port, state, udp: false, loopback: false, inode: 0 };
+        seen.sockets.push((socket, containers.behind(to.map(Target::Address))));
+    }
+    let mut owners = seen.sockets.iter().flat_map(|(_, pids)| pids).copied().collect();
+    let mut served = containers.served_by(&owners);
+    owners.extend(served.values().flatten());
+    for process in seen.processes.iter_mut() {
+        process.serves = served.remove(&process.pid).unwrap_or_default();
+    }
+    owners
+}
+
+fn process_of(handle: &Handle) -> Option<&v1::Process> {
+    match handle {
+        Handle::Process(process) => Some(process),
+        Handle::Cgroup(_) | Handle::Container(_) => None,
+    }
+}
+
+/// Checks whether handles are alive. A process that was found is alive. A process that was not found has ended only
+/// if all processes of the host are visible; else its state is unknown.
+///
+/// Each cgroup and container needs reads of its own. Those that are left after [`CGROUPS_TIMEOUT`] are unknown.
+fn check_liveness(handles: &[Handle], all: &Processes) -> Vec<Option<bool>> {
+    let is_alive = all.liveness();
+    let began = Instant::now();
+    let sees_all = LazyCell::new(|| all.unread.is_none() && processes::blind_spot().is_none());
+    let cgroups = LazyCell::new(|| cgroups::Hierarchies::mounted().ok());
+    let check = |handle: &Handle| match handle {
+        Handle::Process(process) if is_alive(process) => Some(true),
+        Handle::Process(_) => sees_all.then_some(false),
+        _ if began.elapsed() > CGROUPS_TIMEOUT => None,
+        Handle::Cgroup(path) => cgroups.as_ref()?.is_populated(path),
+        Handle::Container(id) => cgroups.as_ref()?.is_container_populated(id),
+    };
+    handles.iter().map(check).collect()
+}
+
+/// Sends a signal to all processes of a container or cgroup for which this process has the permission.
+pub fn signal_contained(handle: &Handle, signal: Signal) {
+    let Ok(cgroups) = cgroups::Hierarchies::mounted() else { return };
+    for pid in cgroups.processes(handle).into_iter().filter_map(Pid::from_raw) {
+        let _ = kill_process(pid, signal); // it may have ended
+    }
+}
+
+/// Adds the boot id to a handle, so that the worker's agent can check it. The error says why the agent could not.
+pub fn liveness_of(handle: Handle) -> Result<v1::Liveness, String> {
+    if matches!(handle, Handle::Process(_)) && processes::in_time_namespace() {
+        return Err("in this time namespace, start times differ from those of the agent".into());
+    }
+    let boot_id = boot_id().map_err(|error| format!("cannot read the boot id: {error}"))?;
+    Ok(v1::Liveness { boot_id, handle: Some(handle) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// nginx does this: it binds its port, passes the socket to a child, and exits.
+    #[test]
+    fn owners_of_a_socket_are_looked_up_again_when_they_have_ended() {
+        let host = Linux::new(Box::new(gpus::NoGpus));
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let wanted = SampleRequest { ports: vec![port..=port], handles: vec![] };
+        host.look(&wanted).unwrap();
+        let mut child = std::process::Command::new("true").spawn().unwrap();
+        let ended = child.id();
+        child.wait().unwrap();
+        for pids in guard(&host.owners).last.of.values_mut() {
+            *pids = [ended].into();
+        }
+        let seen = host.look(&wanted).unwrap();
+        assert!(seen.sockets[0].1.contains(&std::process::id()), "{:?}", seen.sockets);
+    }
+
+    #[test]
+    fn sample_has_the_owners_of_ports_and_the_state_of_handles() {
+        let host = Linux::new(Box::new(gpus::NoGpus));
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let pid = std::process::id();
+        let me = v1::Process { pid, start_ticks: start_ticks(pid).unwrap() };
+        let gone = v1::Process { start_ticks: me.start_ticks - 1, ..me };
+        let handles = [me, gone].map(Handle::Process).to_vec();
+        let seen = host.look(&SampleRequest { ports: vec![port..=port], handles }).unwrap();
+        assert_eq!(seen.sockets.len(), 1);
+        assert!(seen.sockets[0].1.contains(&pid));
+        assert!(seen.processes.belongs(pid, &Handle::Process(me)));
+        let sees_all = processes::blind_spot().is_none();
+        assert_eq!(seen.alive, [Some(true), sees_all.then_some(false)]);
+        drop(listener);
+        crate::testing::eventually(|| {
+            let request = SampleRequest { ports: vec![port..=port], handles: vec![] };
+            let left = host.look(&request).unwrap().sockets;
+            if left.is_empty() { Ok(()) } else { Err(left) }
+        });
+    }
+}

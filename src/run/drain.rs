@@ -1,0 +1,87 @@
+//! Takes an instance out of service discovery before its program receives a SIGTERM that was sent to `run`.
+//!
+//! `run` unlists its own allocation. That is no request to end, so the program gets no second signal and no SIGKILL,
+//! and keeps its exit code.
+//!
+//! - The signal is forwarded in time, whether or not the cluster responds. The request continues in the background.
+//! - Further SIGTERMs during the delay merge with the first, as pending signals do. `timeout`, for example, sends two.
+
+use std::time::Duration;
+
+use portwarden_client::{Client, ClientError};
+use portwarden_proto::v1;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use super::job::SUMMARY_TARGET;
+use super::tenure::find_again;
+use crate::signals::Received;
+
+/// Longest wait for the cluster, if the delay is shorter.
+const UNLIST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pause after a failed attempt to unlist the instance.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub struct Drain {
+    client: Client,
+    held: v1::Allocation,
+    /// Time between the first SIGTERM and its forwarding. It is zero until the program is ready.
+    pub delay: Duration,
+    has_begun: bool,
+    /// The signal that is held back, and a task that ends when it is due.
+    pending: Option<(Received, JoinHandle<()>)>,
+}
+
+impl Drain {
+    pub fn new(client: Client, held: v1::Allocation) -> Self {
+        Drain { client, held, delay: Duration::ZERO, has_begun: false, pending: None }
+    }
+
+    /// Holds a SIGTERM back, and returns true. Returns false once the first one was forwarded.
+    pub fn hold_back(&mut self, sigterm: Received) -> bool {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            let delay = self.delay;
+            if !delay.is_zero() {
+                info!(target: SUMMARY_TARGET, "received SIGTERM; forwarding it in {delay:?}");
+            }
+            let unlisted = tokio::spawn(unlist(self.client.clone(), self.held.clone()));
+            let due = async move {
+                let _ = tokio::join!(sleep(delay), timeout(UNLIST_TIMEOUT, unlisted));
+            };
+            self.pending = Some((sigterm, tokio::spawn(due)));
+        }
+        self.pending.is_some()
+    }
+
+    /// Waits until there is a signal that is due. Cancel-safe. The caller must then [`take`](Self::take) it.
+    pub async fn wait_until_due(&mut self) {
+        match &mut self.pending {
+            Some((_, due)) => drop(due.await),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Returns the signal that is held back, even if it is not due yet.
+    pub fn take(&mut self) -> Option<Received> {
+        self.pending.take().map(|(sigterm, _)| sigterm)
+    }
+}
+
+/// Unlists the instance, and retries while the cluster is unreachable. An allocation without ports is never listed.
+async fn unlist(client: Client, held: v1::Allocation) {
+    // The lookup finds the current token after a restore.
+    let attempt = async || match find_again(&client, &held).await? {
+        Some(found) => {
+            client.unlist(&found.name, found.token, "its holder received SIGTERM").await.map(drop)
+        }
+        None => Ok(()),
+    };
+    while !held.ports.is_empty()
+        && let Err(error) = attempt().await
+        && !matches!(error, ClientError::Refused(_))
+    {
+        warn!("cannot take the instance out of service discovery yet: {error}");
+        sleep(RETRY_DELAY).await;
+    }
+}

@@ -1,0 +1,378 @@
+//! Watches the allocation of a program, and decides when the program must stop (decision 22).
+//!
+//! | the cluster shows | result |
+//! |---|---|
+//! | a request to end, other ports, or the end of the allocation | the program must stop |
+//! | no allocation with the program's uid | `run` claims the same ports and GPUs again, as an adoption |
+//!
+//! An allocation is missing if it has ended unnoticed, or if the cluster was restored from a backup that is older. The
+//! adoption has the uid of the first claim, so its result tells the two apart:
+//!
+//! | the adoption is | result |
+//! |---|---|
+//! | granted | the program continues |
+//! | refused, because the uid has ended | the program must stop, except after a restore: any caller may have used the uid since |
+//! | refused, because another allocation has the name, a port or a GPU | the program must stop if that one is older, has the same owner, and is alive on this host; otherwise `run` retries |
+//! | refused for another reason, or without a response | `run` retries |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError, Watch};
+use portwarden_host::gpus::NoGpus;
+use portwarden_host::{Host as _, Linux, SampleRequest, boot_id, start_ticks};
+use portwarden_proto::v1::liveness::Handle;
+use portwarden_proto::{Reason, ms, v1};
+use portwarden_runtime::{RepeatedWarning, spawn_blocking};
+use portwarden_table::{Revision, limits};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+use tracing::{debug, warn};
+
+use super::deadlines::Deadlines;
+use super::error::RunError;
+use super::tenure::is_same_allocation;
+
+/// Delay after a failed watch, lookup or adoption.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+pub struct Monitor {
+    client: Client,
+    /// The allocation with which the program was started, with its current token.
+    held: v1::Allocation,
+    /// Notified when the allocation has a new token.
+    restored: Arc<Notify>,
+    deadlines: Deadlines,
+    adoption_failure: RepeatedWarning,
+}
+
+impl Monitor {
+    pub fn new(
+        client: Client,
+        held: v1::Allocation,
+        restored: Arc<Notify>,
+        deadlines: Deadlines,
+    ) -> Self {
+        Monitor { client, held, restored, deadlines, adoption_failure: RepeatedWarning::default() }
+    }
+
+    /// Returns when the program must stop. A watch shows most changes at once. A lookup after each `interval`, and
+    /// after each failure of the watch, finds the others.
+    pub async fn run(mut self, interval: Duration) -> RunError {
+        if let Some(reason) = stop_reason(&self.held, &self.held) {
+            return reason;
+        }
+        let mut watch = self.watch_after(self.held.version);
+        loop {
+            let watched = timeout(interval, self.follow(&mut watch)).await;
+            if let Ok(Ok(reason)) = watched {
+                return reason;
+            }
+            let revision = loop {
+                match self.look_up().await {
+                    Ok(Some(revision)) => break revision,
+                    Ok(None) => sleep(RETRY_DELAY).await,
+                    Err(reason) => return reason,
+                }
+            };
+            if let Ok(Err(error)) = watched {
+                debug!(%error, "cannot watch the allocation");
+                sleep(RETRY_DELAY).await;
+                watch = self.watch_after(revision);
+            }
+        }
+    }
+
+    fn watch_after(&self, revision: u64) -> Watch {
+        self.client.watch(v1::WatchRequest {
+            from_revision: revision + 1,
+            worker: self.held.worker.clone(),
+            name_prefix: self.held.name.clone(),
+            ..Default::default()
+        })
+    }
+
+    /// Reads events until one of them shows that the program must stop.
+    async fn follow(&self, watch: &mut Watch) -> Result<RunError, ClientError> {
+        let reason_in = |event: &v1::WatchEvent| {
+            let found = event.allocation.as_ref().filter(|found| self.is_own(found))?;
+            self.deadlines.observe(found);
+            match event.r#type.as_str() {
+                "released" | "reclaimed" => {
+                    Some(RunError::Gone(format!("{} was {}", found.name, event.reason)))
+                }
+                _ => stop_reason(&self.held, found),
+            }
+        };
+        loop {
+            if let Some(reason) = watch.next().await?.events.iter().find_map(reason_in) {
+                return Ok(reason);
+            }
+        }
+    }
+
+    fn is_own(&self, found: &v1::Allocation) -> bool {
+        is_same_allocation(&self.held, found)
+    }
+
+    /// Looks the allocation up, and adopts the program if it is missing. Returns a revision at which the allocation
+    /// was in order, or `None` if the caller has to try again.
+    async fn look_up(&mut self) -> Result<Option<u64>, RunError> {
+        let missing = match self.client.get(&self.held.name, None).await {
+            Ok(v1::GetResponse { allocation: Some(found), revision }) if self.is_own(&found) => {
+                self.deadlines.observe(&found);
+                if found.token != self.held.token {
+                    self.held.token = found.token;
+                    self.restored.notify_one();
+                }
+                return stop_reason(&self.held, &found).map_or(Ok(Some(revision)), Err);
+            }
+            Ok(_) => format!("{} now belongs to another instance", self.held.name),
+            Err(error) if error.code() == Some(Code::NotFound) => error.to_string(),
+            Err(error) => {
+                debug!(%error, "cannot look up the allocation");
+                return Ok(None);
+            }
+        };
+        self.adopt(missing).await.map(|()| None)
+    }
+
+    /// Tries once to claim the ports and GPUs of the program again. `missing` describes the failed lookup.
+    async fn adopt(&mut self, missing: String) -> Result<(), RunError> {
+        let handle = self.handle().map_err(|why| RunError::Gone(format!("{missing}; {why}")))?;
+        let claims = vec![adoption(&self.held, handle)];
+        let preemptible = self.held.preemptible;
+        let time_ms =
+            self.deadlines.remaining().map_or(0, |left| ms(left).max(limits::SPAN_MIN_MS));
+        let request = v1::AllocateRequest { claims, preemptible, time_ms, ..Default::default() };
+        let mut result = self.client.submit(request.clone()).await;
+        // The quota in the backup may allow less time. Without a time, the allocation gets that maximum.
+        if result.as_ref().is_err_and(|error| error.code() == Some(Code::PermissionDenied)) {
+            result = self.client.submit(v1::AllocateRequest { time_ms: 0, ..request }).await;
+        }
+        let error = match result {
+            Ok(mut granted) => {
+                // After a restore, this client may have a new certificate, and so another name as a caller.
+                self.held.granted_by = granted.allocations.pop().unwrap_or_default().granted_by;
+                warn!("the cluster had lost the allocation, as after a restore; claimed it again");
+                return Ok(());
+            }
+            Err(error) => error,
+        };
+        let holders = match (&error, error.reason()) {
+            (ClientError::Refused(why), Some(Reason::UidExpired)) => {
+                let now = Revision(why.uid_expired_at().unwrap_or(0));
+                if !now.is_restored_since(Revision(self.held.token)) {
+                    return Err(RunError::Gone(missing));
+                }
+                ""
+            }
+            (_, Some(Reason::NameTaken)) => self.held.name.as_str(),
+            (ClientError::Refused(why), Some(Reason::Capacity)) => {
+                let facts = why.details.error_info().map(|info| &info.metadata);
+                facts.and_then(|facts| facts.get("holders")).map_or("", String::as_str)
+            }
+            _ => "",
+        };
+        for name in holders.split(',').filter(|name| !name.is_empty()) {
+            if self.must_yield_to(name).await {
+                return Err(RunError::Gone(format!("{error}, and {name} is running")));
+            }
+        }
+        self.adoption_failure.warn(&format!(
+            "the cluster has lost the allocation; the program continues, and cannot claim it again yet: {error}"
+        ));
+        Ok(())
+    }
+
+    /// The handle for an adoption. The processes of a container or a cgroup do not descend from this one.
+    fn handle(&self) -> std::io::Result<v1::Liveness> {
+        let is_contained = |it: &v1::Liveness| !matches!(it.handle, Some(Handle::Process(_)));
+        self.held.liveness.clone().filter(is_contained).map_or_else(own_handle, Ok)
+    }
+
+    /// Whether the program must give way to the allocation `name`, which has its name, a port or a GPU. It must only if
+    /// that allocation is older, has the same owner, and certainly runs on this host. So another caller cannot end the
+    /// program by taking its resources after a restore.
+    ///
+    /// A cgroup handle does not prove that the other instance runs, because this program may be in the same cgroup.
+    async fn must_yield_to(&self, name: &str) -> bool {
+        let found = self.client.get(name, None).await.ok().and_then(|answer| answer.allocation);
+        let precedes = |found: &v1::Allocation| {
+            !self.is_own(found)
+                && found.granted_by == self.held.granted_by
+                && found.granted_at_ms <= self.held.granted_at_ms
+        };
+        let liveness = found.filter(precedes).and_then(|found| found.liveness);
+        let liveness = liveness.filter(|its| boot_id().is_ok_and(|boot| boot == its.boot_id));
+        let Some(handle @ (Handle::Process(_) | Handle::Container(_))) =
+            liveness.and_then(|liveness| liveness.handle)
+        else {
+            return false;
+        };
+        let wanted = SampleRequest { ports: Vec::new(), handles: vec![handle] };
+        let seen = spawn_blocking(move || Linux::new(Box::new(NoGpus)).look(&wanted)).await;
+        matches!(seen, Ok(Ok(seen)) if seen.alive == [Some(true)])
+    }
+}
+
+/// Returns why a program that was started with `held` must stop, now that its allocation is `found`.
+pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<RunError> {
+    use v1::stop::Cause;
+    let name = &held.name;
+    if let Some(stop) = found.request_to_end() {
+        return Some(match stop.cause() {
+            Cause::Released | Cause::Forced => RunError::Gone(format!("{name} was {stop}")),
+            Cause::Preempted | Cause::Evicted => RunError::Preempted(format!("{name} was {stop}")),
+            Cause::Expired => RunError::Expired(format!("{name} was {stop}")),
+            Cause::Requested | Cause::Idle | Cause::Unlisted | Cause::Unspecified => {
+                RunError::Requested(format!("{name} was {stop}"))
+            }
+        });
+    }
+    // With other ports in the allocation, clients would connect to the wrong ones.
+    let [had, has] = [held, found].map(|of| of.port_numbers().into_iter().join(", "));
+    (had != has).then(|| {
+        RunError::Gone(format!("{name} now has ports {has}, and its program was given ports {had}"))
+    })
+}
+
+/// The handle of `run` itself. An adoption uses it in place of the program's, because the program may still be
+/// starting, or run as another user. The next confirmation replaces it.
+pub(super) fn own_handle() -> std::io::Result<v1::Liveness> {
+    Ok(v1::Liveness { boot_id: boot_id()?, handle: Some(Handle::Process(own_process()?)) })
+}
+
+pub(super) fn own_process() -> std::io::Result<v1::Process> {
+    let pid = std::process::id();
+    Ok(v1::Process { pid, start_ticks: start_ticks(pid)? })
+}
+
+/// The claim for exactly the ports and GPUs of an allocation.
+fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
+    let mut ports: Vec<v1::PortRequest> = Vec::new();
+    let follows = |a: &v1::Port, b: &v1::Port| {
+        (&a.name, &a.range, a.number + 1) == (&b.name, &b.range, b.number)
+    };
+    for block in held.ports.chunk_by(follows) {
+        let v1::Port { name, range, number: first } = block[0].clone();
+        // Each name can occur in only one request.
+        let name =
+            if ports.iter().any(|earlier| earlier.name == name) { String::new() } else { name };
+        let count = Some(v1::port_request::Ports::Contiguous(block.len() as u32));
+        ports.push(v1::PortRequest { name, range, first, ports: count });
+    }
+    let gpus = held.gpus.first().map(|gpu| match gpu.exclusive {
+        true => v1::GpuRequest {
+            indexes: held.gpus.iter().map(|gpu| gpu.index).collect(),
+            share: Some(v1::gpu_request::Share::Exclusive(true)),
+            ..Default::default()
+        },
+        false => v1::GpuRequest {
+            memory_by_index: held.gpus.iter().map(|gpu| (gpu.index, gpu.memory_bytes)).collect(),
+            ..Default::default()
+        },
+    });
+    v1::Claim {
+        name: held.name.clone(),
+        uid: held.uid.clone(),
+        placement: Some(v1::claim::Placement::Worker(held.worker.clone())),
+        ports,
+        gpus,
+        memory_bytes: held.memory_bytes,
+        labels: held.labels.clone(),
+        program: held.program.clone(),
+        // The process that has requested the grant may be on another machine.
+        holder: match held.requester() {
+            Some(_) => held.runner.clone().map(v1::Holder::from),
+            None => held.holder.clone(),
+        },
+        adopt: Some(handle),
+        ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use portwarden_grpc::testing::{TestNode, claim};
+
+    use super::*;
+    use crate::testing::{allocate_on_lease, start_node};
+
+    /// Returns a monitor of an allocation that the cluster does not have, and another allocation that has its port.
+    async fn monitor_after_restore() -> (Monitor, v1::Allocation) {
+        let (_, client) = start_node().await;
+        let (_, _, earlier) = allocate_on_lease(&client, Duration::from_secs(60)).await;
+        let held = v1::Allocation { name: "late".into(), uid: "late".into(), ..earlier.clone() };
+        (Monitor::new(client, held, Arc::default(), Deadlines::default()), earlier)
+    }
+
+    #[tokio::test]
+    async fn stop_is_seen_without_a_lookup() {
+        let (_, client) = start_node().await;
+        let (_, _, held) = allocate_on_lease(&client, Duration::from_secs(60)).await;
+        client.stop(&held.name, held.token, "enough").await.unwrap();
+        let monitor = Monitor::new(client, held, Arc::default(), Deadlines::default());
+        let reason = monitor.run(Duration::MAX).await;
+        assert!(
+            matches!(&reason, RunError::Requested(why) if why.ends_with(": enough")),
+            "{reason:?}"
+        );
+    }
+
+    #[tokio::test]
+    async fn missing_allocation_is_claimed_again_unless_it_has_ended() {
+        let (mut monitor, earlier) = monitor_after_restore().await;
+        let client = monitor.client.clone();
+        monitor.held.preemptible = true;
+        let (time_ms, remaining_ms) = (7_200_000, Some(600_000));
+        monitor.deadlines.observe(&v1::Allocation { time_ms, remaining_ms, ..Default::default() });
+        assert_eq!(monitor.look_up().await.unwrap(), None, "the earlier holder may have ended");
+        client.release(&earlier.name, earlier.token).await.unwrap();
+        monitor.look_up().await.unwrap();
+        assert!(monitor.look_up().await.unwrap().is_some());
+        let found = client.get("late", None).await.unwrap().allocation.unwrap();
+        assert_eq!((found.phase(), &found.ports), (v1::Phase::Bound, &earlier.ports));
+        assert!(found.preemptible);
+        assert!((500_000..=600_000).contains(&found.time_ms), "{}", found.time_ms);
+        client.release("late", found.token).await.unwrap();
+        assert!(matches!(monitor.look_up().await, Err(RunError::Gone(_))));
+    }
+
+    #[tokio::test]
+    async fn program_stops_only_for_an_earlier_holder_that_is_alive() {
+        let (mut monitor, v1::Allocation { name, token, .. }) = monitor_after_restore().await;
+        let alive = own_handle().unwrap();
+        let ended = Handle::Process(v1::Process { pid: u32::MAX >> 1, start_ticks: 1 });
+        let ended = v1::Liveness { handle: Some(ended), ..alive.clone() };
+        for (handle, must_stop) in [(ended, false), (alive, true)] {
+            let (name, liveness) = (name.clone(), Some(handle));
+            let confirm = v1::ConfirmRequest { name, token, liveness, ..Default::default() };
+            monitor.client.confirm_with(confirm).await.unwrap();
+            assert_eq!(monitor.look_up().await.is_err(), must_stop);
+        }
+        let held = monitor.held.clone();
+        let older = v1::Allocation { granted_at_ms: held.granted_at_ms - 1, ..held.clone() };
+        for held in [older, v1::Allocation { granted_by: "unix:alice".into(), ..held }] {
+            monitor.held = held;
+            assert_eq!(monitor.look_up().await.unwrap(), None);
+        }
+    }
+
+    #[tokio::test]
+    async fn program_continues_if_another_caller_uses_its_uid_after_a_restore() {
+        let node = TestNode::restored(&TestNode::start().await.state()).await;
+        let (name, by) = ("w".parse().unwrap(), portwarden_table::Actor::Operator);
+        node.apply(portwarden_table::Command::VerifyWorker { name, by }).await;
+        let client = Client::connect(vec![node.listen().await], Default::default()).unwrap();
+        let taken = client.allocate(vec![claim("b")]).await.unwrap().allocations.remove(0);
+        client.stop(&taken.name, taken.token, "").await.unwrap();
+        let held = v1::Allocation { token: 9, granted_by: "unix:alice".into(), ..taken.clone() };
+        let mut monitor = Monitor::new(client.clone(), held, Arc::default(), Deadlines::default());
+        assert_eq!(monitor.look_up().await.unwrap(), None);
+        client.release(&taken.name, taken.token).await.unwrap();
+        assert_eq!(monitor.look_up().await.unwrap(), None);
+    }
+}

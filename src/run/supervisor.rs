@@ -1,0 +1,562 @@
+//! Starts the program of a job, waits until it is ready, and ends all its processes.
+//!
+//! The program is started a second time only if it has never been ready, and a socket of another process has one of
+//! the ports on which it has not listened. Every other failure is the program's own, and keeps its exit code.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use portwarden_client::{StartAttempt, StartError};
+use portwarden_enforce::client::{Call, wait_for_rules};
+use portwarden_enforce::{Action, JobSettings};
+use portwarden_host::{Host, liveness_of};
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+use portwarden_runtime::RepeatedWarning;
+use rustix::process::Signal;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::{info, warn};
+
+use super::container::Running;
+use super::deadlines::{KILL_PERCENT, TERM_PERCENT};
+use super::drain::Drain;
+use super::gpu_names::{self, Indexes};
+use super::health::wait_until_healthy;
+use super::monitor::{own_process, stop_reason};
+use super::ports::{self, Conflict, probe_ports};
+use super::readiness::{ReadinessCheck, Stage};
+use super::tenure::{Tenure, find_again};
+use super::{Job, RunError, SUMMARY_TARGET, program};
+use crate::child::{ChildEvent, Program};
+use crate::signals::{Received, Signals};
+
+/// Time in which orphaned child processes may end without a signal. A `tee` in a script still has output to write.
+const ORPHAN_DELAY: Duration = Duration::from_millis(500);
+/// Longest wait for killed processes to end. A process that waits for a disk ends late.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// SIGKILL is repeated, because a process may have forked after the last scan.
+const KILL_INTERVAL: Duration = Duration::from_millis(200);
+/// Longest wait for the cluster to record another handle. Signals are not forwarded meanwhile.
+const HANDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub struct Supervisor<'a> {
+    host: Arc<dyn Host>,
+    job: &'a Job,
+    signals: &'a mut Signals,
+    drain: Drain,
+    /// The ports that were reported to the cluster, in this order.
+    replaced: Vec<u16>,
+    /// The conflict that has ended the last start of the program.
+    restart_reason: Option<String>,
+    /// Some processes of the program could not be ended. They may still use its ports.
+    pub processes_left: bool,
+    /// The exit code of the last start of the program, also if `run` has stopped it.
+    pub exit_code: Option<u8>,
+}
+
+/// The result of one start of the program.
+enum Outcome {
+    Exited(u8),
+    /// The program exited with this code, which is not 0, before it was ready.
+    Failed(u8),
+    /// The program still runs, but another process listens on its port.
+    PortTaken(Conflict),
+}
+
+impl<'a> Supervisor<'a> {
+    pub fn new(
+        host: Arc<dyn Host>,
+        job: &'a Job,
+        signals: &'a mut Signals,
+        tenure: &Tenure,
+    ) -> Self {
+        Supervisor {
+            host,
+            job,
+            signals,
+            drain: Drain::new(tenure.client.clone(), tenure.held.clone()),
+            replaced: Vec::new(),
+            restart_reason: None,
+            processes_left: false,
+            exit_code: None,
+        }
+    }
+
+    /// Runs the program and returns its exit code. Afterwards none of its processes is left, or `processes_left` is
+    /// set.
+    pub async fn supervise(&mut self, tenure: &mut Tenure) -> Result<u8, RunError> {
+        let (client, held) = (tenure.client.clone(), tenure.held.clone());
+        // Without the list, a report still replaces one port.
+        let ports_in_use = async |with_closing| {
+            let listed = ports::all_in_use(&client, &held, with_closing).await;
+            listed
+                .inspect_err(|error| warn!(%error, "cannot list the ports in use"))
+                .unwrap_or_default()
+        };
+        let ended =
+            client.start_avoiding(held.clone(), self.job.retries, ports_in_use, async |held| {
+                tenure.held = held.clone();
+                let Conflict { port, why, is_tolerable } = match self.attempt(tenure).await? {
+                    Ok(code) => return Ok(StartAttempt::Started(code)),
+                    Err(conflict) => conflict,
+                };
+                info!(port, why, "port is in use; trying the next one");
+                self.replaced.push(port);
+                if is_tolerable {
+                    // If the port stays, so does the cluster's deadline for the confirmation.
+                    return Ok(StartAttempt::PrefersOther { port: port.into(), why });
+                }
+                tenure.restart_confirm_time();
+                Ok(StartAttempt::InUse { port: port.into(), why })
+            });
+        match ended.await {
+            Ok((_, code)) => Ok(code),
+            Err(StartError::Start(error)) => Err(error),
+            Err(StartError::Call(error)) => Err(error.into()),
+            Err(StartError::NoPortLeft(error)) => Err(RunError::NoPortLeft(error)),
+        }
+    }
+
+    /// Runs the program on the current ports. Returns its exit code, or a port that must be replaced.
+    async fn attempt(&mut self, tenure: &mut Tenure) -> Result<Result<u8, Conflict>, RunError> {
+        let (client, held) = (tenure.client.clone(), tenure.held.clone());
+        let lost = tenure.wait_until_lost();
+        let has_container = self.job.contained.is_some();
+        let prepare = async {
+            // The probe of the ports needs the right to bind them.
+            let enforced = wait_for_rules(&held).await?;
+            let indexes = gpu_names::choose(&client, &held, has_container, enforced).await;
+            let mut probed = ports::prepare(&client, self.job, &held, &self.replaced).await?;
+            if enforced.is_some() && held.is_private() && probed.in_use.is_none() {
+                probed.in_use = ports::find_early_client(&held)?;
+            }
+            Ok::<_, RunError>((probed, indexes, enforced.is_some()))
+        };
+        let (probed, indexes, is_enforced) = tokio::select! {
+            // The probe is polled first. If the ports are free, it is ready at once, and the watch in `lost` is never
+            // started.
+            biased;
+            prepared = prepare => prepared?,
+            signal = self.signals.next_termination() => return Err(RunError::Stopped(signal)),
+            () = tenure.wait_until_ending() => return Err(RunError::LeaseEnds),
+            lost = lost => return Err(lost),
+        };
+        if let Some(conflict) = probed.in_use {
+            return Ok(Err(conflict));
+        }
+        let mut child = match is_enforced {
+            true => self.start_as_job(tenure, indexes).await?,
+            false => self.start(tenure, indexes, None)?,
+        };
+        let mut readiness = ReadinessCheck::new(self.host.clone(), self.job.ready, &held);
+        let started = self.wait_until_ready(&mut child, &mut readiness, tenure).await;
+        let was_ready = matches!(started, Ok(None));
+        tenure.loopback_ports.clone_from(&readiness.loopback_ports);
+        let outcome = match started {
+            Ok(Some(outcome)) => Ok(outcome),
+            Ok(None) => self.keep_running(&mut child, tenure).await.map(Outcome::Exited),
+            Err(error) => Err(error),
+        };
+        if let Some(status) = child.process.unexpected_death() {
+            warn!("the program was killed: {status}");
+        }
+        self.end_all(&mut child, tenure, was_ready).await;
+        self.exit_code = child.process.exit_code();
+        let outcome = match (outcome, self.exit_code) {
+            // The program has finished between the stop mark and its signal, so it must not be requeued.
+            (Err(error), Some(code)) if error.is_stop() && !child.was_terminated => {
+                Ok(Outcome::Exited(code))
+            }
+            (outcome, _) => outcome,
+        };
+        if self.processes_left {
+            // The remaining processes run as another user, as below `sudo`, or wait for a device. The oldest becomes
+            // the handle, so the allocation stays after `run` has exited.
+            let oldest = child.process.oldest_process();
+            replace_handle(&child, tenure, oldest, HANDLE_TIMEOUT).await;
+        }
+        let may_restart = !self.processes_left && self.signals.last_termination().is_none();
+        let conflict = match outcome? {
+            Outcome::PortTaken(conflict) => conflict,
+            // All processes of the program have ended, so any socket with an owner is a foreign one.
+            Outcome::Failed(code) if may_restart => {
+                let Some(conflict) = probe_ports(&readiness.unused()).in_use else {
+                    warn_of_closing_ports(probed.closing.keys().collect(), &readiness.unused());
+                    return Ok(Ok(code));
+                };
+                Conflict {
+                    why: format!("the program ended with {code}; {}", conflict.why),
+                    ..conflict
+                }
+            }
+            Outcome::Exited(code) | Outcome::Failed(code) => return Ok(Ok(code)),
+        };
+        self.restart_reason = Some(format!("port {} is in use: {}", conflict.port, conflict.why));
+        Ok(Err(conflict))
+    }
+
+    /// Starts the program in a cgroup that the enforcing agent creates for it.
+    async fn start_as_job(
+        &mut self,
+        tenure: &Tenure,
+        indexes: Indexes,
+    ) -> Result<Running, RunError> {
+        let stop_within = self.job.stop_delay + self.job.stop_grace;
+        let settings = JobSettings { stop_within, has_container: self.job.contained.is_some() };
+        let entry = Arc::new(Call::new(&tenure.held, Action::Enter(settings))?);
+        match (self.start(tenure, indexes, Some(entry.clone())), entry.response()) {
+            // The agent may have received a stop mark before this process has.
+            (Err(RunError::NotStarted { .. }), Err(refusal)) => {
+                let found = find_again(&tenure.client, &tenure.held).await.ok().flatten();
+                let stopped = found.and_then(|found| stop_reason(&tenure.held, &found));
+                Err(stopped.unwrap_or(RunError::Host(refusal)))
+            }
+            (started, _) => started.map(|child| child.sharing(&tenure.held)),
+        }
+    }
+
+    fn start(
+        &mut self,
+        tenure: &Tenure,
+        indexes: Indexes,
+        entry: Option<Arc<Call>>,
+    ) -> Result<Running, RunError> {
+        if let Some(received) = self.signals.last_termination() {
+            return Err(RunError::Stopped(received.signal));
+        }
+        if self.processes_left {
+            return Err(
+                std::io::Error::other("processes of the last start are still running").into()
+            );
+        }
+        // A grant from the queue can have a stop mark before it arrives.
+        if let Some(reason) = stop_reason(&tenure.held, &tenure.held) {
+            return Err(reason);
+        }
+        // The requests to the cluster may have taken so long that the lease is about to expire.
+        if tenure.is_ending() {
+            return Err(RunError::LeaseEnds);
+        }
+        if let Some(reason) = self.restart_reason.take() {
+            warn!("starting the program again, because {reason}");
+        }
+        let Job { command, contained, all_gpus_visible, .. } = self.job;
+        info!(target: SUMMARY_TARGET, "{}", program::summary(&tenure.held));
+        info!(program = program::display(command), "starting the program");
+        let make = |cidfile: Option<&Path>| Program {
+            entry,
+            ..program::program(command, &tenure.held, cidfile, *all_gpus_visible, indexes)
+        };
+        Running::start(self.host.clone(), contained.clone(), make).map_err(|error| {
+            let code = program::exit_code_of(&error);
+            self.exit_code = Some(code);
+            RunError::NotStarted { program: program::display(&command[..1]), error, code }
+        })
+    }
+
+    /// Waits until the program is ready and returns `None`, or returns the reason for which it is not.
+    async fn wait_until_ready(
+        &mut self,
+        child: &mut Running,
+        readiness: &mut ReadinessCheck,
+        tenure: &mut Tenure,
+    ) -> Result<Option<Outcome>, RunError> {
+        let mut listens = readiness.is_needless() && !child.is_contained();
+        let check = self.job.ready_path.as_ref().zip(tenure.held.port_numbers().first().copied());
+        let address = tenure.held.address.clone();
+        let mut healthy = pin!(async {
+            if let Some((path, port)) = check {
+                wait_until_healthy(&address, port, path).await;
+            }
+        });
+        let mut deadline = Instant::now() + self.job.start_timeout;
+        let mut lost = pin!(tenure.wait_until_lost());
+        let mut check_failure = RepeatedWarning::default();
+        while !listens || check.is_some() {
+            tokio::select! {
+                event = self.next_event(child) => match event {
+                    ChildEvent::Ended(0) => return Ok(Some(Outcome::Exited(0))),
+                    ChildEvent::Ended(code) => return Ok(Some(Outcome::Failed(code))),
+                    ChildEvent::Suspended => {
+                        let since = Instant::now();
+                        self.suspend(child, tenure).await?;
+                        deadline += since.elapsed();
+                    }
+                },
+                () = tenure.wait_until_ending() => return Err(announce(RunError::LeaseEnds)),
+                lost = &mut lost => return Err(announce(lost)),
+                () = &mut healthy, if listens => break,
+                () = sleep(readiness.pause), if !listens => match readiness.run(child).await {
+                    Ok(Stage::Ready) => listens = true,
+                    Ok(Stage::Foreign { port, pid }) => {
+                        let why = format!("process {pid} listens on it");
+                        let conflict = Conflict { port, why, is_tolerable: false };
+                        return Ok(Some(Outcome::PortTaken(conflict)));
+                    }
+                    Ok(Stage::Waiting) => {}
+                    Err(error) => check_failure.warn(&format!("cannot check whether the program is ready: {error}")),
+                },
+                () = sleep_until(deadline) => return Err(self.timed_out(&tenure.held, listens)),
+            }
+        }
+        Ok(None)
+    }
+
+    /// The error of a program that is not ready after [`Job::start_timeout`].
+    fn timed_out(&self, held: &v1::Allocation, listens: bool) -> RunError {
+        if let Some(path) = self.job.ready_path.as_ref().filter(|_| listens) {
+            return RunError::NotHealthy { path: path.to_string(), within: self.job.start_timeout };
+        }
+        let ports: Vec<_> = held.port_numbers().iter().map(u16::to_string).collect();
+        RunError::NotListening {
+            program: program::display(&self.job.command[..1]),
+            ports: ports.join(", "),
+            within: self.job.start_timeout,
+        }
+    }
+
+    /// Confirms the allocation of a program that is ready, and again after each suspension. Returns the exit code, or
+    /// an error if the program must stop first.
+    async fn keep_running(
+        &mut self,
+        child: &mut Running,
+        tenure: &mut Tenure,
+    ) -> Result<u8, RunError> {
+        self.drain.delay = self.job.stop_delay;
+        let liveness = child.liveness();
+        let liveness = liveness
+            .inspect_err(|why| warn!("{why}; the agent can only watch the ports of the program"))
+            .ok();
+        tenure.held.liveness.clone_from(&liveness);
+        let lost = loop {
+            let lost = tenure.wait_until_lost();
+            let event = tokio::select! {
+                // The end of the program is checked first. Otherwise a program that has finished could count as
+                // preempted, and be requeued.
+                biased;
+                event = self.next_event(child) => event,
+                lost = confirm_and_keep(tenure, liveness.clone()) => break lost,
+                lost = lost => break lost,
+            };
+            match event {
+                ChildEvent::Ended(code) => return Ok(code),
+                ChildEvent::Suspended => self.suspend(child, tenure).await?,
+            }
+        };
+        if lost.is_stop() && !self.job.stop_delay.is_zero() {
+            let delay = self.job.stop_delay;
+            info!(target: SUMMARY_TARGET, "{lost}; delaying SIGTERM by {delay:?}");
+            let half_of_grace = tenure.wait_for_grace(TERM_PERCENT);
+            tokio::select! {
+                event = self.next_event(child) => if let ChildEvent::Ended(code) = event {
+                    return Ok(code);
+                },
+                () = tenure.wait_until_ending() => {}
+                () = half_of_grace => {}
+                () = sleep(delay) => {}
+            }
+        }
+        Err(announce(lost))
+    }
+
+    /// Forwards signals until the program has ended or is suspended. Cancel-safe.
+    async fn next_event(&mut self, child: &mut Running) -> ChildEvent {
+        let event = loop {
+            tokio::select! {
+                event = child.next_event() => break event,
+                received = self.signals.next() => self.forward(child, received),
+                () = self.drain.wait_until_due() => self.end_delay(child),
+            }
+        };
+        // The signal that caused the event may still be in the queue, or be held back.
+        while let Some(received) = self.signals.try_next() {
+            self.forward(child, received);
+        }
+        if event != ChildEvent::Suspended {
+            self.end_delay(child);
+        }
+        event
+    }
+
+    /// Forwards a signal, unless it is a SIGTERM that [`Drain`] holds back.
+    fn forward(&mut self, child: &mut Running, received: Received) {
+        let is_sigterm = received.signal == Signal::TERM && !child.process.has_sent(received);
+        if !(is_sigterm && self.drain.hold_back(received)) {
+            child.forward(received);
+        }
+    }
+
+    /// Forwards the SIGTERM that is held back, if there is one.
+    fn end_delay(&mut self, child: &mut Running) {
+        if let Some(sigterm) = self.drain.take() {
+            child.forward(sigterm);
+        }
+    }
+
+    /// Stops this process with its suspended program, and returns after `fg` or `bg`. The lease is not renewed meanwhile.
+    async fn suspend(&mut self, child: &mut Running, tenure: &mut Tenure) -> Result<(), RunError> {
+        let Some(signal) = child.process.suspended_by() else { return Ok(()) };
+        if !tenure.stops_without_lease() {
+            child.process.stop_supervisor(signal);
+            self.resume(child);
+            return Ok(());
+        }
+        warn!(
+            "a suspended job does not renew its lease; unless it continues within {} s, it loses its \
+             allocation and is killed",
+            tenure.lease_remaining().as_secs()
+        );
+        let _frozen = child.process.freeze()?;
+        child.process.stop_supervisor(signal);
+        let checked = tenure.check_after_suspension().await;
+        match checked {
+            // Another program may already have the ports and GPUs.
+            Err(RunError::LeaseEnds) => child.kill(),
+            _ => self.resume(child),
+        }
+        checked
+    }
+
+    /// Continues the program, and discards the SIGCONT that has continued this process. If it were handled later, it
+    /// could undo the next Ctrl-Z.
+    fn resume(&mut self, child: &mut Running) {
+        let mut received: Vec<_> = std::iter::from_fn(|| self.signals.try_next()).collect();
+        received.retain(|received| received.signal != Signal::CONT);
+        child.process.resume();
+        for received in received {
+            self.forward(child, received);
+        }
+    }
+
+    /// Ends all remaining processes of the program with SIGTERM. SIGKILL follows after the stop timeout, or before the
+    /// grace of a stop by the cluster ends.
+    async fn end_all(&mut self, child: &mut Running, tenure: &mut Tenure, was_ready: bool) {
+        let most_of_grace = tenure.wait_for_grace(KILL_PERCENT);
+        let have_ended = tokio::select! {
+            // The program gets its SIGTERM even if the grace is already over.
+            biased;
+            have_ended = self.terminate_all(child, tenure, was_ready) => have_ended,
+            () = most_of_grace => false,
+        };
+        if have_ended {
+            return;
+        }
+        warn!("killing the remaining processes of the program");
+        let deadline = Instant::now() + KILL_TIMEOUT;
+        let mut interval = KILL_INTERVAL;
+        while Instant::now() < deadline {
+            child.kill();
+            if timeout(interval, child.wait_until_all_ended()).await.is_ok() {
+                return;
+            }
+            // On a busy host, one check of a container can take longer than the first interval.
+            interval *= 2;
+        }
+        self.processes_left = true;
+    }
+
+    /// Sends SIGTERM, and returns whether all processes have ended within the stop timeout.
+    ///
+    /// If the program `was_ready` and its processes are slow to end, `run` makes itself the liveness handle. Otherwise
+    /// the agent could report the instance as gone, because it does not recognise an orphan that has changed its
+    /// environment.
+    async fn terminate_all(
+        &mut self,
+        child: &mut Running,
+        tenure: &mut Tenure,
+        was_ready: bool,
+    ) -> bool {
+        let had_ended = child.has_ended();
+        if had_ended && self.wait_until_all_ended(child, tenure, ORPHAN_DELAY).await {
+            return true;
+        }
+        if child.terminate(self.job.stop_grace) && had_ended {
+            warn!("the program has ended; stopping its orphaned child processes");
+        }
+        let kill_at = Instant::now() + self.job.stop_grace;
+        let grace = || kill_at.saturating_duration_since(Instant::now());
+        if self.wait_until_all_ended(child, tenure, ORPHAN_DELAY.min(grace())).await {
+            return true;
+        }
+        if was_ready {
+            let at_most = HANDLE_TIMEOUT.min(grace()).min(tenure.time_until_kill());
+            replace_handle(child, tenure, own_process().ok(), at_most).await;
+        }
+        self.wait_until_all_ended(child, tenure, grace()).await
+    }
+
+    /// Forwards signals until all processes have ended. Returns false after `at_most`, or when the lease is about to
+    /// expire.
+    async fn wait_until_all_ended(
+        &mut self,
+        child: &mut Running,
+        tenure: &Tenure,
+        at_most: Duration,
+    ) -> bool {
+        let began = Instant::now();
+        loop {
+            // The time is computed again in each round, because a renewal of the lease extends it.
+            let left = at_most.saturating_sub(began.elapsed()).min(tenure.time_until_kill());
+            tokio::select! {
+                biased;
+                () = child.wait_until_all_ended() => return true,
+                () = std::future::ready(()), if left.is_zero() => return false,
+                received = self.signals.next() => child.forward(received),
+                () = sleep(left) => {}
+            }
+        }
+    }
+}
+
+/// Logs why the program is about to get SIGTERM, because the error appears only after the program has ended. A requested
+/// stop is no cause for a warning.
+fn announce(reason: RunError) -> RunError {
+    if matches!(reason, RunError::Requested(_)) {
+        info!("stopping the program: {reason}");
+    } else {
+        warn!("stopping the program: {reason}");
+    }
+    reason
+}
+
+/// Lets the agent watch another process instead of the program. A container stays the handle of its allocation.
+async fn replace_handle(
+    child: &Running,
+    tenure: &mut Tenure,
+    process: Option<v1::Process>,
+    at_most: Duration,
+) {
+    let process = process.filter(|_| !child.is_contained());
+    if let Some(liveness) = process.and_then(|it| liveness_of(Handle::Process(it)).ok()) {
+        let result = timeout(at_most, tenure.confirm(Some(liveness))).await;
+        info!(?process, ?result, "tried to replace the handle of the allocation");
+    }
+}
+
+/// Confirms the allocation, then keeps it until the program must stop.
+async fn confirm_and_keep(tenure: &mut Tenure, liveness: Option<v1::Liveness>) -> RunError {
+    if let Err(lost) = tenure.confirm(liveness.clone()).await {
+        return lost;
+    }
+    info!(
+        name = tenure.held.name,
+        ports = ?tenure.held.port_numbers(),
+        lease = tenure.lease.id(),
+        "the program listens; its allocation is confirmed"
+    );
+    tenure.keep(liveness).await
+}
+
+/// Logs that closing connections may have caused a failed start. That is only a guess, so the program is not started
+/// again.
+fn warn_of_closing_ports(closing: BTreeSet<&u16>, unused: &[u16]) {
+    if let Some(port) = unused.iter().find(|port| closing.contains(port)) {
+        warn!(
+            "connections of the last user of port {port} were still closing at the start; for up \
+             to 60 s, only a server with SO_REUSEADDR can bind it"
+        );
+    }
+}
