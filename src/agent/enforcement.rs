@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use portwarden_client::Client;
 use portwarden_enforce::{Enforcer, Observation, Owner, Scope};
-use portwarden_host::{Host, LocalPorts, SampleRequest, Seen, pid_namespace, start_ticks};
+use portwarden_host::{
+    Host, LocalPorts, SampleRequest, Seen, local_process, pid_namespace, start_ticks,
+};
 use portwarden_proto::v1;
-use portwarden_run::local_requester;
 use portwarden_table::limits;
 
 use crate::gpu_record;
@@ -77,7 +78,7 @@ fn check_driver(host: &dyn Host, held: &v1::Allocation) -> io::Result<()> {
 /// The user of the allocation's `run`. A liveness handle cannot tell the user: it may be from another PID namespace, and
 /// any user can start a process with the same pid and start time in this one.
 fn user_of_process(held: &v1::Allocation) -> Option<u32> {
-    let process = local_requester(&held.uid)?;
+    let process = local_process(held.runner.as_ref().or(held.requester())?).ok()??;
     let uid = std::fs::metadata(format!("/proc/{}", process.pid)).ok()?.uid();
     (start_ticks(process.pid).ok()? == process.start_ticks).then_some(uid)
 }

@@ -19,7 +19,6 @@ use portwarden_host::loopback::Listeners;
 use portwarden_host::sockets::SocketState;
 use portwarden_host::{GpuProgram, LocalPorts, SampleRequest, Seen, is_instance};
 use portwarden_proto::v1;
-use portwarden_run::supervisor_handle;
 use prost::Message as _;
 
 use super::gpu_record;
@@ -37,7 +36,7 @@ const FOREIGN_PROCESSES_MAX: usize = 8;
 const GRAPHICS_PROCESS_MIN_BYTES: u64 = 128 << 20;
 /// The name of NVIDIA's MPS server, as the kernel shortens it. It computes on behalf of other processes, which the
 /// driver lists too.
-const MPS_SERVER: &str = "nvidia-cuda-mps";
+pub const MPS_SERVER: &str = "nvidia-cuda-mps";
 
 /// The way out if the agent cannot read the host.
 const RESTART_ADVICE: &str = "check the limits and privileges of the agent, and restart it";
@@ -54,13 +53,20 @@ impl Plan {
     /// processes are gone.
     pub fn of(view: &WorkerView, boot_id: &str) -> Self {
         let handle = |a: &v1::Allocation| {
-            let of_run = || supervisor_handle(&a.uid).filter(|_| a.phase() == v1::Phase::Lingering);
+            let of_run = || runner_handle(a).filter(|_| a.phase() == v1::Phase::Lingering);
             let liveness = a.liveness.clone().or_else(of_run)?;
             Some((a.name.clone(), liveness.handle.filter(|_| liveness.boot_id == boot_id)?))
         };
         let (names, handles) = view.in_fair_order().filter_map(handle).take(HANDLES_MAX).unzip();
         Plan { wanted: SampleRequest { ports: managed_ranges(view), handles }, names }
     }
+}
+
+/// The `run` from which all processes of an unconfirmed instance descend.
+fn runner_handle(held: &v1::Allocation) -> Option<v1::Liveness> {
+    let runner = held.runner.as_ref().filter(|runner| !runner.has_container)?;
+    let handle = runner.process.map(v1::liveness::Handle::Process);
+    Some(v1::Liveness { boot_id: runner.boot_id.clone(), handle })
 }
 
 /// The port ranges that the cluster manages on this worker.
@@ -322,6 +328,10 @@ fn drift_of_held_port(
         bound.then(|| drift_entry(v1::DriftKind::BoundButClosed, &allocation.name, number, detail))
     };
     let Some(port) = port else {
+        // A hold has a lease only while a program of `run` serves in it.
+        if allocation.is_hold() && allocation.lease == 0 {
+            return None;
+        }
         return closed("the allocation is BOUND, and no socket uses the port".into());
     };
     if let Some(detail) = foreign_use(allocation, port, seen) {

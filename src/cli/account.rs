@@ -4,7 +4,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::LazyLock;
 
 use nix::unistd::{User, geteuid};
-use portwarden_client::{Client, ClientError};
 use portwarden_jobs::{Store, Submission};
 use portwarden_machine::paths;
 use portwarden_table::Owner;
@@ -18,24 +17,26 @@ pub fn name() -> &'static str {
     NAME.as_deref().unwrap_or("unknown")
 }
 
+/// The name of this account as a caller, such as `unix:alice`.
+pub fn caller() -> String {
+    portwarden_identity::user_name(geteuid().as_raw(), NAME.as_deref())
+}
+
 /// The prefix of the names of this user's jobs, such as `alice/`.
 pub fn prefix() -> String {
-    let caller = portwarden_identity::user_name(geteuid().as_raw(), NAME.as_deref());
-    format!("{}/", Owner::of(Some(&caller)).short())
+    qualify("")
 }
 
 /// Adds the prefix to a name without one.
 pub fn qualify(name: &str) -> String {
-    if name.contains('/') { name.into() } else { prefix() + name }
+    qualify_for(&caller(), name)
 }
 
-/// Returns the name with the prefix if the cluster has such an allocation or request, and else the name itself.
-pub async fn resolve(client: &Client, name: &str) -> Result<String, ClientError> {
-    let own = qualify(name);
-    match client.get(&own, None).await {
-        Err(ClientError::Refused(why)) if why.waiting_request().is_none() => Ok(name.into()),
-        Ok(_) | Err(ClientError::Refused(_)) => Ok(own),
-        Err(error) => Err(error),
+pub fn qualify_for(caller: &str, name: &str) -> String {
+    if name.contains('/') {
+        name.into()
+    } else {
+        format!("{}/{name}", Owner::of(Some(caller)).short())
     }
 }
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use clap::ArgGroup;
 use portwarden_host::sockets::SocketState;
-use portwarden_host::{self as host, Host as _, SampleRequest};
+use portwarden_host::{self as host, SampleRequest};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_table::{InstanceName, WorkerName};
@@ -15,7 +15,7 @@ use portwarden_table::{InstanceName, WorkerName};
 use super::allocate::gpu_share;
 use super::error::{CONFLICT, conflict, usage, with_hint};
 use super::globals::Globals;
-use super::{anywhere, output, parse};
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -107,7 +107,7 @@ fn check_owner(pid: u32) -> anyhow::Result<()> {
 fn check_listeners(ports: &[u16], pid: u32, handle: &Handle) -> anyhow::Result<()> {
     let ports = ports.iter().map(|port| *port..=*port).collect();
     let wanted = SampleRequest { ports, handles: vec![handle.clone()] };
-    let seen = anywhere::host().look(&wanted)?;
+    let seen = portwarden_run::host().look(&wanted)?;
     for (socket, users) in seen.sockets.iter().filter(|(s, _)| s.state == SocketState::Listening) {
         if !users.iter().any(|user| seen.processes.belongs(*user, handle)) {
             let user = users.first().map(|user| host::describe_process(*user));

@@ -146,7 +146,9 @@ pub(super) fn exit_code(error: &anyhow::Error) -> u8 {
         (_, Some(MachineError::Usage(_)), _) => USAGE,
         (_, Some(MachineError::NotFound(_)), _) | (.., Some(JobError::NotFound(_))) => NOT_FOUND,
         (_, Some(MachineError::Conflict(_)), _) | (.., Some(JobError::Conflict(_))) => CONFLICT,
-        (_, Some(MachineError::TimedOut(_)), _) => UNAVAILABLE,
+        (_, Some(MachineError::TimedOut(_)), _) | (.., Some(JobError::OutcomeUnknown(_))) => {
+            UNAVAILABLE
+        }
         _ => failed_call(error).map_or(FAILURE, |(error, _)| client_exit_code(error)),
     }
 }

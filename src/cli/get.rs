@@ -1,44 +1,168 @@
-//! `portwarden get`: shows one allocation with all its details.
+//! `portwarden get`: shows one allocation, job or array with all its details.
+//!
+//! The command, the directory and the log of a job are only in its owner's files. Others see what the cluster has.
 
+use std::ffi::OsString;
+
+use itertools::Itertools as _;
+use portwarden_client::Client;
+use portwarden_jobs::{State, Status, Submission};
+use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
+use serde_json::{Value, json};
 
 use super::error::not_found;
 use super::globals::Globals;
 use super::layout::Kind::Wide;
+use super::names::{self, InCluster, User};
 use super::output::Format;
-use super::queue::{self, Named};
-use super::{account, output, parse};
+use super::{account, jobs, output, parse, queue};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
-  portwarden get qwen-0
   portwarden get qwen-0 -o json
+  portwarden get sweep                  # an array of yours
+  portwarden get bob/train
 
-If the allocation was reclaimed or released by force a short time ago, the error
+Your own submitted jobs and arrays are shown in any state, with their command,
+directory, log and next step. Those of other users are shown while they are in
+the queue or run. You can leave out the user if only one has the name.
+
+If an allocation was reclaimed or released by force a short time ago, the error
 contains the reason (exit code 3), and `portwarden history` shows the time. For
-a request that still waits, the error contains its place in the queue (also 3).")]
+a waiting request that is no submitted job, the error contains its place in the
+queue (also 3). Exit code 4: several users have the name.")]
 pub struct Args {
-    /// Name of the instance
+    /// Name of the instance, job or array
     #[arg(value_parser = parse::name::<InstanceName>)]
     name: String,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
+pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let name = account::resolve(&client, &args.name).await?;
-    let allocation = match queue::look_up(&client, &name).await? {
-        Named::Granted(allocation) => *allocation,
-        Named::Waiting(request) => return Err(not_found(request.to_string())),
+    let user = User::of(&globals, &client).await?;
+    let found = find(&client, &user, &name).await;
+    let Ok(submission) = account::find_jobs(&name) else {
+        let found = match found? {
+            found if found.is_empty() => find_of_other_user(&client, &user, &name).await?,
+            found => found,
+        };
+        return print_public(&found, &globals);
     };
-    let has_uid = globals.verbose || globals.output == Format::Wide;
-    output::print(globals.output, &output::Allocation(&allocation), || text(&allocation, has_uid))
+    // The files show a job also while the cluster is unavailable.
+    let found = found.unwrap_or_else(|error| {
+        output::note(&format!("showing only the files of the job: {error}"));
+        InCluster::default()
+    });
+    let held = found.held.iter().find(|held| submission.owns(held.job()));
+    if submission.is_active() || held.is_some() || found.is_empty() {
+        let name = account::qualify(&name);
+        return print_own(&name, submission, held.filter(|held| held.name == name), &globals).await;
+    }
+    print_public(&found, &globals)
 }
 
-/// Shows the columns of `list -o wide` and further details, each on a line. The uid is optional, because that of
-/// `portwarden run` is a long series of raw numbers.
-fn text(allocation: &v1::Allocation, has_uid: bool) -> String {
+async fn find(client: &Client, user: &User, name: &str) -> anyhow::Result<InCluster> {
+    let own = user.own(name);
+    for name in [&own, name].into_iter().dedup() {
+        let found = InCluster::instance(client, name).await?;
+        if !found.is_empty() {
+            return Ok(found);
+        }
+    }
+    Ok(InCluster::find(client, &own).await?)
+}
+
+async fn find_of_other_user(client: &Client, user: &User, name: &str) -> anyhow::Result<InCluster> {
+    let mut all = InCluster::of_all_users(client, name).await?;
+    match all.len() {
+        0 => Err(names::explain_absence(client, user, name).await),
+        1 => Ok(all.remove(0)),
+        _ => Err(names::ambiguous(name, all.iter().map(|found| &found.name))),
+    }
+}
+
+fn print_public(
+    InCluster { name, waiting, held }: &InCluster,
+    globals: &Globals,
+) -> anyhow::Result<()> {
+    let format = globals.output;
+    if let Some(held) = held.iter().find(|held| held.name == *name) {
+        return output::print(format, &output::Allocation(held), || text(held, globals));
+    }
+    if let Some(request) = waiting.iter().find(|request| request.job().is_none()) {
+        return Err(not_found(request.to_string()));
+    }
+    let json = json!({
+        "name": name,
+        "allocations": held.iter().map(output::Allocation).collect_vec(),
+        "waiting": waiting.iter().map(queue::Request).collect_vec(),
+    });
+    output::print(format, &json, || {
+        let granted = (!held.is_empty()).then(|| output::allocations(held).render(format));
+        let queued =
+            (!waiting.is_empty()).then(|| queue::table(&queue::rows(waiting)).render(format));
+        granted.into_iter().chain(queued).join("\n\n")
+    })
+}
+
+/// Prints a job or an array of this user. The JSON of a job with an allocation has all fields of that allocation.
+async fn print_own(
+    name: &str,
+    mut submission: Submission,
+    held: Option<&v1::Allocation>,
+    globals: &Globals,
+) -> anyhow::Result<()> {
+    log_to_stderr("warn", LogFormat::Plain)?;
+    let jobs = jobs::statuses(std::slice::from_mut(&mut submission), globals).await?.remove(0);
+    let spec = &submission.spec;
+    let (mut json, command) = match &jobs[..] {
+        [job] if job.name == name => (json!(job), spec.job_of(submission.indexes()[0]).command),
+        _ => (json!({ "name": name, "jobs": jobs }), spec.job.command.clone()),
+    };
+    let next_step = most_urgent(&jobs).next_step(name);
+    json["command"] = command.iter().map(|word| word.to_string_lossy()).collect();
+    json["directory"] = json!(spec.directory);
+    json["next_step"] = json!(next_step);
+    if let (Value::Object(fields), Value::Object(more)) =
+        (&mut json, json!(held.map(output::Allocation)))
+    {
+        fields.extend(more);
+    }
+    output::print(globals.output, &json, || {
+        let gpus =
+            spec.claim().gpus.as_ref().map_or(0, |it| it.indexes.len().max(it.count as usize));
+        let job = jobs::table(&[&jobs[..]])
+            .column(Wide, "GPUS PER JOB", |_| output::unless_zero(gpus as u64))
+            .column(Wide, "COMMAND", |_| command.iter().map(quoted).join(" "))
+            .column(Wide, "DIRECTORY", |_| spec.directory.display())
+            .column(Wide, "NEXT STEP", |_| &next_step)
+            .describe(Format::Wide);
+        [job].into_iter().chain(held.map(|held| text(held, globals))).join("\n\n")
+    })
+}
+
+/// The job that decides the next step of its array.
+fn most_urgent(jobs: &[Status]) -> &Status {
+    let states =
+        [State::Failed, State::Interrupted, State::Running, State::Waiting, State::Stopped];
+    states.iter().find_map(|state| jobs.iter().find(|job| job.state == *state)).unwrap_or(&jobs[0])
+}
+
+/// Quotes a word for a shell, if that is necessary.
+fn quoted(word: &OsString) -> String {
+    let word = word.to_string_lossy();
+    let is_plain =
+        !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "-_./:={}".contains(c));
+    if is_plain { word.into() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+/// Shows the columns of `list -o wide` and further details, each on a line.
+fn text(allocation: &v1::Allocation, globals: &Globals) -> String {
+    let has_uid = globals.verbose || globals.output == Format::Wide;
     let deadline = |a: &v1::Allocation| match (a.phase(), a.confirm_within_ms) {
+        _ if a.uncollected => String::new(),
         (v1::Phase::Reserved, ms @ 1..) => format!("{} of its last change", output::duration(ms)),
         _ => String::new(),
     };
@@ -50,6 +174,7 @@ fn text(allocation: &v1::Allocation, has_uid: bool) -> String {
         .column(Wide, "CONFIRM WITHIN", deadline)
         .column(Wide, "HANDLE", |a| a.handle().map(ToString::to_string).unwrap_or_default())
         .column(Wide, "REPLACED PORTS", |a| output::unless_zero(a.swaps.into()))
+        .column(Wide, "ACCESS", |a| portwarden_run::tunnel_advice(a).unwrap_or_default())
         .column(Wide, "UID", |a| if has_uid { a.uid.as_str() } else { "" })
         .describe(Format::Wide)
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME};
+use portwarden_jobs::Connection;
 use portwarden_machine::agent::worker_of_host;
 use portwarden_machine::client_config::ClientConfig;
 use portwarden_machine::paths;
@@ -100,6 +101,11 @@ impl Globals {
 
     /// Reads `client.toml`, and decides whether to use the socket of `portwarden up`.
     pub fn config(&self) -> anyhow::Result<ClientConfig> {
+        let config = self.config_with_socket()?;
+        Ok(config.without_socket().filter(|_| config.is_socket_down()).unwrap_or(config))
+    }
+
+    fn config_with_socket(&self) -> anyhow::Result<ClientConfig> {
         let mut config = ClientConfig::load(self.client_config.as_deref())?;
         // Any user can create a socket at the paths that `find_socket` tries, and would receive the access token. So
         // only a command without any settings searches for one.
@@ -109,7 +115,7 @@ impl Globals {
             let link = config.socket.as_deref().map(paths::worker_link);
             config.worker = link.and_then(|link| link.read_link().ok()?.to_str().map(Into::into));
         }
-        Ok(config.without_socket().filter(|_| config.is_socket_down()).unwrap_or(config))
+        Ok(config)
     }
 
     pub fn or(mut self, config: ClientConfig) -> Globals {
@@ -289,20 +295,37 @@ impl Globals {
         Ok(self.config()?.worker.unwrap_or_else(worker_of_host))
     }
 
-    /// The flags with which another process reaches the same cluster, from any directory.
-    pub fn connection_flags(&self) -> std::io::Result<Vec<String>> {
-        let mut flags: Vec<_> =
-            self.endpoints.iter().map(|it| format!("--endpoints={it}")).collect();
-        if self.only_endpoints {
-            flags.push("--only-endpoints".into());
+    /// The settings with which another process reaches the same cluster, from any directory.
+    pub fn connection(&self) -> std::io::Result<Connection> {
+        let absolute = |file: &Option<PathBuf>| file.as_ref().map(std::path::absolute).transpose();
+        Ok(Connection {
+            endpoints: self.endpoints.clone(),
+            only_endpoints: self.only_endpoints,
+            ca: absolute(&self.ca)?,
+            cert: absolute(&self.cert)?,
+            key: absolute(&self.key)?,
+            token_file: absolute(&self.token_file)?,
+            client_config: absolute(&self.client_config)?,
+        })
+    }
+
+    /// Applies the settings of [`Globals::connection`] as if they were flags.
+    pub fn with_connection(self, stored: Connection) -> Globals {
+        Globals {
+            endpoints: if stored.endpoints.is_empty() { self.endpoints } else { stored.endpoints },
+            only_endpoints: stored.only_endpoints || self.only_endpoints,
+            ca: stored.ca.or(self.ca),
+            cert: stored.cert.or(self.cert),
+            key: stored.key.or(self.key),
+            token_file: stored.token_file.or(self.token_file),
+            client_config: stored.client_config.or(self.client_config),
+            ..self
         }
-        let files = [&self.ca, &self.cert, &self.key, &self.token_file, &self.client_config];
-        for (flag, file) in ["ca", "cert", "key", "token-file", "client-config"].iter().zip(files) {
-            if let Some(file) = file {
-                flags.push(format!("--{flag}={}", std::path::absolute(file)?.display()));
-            }
-        }
-        Ok(flags)
+    }
+
+    /// Whether the caller is a Unix user. An administrator counts as one also while the socket is down.
+    pub fn is_unix_user(&self) -> anyhow::Result<bool> {
+        Ok(self.token_file.is_none() && self.clone().or(self.config_with_socket()?).uses_socket())
     }
 
     fn uses_socket(&self) -> bool {

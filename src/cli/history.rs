@@ -5,20 +5,23 @@ use std::num::NonZero;
 use itertools::Itertools as _;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Timestamp, civil};
+use portwarden_client::Client;
 use portwarden_host::wall_clock_ms;
 use portwarden_proto::v1;
 use portwarden_proto::v1::sum_history_request::Group;
 use portwarden_table::{InstanceName, WorkerName};
 
-use super::account;
 use super::error::usage;
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name, Remark, Wide};
 use super::layout::Table;
+use super::names::{User, ambiguous};
 use super::output::{self, Format, json_objects, non_empty};
 use super::parse;
 
 const DEFAULT_PERIOD_MS: u64 = 24 * 3600 * 1000;
+/// The number of records in which the command looks for the users of a bare name.
+const SEARCHED_RECORDS: usize = 100_000;
 const HOUR_MS: f64 = 3_600_000.0;
 
 #[derive(Debug, clap::Args)]
@@ -134,11 +137,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     };
     let client = globals.client()?;
     let format = globals.output;
-    if !filter.name.is_empty() {
-        let own = v1::HistoryFilter { name: account::qualify(&filter.name), ..filter.clone() };
-        if client.history(own.clone(), 1).await.is_ok_and(|found| !found.items.is_empty()) {
-            filter = own;
-        }
+    if !filter.name.is_empty() && !filter.name.contains('/') {
+        filter.name = full_name(&client, &User::of(&globals, &client).await?, &filter).await?;
     }
     let (is_empty, gaps) = match args.sum {
         Some(group) => {
@@ -165,6 +165,27 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         (false, true) => {}
     }
     Ok(())
+}
+
+/// Returns the name that a bare one stands for: that of this user, that of a scheduler, or that of the only user who has it.
+async fn full_name(
+    client: &Client,
+    user: &User,
+    filter: &v1::HistoryFilter,
+) -> anyhow::Result<String> {
+    let bare = &filter.name;
+    for name in [user.own(bare), bare.clone()] {
+        let exact = v1::HistoryFilter { name: name.clone(), ..filter.clone() };
+        if !client.history(exact, 1).await?.items.is_empty() {
+            return Ok(name);
+        }
+    }
+    let any = v1::HistoryFilter { any_prefix: true, ..filter.clone() };
+    let records = client.history(any, SEARCHED_RECORDS).await?.items;
+    match records.iter().map(|record| &record.name).sorted().dedup().at_most_one() {
+        Ok(name) => Ok(name.unwrap_or(bare).clone()),
+        Err(names) => Err(ambiguous(bare, names)),
+    }
 }
 
 fn gap_text(gap: &v1::HistoryGap) -> String {

@@ -5,17 +5,21 @@
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_enforce::{USER_LABEL, is_enforced};
+use portwarden_enforce::is_enforced;
 use portwarden_proto::v1;
 use portwarden_run as run;
 use portwarden_table::InstanceName;
 
 use super::allocate::ClaimFlags;
-use super::error::conflict;
+use super::error::exit_with;
 use super::globals::Globals;
-use super::queue::{self, RankFlags};
-use super::run::generated_name;
+use super::names::User;
+use super::queue::RankFlags;
+use super::run::{generated_name, start_log, to_exit_code};
 use super::{output, parse};
+
+/// The request of a killed command leaves the queue after this time.
+const WAITING_LEASE_TTL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -31,8 +35,8 @@ returns. To set them in your shell:
   eval \"$(portwarden hold --gpus 1 --time 2h)\"
 
 A hold ends after --time or `portwarden stop`, as soon as the worker's agent
-sees that its GPUs are unused. Nothing signals the programs that you have
-started yourself.
+sees that its GPUs are unused. Under `up --enforce`, your processes that still
+compute on them are killed after the grace of your quota (default 5m).
 
 If you already have a hold with this --name, the command prints it unchanged.
 `portwarden run NAME` runs a program in your hold of that name, so a service
@@ -52,28 +56,18 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
+    start_log(&Default::default())?;
     globals.wait_for_up(args.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
-    let client = globals.client()?;
+    let client = globals.patient_client()?;
     let name = args.name.unwrap_or_else(|| generated_name("hold".as_ref()));
-    let claim = args.claim.or_worker(|| globals.own_worker())?.claim(name.clone())?;
-    let mut claim = v1::Claim { program: "hold".into(), holder: Some(v1::Holder::HOLD), ..claim };
-    // The caller may have a token in place of a Unix account, and a hold has no process that shows its user.
-    if matches!(&claim.placement, Some(v1::claim::Placement::Worker(it)) if is_enforced(it)?) {
-        claim.labels.entry(USER_LABEL.into()).or_insert(nix::unistd::getuid().to_string());
-    }
-    let mut held = match run::find_hold(&client, &claim).await {
-        Ok(Some(held)) => held,
-        Ok(None) => {
-            let request = args.rank.request(vec![claim]);
-            queue::wait_for_grant(&client, request, args.wait).await?.pop().unwrap_or_default()
-        }
-        Err(run::RunError::Call(error)) => return Err(error.into()),
-        Err(error) => return Err(conflict(error.to_string())),
+    let full_name = User::of(&globals, &client).await?.name_for_claim(&name);
+    let claim = args.claim.or_worker(|| globals.own_worker())?.claim(full_name)?;
+    let claim = v1::Claim { program: "hold".into(), ..claim };
+    let held = match run::hold(&client, args.rank.grant(claim, args.wait, WAITING_LEASE_TTL)).await
+    {
+        Ok(held) => held,
+        Err(error) => return exit_with(to_exit_code(error)?),
     };
-    // A grant from the queue needs a confirmation, so that the grant of a dead client expires.
-    if held.phase() == v1::Phase::Reserved {
-        held = client.confirm(&held).await?.allocation.unwrap_or_default();
-    }
     let variables = run::variables_of_hold(&client, &held).await;
     output::print(globals.output, &output::Allocation(&held), || {
         let quoted = |value: &str| value.replace('\'', r"'\''");
@@ -83,5 +77,16 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let summary = run::summary(&held);
     let time = time.unwrap_or_default();
     output::note(&format!("holding {summary}{time}; `portwarden stop {name}` ends it"));
+    let when = match held.worker == globals.own_worker()? {
+        _ if held.gpus.is_empty() => None,
+        _ if is_enforced(&held.worker)? => Some("this machine enforces grants"),
+        true => None,
+        false => Some("if that worker enforces grants"),
+    };
+    if let Some(when) = when {
+        output::note(&format!(
+            "{when}: once the hold and its grace are over, your processes on its GPUs are killed"
+        ));
+    }
     Ok(())
 }

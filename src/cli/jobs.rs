@@ -3,11 +3,10 @@
 mod internal;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_jobs::{
-    State, Status, Submission, View, free_elsewhere, read_held, read_queue, resume,
-};
+use portwarden_jobs::{State, Status, Submission, Update, View, free_elsewhere, resume};
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 
 use super::globals::Globals;
@@ -22,13 +21,16 @@ const RETRIED: [&str; 3] = ["failed", "interrupted", "stopped"];
 #[command(after_long_help = "Examples:
   portwarden jobs
   portwarden jobs sweep                 # one row for each job of the array
-  portwarden jobs sweep --retry
+  portwarden jobs sweep --retry --time 8h
   portwarden jobs -o wide               # also the log files
 
 A job is waiting, running, succeeded, failed, stopped, or interrupted by a
-reboot or a preemption. `running?` means that its machine has lost contact. TIME
-of an array is that of its longest job. Jobs and their output are kept for 30
-days after their end. `portwarden queue` and `list` show the jobs of all users.
+reboot, a preemption or an eviction. `running?` means that its machine has lost
+contact. For an array, GPUS is the number in use, and TIME is that of its
+longest job. Jobs and their output are kept for 30 days after their end.
+
+`portwarden get NAME` has the details of one job. `portwarden queue` and `list`
+show the jobs of all users.
 
 On the machine of `submit`, the command also resumes the jobs after a reboot.")]
 pub struct Args {
@@ -40,9 +42,22 @@ pub struct Args {
     #[arg(num_args = 0.., require_equals = true, default_missing_values = &RETRIED[..2])]
     #[arg(value_parser = parse::choice(RETRIED, [State::Failed, State::Interrupted, State::Stopped]))]
     retry: Vec<State>,
+    /// With --retry: new time limit, such as 8h (1s to 3650d)
+    #[arg(long, value_name = "DURATION", requires = "retry", value_parser = parse::time)]
+    time: Option<Duration>,
+    /// With --retry: new priority, -1000 to 1000
+    #[arg(long, value_name = "N", requires = "retry", allow_negative_numbers = true, value_parser = parse::priority)]
+    priority: Option<i32>,
     /// Run a background process of the jobs; only portwarden itself passes this flag
     #[arg(long, num_args = 2, value_names = ["ROLE", "FILE"], help_heading = "Advanced")]
     internal: Vec<PathBuf>,
+}
+
+impl Args {
+    /// Whether this process is the scheduler, which needs a runtime with a single thread.
+    pub fn is_scheduler(&self) -> bool {
+        self.internal.first().is_some_and(|role| role.as_os_str() == internal::SCHEDULE)
+    }
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
@@ -51,7 +66,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     }
     log_to_stderr("warn", LogFormat::Plain)?;
     let store = account::store()?;
-    let here = globals.own_worker()?;
     let named = args.names.iter().map(|name| account::find_jobs(name));
     let mut submissions =
         if args.names.is_empty() { store.list()? } else { named.try_collect()? };
@@ -61,55 +75,79 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         if args.names.is_empty() {
             submission.refresh()?;
         }
-        if submission.spec.origin == here {
-            submission.reap(&submission.spec.local.clone())?;
-        }
         if !args.retry.is_empty() {
-            let count = submission.retry(&args.retry, &here)?;
-            let name = &submission.spec.claim.name;
-            let states = args.retry.iter().join(",");
-            output::note(&format!(
-                "jobs of {name} that wait again after --retry={states}: {count}"
-            ));
+            retry(submission, &args, &globals).await?;
             store.notify()?;
         }
     }
-    resume(&store, &submissions, &here, account::name());
-    let mut view = View { here, ..View::default() };
-    if submissions.iter().any(Submission::is_active) {
-        let read = read_cluster(&mut view, &submissions, &globals).await;
-        if let Err(error) = read {
-            output::note(&format!("cannot read the cluster: {error}"));
-        }
-    }
-    let mut jobs = Vec::new();
-    for it in &mut submissions {
-        // Otherwise a job that has just ended would seem to have lost its allocation.
-        it.refresh_jobs(&it.indexes())?;
-        jobs.push(it.jobs.keys().map(|index| view.status(it, *index)).collect_vec());
-    }
+    let jobs = statuses(&mut submissions, &globals).await?;
     let per_row = if args.names.is_empty() || !args.retry.is_empty() { usize::MAX } else { 1 };
     let rows = jobs.iter().flat_map(|jobs| jobs.chunks(per_row)).collect_vec();
     let json = jobs.iter().flatten().collect_vec();
     output::print(globals.output, &json, || table(&rows).render(globals.output))
 }
 
+async fn retry(submission: &mut Submission, args: &Args, globals: &Globals) -> anyhow::Result<()> {
+    let update = Update { priority: args.priority, time_ms: args.time.map(parse::ms) };
+    if args.priority.is_some() || args.time.is_some() {
+        submission.check_terms(&globals.client()?, submission.indexes()[0], update).await?;
+    }
+    let count = submission.retry(&args.retry, update, &globals.own_worker()?)?;
+    let name = &submission.spec.claim().name;
+    let states = args.retry.iter().join(",");
+    output::note(&format!("jobs of {name} that wait again after --retry={states}: {count}"));
+    Ok(())
+}
+
+/// Resumes the submissions of this machine, and returns the jobs of each submission. A full disk and an outage of the cluster
+/// cause only a note.
+pub(super) async fn statuses(
+    submissions: &mut [Submission],
+    globals: &Globals,
+) -> anyhow::Result<Vec<Vec<Status>>> {
+    let store = account::store()?;
+    let mut view = View { here: globals.own_worker()?, ..View::default() };
+    if !submissions.is_empty()
+        && let Err(error) = store.check_writable()
+    {
+        output::note(&format!("{error}; no job starts until that works"));
+        view.disk_error = Some(error.to_string());
+    }
+    for submission in submissions.iter_mut().filter(|it| it.spec.origin == view.here) {
+        if let Err(error) = submission.reap(&submission.spec.local.clone()) {
+            output::note(&format!("cannot record the end of a job: {error}"));
+        }
+    }
+    resume(&store, submissions, &view.here, account::name());
+    if submissions.iter().any(Submission::is_active)
+        && let Err(error) = read_cluster(&mut view, submissions, globals).await
+    {
+        output::note(&format!("cannot read the cluster: {error}"));
+    }
+    let mut jobs = Vec::new();
+    for it in submissions {
+        // Otherwise a job that has just ended would seem to have lost its allocation.
+        it.refresh_jobs(&it.indexes())?;
+        jobs.push(it.jobs.keys().map(|index| view.status(it, *index)).collect_vec());
+    }
+    Ok(jobs)
+}
+
 /// Reads the user's requests and allocations, and mentions free GPUs on other machines.
 async fn read_cluster(view: &mut View, of: &[Submission], globals: &Globals) -> anyhow::Result<()> {
     let client = globals.client()?.with_timeout(globals.optional_timeout());
-    view.queue = read_queue(&client, &account::prefix()).await?;
+    view.read_cluster(&client, &account::prefix()).await?;
     let is_queued = |name| view.queue.contains_key::<String>(&name);
     if let Some(first) = of.iter().find(|it| it.names_in(State::Waiting).any(is_queued))
-        && let Some(hint) = free_elsewhere(&client, &first.spec.claim).await
+        && let Some(hint) = free_elsewhere(&client, first.spec.claim()).await
     {
         output::note(&hint);
     }
-    view.held = read_held(&client, &account::prefix()).await?;
     Ok(())
 }
 
 /// A row has one job, or all jobs of an array.
-fn table<'a>(rows: &'a [&'a [Status]]) -> Table<'a, &'a [Status]> {
+pub(super) fn table<'a>(rows: &'a [&'a [Status]]) -> Table<'a, &'a [Status]> {
     let states = |jobs: &&[Status]| {
         let counts = jobs.iter().map(|job| (job.state, job.stale)).sorted().dedup_with_count();
         let text = |(count, (state, stale))| {
@@ -121,6 +159,13 @@ fn table<'a>(rows: &'a [&'a [Status]]) -> Table<'a, &'a [Status]> {
     let time = |jobs: &[Status]| jobs.iter().filter_map(|job| job.elapsed_ms).max();
     let code = |jobs: &[Status]| jobs.iter().filter_map(|job| job.exit_code).max();
     let workers = |jobs: &&[Status]| jobs.iter().flat_map(|it| &it.worker).unique().join(",");
+    let gpus = |jobs: &&[Status]| match jobs {
+        [job] => output::gpus_text(&job.gpus),
+        _ => {
+            let running = jobs.iter().filter(|job| job.state == State::Running);
+            output::unless_zero(running.map(|job| job.gpus.len() as u64).sum())
+        }
+    };
     let reason = |jobs: &&[Status]| {
         let explained = jobs.iter().filter(|job| job.reason.is_some());
         explained.min_by_key(|job| job.state).and_then(|job| job.reason.clone()).unwrap_or_default()
@@ -131,6 +176,7 @@ fn table<'a>(rows: &'a [&'a [Status]]) -> Table<'a, &'a [Status]> {
         })
         .column(Fixed, "STATE", states)
         .column(Elastic, "WORKER", workers)
+        .column(Optional, "GPUS", gpus)
         .column(Optional, "EXIT", |jobs| {
             code(jobs).map(|code| code.to_string()).unwrap_or_default()
         })

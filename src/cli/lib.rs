@@ -31,7 +31,6 @@ mod account;
 mod adopt;
 mod agent;
 mod allocate;
-mod anywhere;
 mod attach;
 mod bench;
 mod certs;
@@ -59,6 +58,7 @@ mod list;
 mod logs;
 mod man;
 mod member;
+mod names;
 mod output;
 mod parse;
 mod question;
@@ -264,11 +264,14 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(code) => return code,
     };
-    let runtime = match cli.command {
+    let runtime = match &cli.command {
         // These subcommands run nodes or generate load, so they need all cores.
         Command::Everyday(Everyday::Up(_))
         | Command::Operator(Operator::Serve(_))
         | Command::Trial(_) => runtime::build(),
+        Command::Everyday(Everyday::Jobs(args)) if args.is_scheduler() => {
+            tokio::runtime::Builder::new_current_thread().enable_all().build()
+        }
         // The one worker thread of a client renews leases even while the main thread blocks, for example on a stderr
         // that nobody reads.
         _ => tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build(),

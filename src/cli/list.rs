@@ -1,5 +1,7 @@
 //! `portwarden list`: lists allocations. `release`, `stop` and `update` use the same selection.
 
+use std::collections::BTreeSet;
+
 use portwarden_client::{Client, Result};
 use portwarden_proto::v1;
 use portwarden_proto::v1::Phase::{Bound, Lingering, Reserved};
@@ -90,8 +92,18 @@ impl Selection {
         Ok(found.into_iter().filter(|held| held.token != 0).collect())
     }
 
-    pub fn with_prefix(prefix: String) -> Selection {
-        Selection { prefix: Some(prefix), ..Selection::default() }
+    /// The arrays of these selected jobs whose later jobs the selection would have too.
+    pub fn whole_arrays(
+        &self,
+        waiting: &[v1::WaitingRequest],
+        held: &[v1::Allocation],
+    ) -> BTreeSet<String> {
+        // The next job may get another worker or port. A selected request names the worker, as all of its array do.
+        let is_by_grant = self.worker.is_some() || self.phase.is_some() || self.port.is_some();
+        let granted = held.iter().filter(|_| !is_by_grant).filter_map(v1::Allocation::array);
+        let arrays = waiting.iter().filter_map(v1::WaitingRequest::array).chain(granted);
+        let prefix = self.prefix.as_deref().unwrap_or_default();
+        arrays.filter(|array| format!("{array}-").starts_with(prefix)).map(String::from).collect()
     }
 
     /// Whether the selection would have the request of a job that is not in the queue.

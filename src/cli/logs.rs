@@ -15,7 +15,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
-  portwarden logs sweep-7 --follow
+  portwarden logs sweep-7 --tail 20 --follow
   portwarden logs sweep                 # all jobs of the array, in order
 
 The output has both stdout and stderr. `portwarden jobs NAME -o wide` shows its
@@ -30,6 +30,9 @@ pub struct Args {
     /// Print until the job ends, and exit with its code
     #[arg(short, long)]
     follow: bool,
+    /// Begin with the last N lines of each job
+    #[arg(short = 'n', long, value_name = "N")]
+    tail: Option<u64>,
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
@@ -45,7 +48,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         if submission.jobs.len() > 1 {
             output::emit(&format!("==> {} <==\n", submission.spec.name_of(index)))?;
         }
-        match print(&mut submission, index, args.follow).await {
+        match print(&mut submission, index, &args).await {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
             printed => printed?,
         }
@@ -56,8 +59,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     exit_with(code)
 }
 
-async fn print(submission: &mut Submission, index: u32, follow: bool) -> io::Result<()> {
-    let (mut offset, mut reported) = (0, None);
+async fn print(
+    submission: &mut Submission,
+    index: u32,
+    &Args { follow, tail, .. }: &Args,
+) -> io::Result<()> {
+    let mut offset = tail.map_or(Ok(0), |lines| submission.tail_of_log(index, lines))?;
+    let mut reported = None;
     loop {
         offset += submission.copy_log(index, offset, &mut io::stdout())?;
         io::stdout().flush()?;

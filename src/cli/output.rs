@@ -265,6 +265,7 @@ pub fn allocations<'a>(
 /// Describes how an allocation differs from one whose program simply runs.
 fn allocation_note(a: &v1::Allocation) -> String {
     let phase = match a.phase() {
+        _ if a.uncollected => Some("not started yet".into()),
         v1::Phase::Reserved => Some("not confirmed".into()),
         v1::Phase::Lingering => Some(format!("lingers: {}", a.reason)),
         v1::Phase::Bound | v1::Phase::Unspecified => None,
@@ -510,7 +511,11 @@ pub fn members_table(members: &[v1::Member], format: Format) -> String {
         "unreachable" => String::new(),
         _ => n.to_string(),
     };
-    let replacement = |ms| format!("replaced in {}", duration(ms));
+    let has_spare = members.iter().any(|m| m.spare && !m.pending && m.state != "unreachable");
+    let replacement = |ms| match has_spare {
+        true => format!("replaced in {}", duration(ms)),
+        false => "no spare can replace it".into(),
+    };
     Table::of(members)
         .column(Name, "ID", |m| m.id)
         .column(Elastic, "NAME", |m| &m.name)

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use portwarden_client::{Client, ClientError, Keeper, WaitError};
-use portwarden_jobs::array_of;
 use portwarden_machine::service::stop_signals;
+use portwarden_proto::v1::stop_request::Kind;
 use portwarden_proto::{Precondition, v1};
-use portwarden_run::report_places;
+use portwarden_run::{GrantSpec, report_places};
 use portwarden_table::WorkerName;
 use tokio::time::Instant;
 use tonic::Code;
@@ -20,7 +20,7 @@ use super::output::{self, json_objects};
 use super::parse;
 
 /// The exit code that a shell shows after Ctrl-C.
-pub(super) const INTERRUPTED: u8 = 130;
+const INTERRUPTED: u8 = 130;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -66,6 +66,16 @@ pub(super) struct RankFlags {
 }
 
 impl RankFlags {
+    pub fn grant(
+        &self,
+        claim: v1::Claim,
+        wait: Option<Duration>,
+        lease_ttl: Duration,
+    ) -> GrantSpec {
+        let v1::AllocateRequest { priority, preemptible, time_ms, .. } = self.request(Vec::new());
+        GrantSpec { claim, priority, preemptible, time_ms, wait, lease_ttl }
+    }
+
     pub fn request(&self, claims: Vec<v1::Claim>) -> v1::AllocateRequest {
         let &RankFlags { time, priority, preemptible } = self;
         let time_ms = time.map_or(0, parse::ms);
@@ -102,7 +112,7 @@ pub(super) fn rows(requests: &[v1::WaitingRequest]) -> Vec<v1::WaitingRequest> {
     let mut rows = Vec::<v1::WaitingRequest>::new();
     let mut arrays = BTreeMap::new();
     for request in requests {
-        let array = array_of(request.name(), &request.uid);
+        let array = request.array();
         let row = array.map(|array| *arrays.entry((array, request.lease)).or_insert(rows.len()));
         match row.and_then(|row| rows.get_mut(row)) {
             Some(row) => row.names.extend_from_slice(&request.names),
@@ -113,7 +123,7 @@ pub(super) fn rows(requests: &[v1::WaitingRequest]) -> Vec<v1::WaitingRequest> {
 }
 
 pub(super) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingRequest> {
-    let name = |r: &v1::WaitingRequest| match (r.names.len(), array_of(r.name(), &r.uid)) {
+    let name = |r: &v1::WaitingRequest| match (r.names.len(), r.array()) {
         (0 | 1, _) => r.name().to_string(),
         (count, Some(array)) => format!("{array} ({count} jobs)"),
         (count, None) => format!("{} (+{})", r.name(), count - 1),
@@ -187,16 +197,20 @@ pub(super) async fn look_up(client: &Client, name: &str) -> Result<Named, Client
 }
 
 /// Takes requests out of the queue. Returns the names of the removed ones, and the allocations of those that were
-/// granted before they could be removed.
+/// granted before they could be removed. `kind_for` takes the array of a request.
 pub(super) async fn remove(
     client: &Client,
     requests: &[v1::WaitingRequest],
     reason: &str,
+    kind_for: impl Fn(Option<&str>) -> Kind,
 ) -> Result<(Vec<String>, Vec<v1::Allocation>), ClientError> {
     let (mut removed, mut granted) = (Vec::new(), Vec::new());
     // Remove the requests from the back. If the first one left first, the next would be granted its reserved GPUs.
     for request in requests.iter().rev() {
-        match client.stop(request.name(), request.ticket, reason).await {
+        match client
+            .stop_as(kind_for(request.array()), request.name(), request.ticket, reason)
+            .await
+        {
             Ok(_) => removed.extend(request.names.iter().cloned()),
             Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => {
                 granted.extend(allocations_of(client, request).await?);

@@ -18,9 +18,10 @@ use serde::Serialize;
 use super::error::fenced_by;
 use super::globals::Globals;
 use super::list::{self, SELECTION, Selection};
+use super::names::{User, find_to_change};
 use super::output::{Format, json_objects};
 use super::targets::Found;
-use super::{account, output, parse};
+use super::{output, parse};
 
 /// Number of release requests in flight at the same time.
 const RELEASES_AT_ONCE_MAX: usize = 32;
@@ -79,7 +80,7 @@ pub struct Args {
     #[arg(long, conflicts_with = "name")]
     dry_run: bool,
     /// Do not ask before releasing a selection
-    #[arg(long, conflicts_with = "name")]
+    #[arg(long)]
     yes: bool,
     #[command(flatten, next_help_heading = "Selection")]
     selection: Selection,
@@ -100,7 +101,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         return release_selected(&client, args, globals.output).await;
     };
     // A token belongs to exactly the name with which it was granted.
-    let name = if args.token.is_some() { name } else { account::resolve(&client, &name).await? };
+    let name = match args.token {
+        Some(_) => name,
+        None => find_to_change(&client, &User::of(&globals, &client).await?, &name).await?.name,
+    };
     let force = Authority::Force(v1::Force { reason: args.reason });
     let request = request(&name, args.token.map_or(force, Authority::Token), args.now);
     let response = match args.token {

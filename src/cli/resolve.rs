@@ -12,16 +12,19 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Filter, Follow};
+use portwarden_identity::is_user_name;
 use portwarden_machine::service::stop_signals;
 use portwarden_proto::v1;
 use portwarden_table::{InstanceName, PortName, Revision};
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
 
 use self::template::Template;
 use super::error::{not_found, timed_out};
 use super::globals::Globals;
+use super::names::{InCluster, User};
 use super::queue::{self, Named};
 use super::{account, output, parse};
 
@@ -42,8 +45,9 @@ const RESTORE_GRACE: Duration = Duration::from_secs(60);
     -- nginx -s reload
 
 The command prints HOST:PORT of each instance that is BOUND and was not asked
-to stop, in order of name. Every user can take any free name and set any label,
-so use --owner on a shared cluster.
+to stop, in order of name. A NAME such as web means your own instance, or that
+of a scheduler. That of another user is bob/web. Every user can set any label,
+so use --owner with --selector on a shared cluster.
 
 It leaves out private instances, and ports that listen only on loopback while
 the worker has another address. This is no health check: a program that hangs
@@ -93,7 +97,7 @@ struct Instance {
 }
 
 // The flags that select the instances and their port.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 struct Query {
     /// Name of the instance
     #[arg(
@@ -111,9 +115,34 @@ struct Query {
     /// Name of the port; instances without it are left out [default: the first port]
     #[arg(long, value_name = "NAME", value_parser = parse::name::<PortName>)]
     port: Option<String>,
+    /// The Unix user who asks for a bare name. Other ordinary users could allocate that name to take its traffic.
+    #[arg(skip)]
+    asked_by: Option<String>,
 }
 
 impl Query {
+    /// The queries for which a bare name can stand, in order of precedence: for the instance of this user or of `--owner`,
+    /// and for that of a scheduler.
+    fn meanings(self, user: &User) -> Vec<Query> {
+        let Some(name) = self.name.clone().filter(|name| !name.contains('/')) else {
+            return vec![self];
+        };
+        let named = |name| Query { name: Some(name), ..self.clone() };
+        match &self.owner {
+            Some(owner) if is_user_name(owner) => {
+                vec![named(account::qualify_for(owner, &name)), self]
+            }
+            // A job has precedence even before it is in the queue.
+            _ if account::find_jobs(&name).is_ok_and(|jobs| jobs.is_active()) => {
+                vec![named(account::qualify(&name))]
+            }
+            _ if user.is_unix_user => {
+                vec![named(user.own(&name)), Query { asked_by: Some(user.caller.clone()), ..self }]
+            }
+            _ => vec![self],
+        }
+    }
+
     fn follow(&self, client: &Client) -> Follow {
         let selector = self.selector.clone();
         let name_prefix = self.name.clone().unwrap_or_default();
@@ -125,7 +154,12 @@ impl Query {
     }
 
     fn accepts_owner(&self, held: &v1::Allocation) -> bool {
-        self.owner.as_ref().is_none_or(|owner| *owner == held.owner)
+        let by = &held.granted_by;
+        match (&self.owner, &self.asked_by) {
+            (Some(owner), _) => *owner == held.owner,
+            (None, Some(user)) => by == user || by == "unix:root" || !is_user_name(by),
+            (None, None) => true,
+        }
     }
 
     fn instance(&self, held: &v1::Allocation) -> Option<Instance> {
@@ -170,19 +204,21 @@ impl Query {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let Args { mut query, wait, template, to, command } = args;
-    // A job of the caller has precedence, even before it is in the queue.
-    let is_job = |name: &str| account::find_jobs(name).is_ok_and(|jobs| jobs.is_active());
-    query.name = query.name.map(|it| if is_job(&it) { account::qualify(&it) } else { it });
+    let Args { query, wait, template, to, command } = args;
     let template = template.zip(to).map(|(from, to)| Template::load(&from, to, command));
     let template = template.transpose()?;
     if template.is_none() && !wait {
-        return print(&look_up(&globals.client()?, &query).await?, &globals);
+        let client = globals.client()?;
+        let meanings = query.meanings(&User::of(&globals, &client).await?);
+        // Without an instance, the error describes the name as it was typed.
+        let query = choose(&client, &meanings).await?.unwrap_or(&meanings[meanings.len() - 1]);
+        return print(&look_up(&client, query).await?, &globals);
     }
     let limit = globals.timeout.filter(|_| wait).unwrap_or(Duration::MAX);
     let started = Instant::now();
     globals.wait_for_up(limit).await?;
     let client = globals.patient_client()?;
+    let meanings = query.meanings(&User::of(&globals, &client).await?);
     let (publisher, mut current) = watch::channel(None);
     let consume = async {
         let first = wait_for_first(&mut current, wait, started, limit).await?;
@@ -193,7 +229,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         }
     };
     tokio::select! {
-        error = publish(&client, &query, &publisher) => Err(error.into()),
+        error = publish_chosen(&client, &meanings, &publisher) => Err(error.into()),
         ended = consume => ended,
     }
 }
@@ -201,6 +237,43 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 fn print(instances: &[Instance], globals: &Globals) -> anyhow::Result<()> {
     let lines = || instances.iter().map(|instance| &instance.endpoint).join("\n");
     output::print(globals.output, &instances, lines)
+}
+
+/// Returns the first of several meanings of a name that has an allocation.
+async fn choose<'a>(
+    client: &Client,
+    meanings: &'a [Query],
+) -> Result<Option<&'a Query>, ClientError> {
+    if let [only] = meanings {
+        return Ok(Some(only));
+    }
+    for (rank, query) in meanings.iter().enumerate() {
+        match queue::look_up(client, query.name.as_deref().unwrap_or_default()).await {
+            Ok(Named::Granted(held)) if query.accepts_owner(&held) => return Ok(Some(query)),
+            // The user's own instance is meant also while it waits.
+            Ok(Named::Waiting(_)) if rank == 0 => return Ok(Some(query)),
+            Err(error) if error.code() != Some(Code::NotFound) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(None)
+}
+
+/// Like [`publish`]. The list is empty until one of the meanings exists, and then follows only that one.
+async fn publish_chosen(
+    client: &Client,
+    meanings: &[Query],
+    to: &watch::Sender<Instances>,
+) -> ClientError {
+    loop {
+        match choose(client, meanings).await {
+            Ok(Some(query)) => return publish(client, query, to).await,
+            Ok(None) if to.borrow().is_none() => drop(to.send_replace(Some(Vec::new()))),
+            Err(error @ ClientError::Refused(_)) if to.borrow().is_none() => return error,
+            Ok(None) | Err(_) => {}
+        }
+        sleep(RETRY_DELAY).await;
+    }
 }
 
 /// Returns the current instances. It is an error if there is none.
@@ -216,6 +289,13 @@ async fn look_up(client: &Client, query: &Query) -> anyhow::Result<Vec<Instance>
         && let Ok(Named::Waiting(request)) = queue::look_up(client, name).await
     {
         why = request.to_string();
+    }
+    if let Some(name) = query.name.as_ref().filter(|name| !copy.allocations().contains_key(*name)) {
+        let others = InCluster::of_all_users(client, name).await?;
+        let others = others.iter().map(|other| &other.name).join(" or ");
+        if !others.is_empty() {
+            why = format!("{why}; for that of another user, type the full name: {others}");
+        }
     }
     Err(not_found(format!("{why}; --wait waits for an instance")))
 }

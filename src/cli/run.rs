@@ -1,6 +1,6 @@
 //! `portwarden run`: allocates ports and GPUs, runs a program on them, and releases them when it has ended.
 //!
-//! This file turns the flags into a [`Job`]. [`portwarden_run`] does the work, and `to_exit_code` maps its
+//! This file turns the flags into a [`JobSpec`]. [`portwarden_run`] does the work, and `to_exit_code` maps its
 //! errors to exit codes.
 
 use std::ffi::{OsStr, OsString};
@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
 use portwarden_client::Client;
-use portwarden_jobs::free_elsewhere;
+use portwarden_jobs::{JobError, LogSettings, Plan, Spec, free_elsewhere, run_attached};
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{PRIVATE_LABEL, v1};
-use portwarden_run::{self as run, ContainerSource, Job, OnLeaseLost, Ready, RunError};
+use portwarden_run::{self as run, ContainerSource, JobSpec, OnLeaseLost, Ready, RunError};
 use portwarden_table::{InstanceName, limits};
 use tonic::codegen::http::uri::PathAndQuery;
 use tracing::info;
@@ -21,8 +21,9 @@ use tracing::info;
 use super::allocate::ClaimFlags;
 use super::error::{NOTHING_FITS, conflict, exit_with, failure, not_granted, timed_out, usage};
 use super::globals::Globals;
+use super::names::User;
 use super::queue::{self, Named, RankFlags};
-use super::{anywhere, output, parse};
+use super::{account, output, parse};
 
 /// Time for a confirmation after `--start-timeout`, when `--confirm-within` is not given.
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
@@ -119,14 +120,14 @@ Otherwise:
   4        the allocation is lost, or the worker is unusable
   5        nothing was free within --wait, or the request can never fit
   6        the program was not ready in time, or the lease or ssh was lost
-  75       the program was preempted
+  75       the program was preempted, or evicted for maintenance
   124      the time limit is over
   126, 127 the program cannot be started; `run` also checks before it waits
   143      `portwarden stop` has ended the program or the wait, or the
            program's GPUs were idle for longer than the quota allows"
 )]
 pub struct Args {
-    /// Name of the job; it is unique in the cluster [default: the program's name with a random suffix]
+    /// Name of the job; that of a Unix user gets a prefix, as in alice/train [default: the program's name with a random suffix]
     #[arg(value_parser = parse::name::<InstanceName>)]
     name: Option<String>,
     #[command(flatten)]
@@ -176,8 +177,8 @@ pub struct Args {
     wait: Option<Duration>,
     #[command(flatten)]
     rank: RankFlags,
-    /// After a preemption, wait for the next turn and start the program again
-    #[arg(long, requires = "preemptible", help_heading = "Queue")]
+    /// After a preemption or an eviction, wait for the next turn and start the program again
+    #[arg(long, help_heading = "Queue")]
     requeue: bool,
     /// Name or id of the container that the program starts
     #[arg(long, value_name = "NAME", conflicts_with = "cgroup", help_heading = "Containers")]
@@ -229,34 +230,69 @@ pub struct Args {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let anywhere = args.anywhere;
     let has_placement = args.claim.has_placement();
-    start_log(&args, &globals)?;
+    let log = args.log(&globals);
+    start_log(&log)?;
     let mut job = to_job(args, &globals)?;
-    if let Err(error) = run::check_executable(&job.command[0]) {
-        return to_exit_code(error).and_then(exit_with);
-    }
-    globals.wait_for_up(job.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
+    check_executable(&job.command[0])?;
+    globals.wait_for_up(job.grant.retry_timeout()).await?;
     // `client.toml` may have appeared during the wait.
-    let here = globals.own_worker()?;
+    let here = Some(Placement::Worker(globals.own_worker()?));
+    let claim = &mut job.grant.claim;
     if !anywhere && !has_placement {
-        job.claim.placement = Some(Placement::Worker(here.clone()));
+        claim.placement.clone_from(&here);
     }
     let client = globals.patient_client()?;
-    if job.claim.placement != Some(Placement::Worker(here)) {
-        match anywhere::plan(&globals, &job, anywhere).await {
+    claim.name = User::of(&globals, &client).await?.name_for_claim(&claim.name);
+    if claim.placement != here {
+        // With --anywhere, this is the first request that has to outlast an outage.
+        let planner = match anywhere {
+            true => client.with_timeout(job.grant.retry_timeout().max(globals.timeout())),
+            false => globals.client()?,
+        };
+        let spec = Spec { is_attached: true, ..to_spec(job.clone(), log, &globals)? };
+        match Plan::new(&planner, spec, anywhere).await {
             Ok(mut plan) if anywhere || !plan.remote.is_empty() => {
-                plan.spec.is_attached = true;
-                anywhere::check(&client, &globals, &mut plan).await?;
-                let ended = Box::pin(anywhere::run(&client, &job, plan)).await;
-                return ended.or_else(|error| to_exit_code(error.downcast()?)).and_then(exit_with);
+                let store = account::store()?;
+                plan.check(&client, &store, globals.optional_timeout()).await?;
+                return match Box::pin(run_attached(&client, &store, plan)).await {
+                    Err(JobError::Run(error)) => exit_with(to_exit_code(error)?),
+                    ended => exit_with(ended?),
+                };
             }
-            Err(error) if anywhere => return Err(error),
+            Err(error) if anywhere => return Err(error.into()),
             // A local `run` retries after transient errors, and refuses a worker on another machine.
             _ => {}
         }
     }
-    tokio::spawn(mention_other_machines(client.clone(), job.claim.clone()));
-    let code = run::run(client, anywhere::host(), job).await.or_else(to_exit_code)?;
-    exit_with(code)
+    tokio::spawn(mention_other_machines(client.clone(), job.grant.claim.clone()));
+    exit_with(run::run(client, job).await.or_else(to_exit_code)?)
+}
+
+/// Fails if the program cannot be started, with advice for a script.
+pub(super) fn check_executable(program: &OsStr) -> anyhow::Result<()> {
+    let Err(error) = run::check_executable(program) else { return Ok(()) };
+    if Path::new(program).is_file() {
+        let file = program.to_string_lossy();
+        output::note(&match file.contains('/') {
+            true => {
+                format!("run `chmod +x {file}`, or name its interpreter, as in `-- bash {file}`")
+            }
+            false => {
+                format!("for a script in this directory, write `-- bash {file}` or `-- ./{file}`")
+            }
+        });
+    }
+    exit_with(to_exit_code(error)?)
+}
+
+pub(super) fn to_spec(job: JobSpec, log: LogSettings, globals: &Globals) -> anyhow::Result<Spec> {
+    Ok(Spec {
+        job,
+        log,
+        connection: globals.connection()?,
+        origin: globals.own_worker()?,
+        ..Spec::default()
+    })
 }
 
 async fn mention_other_machines(client: Client, claim: v1::Claim) {
@@ -268,7 +304,7 @@ async fn mention_other_machines(client: Client, claim: v1::Claim) {
     }
 }
 
-pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
+pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
     let confirm_within = args.claim.confirm_within;
     let name = args.name.unwrap_or_else(|| generated_name(&args.command[0]));
     let flags =
@@ -310,19 +346,16 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
         let text = "{cidfile} already names the container: remove --container and --cgroup";
         return Err(usage(text));
     }
-    Ok(Job {
-        claim,
+    Ok(JobSpec {
+        grant: args.rank.grant(claim, args.wait, args.lease_ttl),
         command: args.command,
         contained: cidfile.or(named),
-        wait: args.wait,
-        terms: args.rank.request(Vec::new()),
         requeue: args.requeue,
         retries: args.retries,
-        lease_ttl: args.lease_ttl,
         on_lease_lost: args.on_lease_lost,
         start_timeout: args.start_timeout,
         ready: args.listens,
-        ready_path: args.ready,
+        ready_path: args.ready.map(|path| path.to_string()),
         stop_delay: args.stop_delay,
         stop_grace: args.stop_timeout,
         all_gpus_visible: args.all_gpus_visible,
@@ -383,9 +416,16 @@ pub(super) fn generated_name(program: &OsStr) -> String {
     format!("{stem:.NAME_STEM_BYTES$}-{:08x}", uuid::Uuid::new_v4().as_fields().0)
 }
 
-pub(super) fn start_log(args: &Args, globals: &Globals) -> anyhow::Result<()> {
-    let filter = args.log_level.as_deref().or(globals.verbose.then_some("info"));
-    let format = args.log_format;
+impl Args {
+    pub(super) fn log(&self, globals: &Globals) -> LogSettings {
+        let filter = self.log_level.clone().or(globals.verbose.then(|| "info".into()));
+        LogSettings { filter, is_json: self.log_format == LogFormat::Json }
+    }
+}
+
+pub(super) fn start_log(settings: &LogSettings) -> anyhow::Result<()> {
+    let filter = settings.filter.as_deref();
+    let format = if settings.is_json { LogFormat::Json } else { LogFormat::Text };
     let quiet = format!("warn,{}=info", run::SUMMARY_TARGET);
     match (filter, format) {
         (None, LogFormat::Text) => log_to_stderr(&quiet, LogFormat::Plain),
@@ -410,6 +450,7 @@ pub(super) fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
         | RunError::PortClosing { .. }
         | RunError::LeaseEnds
         | RunError::PlaceLost
+        | RunError::GrantLost(_)
         | RunError::AgentBehind(_) => timed_out(text),
         RunError::NotStarted { code, .. } => failure(code, text),
         RunError::Stopped(signal) => failure((128 + signal.as_raw()).try_into().unwrap_or(1), text),

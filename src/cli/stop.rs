@@ -10,6 +10,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Result};
 use portwarden_jobs::{State, Submission};
+use portwarden_proto::v1::stop_request::Kind;
 use portwarden_proto::{Precondition, v1};
 use serde_json::json;
 use tokio::time::{Instant, timeout};
@@ -34,6 +35,7 @@ const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
   portwarden stop train-7
   portwarden stop train-7 --reason 'driver update' --wait 5m
   portwarden stop sweep eval            # an array and a job
+  portwarden stop bob/train             # that of another user, as an operator
   portwarden stop --mine
   portwarden stop --selector model=qwen --yes
 
@@ -48,7 +50,8 @@ stops everything that matches the other flags and that you can change. It shows
 them and asks first; scripts must pass --yes.
 
 Exit code 3: there is no such allocation. Exit code 6: --wait is over. The
-request to stop stays valid then, and also if you interrupt the command.")]
+request to stop stays valid then, and also if you interrupt the command. Exit
+code 1: your disk cannot record the stop of the jobs that the error names.")]
 pub struct Args {
     /// Reason to show to the holder
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -65,17 +68,28 @@ type Marked = BTreeMap<String, v1::Allocation>;
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let Found { waiting, held: mut found, mut submitted } =
-        args.targets.find(&client, "Stop them?", globals.output).await?;
+    let found = args.targets.find(&client, "Stop them?", &globals).await?;
+    let in_cluster = found.names_in_cluster();
+    let Found { waiting, held: mut found, mut submitted, whole } = found;
+    let kind_for = |array: Option<&str>| {
+        if array.is_some_and(|array| whole.contains(array)) { Kind::Array } else { Kind::Instance }
+    };
     // Later submissions go first, so that they do not fail because of a stopped dependency.
-    submitted.iter_mut().rev().try_for_each(Submission::stop)?;
+    let mut unrecorded = submitted.iter_mut().rev().flat_map(Submission::stop).collect_vec();
+    // The cluster remembers the stops of the others.
+    unrecorded.retain(|(name, _)| !in_cluster.contains(name));
     // The waiting requests leave first, so that they do not get what the others release.
-    let (dequeued, granted) = queue::remove(&client, &waiting, &args.reason).await?;
+    let (dequeued, granted) = queue::remove(&client, &waiting, &args.reason, kind_for).await?;
     for submission in &mut submitted {
         found.extend(submission.settle(&client).await?);
     }
     let found = found.into_iter().chain(granted).unique_by(|held| held.name.clone()).collect_vec();
-    let mut left = mark(&client, &found, &args.reason).await?;
+    let mut left = mark(&client, &found, &args.reason, |held| kind_for(held.array())).await?;
+    let may_return = unrecorded.first().map(|(_, error)| {
+        let names = unrecorded.iter().map(|(name, _)| name.clone()).collect_vec();
+        let names = summarize(&names, &submitted).join(", ");
+        format!("{names} may start later, because the stop cannot be recorded: {error}; free some space, and repeat this command")
+    });
     if args.wait != Some(Duration::ZERO) {
         if args.wait.is_none() {
             wait_while(&client, &mut left, |held| held.lease != 0).await?;
@@ -83,7 +97,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         let ended = wait_while(&client, &mut left, |_| true);
         timeout(args.wait.unwrap_or(NO_HOLDER_TIMEOUT), ended).await.unwrap_or(Ok(()))?;
         if !left.is_empty() {
-            let waits = left.values().map(describe_wait).join("; ");
+            let waits = left.values().map(describe_wait).chain(may_return).join("; ");
             return Err(timed_out(format!("still waiting for {waits}")));
         }
     }
@@ -101,7 +115,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         let stopping = summarize(&stopping, &submitted).map(|name| format!("asked {name} to stop"));
         let lines = stopped.chain(stopping).join("\n");
         if lines.is_empty() { "no allocation is selected".into() } else { lines }
-    })
+    })?;
+    may_return.map_or(Ok(()), |text| Err(anyhow::anyhow!(text)))
 }
 
 /// Replaces several jobs of an array with their number.
@@ -109,7 +124,7 @@ fn summarize(names: &[String], submitted: &[Submission]) -> impl Iterator<Item =
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for name in names {
         let array = submitted.iter().find(|it| !it.spec.select(name).is_empty());
-        groups.entry(array.map_or(name, |it| &it.spec.claim.name)).or_default().push(name);
+        groups.entry(array.map_or(name, |it| &it.spec.claim().name)).or_default().push(name);
     }
     let text = |(array, names): (_, Vec<&String>)| match names[..] {
         [name] => name.clone(),
@@ -119,10 +134,15 @@ fn summarize(names: &[String], submitted: &[Submission]) -> impl Iterator<Item =
 }
 
 /// Sets the stop marks. Returns the allocations that still exist.
-async fn mark(client: &Client, found: &[v1::Allocation], reason: &str) -> Result<Marked> {
+pub(super) async fn mark(
+    client: &Client,
+    found: &[v1::Allocation],
+    reason: &str,
+    kind_for: impl Fn(&v1::Allocation) -> Kind,
+) -> Result<Marked> {
     let mut marked = Marked::new();
     for held in found {
-        match client.stop(&held.name, held.token, reason).await {
+        match client.stop_as(kind_for(held), &held.name, held.token, reason).await {
             Ok(answer) => {
                 if let Some(held) = answer.allocation {
                     marked.insert(held.name.clone(), held);

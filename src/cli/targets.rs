@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 
 use itertools::Itertools as _;
 use portwarden_client::Client;
-use portwarden_jobs::{State, Submission, array_of};
+use portwarden_jobs::{State, Submission};
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 
+use super::globals::Globals;
 use super::list::{SELECTION, Selection};
+use super::names::{self, User};
 use super::output::Format;
-use super::queue::{self, Named};
-use super::{account, output, parse, question};
+use super::{account, output, parse, question, queue};
 
 // Names or a selection, for commands that change both waiting requests and allocations.
 #[derive(Debug, clap::Args)]
@@ -40,6 +41,8 @@ pub(super) struct Found {
     pub held: Vec<v1::Allocation>,
     /// The user's submissions, each with only its selected and active jobs. These need not be in the cluster.
     pub submitted: Vec<Submission>,
+    /// An array with one of these names is meant as a whole, including the jobs that are not in the cluster.
+    pub whole: BTreeSet<String>,
 }
 
 impl Targets {
@@ -48,16 +51,19 @@ impl Targets {
         &self,
         client: &Client,
         question: &str,
-        format: Format,
+        globals: &Globals,
     ) -> anyhow::Result<Found> {
+        let user = User::of(globals, client).await?;
         let mut found = Found::default();
         let mut names = BTreeSet::new();
         for name in &self.names {
-            names.insert(found.add_named(client, name).await?);
+            names.insert(found.add_named(client, &user, name).await?);
         }
+        found.whole.clone_from(&names);
         if self.names.is_empty() {
             found.waiting = self.selection.waiting(client, self.mine).await?;
             found.held = self.selection.changeable(client, self.mine).await?;
+            found.whole = self.selection.whole_arrays(&found.waiting, &found.held);
         }
         names.extend(found.names_in_cluster());
         // An account without a readable home directory has no jobs.
@@ -68,43 +74,34 @@ impl Targets {
             })?;
         }
         if self.names.is_empty() && !self.yes {
-            found.ask(question, format)?;
+            found.ask(question, globals.output)?;
         }
         Ok(found)
     }
 }
 
 impl Found {
-    /// Adds the instance or the array with a name, and returns its full name. The caller's prefix has precedence.
-    async fn add_named(&mut self, client: &Client, name: &str) -> anyhow::Result<String> {
-        let own = account::qualify(name);
-        let jobs = account::find_jobs(name).ok();
-        if InstanceName::parse(&own).is_ok() {
-            let is_named = |name: &str, uid: &str| name == own || array_of(name, uid) == Some(&own);
-            let selection = Selection::with_prefix(own.clone());
-            let before = (self.waiting.len(), self.held.len());
-            let waiting = selection.waiting(client, false).await?;
-            self.waiting.extend(waiting.into_iter().filter(|it| is_named(it.name(), &it.uid)));
-            let held = selection.list(client, v1::ReadOptions::default(), false).await?;
-            self.held.extend(held.into_iter().filter(|it| is_named(&it.name, &it.uid)));
-            if before != (self.waiting.len(), self.held.len())
-                || jobs.as_ref().is_some_and(Submission::is_active)
-            {
-                return Ok(own);
+    /// Adds the instance or the array with a name, and returns its full name.
+    async fn add_named(
+        &mut self,
+        client: &Client,
+        user: &User,
+        name: &str,
+    ) -> anyhow::Result<String> {
+        let found = names::find_to_change(client, user, name).await?;
+        if found.is_empty() {
+            match account::find_jobs(name) {
+                Ok(jobs) if jobs.is_active() => {}
+                Ok(_) => output::note(&format!("{} has ended", found.name)),
+                Err(_) => return Err(names::explain_absence(client, user, name).await),
             }
         }
-        match queue::look_up(client, name).await {
-            Ok(Named::Granted(held)) => self.held.push(*held),
-            Ok(Named::Waiting(request)) => self.waiting.push(*request),
-            Err(error) if error.code().is_some() && jobs.is_some() => {
-                output::note(&format!("{own} has ended"))
-            }
-            Err(error) => return Err(error.into()),
-        }
-        Ok(name.into())
+        self.waiting.extend(found.waiting);
+        self.held.extend(found.held);
+        Ok(found.name)
     }
 
-    fn names_in_cluster(&self) -> BTreeSet<String> {
+    pub fn names_in_cluster(&self) -> BTreeSet<String> {
         let waiting = self.waiting.iter().flat_map(|request| &request.names);
         waiting.chain(self.held.iter().map(|held| &held.name)).cloned().collect()
     }

@@ -44,7 +44,7 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let mut found = args.targets.find(&client, "Update them?", globals.output).await?;
+    let mut found = args.targets.find(&client, "Update them?", &globals).await?;
     // The records change first, so that the scheduler does not mistake this command for that of an operator.
     let (recorded, mut errors) = update_records(&client, &mut found, &args).await;
     let (jobs, unchanged): (Vec<_>, Vec<_>) =

@@ -21,7 +21,7 @@ use super::error::{repeatable, timed_out, usage};
 use super::globals::Globals;
 use super::output::{Format, json_objects};
 use super::queue;
-use super::{output, parse, question};
+use super::{output, parse, question, stop};
 
 #[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
@@ -91,15 +91,24 @@ pub struct Named {
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   portwarden worker drain w1
-  portwarden worker drain w1 --wait --timeout 10m
+  portwarden worker drain w1 --evict --reason 'new driver' --wait --timeout 10m
 
-Allocations stay until their owners release them. With --wait, the exit code is
-6 if any are left after --timeout; the worker stays in the phase DRAINING.
-`portwarden worker uncordon` ends it.")]
+Allocations stay until their owners release them. --evict asks all of them to
+end within the grace of their quota. Jobs with --requeue then wait again, and
+waiting jobs stay in the queue.
+
+With --wait, the exit code is 6 if any are left after --timeout; the worker
+stays in the phase DRAINING. `portwarden worker uncordon` ends it.")]
 pub struct Drain {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
+    /// Ask its programs to end; those with --requeue wait again
+    #[arg(long, requires = "reason")]
+    evict: bool,
+    /// Reason for --evict, which the users see
+    #[arg(long, requires = "evict")]
+    reason: Option<String>,
     /// Wait until the worker has no allocations, for up to --timeout
     #[arg(long)]
     wait: bool,
@@ -448,9 +457,16 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
 }
 
 async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Result<()> {
-    let Drain { name, wait } = args;
+    let Drain { name, evict, reason, wait } = args;
     let deadline = Instant::now() + globals.timeout();
     client.worker_set_phase(&name, Draining).await.map_err(repeatable)?;
+    if evict {
+        let held = allocations_on(client, &name).await?;
+        let reason = reason.unwrap_or_default();
+        stop::mark(client, &held, &reason, |_| v1::stop_request::Kind::Evict)
+            .await
+            .map_err(repeatable)?;
+    }
     let request = v1::ListQueueRequest { worker: name.clone(), ..Default::default() };
     let waiting = queue::rows(&client.queue(request).await?.items);
     if !waiting.is_empty() {

@@ -31,6 +31,7 @@ mod process_tree;
 pub mod processes;
 mod proxies;
 mod ranges;
+mod runner;
 pub mod sockets;
 #[cfg(test)]
 mod stand_in;
@@ -66,6 +67,7 @@ pub use self::processes::{describe as describe_process, start_ticks};
 pub use self::proxies::is_port_proxy;
 use self::proxies::{Containers, Target};
 pub use self::ranges::LocalPorts;
+pub use self::runner::{local_process, own_runner};
 use self::sockets::{Socket, SocketState};
 
 /// The ports and liveness handles to look at in one sample.

@@ -12,8 +12,6 @@ use serde::{Deserialize, Serialize};
 const ARRAY_JOBS_MAX: usize = 4000;
 /// The placeholder for the index of a job in its array.
 pub const INDEX: &str = "{i}";
-/// The uids of the jobs of an array begin with this.
-pub(crate) const ARRAY_UID: &str = "array:";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Array {
@@ -51,20 +49,18 @@ fn parse_span(text: &str) -> Option<impl Iterator<Item = u32>> {
     (!span.is_empty()).then(|| span.step_by(step.get()))
 }
 
-/// Returns the name of the array to which the request or allocation with this name and uid belongs.
-pub fn array_of<'a>(name: &'a str, uid: &str) -> Option<&'a str> {
-    name.rsplit_once('-').filter(|_| uid.starts_with(ARRAY_UID)).map(|(array, _)| array)
-}
-
-/// Replaces the placeholder for the index, except in a shell's `${i}`.
+/// Replaces the placeholder for the index, except in a shell's `${i}`. `{{i}}` stands for a literal `{i}`.
 pub fn with_index(word: &OsString, index: u32) -> OsString {
+    let index = index.to_string();
+    let replacements = [("${i}", "${i}"), ("{{i}}", INDEX), (INDEX, &index)];
     let mut filled = Vec::new();
-    for &byte in word.as_bytes() {
-        filled.push(byte);
-        if let Some(before) = filled.strip_suffix(INDEX.as_bytes()).filter(|it| !it.ends_with(b"$"))
-        {
-            filled.splice(before.len().., index.to_string().into_bytes());
-        }
+    let mut rest = word.as_bytes();
+    while !rest.is_empty() {
+        let found = replacements.iter().find(|(from, _)| rest.starts_with(from.as_bytes()));
+        let (length, text) =
+            found.map_or((1, &rest[..1]), |(from, to)| (from.len(), to.as_bytes()));
+        filled.extend(text);
+        rest = &rest[length..];
     }
     OsString::from_vec(filled)
 }
@@ -84,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn index_is_replaced_except_in_a_shell_variable() {
-        assert_eq!(with_index(&"{i}/{port}-{i} ${i}".into(), 12), "12/{port}-12 ${i}");
+    fn index_is_replaced_except_in_a_shell_variable_or_double_braces() {
+        assert_eq!(with_index(&"{i}/{port}-{i} ${i} {{i}}".into(), 12), "12/{port}-12 ${i} {i}");
     }
 }

@@ -1,6 +1,6 @@
-//! The changes that `stop` and `update` make to waiting jobs.
+//! The changes that `update` makes to waiting jobs.
 //!
-//! The user's own commands write the records, so they reach each job. An operator's commands reach only the requests in
+//! The user's own command writes the records, so it reaches each job. An operator's command reaches only the requests in
 //! the queue. The scheduler therefore extends a change of most requests of an array to the jobs behind them.
 
 use std::collections::BTreeMap;
@@ -36,17 +36,10 @@ impl Update {
     }
 }
 
-/// A change of a request that the record of its job did not have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Change {
-    Stop,
-    Update(Update),
-}
-
 /// The changes that consecutive audits have found. One command can span several audits.
 #[derive(Default)]
 pub(crate) struct RecentChanges {
-    by_index: BTreeMap<u32, Change>,
+    by_index: BTreeMap<u32, Update>,
     /// The number of requests in the queue before the first change.
     queued: usize,
 }
@@ -56,7 +49,7 @@ impl RecentChanges {
     /// change and the last index with it.
     ///
     /// It cannot require all of them, because requests are granted and added while the command runs.
-    pub fn add(&mut self, found: BTreeMap<u32, Change>, queued: usize) -> Option<(Change, u32)> {
+    pub fn add(&mut self, found: BTreeMap<u32, Update>, queued: usize) -> Option<(Update, u32)> {
         if found.is_empty() || self.by_index.is_empty() {
             *self = RecentChanges { by_index: BTreeMap::new(), queued };
         }
@@ -77,15 +70,17 @@ mod tests {
 
     use super::*;
 
-    fn stops(indexes: RangeInclusive<u32>) -> BTreeMap<u32, Change> {
-        indexes.map(|index| (index, Change::Stop)).collect()
+    const RAISE: Update = Update { priority: Some(5), time_ms: None };
+
+    fn raises(indexes: RangeInclusive<u32>) -> BTreeMap<u32, Update> {
+        indexes.map(|index| (index, RAISE)).collect()
     }
 
     #[test]
     fn only_a_change_of_most_requests_applies_to_the_array() {
-        let audit = |count, queued| RecentChanges::default().add(stops(1..=count), queued);
-        assert_eq!(audit(256, 256), Some((Change::Stop, 256)));
-        assert_eq!(audit(128, 256), Some((Change::Stop, 128)));
+        let audit = |count, queued| RecentChanges::default().add(raises(1..=count), queued);
+        assert_eq!(audit(256, 256), Some((RAISE, 256)));
+        assert_eq!(audit(128, 256), Some((RAISE, 128)));
         assert_eq!(audit(127, 256), None);
         assert_eq!(audit(2, 2), None);
     }
@@ -93,10 +88,10 @@ mod tests {
     #[test]
     fn changes_add_up_until_an_audit_finds_none() {
         let mut recent = RecentChanges::default();
-        assert_eq!(recent.add(stops(1..=100), 256), None);
+        assert_eq!(recent.add(raises(1..=100), 256), None);
         assert_eq!(recent.add(BTreeMap::new(), 256), None);
-        assert_eq!(recent.add(stops(101..=200), 256), None);
-        assert_eq!(recent.add(stops(201..=230), 356), Some((Change::Stop, 230)));
+        assert_eq!(recent.add(raises(101..=200), 256), None);
+        assert_eq!(recent.add(raises(201..=230), 356), Some((RAISE, 230)));
     }
 
     #[test]

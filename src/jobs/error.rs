@@ -8,6 +8,12 @@ pub enum JobError {
     Cluster(#[from] ClientError),
     #[error(transparent)]
     Store(#[from] std::io::Error),
+    #[error(transparent)]
+    Run(#[from] portwarden_run::RunError),
+    #[error("outcome unknown: {0}")]
+    OutcomeUnknown(String),
+    #[error("{0}; a machine that has joined as a worker cannot use others")]
+    OnlyThisMachine(ClientError),
     #[error("you have submitted no job {0}; `portwarden jobs` shows your jobs")]
     NotFound(String),
     /// The state of a job or of a worker forbids the operation.

@@ -1,7 +1,8 @@
 //! Reads and writes the JSON files of the store. Each error names its file.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
@@ -17,6 +18,47 @@ pub fn create(file: &Path, value: &impl Serialize) -> io::Result<()> {
     portwarden_runtime::write_file(file, &serde_json::to_string(value)?, 0o600, false)
         .map_err(at(file))?;
     sync_parent(file)
+}
+
+/// Like [`create`], but stores the value as the target of a symbolic link. Below 60 bytes, that needs no data block.
+pub fn create_link(file: &Path, value: &impl Serialize) -> io::Result<()> {
+    std::os::unix::fs::symlink(serde_json::to_string(value)?, file).map_err(at(file))?;
+    sync_parent(file)
+}
+
+/// Reads the value of [`create_link`]. Returns `None` for a regular file.
+pub fn read_link<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
+    match fs::read_link(file) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(None),
+        read => read
+            .and_then(|text| Ok(serde_json::from_str(&text.to_string_lossy())?))
+            .map_err(at(file)),
+    }
+}
+
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Checks that a directory can take another record. The error names its disk.
+pub fn check_writable(dir: &Path) -> io::Result<()> {
+    let written = tempfile::tempfile_in(dir).and_then(|mut file| {
+        file.write_all(&[b'x'; 4096])?;
+        // NFS reports a full disk only now.
+        file.sync_data()
+    });
+    written.map_err(|error| {
+        let dir = dir.canonicalize().unwrap_or_else(|_| dir.into());
+        let device = |path: &Path| path.metadata().map(|it| it.dev()).ok();
+        let disk =
+            dir.ancestors().take_while(|it| device(it) == device(&dir)).last().unwrap_or(&dir);
+        let text = format!(
+            "cannot write to the disk {}, which has {}: {error}",
+            disk.display(),
+            dir.display()
+        );
+        io::Error::new(error.kind(), text)
+    })
 }
 
 pub fn sync_parent(path: &Path) -> io::Result<()> {

@@ -3,44 +3,49 @@
 //! 1. `portwarden submit` adds a [`Submission`] to the user's [`Store`]. It has one job, or an array of them.
 //! 2. The [`Service`] of this user and machine runs the scheduler, which keeps the next jobs in the cluster's queue.
 //! 3. After a grant, the scheduler sends an [`Order`] to the granted worker, through `ssh` if that is another machine.
-//! 4. The receiver takes over the grant, stores a [`Record`] of the start, runs the program, and records its end.
+//! 4. The receiver collects the grant, stores a [`Record`] of the start, runs the program, and records its end.
 //!
 //! Invariants:
 //!
 //! - A program starts only after [`Submission::advance`] has durably changed its job from waiting to running.
-//! - A grant is given back only after the same function has made its start impossible.
+//! - A grant is given back only while it is uncollected, or after the same function has made its start impossible.
+//! - Neither a stop nor the return of an uncollected grant needs space on the disk (decision 38).
 //! - A job counts as interrupted only after a check of its process, on its own machine.
 //! - The crate uses the cluster like any other client, and sends it neither arguments nor environments.
 
 mod array;
+mod attached;
 mod change;
+mod context;
 mod error;
+mod execute;
 mod files;
 mod line;
 mod logout;
 mod order;
 mod outages;
 mod plan;
-mod program;
 mod record;
 mod scheduler;
 mod service;
+mod spec;
 mod status;
 mod store;
 mod submission;
 mod transitions;
 mod window;
 
-pub use self::array::{Array, INDEX, array_of, with_index};
+pub use self::array::{Array, INDEX};
+pub use self::attached::run_attached;
 pub use self::change::Update;
 pub use self::error::JobError;
-pub use self::logout::{LOGOUT_KILLS, logout_kills};
-pub use self::order::{Action, Order, Sender, accept};
+pub use self::execute::execute;
+pub use self::order::{Action, Courier, Order, deliver};
 pub use self::plan::{Plan, free_elsewhere};
-pub use self::program::ORIGIN_VARIABLE;
-pub use self::record::{Record, State};
+pub use self::record::{Record, Start, State};
 pub use self::scheduler::schedule;
 pub use self::service::{Service, resume};
-pub use self::status::{Status, View, read_held, read_queue};
+pub use self::spec::{Connection, Dependency, LogSettings, Spec};
+pub use self::status::{Status, View};
 pub use self::store::Store;
-pub use self::submission::{Dependency, Spec, Submission};
+pub use self::submission::Submission;

@@ -1,8 +1,11 @@
 //! Keeps the next waiting jobs of one submission in the queue of the cluster.
 //!
 //! The requests wait on one lease. To change their placement, the line revokes that lease and sends them again, so they
-//! stay in order. The uid of a request has the submission, the lease and the version of the job's record. So a retry is
-//! idempotent, and a later scheduler recognises the requests and the grants of an earlier one.
+//! stay in order. The holder of a claim names the submission, so a later scheduler recognises the requests and the grants
+//! of an earlier one.
+//!
+//! The line never asks why a request or a grant has disappeared. It sends the request again, and the cluster refuses it if
+//! the job was stopped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,17 +13,17 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Holding, Keeper, LeaseStatus, Reason};
 use portwarden_proto::v1;
-use portwarden_proto::v1::await_response::State::Ended;
 use portwarden_proto::v1::claim::Placement;
 use tokio::time::Instant;
 
-use crate::change::{Change, RecentChanges, Terms, Update};
+use crate::change::{RecentChanges, Terms, Update};
 use crate::error::Result;
 use crate::record::{Record, State};
 use crate::status::{Held, Queue};
 use crate::submission::Submission;
 use crate::window::{Group, Shape};
 
+/// The requests of a dead scheduler leave the queue after this time, or after a shorter `--lease-ttl`.
 const LEASE_TTL: Duration = Duration::from_secs(30);
 /// The delay after a refusal, for example because of the quota's limit on waiting requests.
 const REFUSAL_DELAY: Duration = Duration::from_secs(5);
@@ -44,16 +47,17 @@ pub(crate) struct Line {
     waiting_since: BTreeMap<u32, Instant>,
     recent_changes: RecentChanges,
     lease: Option<Holding>,
+    /// The uid of a request whose outcome is unknown. Its retry has the same one.
+    unanswered_uid: Option<String>,
 }
 
 pub(crate) struct Queued {
     id: v1::ClaimId,
+    holder: Option<v1::SubmittedJob>,
     /// The terms in the job's record, when it last agreed with the request.
     recorded: Terms,
     /// The terms of the request at that time. The cluster may have added the time limit of the quota.
     listed: Terms,
-    /// The request was not granted before this time.
-    waited_at: Instant,
 }
 
 impl Line {
@@ -64,7 +68,7 @@ impl Line {
     /// Reads the records, and forgets the requests that a retry has replaced.
     pub fn refresh(&mut self) -> Result {
         self.submission.refresh()?;
-        self.queued.retain(|index, it| self.submission.jobs[index].is_current(&it.id.uid));
+        self.queued.retain(|index, it| self.submission.jobs[index].is_current(it.holder.as_ref()));
         Ok(self.submission.reap(&self.submission.spec.local.clone())?)
     }
 
@@ -79,6 +83,15 @@ impl Line {
         }
         self.lease = None;
         self.queued.clear();
+        Ok(())
+    }
+
+    /// Gives up all requests and uncollected grants. This needs no disk.
+    pub async fn retreat(&mut self, client: &Client, held: &Held) -> Result {
+        self.withdraw(client).await?;
+        for held in held.values().filter(|it| it.uncollected && self.submission.owns(it.job())) {
+            client.cancel(&[held.into()]).await?;
+        }
         Ok(())
     }
 
@@ -105,18 +118,26 @@ impl Line {
     }
 
     /// Finds the jobs that need a request. A job whose name is still allocated follows later.
-    pub fn find_unsent(&mut self, held: &Held, granted: usize) {
+    pub fn find_unsent(&mut self, held: &Held, granted: usize) -> Result {
         let spec = &self.submission.spec;
         let throttle = spec.throttle().unwrap_or(usize::MAX);
-        self.unsent = self.submission.in_state(State::Waiting);
-        self.unsent
-            .retain(|it| !self.queued.contains_key(it) && !held.contains_key(&spec.name_of(*it)));
+        let namesake = |index: &u32| held.get(&spec.name_of(*index));
+        let waiting = self.submission.in_state(State::Waiting).into_iter();
+        self.unsent = waiting
+            .clone()
+            .filter(|it| !self.queued.contains_key(it) && namesake(it).is_none())
+            .collect();
         self.unsent.truncate(throttle.saturating_sub(granted + self.queued.len()));
+        // A `run` or a hold of the user may keep the name for ever, so `--wait` applies.
+        let is_blocked =
+            |index: &u32| namesake(index).is_some_and(|it| !self.submission.owns(it.job()));
+        let blocked = waiting.filter(is_blocked).collect_vec();
 
         let now = Instant::now();
-        let waiting = self.unsent.iter().chain(self.queued.keys());
+        let waiting = self.unsent.iter().chain(self.queued.keys()).chain(&blocked);
         self.waiting_since =
             waiting.map(|index| (*index, *self.waiting_since.get(index).unwrap_or(&now))).collect();
+        self.fail_overdue(&blocked)
     }
 
     /// Forgets the unsent jobs, because none can be sent.
@@ -146,8 +167,8 @@ impl Line {
                 group.unsent.push(index);
             }
         }
-        let v1::Claim { ports, gpus, memory_bytes, .. } = &submission.spec.claim;
-        let preemptible = submission.spec.preemptible;
+        let v1::Claim { ports, gpus, memory_bytes, .. } = submission.spec.claim();
+        let preemptible = submission.spec.job.grant.preemptible;
         for (&(priority, time_ms), group) in &mut groups {
             let resources = format!("{placement:?} {ports:?} {gpus:?} {memory_bytes}");
             group.shape = Shape { preemptible, priority, time_ms, resources };
@@ -155,11 +176,11 @@ impl Line {
         groups.into_values().rev().collect()
     }
 
-    /// Whether the cluster would grant a job at once.
+    /// Whether the cluster would decide on a job at once: it fits, or it was stopped.
     pub async fn fits_now(&self, client: &Client, index: u32) -> Result<bool> {
         match client.submit(v1::AllocateRequest { dry_run: true, ..self.request(index) }).await {
             Ok(_) => Ok(true),
-            Err(ClientError::Refused(_)) => Ok(false),
+            Err(error @ ClientError::Refused(_)) => Ok(error.reason() == Some(Reason::JobStopped)),
             Err(error) => Err(error.into()),
         }
     }
@@ -169,7 +190,8 @@ impl Line {
         for &index in indexes {
             let record = &self.submission.jobs[&index];
             if record.state == State::Waiting && self.is_overdue(index) {
-                let failed = record.next(State::Failed, "not granted within --wait");
+                let why = format!("not granted within --wait; {}", record.reason);
+                let failed = record.next(State::Failed, why.trim_end_matches("; "));
                 self.submission
                     .advance(index, Record { exit_code: Some(NOT_GRANTED), ..failed })?;
                 self.waiting_since.remove(&index);
@@ -179,7 +201,7 @@ impl Line {
     }
 
     fn is_overdue(&self, index: u32) -> bool {
-        match (self.waiting_since.get(&index), self.submission.spec.wait) {
+        match (self.waiting_since.get(&index), self.submission.spec.job.grant.wait) {
             (Some(since), Some(wait)) => since.elapsed() > wait,
             _ => false,
         }
@@ -189,6 +211,7 @@ impl Line {
         let mut request = self.submission.spec.request(index);
         (request.priority, request.time_ms) = self.submission.terms(index);
         request.claims[0].placement.clone_from(&self.placement);
+        request.claims[0].holder = Some(self.submission.holder(index).into());
         request
     }
 
@@ -199,27 +222,34 @@ impl Line {
         keeper: &Keeper,
         index: u32,
     ) -> Result<Option<String>> {
+        let ttl = LEASE_TTL.min(self.submission.spec.job.grant.lease_ttl);
         let wait_lease = match &self.lease {
             Some(lease) => lease.id(),
-            None => self.lease.insert(keeper.grant(LEASE_TTL).await?).id(),
+            None => self.lease.insert(keeper.grant(ttl).await?).id(),
         };
         let mut request = v1::AllocateRequest { wait_lease, ..self.request(index) };
         let claim = &mut request.claims[0];
-        let version = self.submission.jobs[&index].version;
-        claim.uid = format!("{}{wait_lease}:{version}", self.submission.uid_prefix());
         claim.known_revision = client.known_revision().await?;
-        let id = v1::ClaimId::from(&*claim);
-        let waited_at = Instant::now();
-        match client.submit(request).await {
+        claim.uid = self.unanswered_uid.get_or_insert_with(|| client.new_uid()).clone();
+        let response = client.submit(request).await;
+        if matches!(response, Ok(_) | Err(ClientError::Refused(_))) {
+            self.unanswered_uid = None;
+        }
+        match response {
             Ok(response) => {
-                let recorded = self.submission.terms(index);
-                let listed = response.waiting.map_or(recorded, |it| (it.priority, it.time_ms));
-                self.queued.insert(index, Queued { id, recorded, listed, waited_at });
+                // The next round finds a request that was granted at once.
+                if let Some(request) = response.waiting {
+                    self.track(index, &request);
+                }
                 self.unsent.retain(|unsent| *unsent != index);
             }
-            // The grant has expired. The next version of the record has another uid.
-            Err(error) if error.reason() == Some(Reason::UidExpired) => {
-                self.submission.set(index, State::Waiting, "")?;
+            // An earlier attempt has arrived, and has ended since. The next one has another uid.
+            Err(error) if error.reason() == Some(Reason::UidExpired) => {}
+            Err(ref error @ ClientError::Refused(ref why))
+                if error.reason() == Some(Reason::JobStopped) =>
+            {
+                let name = why.details.error_info().and_then(|info| info.metadata.get("name"));
+                self.record_stop(index, name.map_or("", String::as_str))?;
             }
             Err(error @ ClientError::Refused(_)) => {
                 self.paused_until = Some(Instant::now() + REFUSAL_DELAY);
@@ -243,18 +273,16 @@ impl Line {
         let mut overdue = Vec::new();
         for index in self.submission.in_state(State::Waiting) {
             let name = self.submission.spec.name_of(index);
-            let change = match queue.get(&name).filter(|it| self.submission.owns(&it.uid)) {
-                Some(request) => {
-                    leases.push(request.lease);
-                    if self.is_overdue(index) {
-                        overdue.push(index);
-                    }
-                    self.observe(client, index, request).await?
-                }
-                None => self.explain_absence(client, index).await?,
+            let Some(request) = queue.get(&name).filter(|it| self.submission.owns(it.job())) else {
+                self.forget_if_ended(client, index).await?;
+                continue;
             };
-            if let Some(change) = change {
-                changes.insert(index, change);
+            leases.push(request.lease);
+            if self.is_overdue(index) {
+                overdue.push(index);
+            }
+            if let Some(update) = self.observe(client, index, request).await? {
+                changes.insert(index, update);
             }
         }
         if !overdue.is_empty() {
@@ -262,10 +290,12 @@ impl Line {
             overdue.extend(&self.unsent);
             self.fail_overdue(&overdue)?;
         }
-        if let Some((change, last)) = self.recent_changes.add(changes, queued)
+        if let Some((update, last)) = self.recent_changes.add(changes, queued)
             && !self.unsent.is_empty()
         {
-            self.extend_change(client, change, last).await?;
+            let mut behind = self.submission.in_state(State::Waiting);
+            behind.retain(|index| *index > last);
+            self.submission.update(client, &behind, update).await?;
         }
         let own = self.lease.as_ref().map(Holding::id);
         for lease in leases.into_iter().unique().filter(|lease| Some(*lease) != own) {
@@ -274,22 +304,28 @@ impl Line {
         Ok(())
     }
 
-    /// Applies an operator's change to the waiting jobs after the index `last`.
-    async fn extend_change(&mut self, client: &Client, change: Change, last: u32) -> Result {
-        let mut behind = self.submission.in_state(State::Waiting);
-        behind.retain(|index| *index > last);
-        match change {
-            Change::Stop => {
-                for index in behind {
-                    self.submission.set(
-                        index,
-                        State::Stopped,
-                        "its array was removed from the queue",
-                    )?;
-                }
-            }
-            Change::Update(update) => {
-                self.submission.update(client, &behind, update).await?;
+    fn track(&mut self, index: u32, request: &v1::WaitingRequest) {
+        let queued = Queued {
+            id: v1::ClaimId { name: request.name().into(), uid: request.uid.clone() },
+            holder: request.job().cloned(),
+            recorded: self.submission.terms(index),
+            listed: (request.priority, request.time_ms),
+        };
+        self.queued.insert(index, queued);
+    }
+
+    /// Records a stop that the cluster has reported for a job. `name` is that of the job, or that of its array.
+    fn record_stop(&mut self, refused: u32, name: &str) -> Result {
+        let submission = &mut self.submission;
+        let generation = submission.jobs[&refused].generation;
+        for index in submission.spec.select(name) {
+            let record = &submission.jobs[&index];
+            if record.state == State::Waiting && record.generation == generation {
+                submission.set(
+                    index,
+                    State::Stopped,
+                    &format!("{name} was removed from the queue"),
+                )?;
             }
         }
         Ok(())
@@ -301,17 +337,19 @@ impl Line {
         client: &Client,
         index: u32,
         request: &v1::WaitingRequest,
-    ) -> Result<Option<Change>> {
+    ) -> Result<Option<Update>> {
         let recorded = self.submission.terms(index);
         let listed = (request.priority, request.time_ms);
         let Some(queued) = self.queued.get_mut(&index) else {
-            // An earlier scheduler has sent the request.
+            // An earlier scheduler has sent the request, or its response was lost.
             if listed != recorded {
                 self.submission.set_terms(index, listed)?;
             }
+            if self.lease.as_ref().is_some_and(|lease| lease.id() == request.lease) {
+                self.track(index, request);
+            }
             return Ok(None);
         };
-        queued.waited_at = Instant::now();
         if listed != queued.listed {
             let update = Update::between(queued.listed, listed);
             let terms = update.apply(recorded);
@@ -319,7 +357,7 @@ impl Line {
                 queued.recorded = update.apply(queued.recorded);
                 queued.listed = listed;
             }
-            return Ok((terms != recorded).then_some(Change::Update(update)));
+            return Ok((terms != recorded).then_some(update));
         }
         if recorded != queued.recorded {
             // The job has joined the queue after the user's `update` had listed it.
@@ -339,28 +377,13 @@ impl Line {
         Ok(None)
     }
 
-    /// Handles a request that has left the queue. It was stopped if neither its lease nor an unused grant can have expired.
-    async fn explain_absence(&mut self, client: &Client, index: u32) -> Result<Option<Change>> {
-        let (Some(queued), Some(lease)) = (self.queued.get(&index), &self.lease) else {
-            return Ok(None);
-        };
+    /// Forgets a request that a listing of the queue lacks, unless it was granted.
+    async fn forget_if_ended(&mut self, client: &Client, index: u32) -> Result {
+        let Some(queued) = self.queued.get(&index) else { return Ok(()) };
         let found = client.await_request(std::slice::from_ref(&queued.id), Duration::ZERO).await?;
-        let confirm_within = Duration::from_millis(self.submission.spec.claim.confirm_within_ms);
-        let mut change = None;
-        if found.state() == Ended && queued.waited_at.elapsed() < confirm_within / 2 {
-            match client.lease_get(lease.id(), None).await {
-                Err(ClientError::Refused(_)) => {
-                    self.withdraw(client).await?;
-                    return Ok(None);
-                }
-                exists => exists?,
-            };
-            self.submission.set(index, State::Stopped, "it was removed from the queue")?;
-            change = Some(Change::Stop);
-        }
         if found.waiting.is_none() && found.allocations.is_empty() {
             self.queued.remove(&index);
         }
-        Ok(change)
+        Ok(())
     }
 }

@@ -3,7 +3,7 @@
 //! 1. The [`Sender`] writes an [`Order`] into the directory of the submission.
 //! 2. It runs `portwarden jobs --internal receive FILE` on the worker, which calls [`Order::receive`].
 //! 3. That process starts `portwarden jobs --internal execute FILE` with the environment of the job.
-//! 4. This one calls [`accept`], or prints an error. The sender reads until the output is closed.
+//! 4. This one runs [`execute`](crate::execute()), which calls [`accept`] or fails. The sender reads until the output is closed.
 
 use std::env;
 use std::fs::{self, File};
@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use itertools::Itertools as _;
 use portwarden_proto::v1;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -21,9 +22,9 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempPath;
 use tokio::process::{Child, Command};
 
+use crate::context::{SUBMISSION_VARIABLE, portable_variables, spawn_detached};
 use crate::files;
 use crate::logout::{LOGOUT_KILLS, kills_sessions, lingers};
-use crate::program::{ORIGIN_VARIABLE, portable_variables, spawn_detached};
 use crate::submission::Submission;
 
 const ORDER_TIMEOUT: Duration = Duration::from_secs(45);
@@ -33,6 +34,8 @@ const SSH_FAILED: i32 = 255;
 /// These options override the user's configuration. A shared connection would end with the login that has opened it.
 const SSH_OPTIONS: &str = "BatchMode=yes StrictHostKeyChecking=yes ForwardAgent=no ControlPath=none \
     ClearAllForwardings=yes RemoteCommand=none EscapeChar=none LogLevel=ERROR ConnectTimeout=10";
+/// A key below the home directory that `ssh` tries if it exists. Its user need not change any other key or setting for it.
+const SSH_KEY: &str = ".ssh/portwarden";
 const SSH_ADVICE: &str = "log in with `ssh` once to accept the host key; it must then work without \
     a prompt (see ssh-copy-id), and for `submit` without an agent";
 
@@ -55,6 +58,19 @@ pub struct Order {
     pub is_remote: bool,
     /// A file that the sender has created in the working directory.
     marker: Option<PathBuf>,
+}
+
+/// Delivers the orders of a scheduler. It is [`deliver`], except in the simulation.
+pub type Courier =
+    Box<dyn Fn(&Submission, &v1::Worker, Action) -> BoxFuture<'static, io::Result<()>>>;
+
+pub fn deliver(
+    submission: &Submission,
+    worker: &v1::Worker,
+    action: Action,
+) -> BoxFuture<'static, io::Result<()>> {
+    let mut sender = Sender::new(submission, worker);
+    Box::pin(async move { sender.send(action).await })
 }
 
 /// Sends the orders of one submission to one worker.
@@ -162,6 +178,10 @@ impl Sender {
         if !self.is_attached {
             ssh.env_clear().envs(portable_variables()).args(["-x", "-oIdentityAgent=none"]);
         }
+        if let Some(key) = env::home_dir().map(|home| home.join(SSH_KEY)).filter(|key| key.exists())
+        {
+            ssh.arg("-i").arg(key);
+        }
         ssh.args(SSH_OPTIONS.split(' ').map(|option| format!("-o{option}")));
         ssh.args([if tty { "-t" } else { "-T" }, "--", host]);
         // The login shell may be no POSIX shell, and its PATH may lack a directory such as ~/.cargo/bin.
@@ -208,11 +228,8 @@ impl Order {
         } else if order.is_remote && !spec.is_attached && kills_sessions(account) {
             return Err(io::Error::other(LOGOUT_KILLS));
         }
-        // Each machine has its own client.toml.
-        let applies = |flag: &&String| !(order.is_remote && flag.starts_with("--client-config"));
         command.args(["jobs", "--internal", "execute"]).arg(file);
-        command.args(spec.connection.iter().filter(applies));
-        submission.program()?.restore(&mut command);
+        submission.context()?.restore(&mut command)?;
         if spec.is_attached {
             if File::open("/dev/tty").is_err() {
                 // Without a terminal, sshd sends no signal when the connection ends.
@@ -223,7 +240,7 @@ impl Order {
         if let (Action::Start { index, .. }, Some(_)) = (order.action, &spec.array) {
             command.env("PORTWARDEN_ARRAY_INDEX", index.to_string());
         }
-        spawn_detached(command.env(ORIGIN_VARIABLE, &spec.origin))
+        spawn_detached(command.env(SUBMISSION_VARIABLE, submission.id()))
     }
 }
 
@@ -233,7 +250,7 @@ fn executable() -> io::Result<PathBuf> {
 }
 
 /// Reports success to the sender. With a log, all further output goes there, which ends the connection.
-pub fn accept(log: Option<&File>) -> io::Result<()> {
+pub(crate) fn accept(log: Option<&File>) -> io::Result<()> {
     // A job does not depend on its sender, which may be gone. This write bypasses the buffer, so it cannot end in the log.
     let _ = rustix::io::write(io::stdout(), ACCEPTED.as_bytes());
     let Some(log) = log else { return Ok(()) };

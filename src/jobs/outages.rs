@@ -9,7 +9,7 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::claim::Placement;
 use tokio::time::Instant;
 
-use crate::submission::Spec;
+use crate::spec::Spec;
 
 /// The delay of the next probe is the age of the outage, within these bounds. Frequent failed logins can lock a user out.
 const PROBE_DELAY_MIN: Duration = Duration::from_secs(15);
@@ -30,8 +30,8 @@ pub(crate) struct Outage {
 
 impl Outages {
     pub fn of(&mut self, spec: &Spec) -> &mut BTreeMap<String, Outage> {
-        let placement = format!("{:?}", spec.claim.placement);
-        self.0.entry((spec.directory.clone(), spec.claim.program.clone(), placement)).or_default()
+        let placement = format!("{:?}", spec.claim().placement);
+        self.0.entry((spec.directory.clone(), spec.claim().program.clone(), placement)).or_default()
     }
 
     pub fn record(&mut self, spec: &Spec, worker: &str, why: &str) {

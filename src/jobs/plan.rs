@@ -1,19 +1,27 @@
 //! Finds the machines on which a new job can start.
 
+use std::env;
+use std::net::UdpSocket;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use portwarden_client::Client;
 use portwarden_proto::v1;
 use portwarden_proto::v1::claim::Placement;
+use portwarden_run::{SUMMARY_TARGET, host};
 use tokio::time::timeout;
-use tracing::warn;
+use tracing::{info, warn};
 
+use crate::context::{SUBMISSION_VARIABLE, confinement};
 use crate::error::{JobError, Result};
+use crate::files::now_ms;
+use crate::logout::{LOGOUT_KILLS, logout_kills};
 use crate::order::{Action, Sender};
 use crate::outages::excluding;
+use crate::service::{Service, resume};
+use crate::spec::Spec;
 use crate::store::Store;
-use crate::submission::Spec;
+use crate::submission::Submission;
 
 const PROBES_AT_ONCE: usize = 16;
 /// The TTL of the lease for a dry run, which expires if the command is killed.
@@ -28,28 +36,26 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Divides the workers into local and remote ones. `here` is the identity of this machine.
-    pub async fn new(
-        client: &Client,
-        mut spec: Spec,
-        here: &v1::Identity,
-        anywhere: bool,
-    ) -> Result<Plan> {
+    /// Completes the settings with those of this process, and divides the workers into local and remote ones.
+    pub async fn new(client: &Client, mut spec: Spec, anywhere: bool) -> Result<Plan> {
+        spec.directory = env::current_dir()?;
+        spec.submitted_at_ms = now_ms();
+        spec.confinement = confinement()?;
+        let here = host().identity()?;
         let list = |selector| {
             client.worker_list(v1::ListWorkersRequest { selector, ..Default::default() })
         };
-        let mut remote = match spec.claim.placement.clone() {
+        let mut remote = match spec.claim().placement.clone() {
             Some(Placement::Worker(it)) => {
                 Vec::from_iter(client.worker_get(&it, None).await?.worker)
             }
             Some(Placement::Select(selection)) => list(selection.selector).await?.items,
             None => list(String::new()).await?.items,
         };
-        remote.retain(|worker| spec.claim.gpus.is_none() || !worker.gpus.is_empty());
+        remote.retain(|worker| spec.claim().gpus.is_none() || !worker.gpus.is_empty());
         // A worker without an agent has no identity. It counts as this machine if the user has selected it.
         let local = remote.extract_if(.., |worker| {
-            let there = worker.spec.as_ref().and_then(|spec| spec.identity.as_ref());
-            worker.name == spec.origin || there.map_or(!anywhere, |it| it.is_same_namespace(here))
+            worker.name == spec.origin || is_on_machine(worker, &here).unwrap_or(!anywhere)
         });
         spec.local = local.map(|worker| worker.name).chain([spec.origin.clone()]).collect();
         Ok(Plan { spec, remote })
@@ -63,6 +69,12 @@ impl Plan {
             warn!("cannot use {} until its agent reports again", lost.name);
         }
         if !self.remote.is_empty() {
+            // This request has neither a priority nor a time limit, for which the cluster could also deny it.
+            if let Err(error) = client.allocate_dry_run(vec![self.spec.claim().clone()]).await
+                && error.is_denied()
+            {
+                return Err(JobError::OnlyThisMachine(error));
+            }
             let (_guard, draft) = store.draft(&self.spec)?;
             let probe = async |worker: v1::Worker| {
                 (
@@ -76,12 +88,20 @@ impl Plan {
                     Ok(Ok(())) => {}
                     Ok(Err(why)) => self.avoid(&worker, &why.to_string()),
                     Err(_) => {
-                        warn!("{worker} may be unusable: no response to ssh within {limit:?}")
+                        info!(target: SUMMARY_TARGET, "the check of {worker} takes over {limit:?}; the job may still start there")
                     }
                 }
             }
         }
-        let mut request = v1::AllocateRequest { dry_run: true, ..self.request()? };
+        let placement = self.placement()?;
+        // The real request of a `run` follows at once. Unlike a dry run, it can use a hold or the name of a killed `run`.
+        if self.spec.is_attached {
+            return Ok(());
+        }
+        // The last job has the longest name.
+        let last = self.spec.indexes().pop().unwrap_or_default();
+        let mut request = v1::AllocateRequest { dry_run: true, ..self.spec.request(last) };
+        request.claims[0].placement = Some(placement);
         request.wait_lease = client.lease_grant(DRY_RUN_TTL).await?.lease.unwrap_or_default().id;
         let tried = client.submit(request.clone()).await;
         client.lease_revoke(request.wait_lease).await?;
@@ -94,13 +114,42 @@ impl Plan {
         self.spec.unusable.insert(worker.into(), why.into());
     }
 
-    /// Returns the request of the job with the longest name, without the unusable workers.
-    pub fn request(&self) -> Result<v1::AllocateRequest> {
-        let placement = excluding(&self.spec.claim, self.spec.unusable.keys());
-        let unusable = JobError::Conflict("the worker is not this machine, and is unusable".into());
-        let mut request = self.spec.request(self.spec.indexes().pop().unwrap_or_default());
-        request.claims[0].placement = Some(placement.ok_or(unusable)?);
-        Ok(request)
+    pub(crate) fn can_use(&self, worker: &str) -> bool {
+        self.remote.iter().any(|it| it.name == worker) && !self.spec.unusable.contains_key(worker)
+    }
+
+    /// The placement of the claim, without the unusable workers.
+    pub(crate) fn placement(&self) -> Result<Placement> {
+        let unusable =
+            || JobError::Conflict("the worker is not this machine, and is unusable".into());
+        excluding(self.spec.claim(), self.spec.unusable.keys()).ok_or_else(unusable)
+    }
+
+    /// Stores the jobs, and starts their scheduler. It is an error if they would have none.
+    pub fn submit(self, store: &Store, account: &str) -> Result<Submission> {
+        let mut spec = self.spec;
+        let here = spec.origin.clone();
+        let parent = env::var(SUBMISSION_VARIABLE).ok().and_then(|id| store.open(&id));
+        if let Some(Submission { spec: parent, .. }) = parent
+            && parent.connection.elsewhere() == spec.connection.elsewhere()
+        {
+            let Spec { origin, local, connection, confinement, .. } = parent;
+            spec = Spec { origin, local, connection, confinement, ..spec };
+        }
+        if spec.origin == here {
+            Service::of(store, &spec)
+                .check(account)
+                .map_err(|why| JobError::Conflict(why.to_string()))?;
+        }
+        let added = store.add(&spec)?;
+        if let Err(error) = store.notify() {
+            warn!("the jobs start with a delay: {error}");
+        }
+        resume(store, std::slice::from_ref(&added), &here, account);
+        if logout_kills(account) {
+            warn!("{LOGOUT_KILLS}");
+        }
+        Ok(added)
     }
 
     /// Returns the hint of [`free_elsewhere`] if some jobs would have to wait now.
@@ -108,8 +157,22 @@ impl Plan {
         let first = self.spec.indexes().into_iter().take(TRIAL_JOBS);
         let claims = first.flat_map(|index| self.spec.request(index).claims).collect();
         client.allocate_dry_run(claims).await.err()?;
-        free_elsewhere(client, &self.spec.claim).await
+        free_elsewhere(client, self.spec.claim()).await
     }
+}
+
+/// Whether a worker is on the machine with the identity `here`. That is unknown for a worker without an agent.
+///
+/// Just after a boot, the worker still has the identity of the last one. A clone of this machine looks the same, but has
+/// another address.
+fn is_on_machine(worker: &v1::Worker, here: &v1::Identity) -> Option<bool> {
+    let spec = worker.spec.as_ref()?;
+    let there = spec.identity.as_ref()?;
+    let is_of_other_boot = there.is_same_machine(here) && there.boot_id != here.boot_id;
+    Some(
+        there.is_same_namespace(here)
+            || is_of_other_boot && UdpSocket::bind((&*spec.address, 0)).is_ok(),
+    )
 }
 
 /// Returns a hint if a claim for the GPUs of one worker would be granted on another one.
@@ -121,4 +184,32 @@ pub async fn free_elsewhere(client: &Client, claim: &v1::Claim) -> Option<String
     let trial = v1::Claim { name: client.new_uid(), placement, ..claim.clone() };
     let other = client.allocate_dry_run(vec![trial]).await.ok()?.allocations.pop()?.worker;
     Some(format!("{other} has free GPUs; with --anywhere, jobs also start on other machines"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn worker_of_the_last_boot_is_local_and_a_clone_is_not() {
+        let identity = |machine: &str, boot: &str| v1::Identity {
+            machine_id: machine.into(),
+            boot_id: boot.into(),
+            ..Default::default()
+        };
+        for (there, address, is_local) in [
+            (identity("m", "now"), "198.51.100.77", true),
+            (identity("m", "earlier"), "127.0.0.1", true),
+            (identity("m", "of a clone"), "198.51.100.77", false),
+            (identity("other", "other"), "127.0.0.1", false),
+        ] {
+            let spec = v1::WorkerSpec {
+                identity: Some(there),
+                address: address.into(),
+                ..Default::default()
+            };
+            let worker = v1::Worker { spec: Some(spec), ..Default::default() };
+            assert_eq!(is_on_machine(&worker, &identity("m", "now")), Some(is_local), "{worker:?}");
+        }
+    }
 }

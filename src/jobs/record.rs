@@ -46,8 +46,8 @@ pub struct Record {
     pub start: Option<Start>,
     /// The running job was asked to stop. Its allocation can end before its `run` has seen the mark.
     pub is_stopping: bool,
-    /// The version in which the user has last submitted the job again.
-    pub retried_in: u32,
+    /// The Unix time at which the user has last submitted the job again, or 0. The cluster remembers a stop for one generation.
+    pub generation: u64,
     /// The priority and the time limit in milliseconds, if `portwarden update` has changed them.
     pub terms: Option<(i32, u64)>,
 }
@@ -68,14 +68,13 @@ impl Record {
     }
 
     /// Returns the next version after `jobs --retry`.
-    pub fn retried(&self) -> Record {
-        let reset = Record { is_stopping: false, retried_in: self.version + 1, ..self.clone() };
-        reset.next(State::Waiting, "")
+    pub fn retried(&self, generation: u64) -> Record {
+        Record { is_stopping: false, generation, ..self.clone() }.next(State::Waiting, "")
     }
 
-    /// Whether the request with this uid was sent since the last retry. The stop of an older one does not stop the job again.
-    pub fn is_current(&self, uid: &str) -> bool {
-        uid.rsplit(':').next().and_then(|version| version.parse().ok()) >= Some(self.retried_in)
+    /// Whether a claim with this holder was sent since the last retry. The stop of an older one does not stop the job again.
+    pub fn is_current(&self, holder: Option<&v1::SubmittedJob>) -> bool {
+        holder.is_some_and(|job| job.generation == self.generation)
     }
 
     /// Returns the start of a running job, unless the allocation with its name shows that its `run` is alive.
@@ -93,28 +92,59 @@ impl Record {
     }
 }
 
+/// The part of a record that a full disk can still store: the state, the exit code, `is_stopping` and the time.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Brief(State, Option<u8>, bool, u64);
+
+impl Brief {
+    /// Returns `None` unless the change is a stop or an end.
+    pub fn between(last: &Record, next: &Record) -> Option<Brief> {
+        let brief_fields = |it: &Record| (it.state, it.exit_code, it.is_stopping);
+        let other_fields = |it: &Record| (it.start.clone(), it.generation, it.terms);
+        (brief_fields(last) != brief_fields(next) && other_fields(last) == other_fields(next))
+            .then_some(Brief(next.state, next.exit_code, next.is_stopping, next.at_ms))
+    }
+
+    pub fn after(&self, last: &Record) -> Record {
+        let &Brief(state, exit_code, is_stopping, at_ms) = self;
+        let reason = "the disk was full, so details and output may be missing".into();
+        Record {
+            version: last.version + 1,
+            state,
+            exit_code,
+            is_stopping,
+            at_ms,
+            reason,
+            ..last.clone()
+        }
+    }
+}
+
 /// The allocation in which a job was started, and the process of its `run`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Start {
     pub worker: String,
+    pub gpus: Vec<v1::Gpu>,
     pub at_ms: u64,
-    pid: i32,
+    pub pid: i32,
     start_ticks: u64,
     host: String,
     boot_id: String,
-    uid: String,
+    pub(crate) uid: String,
 }
 
 impl Start {
-    pub fn by_this_process(held: &v1::Allocation) -> io::Result<Start> {
-        let stat = Process::myself().and_then(|it| it.stat()).map_err(io::Error::other)?;
+    /// The runner must be on this host.
+    pub(crate) fn new(held: &v1::Allocation, runner: v1::Runner) -> io::Result<Start> {
+        let v1::Process { pid, start_ticks } = runner.process.unwrap_or_default();
         Ok(Start {
             worker: held.worker.clone(),
+            gpus: held.gpus.clone(),
             at_ms: now_ms(),
-            pid: stat.pid,
-            start_ticks: stat.starttime,
+            pid: pid.cast_signed(),
+            start_ticks,
             host: host_name()?,
-            boot_id: boot_id().map_err(io::Error::other)?,
+            boot_id: runner.boot_id,
             uid: held.uid.clone(),
         })
     }
@@ -143,6 +173,8 @@ impl Start {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_host::own_runner;
+
     use super::*;
 
     #[test]
@@ -154,7 +186,7 @@ mod tests {
 
     #[test]
     fn reused_pid_is_not_the_process_of_the_job() {
-        let start = Start::by_this_process(&v1::Allocation::default()).unwrap();
+        let start = Start::new(&v1::Allocation::default(), own_runner().unwrap()).unwrap();
         assert_eq!(start.is_alive().unwrap(), Some(true));
         assert_eq!(Start { start_ticks: 0, ..start.clone() }.is_alive().unwrap(), Some(false));
         assert_eq!(Start { boot_id: "earlier".into(), ..start }.is_alive().unwrap(), Some(false));
@@ -162,16 +194,29 @@ mod tests {
 
     #[test]
     fn boot_id_of_another_host_is_no_proof_of_a_reboot() {
-        let start = Start::by_this_process(&v1::Allocation::default()).unwrap();
+        let start = Start::new(&v1::Allocation::default(), own_runner().unwrap()).unwrap();
         let start = Start { host: "other host".into(), boot_id: "other".into(), ..start };
         assert_eq!(start.is_alive().unwrap(), None);
     }
 
     #[test]
     fn retry_overrides_only_earlier_stops() {
-        assert!(Record::default().is_current("job:id:7:0"));
-        let retried = Record::default().stopping().retried();
+        let holder = |generation| v1::SubmittedJob { generation, ..Default::default() };
+        let retried = Record::default().stopping().retried(7);
         assert_eq!(retried.state, State::Waiting);
-        assert!(!retried.is_current("job:id:7:0") && retried.is_current("job:id:7:2"));
+        assert!(!retried.is_current(Some(&holder(0))) && retried.is_current(Some(&holder(7))));
+    }
+
+    #[test]
+    fn end_fits_into_an_inode_and_a_start_or_a_retry_is_never_brief() {
+        let waiting = Record::default();
+        let start = Start::new(&v1::Allocation::default(), own_runner().unwrap()).ok();
+        let running = Record { start, ..waiting.next(State::Running, "") };
+        let ended = Record { exit_code: Some(143), ..running.next(State::Interrupted, "") };
+        let brief = Brief::between(&running, &ended).unwrap();
+        assert!(serde_json::to_string(&brief).unwrap().len() < 60);
+        assert_eq!(Record { reason: String::new(), ..brief.after(&running) }, ended);
+        assert!(Brief::between(&waiting, &running).is_none());
+        assert!(Brief::between(&ended, &ended.retried(7)).is_none());
     }
 }

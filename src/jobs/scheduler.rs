@@ -7,7 +7,8 @@
 //! |---|---|---|
 //! | waits, and its dependencies have succeeded | none | send its request, unless the [`Window`] holds it back |
 //! | waits | a new grant | send the order to start |
-//! | waits or has ended | a grant that it cannot use | advance the record, then give the grant back |
+//! | waits or has ended | a grant that it cannot use | give the grant back |
+//! | cannot be read, or cannot record a start | any | withdraw its request, and give an uncollected grant back |
 //! | runs | none, or one that lingers | check its process |
 //!
 //! A worker gets one order at a time. So its jobs start in order, and a machine that hangs delays no other one.
@@ -27,7 +28,7 @@ use tracing::warn;
 use crate::error::{JobError, Result};
 use crate::files::now_ms;
 use crate::line::Line;
-use crate::order::{Action, Sender};
+use crate::order::{Action, Courier};
 use crate::outages::{Outages, excluding};
 use crate::record::State;
 use crate::service::Service;
@@ -47,12 +48,21 @@ const REQUESTS_PER_ROUND: usize = 25;
 
 /// Starts the jobs of a service until none is active. Their names begin with `prefix`. Returns at once if another process
 /// does that already.
-pub async fn schedule(service: Service, client: Client, prefix: String) -> io::Result<()> {
+///
+/// The runtime should have a single thread. While the disk hangs, the leases then expire, and no job gets a grant.
+pub async fn schedule(
+    service: Service,
+    client: Client,
+    prefix: String,
+    courier: Courier,
+) -> io::Result<()> {
     let mut scheduler = Scheduler {
         keeper: Keeper::start(client.clone()),
         service,
         client,
         prefix,
+        courier,
+        is_disk_suspect: true,
         outages: Outages::default(),
         orders: JoinSet::new(),
         busy: BTreeSet::new(),
@@ -83,6 +93,9 @@ struct Scheduler {
     client: Client,
     keeper: Keeper,
     prefix: String,
+    courier: Courier,
+    /// No job is requested until a probe of the disk has succeeded. Each failure of an order or a file sets this.
+    is_disk_suspect: bool,
     outages: Outages,
     /// The orders in flight, and their workers.
     orders: JoinSet<Sent>,
@@ -122,12 +135,17 @@ impl Scheduler {
                     self.complete(lines, sent.expect("an order does not panic"))?;
                 }
                 if loaded != notification || self.audit_at <= Instant::now() {
-                    self.load(lines)?;
+                    // The round must follow also after an error, because it withdraws the requests.
+                    if let Err(error) = self.load(lines) {
+                        warn!(%error, "cannot list the submissions");
+                    }
                     loaded.clone_from(&notification);
                 }
                 self.round(lines).await
             };
-            match round.await.map_err(|error| error.to_string()) {
+            let result = round.await;
+            self.is_disk_suspect |= matches!(result, Err(JobError::Store(_)));
+            match result.map_err(|error| error.to_string()) {
                 Ok(()) if self.requests_left == 0 => continue,
                 Ok(()) => {}
                 Err(error) if error == reported => {}
@@ -190,17 +208,24 @@ impl Scheduler {
             self.audit_at = Instant::now() + AUDIT_INTERVAL;
         }
         let mut result = Ok(());
+        if self.is_disk_suspect {
+            result = self.service.store.check_writable().map_err(JobError::from);
+            self.is_disk_suspect = result.is_err();
+        }
         let mut groups = Vec::new();
         for (id, line) in lines.iter_mut() {
             let has_work = line.submission.is_active()
                 || line.placement.is_some()
-                || self.held.values().any(|held| line.submission.owns(&held.uid));
+                || self.held.values().any(|held| line.submission.owns(held.job()));
             if has_work {
                 match self.step(line, queue.as_ref()).await {
                     Err(error @ JobError::Cluster(ClientError::Unavailable { .. })) => {
                         return Err(error);
                     }
                     Err(error) => {
+                        if matches!(error, JobError::Store(_)) {
+                            line.retreat(&self.client, &self.held).await?;
+                        }
                         line.unsent.clear();
                         result = result.and(Err(error));
                     }
@@ -230,13 +255,14 @@ impl Scheduler {
         }
         let spec = &line.submission.spec;
         let waits = !line.submission.in_state(State::Waiting).is_empty();
-        let placement = excluding(&spec.claim, self.outages.of(spec).keys()).filter(|_| waits);
+        let placement = excluding(spec.claim(), self.outages.of(spec).keys())
+            .filter(|_| waits && !self.is_disk_suspect);
         if placement != line.placement || line.has_lost_lease() {
             // This round's allocations may lack a grant from just before the withdrawal.
             if !line.queued.is_empty() {
                 self.requests_left = 0;
                 if queue.is_none() && waits {
-                    // Without an audit, the withdrawal would undo a recent `stop` or `update`.
+                    // Without an audit, the withdrawal would undo a recent `update`.
                     self.audit_at = Instant::now();
                     return Ok(());
                 }
@@ -244,14 +270,17 @@ impl Scheduler {
             line.withdraw(&self.client).await?;
             line.placement = placement;
         }
-        let grants = self.held.values().filter(|held| line.submission.owns(&held.uid)).cloned();
+        let grants = self.held.values().filter(|held| line.submission.owns(held.job())).cloned();
         let grants = grants.sorted_by_key(|held| held.token).collect_vec();
         for held in &grants {
             self.use_grant(line, held).await?;
         }
         line.queued.retain(|index, _| line.submission.jobs[index].state.is_active());
         if waits && line.is_ready()? {
-            line.find_unsent(&self.held, grants.len());
+            line.find_unsent(&self.held, grants.len())?;
+            if self.is_disk_suspect {
+                return line.fail_overdue(&line.unsent.clone());
+            }
             if line.placement.is_none()
                 && let Some(&first) = line.unsent.first()
             {
@@ -276,7 +305,7 @@ impl Scheduler {
         let record = &submission.jobs[&index];
         let is_stopped = held.stop.as_ref().is_some_and(|stop| stop.cause() == Cause::Requested);
         let can_stop = record.state.is_active() && !record.is_stopping;
-        if is_stopped && can_stop && record.is_current(&held.uid) {
+        if is_stopped && can_stop && record.is_current(held.job()) {
             submission.advance(index, record.stopping())?;
         }
         let record = &submission.jobs[&index];
@@ -285,11 +314,12 @@ impl Scheduler {
             .stop
             .as_ref()
             .is_some_and(|stop| matches!(stop.cause(), Cause::Released | Cause::Forced));
-        if is_released || record.has_started_in(held) || self.busy.contains(&held.worker) {
+        // A grant with a lease belongs to its runner.
+        if is_released || held.lease != 0 || record.has_started_in(held) {
             return Ok(());
         }
         let is_usable = held.phase() == v1::Phase::Reserved
-            && held.lease == 0
+            && !self.is_disk_suspect
             && !self.outages.of(&submission.spec).contains_key(&held.worker);
         if is_usable && held.stop.is_none() && record.state == State::Waiting {
             if !may_start_on(&held.worker, self.held.values()) {
@@ -317,7 +347,7 @@ impl Scheduler {
         let mut result = Ok(());
         for (id, group) in groups {
             let line = lines.get_mut(&id).expect("the group is from this round");
-            // Without an audit, the withdrawal would undo a recent `stop` or `update`.
+            // Without an audit, the withdrawal would undo a recent `update`.
             if is_audited && window.evicts(&group) {
                 line.withdraw(&self.client).await?;
                 // This round's allocations may lack a grant from just before the withdrawal.
@@ -349,6 +379,10 @@ impl Scheduler {
             if self.requests_left == 0 {
                 break;
             }
+            // The refusal of an earlier job can have stopped the whole array.
+            if line.submission.jobs[&index].state != State::Waiting {
+                continue;
+            }
             match window.admit(&group) {
                 Admission::Send => {}
                 Admission::SendIfItFits if has_dry_runs => {
@@ -372,14 +406,14 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Records why a job cannot join the queue, for `portwarden jobs`.
+    /// Records why a job cannot join the queue, for `portwarden jobs`. It and the jobs behind it fail at the end of `--wait`.
     fn record_obstacles(&mut self, line: &mut Line, index: u32, refusal: Option<String>) -> Result {
         let outages = self.outages.of(&line.submission.spec).values().map(|it| &it.why);
         let reason = outages.chain(&refusal).join("; ");
         if line.submission.jobs[&index].reason != reason {
             line.submission.set(index, State::Waiting, &reason)?;
         }
-        Ok(())
+        line.fail_overdue(&line.unsent.clone())
     }
 
     /// Sends an order in the background, unless its worker is busy.
@@ -387,15 +421,17 @@ impl Scheduler {
         if self.busy.contains(worker) {
             return Ok(());
         }
-        let sender = match self.client.worker_get(worker, None).await {
+        let delivery = match self.client.worker_get(worker, None).await {
             Err(removed @ ClientError::Refused(_)) => Err(io::Error::other(removed)),
-            found => Ok(Sender::new(submission, &found?.worker.unwrap_or_default())),
+            found => {
+                Ok((self.courier)(submission, &found?.worker.unwrap_or_default(), action.clone()))
+            }
         };
         let id = submission.id();
         let worker = worker.to_string();
         self.busy.insert(worker.clone());
         self.orders.spawn(async move {
-            let sent = async { sender?.send(action.clone()).await }.await;
+            let sent = async { delivery?.await }.await;
             Sent { id, worker, action, error: sent.err().map(|error| error.to_string()) }
         });
         Ok(())
@@ -403,6 +439,7 @@ impl Scheduler {
 
     fn complete(&mut self, lines: &mut Lines, Sent { id, worker, action, error }: Sent) -> Result {
         self.busy.remove(&worker);
+        self.is_disk_suspect |= error.is_some();
         let Some(Line { submission, .. }) = lines.get_mut(&id) else { return Ok(()) };
         match (action, error) {
             (Action::Probe, None) => {
@@ -420,7 +457,7 @@ impl Scheduler {
                     self.outages.record(&submission.spec, &worker, &why);
                 }
                 if withdrawn? && is_new {
-                    submission.log(index, &format!("{text}; the job waits again"))?;
+                    submission.log(index, &format!("{text}; the job waits again"));
                 }
             }
             _ => {}

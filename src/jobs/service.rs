@@ -1,4 +1,4 @@
-//! Starts the process of the scheduler: one for each user, machine and cluster, while there are active jobs.
+//! Starts the process of the scheduler: one for each user, machine, cluster and confinement, while there are active jobs.
 //!
 //! The scheduler holds a lock on a file that no other machine opens.
 
@@ -10,22 +10,34 @@ use std::process::Command;
 use itertools::Itertools as _;
 use tracing::warn;
 
+use crate::context::{portable_variables, spawn_detached};
 use crate::files;
 use crate::logout::lingers;
-use crate::program::{portable_variables, spawn_detached};
+use crate::spec::{Connection, Spec};
 use crate::store::Store;
-use crate::submission::{Spec, Submission};
+use crate::submission::Submission;
 
 /// Starts the schedulers of those submissions that belong to the worker `here`, and deletes its old ones.
 pub fn resume(store: &Store, submissions: &[Submission], here: &str, account: &str) {
     let active = submissions.iter().filter(|it| it.is_active()).map(|it| &it.spec);
-    for spec in active.filter(|it| it.origin == here).unique_by(|it| &it.connection) {
-        if let Err(error) = Service::of(store, spec).start(account, &spec.connection) {
+    let services = active.filter(|it| it.origin == here).map(|spec| Service::of(store, spec));
+    for service in services.unique_by(|it| it.name.clone()) {
+        if let Err(error) = service.start(account) {
             warn!("your jobs wait until you run `portwarden jobs` in a new login here: {error}");
         }
     }
     if let Err(error) = store.expire(here) {
         warn!("cannot delete old jobs: {error}");
+    }
+}
+
+fn check_outside_run() -> io::Result<()> {
+    match std::env::var_os(portwarden_host::TOKEN_VARIABLE) {
+        None => Ok(()),
+        Some(_) => Err(io::Error::other(
+            "this command is inside a `portwarden run`, whose end would kill the jobs; use another shell, \
+             submit the outer command too, or run `loginctl enable-linger`",
+        )),
     }
 }
 
@@ -36,8 +48,9 @@ pub struct Service {
 
 impl Service {
     /// Returns the service that starts the jobs of a submission.
-    fn of(store: &Store, spec: &Spec) -> Service {
-        let key = format!("{} {} {}", store.dir.display(), spec.origin, spec.connection.join(" "));
+    pub fn of(store: &Store, spec: &Spec) -> Service {
+        let Spec { origin, connection, confinement, .. } = spec;
+        let key = format!("{} {origin} {connection:?} {confinement}", store.dir.display());
         let name = format!("portwarden-jobs-{:08x}", crc32fast::hash(key.as_bytes()));
         Service { store: store.clone(), name }
     }
@@ -62,24 +75,34 @@ impl Service {
         }
     }
 
-    /// Starts the scheduler unless it runs. `connection` is that of its submissions.
-    fn start(&self, account: &str, connection: &[String]) -> io::Result<()> {
+    /// The connection of its submissions. `None` if none is left.
+    pub fn connection(&self) -> io::Result<Option<Connection>> {
+        let mut specs = self.store.list()?.into_iter().map(|submission| submission.spec);
+        Ok(specs.find(|spec| self.serves(spec)).map(|spec| spec.connection))
+    }
+
+    /// Fails if the scheduler does not run, and this process cannot start it.
+    pub(crate) fn check(&self, account: &str) -> io::Result<()> {
+        match check_outside_run() {
+            Err(_) if lingers(account) || self.path().exists() && self.lock()?.is_none() => Ok(()),
+            checked => checked,
+        }
+    }
+
+    /// Starts the scheduler unless it runs.
+    fn start(&self, account: &str) -> io::Result<()> {
         if self.lock()?.is_none() {
             return Ok(());
         }
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(["jobs", "--internal", "schedule"]).arg(self.path()).args(connection);
+        command.args(["jobs", "--internal", "schedule"]).arg(self.path());
         if lingers(account) {
             match self.start_unit(&command) {
                 Ok(()) => return Ok(()),
                 Err(error) => warn!("your systemd does not start the jobs at boot: {error}"),
             }
         }
-        if std::env::var_os("PORTWARDEN_TOKEN").is_some() {
-            return Err(io::Error::other(
-                "this command is inside a `portwarden run`, whose end would kill the jobs",
-            ));
-        }
+        check_outside_run()?;
         let log = File::create(self.path().with_extension("log"))?;
         command.env_clear().envs(portable_variables()).current_dir("/");
         spawn_detached(command.stdout(log.try_clone()?).stderr(log))

@@ -14,7 +14,8 @@ use serde::Serialize;
 use crate::error::Result;
 use crate::files::now_ms;
 use crate::record::{Record, State};
-use crate::submission::{Spec, Submission};
+use crate::spec::Spec;
+use crate::submission::Submission;
 
 /// The user's allocations by name.
 pub type Held = BTreeMap<String, v1::Allocation>;
@@ -41,6 +42,8 @@ pub struct Status {
     /// The job was running, and may have ended since.
     pub stale: bool,
     pub worker: Option<String>,
+    /// The GPUs on which the job runs or has run.
+    pub gpus: Vec<v1::Gpu>,
     pub exit_code: Option<u8>,
     pub reason: Option<String>,
     pub array: Option<String>,
@@ -61,9 +64,44 @@ pub struct View {
     pub here: String,
     pub queue: Queue,
     pub held: Held,
+    /// Whether the listings were read.
+    pub has_cluster: bool,
+    /// The reason why no job can record its start.
+    pub disk_error: Option<String>,
+}
+
+impl Status {
+    /// Tells the owner what happens next, or what to do.
+    pub fn next_step(&self, name: &str) -> String {
+        match self.state {
+            State::Waiting => {
+                format!("it starts automatically; `portwarden stop {name}` cancels it")
+            }
+            State::Running if self.stale => {
+                format!("check its machine; `portwarden stop {name}` gives it up")
+            }
+            State::Running => {
+                format!("`portwarden logs {name} --follow` shows its output until it ends")
+            }
+            State::Succeeded => format!("`portwarden logs {name}` shows its output"),
+            State::Stopped => format!("`portwarden jobs {name} --retry=stopped` submits it again"),
+            State::Failed | State::Interrupted => format!(
+                "read `portwarden logs {} --tail 20`; `portwarden jobs {name} --retry` submits it again",
+                self.name
+            ),
+        }
+    }
 }
 
 impl View {
+    /// Reads the requests and the allocations whose names have this prefix.
+    pub async fn read_cluster(&mut self, client: &Client, prefix: &str) -> Result {
+        self.queue = read_queue(client, prefix).await?;
+        self.held = read_held(client, prefix).await?;
+        self.has_cluster = true;
+        Ok(())
+    }
+
     pub fn status(&self, submission: &Submission, index: u32) -> Status {
         let spec = &submission.spec;
         let record = &submission.jobs[&index];
@@ -86,9 +124,10 @@ impl View {
             state: record.state,
             stale: unconfirmed.is_some(),
             worker: start.map(|start| start.worker.clone()),
+            gpus: start.map(|start| start.gpus.clone()).unwrap_or_default(),
             exit_code: record.exit_code.filter(|_| !waits),
             reason: Some(reason).filter(|reason| !reason.is_empty()),
-            array: spec.array.as_ref().map(|_| spec.claim.name.clone()),
+            array: spec.array.as_ref().map(|_| spec.claim().name.clone()),
             submitted_on: spec.origin.clone(),
             submitted_at_ms: spec.submitted_at_ms,
             started_at_ms: start.map(|start| start.at_ms),
@@ -99,15 +138,26 @@ impl View {
     }
 
     fn explain_wait(&self, name: &str, spec: &Spec, record: &Record) -> String {
+        if let Some(error) = &self.disk_error {
+            return error.clone();
+        }
         let after = spec.after.iter().map(|it| &it.name).join(", ");
         let why = match (self.queue.get(name), self.held.get(name), spec.throttle()) {
             (Some(request), ..) => return request.reason.clone(),
             (_, Some(it), _) if record.has_started_in(it) => "its last allocation is ending".into(),
+            (_, Some(it), _) if it.job().is_none() => {
+                "another allocation of yours has its name".into()
+            }
             (_, Some(held), _) => format!("granted on {}", held.worker),
             _ if !record.reason.is_empty() => record.reason.clone(),
             _ if !after.is_empty() => format!("starts after {after}"),
             (.., Some(throttle)) => format!("{throttle} may run at a time"),
-            _ if !self.queue.is_empty() => "held back behind your jobs in the queue".into(),
+            _ if !self.has_cluster => "its place in the queue is unknown".into(),
+            _ if self.queue.values().any(|it| it.job().is_some()) => {
+                "held back behind your jobs in the queue".into()
+            }
+            // The command has just made sure that the scheduler of this machine runs.
+            _ if spec.origin == self.here => "about to join the queue".into(),
             _ => "not seen in the queue".into(),
         };
         match &spec.origin {
@@ -119,6 +169,8 @@ impl View {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_host::own_runner;
+
     use super::*;
     use crate::record::Start;
 
@@ -134,7 +186,7 @@ mod tests {
     }
 
     fn running() -> Record {
-        let start = Start::by_this_process(&v1::Allocation::default()).ok();
+        let start = Start::new(&v1::Allocation::default(), own_runner().unwrap()).ok();
         Record { start, ..Record::default().next(State::Running, "") }
     }
 

@@ -16,7 +16,8 @@ use tracing::warn;
 use crate::error::{JobError, Result};
 use crate::files;
 use crate::record::State;
-use crate::submission::{RECORDS, Spec, Submission};
+use crate::spec::Spec;
+use crate::submission::{RECORDS, Submission};
 
 /// A submission is deleted this long after its last job has ended.
 const RETENTION_MAX_DAYS: u64 = 30;
@@ -35,6 +36,7 @@ impl Store {
     pub fn draft(&self, spec: &Spec) -> io::Result<(TempDir, Submission)> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         created.map_err(files::at(&self.dir))?;
+        self.check_writable()?;
         let mode = Permissions::from_mode(0o700);
         let dir = tempfile::Builder::new().prefix(DRAFT).permissions(mode).tempdir_in(&self.dir)?;
         let mut submission = Submission::create(dir.path(), spec)?;
@@ -61,9 +63,9 @@ impl Store {
     /// would overlook them.
     pub fn check_name(&self, new: &Spec) -> Result {
         let refuse = |why| Err(JobError::Conflict(format!("{why}, or choose another name")));
-        let (name, is_new) = (&new.claim.name, |name: &str| !new.select(name).is_empty());
+        let (name, is_new) = (&new.claim().name, |name: &str| !new.select(name).is_empty());
         if let Some(old) = self.active(|job, old| is_new(job) || is_new(&old.name))?.pop() {
-            return refuse(format!("{} still waits or runs; stop it", old.spec.claim.name));
+            return refuse(format!("{} still waits or runs; stop it", old.spec.claim().name));
         }
         let old = match self.find(name) {
             Err(JobError::NotFound(_)) => return Ok(()),
@@ -105,7 +107,7 @@ impl Store {
         let mut all = self.list()?;
         for found in &mut all {
             let mut indexes = found.spec.indexes();
-            indexes.retain(|index| selects(&found.spec.name_of(*index), &found.spec.claim));
+            indexes.retain(|index| selects(&found.spec.name_of(*index), found.spec.claim()));
             if !indexes.is_empty() {
                 found.refresh_jobs(&indexes)?;
                 found.jobs.retain(|_, job| job.state.is_active());
@@ -137,6 +139,11 @@ impl Store {
         Ok(())
     }
 
+    /// Fails with the name of the disk if no job could record its start.
+    pub fn check_writable(&self) -> io::Result<()> {
+        files::check_writable(&self.dir)
+    }
+
     /// Makes the schedulers read the store again.
     pub fn notify(&self) -> io::Result<()> {
         fs::write(self.dir.join(CHANGED), format!("{} {}", files::now_ms(), std::process::id()))
@@ -157,14 +164,14 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::submission::Dependency;
+    use crate::spec::Dependency;
 
     #[test]
     fn only_old_ended_and_unneeded_submissions_of_this_machine_expire() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store { dir: dir.path().into() };
         let add = |mut spec: Spec, state, age_hours| {
-            spec.claim.name = store.ids().unwrap().len().to_string();
+            spec.job.grant.claim.name = store.ids().unwrap().len().to_string();
             let mut added = store.add(&spec).unwrap();
             added.set(0, state, "").unwrap();
             let records = fs::File::open(added.dir.join(RECORDS)).unwrap();
@@ -192,8 +199,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store { dir: dir.path().into() };
         let add = |name: &str, array: &str| {
-            let claim = v1::Claim { name: name.into(), ..Default::default() };
-            store.add(&Spec { claim, array: array.parse().ok(), ..Spec::default() })
+            let mut spec = Spec { array: array.parse().ok(), ..Spec::default() };
+            spec.job.grant.claim.name = name.into();
+            store.add(&spec)
         };
         let refusal = |name, array| add(name, array).err().unwrap().to_string();
         let mut first = add("s", "1-3").unwrap();

@@ -2,9 +2,10 @@
 //!
 //! ```text
 //! spec.json       the settings, which never change
-//! program.json    the command line and the environment
+//! context.json    the environment, the umask and the limits
 //! records/7.1     job 7 waits again, because ssh has failed
 //! records/7.2     job 7 runs on gpu2
+//! unfinished-UID  the program in the grant with this uid has not finished
 //! 7.log           the output of job 7
 //! ```
 //!
@@ -13,94 +14,22 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Seek as _, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_proto::v1;
-use serde::{Deserialize, Serialize};
+use tracing::warn;
 
-use crate::array::{ARRAY_UID, Array};
 use crate::change::Terms;
+use crate::context::Context;
 use crate::files;
-use crate::program::Program;
-use crate::record::{Record, State};
+use crate::record::{Brief, Record, State};
+use crate::spec::Spec;
 
 const SPEC: &str = "spec.json";
-const PROGRAM: &str = "program.json";
+const CONTEXT: &str = "context.json";
 pub(crate) const RECORDS: &str = "records";
-
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Spec {
-    /// The claim of each job. It has the name of the submission, such as `alice/sweep`.
-    pub claim: v1::Claim,
-    pub priority: i32,
-    pub preemptible: bool,
-    pub time_ms: u64,
-    /// A job fails if it is still in the queue after this time.
-    pub wait: Option<Duration>,
-    /// Whether an interrupted job waits again.
-    pub requeue: bool,
-    /// The job is that of a `run`. It has the input and the output of that process, and ends with the connection.
-    pub is_attached: bool,
-    pub array: Option<Array>,
-    pub after: Vec<Dependency>,
-    pub directory: PathBuf,
-    pub submitted_at_ms: u64,
-    /// The worker of the machine whose scheduler starts the jobs.
-    pub origin: String,
-    /// The global flags with which that machine reaches the cluster.
-    pub connection: Vec<String>,
-    /// The workers that are on that machine, and so need no `ssh`.
-    pub local: Vec<String>,
-    /// The workers on which the probe of `submit` has failed, with the reasons.
-    pub unusable: BTreeMap<String, String>,
-}
-
-/// The jobs with a name in an earlier submission.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Dependency {
-    pub id: String,
-    pub name: String,
-}
-
-impl Spec {
-    pub fn indexes(&self) -> Vec<u32> {
-        self.array.as_ref().map_or(vec![0], |array| array.indexes.iter().copied().collect())
-    }
-
-    /// The name of a job in the cluster.
-    pub fn name_of(&self, index: u32) -> String {
-        match self.array {
-            Some(_) => format!("{}-{index}", self.claim.name),
-            None => self.claim.name.clone(),
-        }
-    }
-
-    /// The jobs that a name stands for: all, one or none.
-    pub fn select(&self, name: &str) -> Vec<u32> {
-        let index = name.rsplit('-').next().and_then(|index| index.parse().ok());
-        let exists = |index: &u32| self.array.as_ref().is_some_and(|it| it.indexes.contains(index));
-        let job = index.filter(|index| exists(index) && self.name_of(*index) == name);
-        if name == self.claim.name { self.indexes() } else { Vec::from_iter(job) }
-    }
-
-    pub fn request(&self, index: u32) -> v1::AllocateRequest {
-        let claims = vec![v1::Claim { name: self.name_of(index), ..self.claim.clone() }];
-        let Spec { priority, preemptible, time_ms, .. } = *self;
-        v1::AllocateRequest { claims, priority, preemptible, time_ms, ..Default::default() }
-    }
-
-    /// The number of jobs that may run at the same time.
-    pub fn throttle(&self) -> Option<usize> {
-        self.array.as_ref()?.throttle.map(usize::from)
-    }
-
-    pub fn state_after_interruption(&self) -> State {
-        if self.requeue { State::Waiting } else { State::Interrupted }
-    }
-}
 
 #[derive(Default)]
 pub struct Submission {
@@ -111,16 +40,16 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// Fills an empty directory. The jobs get the command line and the environment of this process.
+    /// Fills an empty directory. The jobs get the context of this process.
     pub fn create(dir: &Path, spec: &Spec) -> io::Result<Submission> {
         fs::create_dir(dir.join(RECORDS))?;
-        files::create(&dir.join(PROGRAM), &Program::of_this_process()?)?;
-        files::create(&dir.join(SPEC), spec)?;
+        files::create(&dir.join(CONTEXT), &Context::of_this_process()?)?;
+        spec.write(&dir.join(SPEC))?;
         Submission::open(dir)
     }
 
     pub fn open(dir: &Path) -> io::Result<Submission> {
-        let spec = files::read(&dir.join(SPEC))?;
+        let spec = Spec::read(&dir.join(SPEC))?;
         Ok(Submission { dir: dir.into(), spec, jobs: BTreeMap::new() })
     }
 
@@ -128,13 +57,16 @@ impl Submission {
         self.dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
 
-    /// The uids of all requests of this submission begin with this text.
-    pub(crate) fn uid_prefix(&self) -> String {
-        format!("{}{}:", if self.spec.array.is_some() { ARRAY_UID } else { "job:" }, self.id())
+    /// The holder in the claims of a job.
+    pub(crate) fn holder(&self, index: u32) -> v1::SubmittedJob {
+        let array = self.spec.array.as_ref().map(|_| self.spec.claim().name.clone());
+        let generation = self.jobs[&index].generation;
+        v1::SubmittedJob { submission: self.id(), array: array.unwrap_or_default(), generation }
     }
 
-    pub(crate) fn owns(&self, uid: &str) -> bool {
-        uid.starts_with(&self.uid_prefix())
+    /// Whether this is the holder of one of its requests or allocations.
+    pub fn owns(&self, holder: Option<&v1::SubmittedJob>) -> bool {
+        holder.is_some_and(|job| job.submission == self.id())
     }
 
     /// The indexes of the jobs that were read.
@@ -147,7 +79,9 @@ impl Submission {
     }
 
     pub(crate) fn terms(&self, index: u32) -> Terms {
-        self.jobs[&index].terms.unwrap_or((self.spec.priority, self.spec.time_ms))
+        self.jobs[&index]
+            .terms
+            .unwrap_or((self.spec.job.grant.priority, self.spec.job.grant.time_ms))
     }
 
     /// Changes the terms of a job, unless its record has changed since it was read.
@@ -156,8 +90,8 @@ impl Submission {
         self.advance(index, Record { terms: Some(terms), ..next })
     }
 
-    pub fn program(&self) -> io::Result<Program> {
-        files::read(&self.dir.join(PROGRAM))
+    pub(crate) fn context(&self) -> io::Result<Context> {
+        files::read(&self.dir.join(CONTEXT))
     }
 
     pub fn is_active(&self) -> bool {
@@ -183,19 +117,39 @@ impl Submission {
         for &index in indexes {
             let known = self.jobs.entry(index).or_default().version;
             if let Some(&version) = latest.get(&index).filter(|version| **version > known) {
-                self.jobs.insert(index, files::read(&self.record_file(index, version))?);
+                self.jobs.insert(index, self.read_record(index, version)?);
             }
         }
         Ok(())
     }
 
+    fn read_record(&self, index: u32, version: u32) -> io::Result<Record> {
+        if version == 0 {
+            return Ok(Record::default());
+        }
+        let file = self.record_file(index, version);
+        match files::read_link::<Brief>(&file)? {
+            Some(brief) => Ok(brief.after(&self.read_record(index, version - 1)?)),
+            None => files::read(&file),
+        }
+    }
+
     /// Stores the next version of a record. Returns false if another process has stored that version first, and then
     /// reads the other one.
-    pub fn advance(&mut self, index: u32, next: Record) -> io::Result<bool> {
+    pub fn advance(&mut self, index: u32, mut next: Record) -> io::Result<bool> {
         let file = self.record_file(index, next.version);
-        let stored = match files::create(&file, &next) {
+        let mut created = files::create(&file, &next);
+        if created.as_ref().is_err_and(files::is_full)
+            && let Some(brief) = Brief::between(&self.jobs[&index], &next)
+        {
+            created = files::create_link(&file, &brief);
+            next = brief.after(&self.jobs[&index]);
+        }
+        let stored = match created {
             // NFS also reports this error for a retransmission of the successful request.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => files::read(&file)?,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                self.read_record(index, next.version)?
+            }
             created => created.map(|()| next.clone())?,
         };
         let is_stored = stored == next;
@@ -206,22 +160,6 @@ impl Submission {
     /// Changes the state of a job, unless its record has changed since it was read.
     pub fn set(&mut self, index: u32, state: State, reason: &str) -> io::Result<bool> {
         self.advance(index, self.jobs[&index].next(state, reason))
-    }
-
-    /// Records the interruption of each job whose `run` is gone. The workers must be on this machine.
-    pub fn reap(&mut self, workers: &[String]) -> io::Result<()> {
-        for index in self.in_state(State::Running) {
-            if let Some(start) = self.jobs[&index].running()
-                && workers.contains(&start.worker)
-                && start.is_alive()? == Some(false)
-            {
-                let why = format!("{} has rebooted, or the job's `run` was killed", start.worker);
-                if self.set(index, self.spec.state_after_interruption(), &why)? {
-                    self.log(index, &why)?;
-                }
-            }
-        }
-        Ok(())
     }
 
     pub fn log_file(&self, index: u32) -> PathBuf {
@@ -235,19 +173,53 @@ impl Submission {
 
     /// Copies the output of a job from an offset on, and returns the number of bytes.
     pub fn copy_log(&self, index: u32, offset: u64, to: &mut impl Write) -> io::Result<u64> {
-        // An NFS client sees new files after it has opened their directory, and new data after it has opened the file.
-        self.dir.read_dir()?;
-        let mut file = match File::open(self.log_file(index)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-            opened => opened?,
-        };
+        let Some(mut file) = self.read_log(index)? else { return Ok(0) };
         file.seek(io::SeekFrom::Start(offset))?;
         io::copy(&mut file, to)
     }
 
-    /// Appends a message to the output of a job that does not run.
-    pub fn log(&self, index: u32, text: &str) -> io::Result<()> {
-        writeln!(self.open_log(index)?, "portwarden: {text}")
+    /// The offset at which the last `lines` lines of a job's output begin.
+    pub fn tail_of_log(&self, index: u32, mut lines: u64) -> io::Result<u64> {
+        let Some(file) = self.read_log(index)? else { return Ok(0) };
+        let length = file.metadata()?.len();
+        if lines == 0 {
+            return Ok(length);
+        }
+        let mut block = [0; 8192];
+        // A newline at the very end begins no further line.
+        let mut end = length.saturating_sub(1);
+        while end > 0 {
+            let start = end.saturating_sub(block.len() as u64);
+            let block = &mut block[..(end - start) as usize];
+            file.read_exact_at(block, start)?;
+            for newline in block.iter().positions(|byte| *byte == b'\n').rev() {
+                lines -= 1;
+                if lines == 0 {
+                    return Ok(start + newline as u64 + 1);
+                }
+            }
+            end = start;
+        }
+        Ok(0)
+    }
+
+    /// Returns `None` if the job has no output yet.
+    fn read_log(&self, index: u32) -> io::Result<Option<File>> {
+        // An NFS client sees new files after it has opened their directory, and new data after it has opened the file.
+        self.dir.read_dir()?;
+        match File::open(self.log_file(index)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => opened.map(Some),
+        }
+    }
+
+    /// Appends a message to the output of a job that does not run. Nothing depends on it, so a failure is only logged.
+    pub fn log(&self, index: u32, text: &str) {
+        if let Err(error) =
+            self.open_log(index).and_then(|mut log| writeln!(log, "portwarden: {text}"))
+        {
+            warn!("cannot add to the output of {}: {error}", self.spec.name_of(index));
+        }
     }
 
     fn record_file(&self, index: u32, version: u32) -> PathBuf {
@@ -275,12 +247,14 @@ mod tests {
     }
 
     #[test]
-    fn name_selects_the_array_or_one_of_its_jobs() {
-        let claim = v1::Claim { name: "a/s".into(), ..Default::default() };
-        let spec = Spec { claim, array: "1-2".parse().ok(), ..Spec::default() };
-        assert_eq!((spec.select("a/s"), spec.select("a/s-2")), (vec![1, 2], vec![2]));
-        for other in ["a/s-3", "a/s-02", "a/s2", "b/s"] {
-            assert!(spec.select(other).is_empty(), "{other}");
+    fn tail_begins_at_a_line_also_beyond_a_block() {
+        let dir = tempfile::tempdir().unwrap();
+        let submission = Submission::create(dir.path(), &Spec::default()).unwrap();
+        for end in ["c", "c\n"] {
+            let text = format!("a\n{}\n{end}", "b".repeat(9997));
+            fs::write(submission.log_file(0), &text).unwrap();
+            let offsets = [0, 1, 2, 3, 4].map(|lines| submission.tail_of_log(0, lines).unwrap());
+            assert_eq!(offsets, [text.len() as u64, 10_000, 2, 0, 0]);
         }
     }
 }

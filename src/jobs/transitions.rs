@@ -2,16 +2,21 @@
 //!
 //! Each one applies to the jobs in [`Submission::jobs`], and can lose a race against another process.
 
-use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
+use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::v1;
+use portwarden_run::{Acquirer, Grant, Launch, Machine, RunError};
 use tracing::warn;
 
 use crate::change::Update;
 use crate::error::{JobError, Result};
+use crate::files;
 use crate::record::{Record, Start, State};
 use crate::status::read_held;
 use crate::submission::Submission;
@@ -20,14 +25,107 @@ use crate::submission::Submission;
 const RECORD_DELAY: Duration = Duration::from_secs(10);
 
 impl Submission {
-    /// Records that this process starts a job. It is an error if the record no longer has this version.
-    pub fn start(&mut self, index: u32, version: u32, held: &v1::Allocation) -> Result {
-        self.refresh_jobs(&[index])?;
-        let record = &self.jobs[&index];
-        let start = Some(Start::by_this_process(held)?);
-        let next = Record { start, ..record.next(State::Running, "") };
-        let is_stored = record.version == version && self.advance(index, next)?;
-        if is_stored { Ok(()) } else { Err(JobError::Conflict("the start was withdrawn".into())) }
+    /// Collects the offer for a job. A submitted job declines one that was already asked to end, and so waits again.
+    pub async fn collect(
+        &self,
+        client: &Client,
+        machine: Arc<dyn Machine>,
+        index: u32,
+        offer: &v1::Allocation,
+    ) -> std::result::Result<Grant, RunError> {
+        let job = self.spec.job_of(index);
+        let mut acquirer = Acquirer::new(client, machine, job.grant, Launch::Here);
+        let collected = acquirer.collect(offer, job.contained.is_some()).await;
+        acquirer.abandon().await;
+        let grant = collected?;
+        if let Some(stop) = grant.allocation().request_to_end().filter(|_| !self.spec.is_attached) {
+            let lost = RunError::GrantLost(format!("{} was {stop}", offer.name));
+            grant.give_back(client).await;
+            return Err(lost);
+        }
+        Ok(grant)
+    }
+
+    /// Records that this process starts a job, and returns the grant. If the record cannot be stored or no longer has this
+    /// version, it gives the grant back.
+    pub async fn start(
+        &mut self,
+        client: &Client,
+        machine: &dyn Machine,
+        index: u32,
+        version: u32,
+        grant: Grant,
+    ) -> Result<Grant> {
+        let unfinished = self.unfinished_file(&grant.allocation().uid);
+        let mut store = || {
+            self.refresh_jobs(&[index])?;
+            let start = Some(Start::new(grant.allocation(), machine.runner()?)?);
+            files::create(&unfinished, &index)?;
+            let record = &self.jobs[&index];
+            let next = Record { start, ..record.next(State::Running, "") };
+            io::Result::Ok(
+                record.version == version
+                    && (planted::is(Bug::StartNotRecorded) || self.advance(index, next)?),
+            )
+        };
+        let error = match store() {
+            Ok(true) => return Ok(grant),
+            Ok(false) => JobError::Conflict("the start was withdrawn".into()),
+            Err(error) => error.into(),
+        };
+        // A file that stays behind has no effect.
+        let _ = fs::remove_file(unfinished);
+        grant.give_back(client).await;
+        Err(error)
+    }
+
+    /// Notes that the program of a job has finished, so that it is not repeated even if [`Submission::end`] never succeeds.
+    /// This only deletes a file, which also makes room for the record of the end.
+    pub fn finish(&self, index: u32) {
+        let Some(start) = &self.jobs[&index].start else { return };
+        let file = self.unfinished_file(&start.uid);
+        if let Err(error) = fs::remove_file(&file).and_then(|()| files::sync_parent(&file)) {
+            warn!("cannot delete {}: {error}", file.display());
+        }
+    }
+
+    pub(crate) fn is_unfinished(&self, index: u32) -> io::Result<bool> {
+        let start = self.jobs[&index].start.as_ref();
+        start.map_or(Ok(true), |start| self.unfinished_file(&start.uid).try_exists())
+    }
+
+    fn unfinished_file(&self, uid: &str) -> PathBuf {
+        self.dir.join(format!("unfinished-{uid}"))
+    }
+
+    /// Records the interruption of each job whose `run` is gone. The workers must be on this machine.
+    pub fn reap(&mut self, workers: &[String]) -> io::Result<()> {
+        self.reap_if(
+            |start| Ok(workers.contains(&start.worker) && start.is_alive()? == Some(false)),
+        )
+    }
+
+    /// Like [`Submission::reap`], with another check of the process.
+    pub fn reap_if(&mut self, is_gone: impl Fn(&Start) -> io::Result<bool>) -> io::Result<()> {
+        for index in self.in_state(State::Running) {
+            if let Some(start) = self.jobs[&index].running()
+                && is_gone(start)?
+            {
+                let (state, why) = if self.is_unfinished(index)? {
+                    let why =
+                        format!("{} has rebooted, or the job's `run` was killed", start.worker);
+                    (self.spec.state_after_interruption(), why)
+                } else {
+                    let why =
+                        "outcome unknown: the program has finished, and its end was not recorded";
+                    (State::Interrupted, why.into())
+                };
+                if self.set(index, state, &why)? {
+                    self.log(index, &why);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Records the end of a job that this process has started. `stop` may have recorded it first, without the exit code.
@@ -56,31 +154,48 @@ impl Submission {
         Ok(self.jobs[&0].start.is_none())
     }
 
-    /// Makes the start in an unused grant impossible, and then gives the grant back. Does nothing if the record has changed.
+    /// Gives back a grant in which the job has not started. A runner that has collected it does that itself.
     pub(crate) async fn give_back(
         &mut self,
         client: &Client,
         index: u32,
         held: &v1::Allocation,
     ) -> Result {
-        let record = self.jobs[&index].clone();
-        if self.advance(index, Record { version: record.version + 1, ..record })? {
-            client
-                .cancel(&[v1::ClaimId { name: held.name.clone(), uid: held.uid.clone() }])
-                .await?;
+        if held.uncollected {
+            client.cancel(&[held.into()]).await?;
+        } else if held.lease == 0 {
+            // Its runner may only be slow, or a restore has forgotten it. A new version of the record prevents the start.
+            let record = self.jobs[&index].clone();
+            if self.advance(index, Record { version: record.version + 1, ..record })? {
+                let name = held.name.clone();
+                let authority = Some(v1::release_request::Authority::Token(held.token));
+                client
+                    .release_with(v1::ReleaseRequest {
+                        name,
+                        authority,
+                        may_run: true,
+                        ..Default::default()
+                    })
+                    .await?;
+            }
         }
         Ok(())
     }
 
-    /// Stops the waiting jobs, and marks the running ones. None of them starts afterwards.
-    pub fn stop(&mut self) -> io::Result<()> {
+    /// Stops the waiting jobs, and marks the running ones. None of them starts afterwards, except for those that are
+    /// returned with the error of their record.
+    pub fn stop(&mut self) -> Vec<(String, io::Error)> {
+        let mut unrecorded = Vec::new();
         // The held-back jobs stop first, or the scheduler would refill the queue with them.
         for index in self.indexes().into_iter().rev() {
             while self.jobs[&index].state.is_active() && !self.jobs[&index].is_stopping {
-                self.advance(index, self.jobs[&index].stopping())?;
+                if let Err(error) = self.advance(index, self.jobs[&index].stopping()) {
+                    unrecorded.push((self.spec.name_of(index), error));
+                    break;
+                }
             }
         }
-        Ok(())
+        unrecorded
     }
 
     /// Changes the records of these jobs, and returns the indexes of those that still wait.
@@ -93,15 +208,7 @@ impl Submission {
         update: Update,
     ) -> Result<Vec<u32>> {
         let Some(&first) = indexes.first() else { return Ok(Vec::new()) };
-        let mut trial = v1::AllocateRequest { dry_run: true, ..self.spec.request(first) };
-        trial.claims[0].name = client.new_uid();
-        (trial.priority, trial.time_ms) = update.apply(self.terms(first));
-        match client.submit(trial).await {
-            Err(error) if error.is_denied() => return Err(error.into()),
-            // The job does not have to fit now.
-            Ok(_) | Err(ClientError::Refused(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
+        self.check_terms(client, first, update).await?;
         let mut updated = Vec::new();
         for &index in indexes {
             while self.jobs[&index].state == State::Waiting {
@@ -114,37 +221,62 @@ impl Submission {
         Ok(updated)
     }
 
-    /// Continues [`Submission::stop`] without the scheduler, whose machine may be down. It gives unused grants back, and ends
-    /// the jobs without an allocation. Returns the allocations of the others.
-    pub async fn settle(&mut self, client: &Client) -> Result<Vec<v1::Allocation>> {
-        let mut held = read_held(client, &self.spec.claim.name).await?;
-        let mut running = Vec::new();
-        for index in self.indexes() {
-            match held.remove(&self.spec.name_of(index)).filter(|it| self.owns(&it.uid)) {
-                Some(held) if self.jobs[&index].has_started_in(&held) => running.push(held),
-                Some(held) => self.give_back(client, index, &held).await?,
-                None if self.jobs[&index].state != State::Running => {}
-                None => {
-                    self.set(index, State::Stopped, "outcome unknown: no allocation")?;
-                }
-            }
+    /// Fails if the quota forbids the terms that a job would have after an update.
+    pub async fn check_terms(&self, client: &Client, index: u32, update: Update) -> Result {
+        let mut trial = v1::AllocateRequest { dry_run: true, ..self.spec.request(index) };
+        trial.claims[0].name = client.new_uid();
+        (trial.priority, trial.time_ms) = update.apply(self.terms(index));
+        match client.submit(trial).await {
+            Err(error) if error.is_denied() => return Err(error.into()),
+            // The job does not have to fit now.
+            Ok(_) | Err(ClientError::Refused(_)) => {}
+            Err(error) => return Err(error.into()),
         }
-        Ok(running)
+        Ok(())
+    }
+
+    /// Continues [`Submission::stop`] without the scheduler, whose machine may be down. It ends the jobs without an
+    /// allocation, and returns the allocations of the others.
+    pub async fn settle(&mut self, client: &Client) -> Result<Vec<v1::Allocation>> {
+        let mut held = read_held(client, &self.spec.claim().name).await?;
+        let mut granted = Vec::new();
+        for index in self.indexes() {
+            let found = held.remove(&self.spec.name_of(index)).filter(|it| self.owns(it.job()));
+            let settled = match &found {
+                Some(held) if !held.uncollected && !self.jobs[&index].has_started_in(held) => {
+                    self.give_back(client, index, held).await
+                }
+                None if self.jobs[&index].state == State::Running => {
+                    let stored = self.set(index, State::Stopped, "outcome unknown: no allocation");
+                    stored.map(drop).map_err(JobError::from)
+                }
+                _ => Ok(()),
+            };
+            // The stop of the allocations must not depend on the disk. The scheduler completes the records later.
+            if !matches!(settled, Err(JobError::Store(_))) {
+                settled?;
+            }
+            granted.extend(found);
+        }
+        Ok(granted)
     }
 
     /// Makes the jobs in these final states wait again, and returns their number. `here` is the worker of this machine.
-    pub fn retry(&mut self, states: &[State], here: &str) -> Result<usize> {
-        let name = &self.spec.claim.name;
+    pub fn retry(&mut self, states: &[State], update: Update, here: &str) -> Result<usize> {
+        let name = &self.spec.claim().name;
         let origin = &self.spec.origin;
         if origin != here {
             return Err(JobError::Conflict(format!(
                 "{name} was submitted on {origin}; retry it there"
             )));
         }
+        self.reap(&self.spec.local.clone())?;
         let mut count = 0;
+        let generation = files::now_ms();
         for index in states.iter().flat_map(|state| self.in_state(*state)).sorted().dedup() {
-            if self.advance(index, self.jobs[&index].retried())? {
-                self.log(index, "the job was submitted again")?;
+            let terms = Some(update.apply(self.terms(index)));
+            if self.advance(index, Record { terms, ..self.jobs[&index].retried(generation) })? {
+                self.log(index, "the job was submitted again");
                 count += 1;
             }
         }

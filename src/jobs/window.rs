@@ -164,6 +164,23 @@ mod tests {
     }
 
     #[test]
+    fn jobs_leave_a_quarter_of_each_cap_of_an_account() {
+        use portwarden_net::caps::ACCOUNT_CONNECTIONS_MAX;
+        use portwarden_table::limits::{
+            ACCOUNT_CLAIMS_MAX, ACCOUNT_LEASES_MAX, ACCOUNT_SHAPES_MAX,
+        };
+
+        for (used, cap) in [
+            (JOB_CLAIMS_MAX, ACCOUNT_CLAIMS_MAX),
+            (JOB_CLAIMS_MAX, ACCOUNT_LEASES_MAX),
+            (RUNNING_PER_WORKER_MAX, ACCOUNT_CONNECTIONS_MAX),
+            (2 * QUEUED_SHAPES_MAX, ACCOUNT_SHAPES_MAX),
+        ] {
+            assert!(4 * used <= 3 * cap, "{used} of {cap}");
+        }
+    }
+
+    #[test]
     fn each_shape_gets_into_the_queue_behind_large_arrays() {
         let mut groups = [1, 1, 1, 1, 1, 2, 3].map(|time_ms| group(4000, time_ms));
         fill(&mut groups, 0);

@@ -47,6 +47,8 @@ pub struct Program {
     pub args: Vec<OsString>,
     /// Variables in addition to the environment of this process.
     pub env: Vec<(String, String)>,
+    /// Variables of this process that the program does not inherit.
+    pub unset: Vec<OsString>,
     /// The allocation that `env` names.
     pub instance: AllocationId,
     /// On an enforced machine, the request with which the new process enters its job.
@@ -88,6 +90,9 @@ pub fn start(program: Program) -> io::Result<Child> {
     let has_siblings = has_children();
     let has_terminal = processes::foreground_group().is_some();
     let mut command = Command::new(&program.path);
+    for key in &program.unset {
+        command.env_remove(key);
+    }
     command.args(&program.args).envs(program.env);
     if !has_terminal {
         command.process_group(0);

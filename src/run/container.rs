@@ -53,7 +53,7 @@ const CGROUP_PREFIXES: [&str; 4] = ["", "docker-", "libpod-", "nerdctl-"];
 const NOT_FOUND: [&str; 2] = ["no such container", "no such object"];
 
 /// How to find the container of a job.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ContainerSource {
     /// The program writes the id to the file that `{cidfile}` in its arguments names.
     Cidfile,

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::job::SUMMARY_TARGET;
+use super::spec::SUMMARY_TARGET;
 use super::tenure::find_again;
 use crate::signals::Received;
 

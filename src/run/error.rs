@@ -50,21 +50,24 @@ pub enum RunError {
     /// A caller has asked the program to end with `portwarden stop`, or the cluster has because its GPUs were idle.
     #[error("{0}")]
     Requested(String),
-    /// The program was stopped, because a waiting request needs its ports or GPUs.
+    /// The program was stopped, because a waiting request needs its ports or GPUs, or an operator its worker.
     #[error("{0}")]
     Preempted(String),
     /// The program was preempted, all its processes have ended, and it should wait again
-    /// ([`Job::requeue`](super::Job::requeue)).
+    /// ([`JobSpec::requeue`](super::JobSpec::requeue)).
     #[error("{0}")]
     Requeue(String),
     /// The program was stopped at the end of its time limit.
     #[error("{0}")]
     Expired(String),
-    /// The request was still in the queue at the end of [`Job::wait`](super::Job::wait).
+    /// The request was still in the queue at the end of [`GrantSpec::wait`](super::GrantSpec::wait).
     #[error("{0}")]
     NotGranted(String),
     #[error("{}", WaitError::Lost)]
     PlaceLost,
+    /// The grant has ended before this process could collect it, or another process has collected it.
+    #[error("the grant was lost before the start: {0}")]
+    GrantLost(String),
     #[error("cannot use this host: {0}")]
     Host(#[from] io::Error),
     /// A signal arrived while the program did not run.
@@ -76,5 +79,16 @@ impl RunError {
     /// Whether the program was stopped because of a stop mark.
     pub(super) fn is_stop(&self) -> bool {
         matches!(self, RunError::Requested(_) | RunError::Preempted(_) | RunError::Expired(_))
+    }
+}
+
+impl From<WaitError> for RunError {
+    fn from(error: WaitError) -> RunError {
+        match error {
+            WaitError::Call(error) => RunError::Call(error),
+            WaitError::Lost => RunError::PlaceLost,
+            WaitError::Removed(_) => RunError::Requested(error.to_string()),
+            WaitError::TimedOut(_) => RunError::NotGranted(error.to_string()),
+        }
     }
 }

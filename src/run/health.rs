@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use hyper::client::conn::http1;
 use hyper::header::HOST;
-use hyper::http::uri::PathAndQuery;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use super::job::SUMMARY_TARGET;
+use super::spec::SUMMARY_TARGET;
 
 /// Pause between two requests.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -20,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns once a GET request for `path` has a response with a status of 2xx. Logs each new kind of failure.
-pub async fn wait_until_healthy(address: &str, port: u16, path: &PathAndQuery) {
+pub async fn wait_until_healthy(address: &str, port: u16, path: &str) {
     let mut last_failure = String::new();
     loop {
         let failure = match timeout(REQUEST_TIMEOUT, get(address, port, path)).await {
@@ -38,7 +37,7 @@ pub async fn wait_until_healthy(address: &str, port: u16, path: &PathAndQuery) {
 }
 
 /// Sends one request. The worker's `address` is tried last, because this host may not reach it, as behind NAT.
-async fn get(address: &str, port: u16, path: &PathAndQuery) -> io::Result<StatusCode> {
+async fn get(address: &str, port: u16, path: &str) -> io::Result<StatusCode> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await;
     for host in ["::1", address] {
         if stream.is_err() {
@@ -46,7 +45,7 @@ async fn get(address: &str, port: u16, path: &PathAndQuery) -> io::Result<Status
         }
     }
     let stream = stream?;
-    let request = Request::get(path.as_str()).header(HOST, stream.peer_addr()?.to_string());
+    let request = Request::get(path).header(HOST, stream.peer_addr()?.to_string());
     let request = request.body(String::new()).map_err(io::Error::other)?;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
@@ -75,8 +74,8 @@ mod tests {
                 assert_eq!(String::from_utf8_lossy(&request), expected);
                 stream.write_all(b"HTTP/1.0 204 No Content\r\n\r\n").await.unwrap();
             };
-            let path = PathAndQuery::from_static("/up?deep=1");
-            let (status, ()) = tokio::join!(get("127.0.0.2", at.port(), &path), serve);
+            let path = "/up?deep=1";
+            let (status, ()) = tokio::join!(get("127.0.0.2", at.port(), path), serve);
             assert_eq!(status.unwrap(), StatusCode::NO_CONTENT, "{host}");
         }
     }

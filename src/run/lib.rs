@@ -2,8 +2,7 @@
 //!
 //! The normal path:
 //!
-//! 1. Grant a new lease, and allocate the ports and GPUs on it ([`reserve`]). If they are busy, wait in
-//!    the queue ([`waiting`]).
+//! 1. Request the ports and GPUs on a new lease, wait for them, and collect the grant ([`acquire`]).
 //! 2. Probe each port by binding it ([`ports`]), then start the program with the ports in its environment and
 //!    arguments ([`program`]).
 //! 3. Wait until the program listens on its ports ([`readiness`]) and can serve ([`health`]), then confirm the
@@ -13,14 +12,14 @@
 //!
 //! Exceptions:
 //!
-//! - The allocation fails with a transient error: `run` retries ([`reserve`]).
+//! - The allocation fails with a transient error: `run` retries ([`acquire`]).
 //! - A port is in use: `run` reports the conflict, and tries the next port. From the second conflict on, it reports all
 //!   ports in use ([`ports::all_in_use`]). [`supervisor`] has the rule for a program that was already started.
 //! - The program is the client of a container engine, such as `docker run`: see [`container`].
 //! - `run` receives SIGTERM: the instance leaves service discovery before the program gets the signal ([`drain`]).
-//! - The allocation is preempted: `run` stops the program. With [`Job::requeue`], it starts again at step 1.
+//! - The allocation is preempted: `run` stops the program. With [`JobSpec::requeue`], it starts again at step 1.
 //! - The time limit is over, or the cluster stops the program for another reason: see [`deadlines`].
-//! - Another process has waited for the allocation: [`Grant::take_over`] replaces step 1.
+//! - Another process has waited for the allocation: step 1 is only [`Acquirer::collect`].
 //! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
 //! - The lease is lost: see [`tenure`].
 //! - `run` itself is killed: the kernel kills the program. Processes that the program has started may survive. The
@@ -29,6 +28,7 @@
 //! Invariant: `run` releases an allocation only after every process that the program has started has ended, including
 //! daemons that have left its process group. A release tells the cluster that the ports are free.
 
+mod acquire;
 mod child;
 mod container;
 mod deadlines;
@@ -38,15 +38,15 @@ mod foreign;
 mod freeze;
 mod gpu_names;
 mod health;
-mod job;
+mod machine;
 mod monitor;
 mod ports;
 mod predecessor;
 mod program;
 mod readiness;
-mod reserve;
 mod reuse;
 pub mod signals;
+mod spec;
 mod supervisor;
 mod tenure;
 #[cfg(test)]
@@ -56,27 +56,30 @@ mod waiting;
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_client::{Client, Keeper};
+use portwarden_client::Client;
 use portwarden_enforce::client::wait_for_rules;
-use portwarden_host::{Host, TOKEN_VARIABLE, boot_clock};
+use portwarden_enforce::{USER_LABEL, is_enforced};
+use portwarden_host::TOKEN_VARIABLE;
 use portwarden_proto::v1;
 use rustix::process::Signal;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+pub use self::acquire::{Acquirer, Launch};
 pub use self::container::ContainerSource;
 pub use self::error::RunError;
-pub use self::job::{Job, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
-pub use self::predecessor::{local_requester, supervisor_handle};
-pub use self::program::{check as check_command, check_executable, names_cidfile, summary};
-use self::reserve::Reserver;
-pub use self::reuse::find_hold;
+pub use self::machine::{Machine, ThisMachine, check_host, host};
+pub use self::predecessor::Predecessor;
+pub use self::program::{
+    check as check_command, check_executable, inherited_port_variables, names_cidfile, summary,
+    tunnel_advice,
+};
+use self::signals::{Received, Sender, Signals, raise_with_default_action};
+pub use self::spec::{GrantSpec, JobSpec, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 use self::supervisor::Supervisor;
 pub use self::tenure::Grant;
 use self::tenure::Tenure;
-use self::waiting::Pending;
 pub use self::waiting::report_places;
-use crate::signals::{Received, Sender, Signals, raise_with_default_action};
 
 /// Longest wait of `hold` for an enforcing agent.
 const HOLD_RULES_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,12 +92,12 @@ const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// ended it.
 ///
 /// The future must run on the main thread, because it takes over the signals and the children of this process.
-pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, RunError> {
+pub async fn run(client: Client, job: JobSpec) -> Result<u8, RunError> {
     const CTRL_C: Received = Received { signal: Signal::INT, sender: Sender::Terminal };
     const INTERRUPTED: u8 = 128 + Signal::INT.as_raw() as u8;
     let mut signals = Signals::listen()?;
     let ended = loop {
-        match run_job(client.clone(), host.clone(), &job, &mut signals).await {
+        match run_job(&client, &job, &mut signals).await {
             Err(RunError::Requeue(why)) => {
                 warn!("{why}; the program starts again at its next turn")
             }
@@ -124,35 +127,55 @@ pub async fn variables_of_hold(client: &Client, held: &v1::Allocation) -> Vec<(S
     env
 }
 
-async fn run_job(
-    client: Client,
-    host: Arc<dyn Host>,
-    job: &Job,
-    signals: &mut Signals,
-) -> Result<u8, RunError> {
-    let keeper = Keeper::start_with(client.clone(), boot_clock());
-    // `reserve` has its own retry loop, and logs why.
-    let impatient = client.failing_fast();
-    let pending = Pending::default();
-    let mut reserver = Reserver { client: &impatient, host: &host, keeper: &keeper, job, pending };
-    let reserved = tokio::select! {
-        reserved = reserver.reserve() => reserved,
-        signal = signals.next_termination() => Err(RunError::Stopped(signal)),
-    };
-    if reserved.is_err() {
-        reserver.pending.leave(&impatient).await;
+/// Acquires a hold, or finds the caller's hold with this name. No process has to keep it alive.
+pub async fn hold(client: &Client, mut spec: GrantSpec) -> Result<v1::Allocation, RunError> {
+    // The caller may have a token in place of a Unix account, and a hold has no process that shows its user.
+    if matches!(&spec.claim.placement, Some(v1::claim::Placement::Worker(it)) if is_enforced(it)?) {
+        let uid = rustix::process::getuid().as_raw();
+        spec.claim.labels.entry(USER_LABEL.into()).or_insert(uid.to_string());
     }
-    run_in(client, host, job, signals, reserved?).await
+    let mut signals = Signals::listen()?;
+    let mut acquirer = Acquirer::new(client, Arc::new(ThisMachine), spec, Launch::Never);
+    let offer = unless_signalled(acquirer.wait_for_offer(), &mut signals).await;
+    acquirer.abandon().await;
+    match offer? {
+        // A grant needs a confirmation, so that the grant of a dead client expires.
+        held if held.phase() == v1::Phase::Reserved => {
+            Ok(client.confirm(&held).await?.allocation.unwrap_or_default())
+        }
+        held => Ok(held),
+    }
 }
 
-/// Like [`run`], in an allocation that exists already. It starts the program again only after a port conflict, and returns
-/// also after Ctrl-C. After [`RunError::Requeue`], the caller must wait for the next grant.
+/// Runs a step before the start of a program, unless a signal asks this process to end.
+pub async fn unless_signalled<T>(
+    step: impl Future<Output = Result<T, RunError>>,
+    signals: &mut Signals,
+) -> Result<T, RunError> {
+    tokio::select! {
+        done = step => done,
+        signal = signals.next_termination() => Err(RunError::Stopped(signal)),
+    }
+}
+
+async fn run_job(client: &Client, job: &JobSpec, signals: &mut Signals) -> Result<u8, RunError> {
+    let mut acquirer =
+        Acquirer::new(client, Arc::new(ThisMachine), job.grant.clone(), Launch::Here);
+    let grant = unless_signalled(acquirer.acquire(job.contained.is_some()), signals).await;
+    acquirer.abandon().await;
+    run_in(client.clone(), job, signals, grant?, || {}).await
+}
+
+/// Like [`run`], in a collected grant. It starts the program again only after a port conflict, and returns also after
+/// Ctrl-C. After [`RunError::Requeue`], the caller must wait for the next grant.
+///
+/// `on_finish` is called before the release, unless a preemption or a signal has interrupted the program.
 pub async fn run_in(
     client: Client,
-    host: Arc<dyn Host>,
-    job: &Job,
+    job: &JobSpec,
     signals: &mut Signals,
     grant: Grant,
+    on_finish: impl FnOnce(),
 ) -> Result<u8, RunError> {
     let held = &grant.held;
     let has_agent = grant.has_agent;
@@ -166,24 +189,24 @@ pub async fn run_in(
         ?on_lease_lost,
         "allocated ports and GPUs"
     );
-    if job.terms.time_ms > 0 && held.is_hold() {
-        warn!("--time has no effect in an existing hold, which has its own limit");
-    }
     let may_see_foreign_use = has_agent && !held.gpus.is_empty();
     let foreign_use = foreign::warn_of_processes(client.clone(), held.clone());
     let mut tenure = Tenure::new(client, grant, on_lease_lost);
-    let mut supervisor = Supervisor::new(host, job, signals, &tenure);
+    let mut supervisor = Supervisor::new(host(), job, signals, &tenure);
     let warning = tenure.deadlines.clone().warn_before_end(tenure.held.name.clone());
     let ended = tokio::select! {
         never = warning => match never {},
         ended = supervisor.supervise(&mut tenure) => ended,
         never = foreign_use, if may_see_foreign_use => match never {},
     };
-    if supervisor.processes_left {
+    let Supervisor { processes_left, exit_code, .. } = supervisor;
+    if signals.last_termination().is_none() && !matches!(ended, Err(RunError::Preempted(_))) {
+        on_finish();
+    }
+    if processes_left {
         warn!("cannot end all processes of the program; its allocation is not released");
         return ended;
     }
-    let exit_code = supervisor.exit_code;
     let is_stopped = ended.as_ref().is_err_and(RunError::is_stop)
         || signals.last_termination().is_some_and(|received| received.signal == Signal::TERM);
     // After a signal, a user or a shutdown waits for this process. Without its lease, the allocation ends anyway.
@@ -230,66 +253,6 @@ async fn deliver<T>(calls: impl Future<Output = T>, signals: &mut Signals) -> Op
                  lease has expired"
             );
             None
-        }
-    }
-}
-
-/// Checks that a worker is this host, and returns whether the worker has an agent. A worker without an agent has no
-/// identity to compare, and is accepted.
-pub async fn check_host(client: &Client, host: &dyn Host, worker: &str) -> Result<bool, RunError> {
-    let record = client.worker_get(worker, None).await?.worker.unwrap_or_default();
-    let Some(there) = record.spec.unwrap_or_default().identity else { return Ok(false) };
-    compare_identities(worker, &there, &host.identity()?)?;
-    Ok(true)
-}
-
-/// Compares the identity of a worker (`there`) with that of this host (`here`); the error says how they differ.
-fn compare_identities(
-    worker: &str,
-    there: &v1::Identity,
-    here: &v1::Identity,
-) -> Result<(), RunError> {
-    if there.is_same_machine(here) && there.boot_id != here.boot_id {
-        return Err(RunError::AgentBehind(format!(
-            "the agent of worker {worker} has not registered this boot yet; the cluster would \
-             reclaim an allocation that was made before that"
-        )));
-    }
-    if !there.is_same_namespace(here) {
-        let place = if there.is_same_machine(here) {
-            "in another network namespace"
-        } else {
-            "on another machine"
-        };
-        return Err(RunError::Elsewhere(format!(
-            "worker {worker} is {place}: its agent does not see what runs here, and a port that is free here may be \
-             in use there"
-        )));
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn program_runs_only_on_the_host_of_its_worker() {
-        let identity = |machine: &str, boot: &str, namespace| v1::Identity {
-            machine_id: machine.into(),
-            boot_id: boot.into(),
-            namespace,
-            cookie: 0,
-        };
-        let here = identity("m", "b", 1);
-        compare_identities("w", &here, &here).unwrap();
-        for (there, says) in [
-            (identity("m", "b", 2), "in another network namespace"),
-            (identity("other", "b2", 1), "on another machine"),
-            (identity("m", "b1", 1), "not registered this boot"),
-        ] {
-            let error = compare_identities("w", &there, &here).unwrap_err().to_string();
-            assert!(error.contains(says), "{error}");
         }
     }
 }

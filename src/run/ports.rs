@@ -20,7 +20,7 @@ use portwarden_runtime::RepeatedWarning;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::{Job, RunError};
+use super::{JobSpec, RunError};
 
 /// Pause between two probes of a port with closing connections. The kernel has no notification for their end.
 const CLOSING_CHECK_PAUSE: Duration = Duration::from_millis(500);
@@ -116,11 +116,11 @@ pub async fn all_in_use(
 /// `replaced` has the ports that were replaced before.
 pub async fn prepare(
     client: &Client,
-    job: &Job,
+    job: &JobSpec,
     held: &v1::Allocation,
     replaced: &[u16],
 ) -> Result<Probed, RunError> {
-    let deadline = Instant::now() + job.retry_timeout();
+    let deadline = Instant::now() + job.grant.retry_timeout();
     let mut waiting = RepeatedWarning::default();
     loop {
         let mut probed = probe_ports(&held.port_numbers());
@@ -131,7 +131,7 @@ pub async fn prepare(
         // A hold keeps its ports, so that a restarted service has the same address.
         let may_replace = replaced.len() < job.retries as usize && !held.is_hold();
         for port in probed.closing.keys().copied().filter(|port| !replaced.contains(port)) {
-            if may_replace && has_replacement(client, &job.claim, held, port).await {
+            if may_replace && has_replacement(client, &job.grant.claim, held, port).await {
                 let why = "connections of its last user are still closing".into();
                 probed.in_use = Some(Conflict { port, why, is_tolerable: true });
                 return Ok(probed);
@@ -141,7 +141,7 @@ pub async fn prepare(
             return Ok(probed);
         };
         if Instant::now() >= deadline {
-            return Err(RunError::PortClosing { port, waited: job.retry_timeout() });
+            return Err(RunError::PortClosing { port, waited: job.grant.retry_timeout() });
         }
         waiting.warn(&format!(
             "old connections of port {port} are still closing, which takes about 60 s after a \

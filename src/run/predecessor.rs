@@ -2,86 +2,18 @@
 //!
 //! A `run` that is killed cannot release its allocation. The cluster reclaims it only after the lease has expired and
 //! the worker's agent has sent a few more reports. A successor on the same host does not have to wait for that. `run`
-//! puts its own pid and start time into the uid of its allocation. So the successor can check whether that process,
-//! its program, and everything that the program has started have ended.
-//!
-//! The agent uses the uid too, for an allocation that has no handle yet. The queue can grant a request whose `run` has
-//! just been killed, and that grant would otherwise stay until its confirm deadline.
+//! is the runner of its allocation. So the successor can check whether that process, its program, and everything that
+//! the program has started have ended.
 
 use std::io;
-use std::sync::Arc;
 
 use portwarden_host::gpus::{Driver, Gpus as _};
 use portwarden_host::{
-    Host, SampleRequest, boot_id, describe_process, is_instance, pid_namespace, read_starts,
+    Host, SampleRequest, describe_process, is_instance, local_process, own_runner, read_starts,
     sees_other_users,
 };
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
-use portwarden_runtime::spawn_blocking;
-use tracing::debug;
-
-use super::monitor::own_process;
-
-/// The suffix of a uid whose program is a descendant of its `run`. It is missing for a container, which is a child of
-/// its engine.
-const DESCENDS: &str = ":child";
-
-/// The process of a `run`. Pids and start times identify a process only on one boot and in one PID
-/// namespace.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Supervisor {
-    process: v1::Process,
-    pid_namespace: u64,
-    boot_id: String,
-}
-
-impl Supervisor {
-    fn this_process() -> io::Result<Supervisor> {
-        let process = own_process()?;
-        Ok(Supervisor { process, pid_namespace: pid_namespace()?, boot_id: boot_id()? })
-    }
-
-    fn is_beside(&self, other: &Supervisor) -> bool {
-        self.pid_namespace == other.pid_namespace && self.boot_id == other.boot_id
-    }
-
-    /// The uid of an allocation of this process. `fresh` makes it unique among them.
-    fn uid(&self, fresh: &str) -> String {
-        let Supervisor { process: v1::Process { pid, start_ticks }, pid_namespace, boot_id } = self;
-        format!("run:{pid}:{start_ticks}:{pid_namespace}:{boot_id}:{fresh}")
-    }
-
-    /// `None`: the allocation was not made by `run`.
-    fn of(uid: &str) -> Option<Supervisor> {
-        let mut parts = uid.strip_prefix("run:")?.split(':');
-        let pid = parts.next()?.parse().ok()?;
-        let start_ticks = parts.next()?.parse().ok()?;
-        Some(Supervisor {
-            process: v1::Process { pid, start_ticks },
-            pid_namespace: parts.next()?.parse().ok()?,
-            boot_id: parts.next()?.to_string(),
-        })
-    }
-}
-
-/// A uid that contains the identity of this process, or only `fresh` if the host does not provide it.
-pub fn uid(fresh: String, is_contained: bool) -> String {
-    let end = if is_contained { "" } else { DESCENDS };
-    Supervisor::this_process().map_or(fresh.clone(), |supervisor| supervisor.uid(&fresh) + end)
-}
-
-/// The `run` from which all processes of an unconfirmed instance descend, according to its uid.
-pub fn supervisor_handle(uid: &str) -> Option<v1::Liveness> {
-    let Supervisor { process, boot_id, .. } = Supervisor::of(uid.strip_suffix(DESCENDS)?)?;
-    Some(v1::Liveness { boot_id, handle: Some(Handle::Process(process)) })
-}
-
-/// The `run` that has requested an allocation, if its uid names this boot and PID namespace.
-pub fn local_requester(uid: &str) -> Option<v1::Process> {
-    let requester = Supervisor::of(uid)?;
-    requester.is_beside(&Supervisor::this_process().ok()?).then_some(requester.process)
-}
 
 /// The processes that remain of an allocation's holder.
 #[derive(Debug, PartialEq, Eq)]
@@ -98,26 +30,16 @@ pub enum Predecessor {
     Unknown,
 }
 
-/// Looks for processes of an allocation's holder on this host.
-pub async fn find_remains(held: v1::Allocation, host: &Arc<dyn Host>) -> Predecessor {
-    let host = host.clone();
-    let looked = spawn_blocking(move || remains_of(&held, &*host)).await;
-    looked.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
-        debug!(%error, "cannot determine whether the holder has ended");
-        Predecessor::Unknown
-    })
-}
-
-/// The blocking part of [`find_remains`], which reads `/proc`.
-fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor> {
-    let this = Supervisor::this_process()?;
-    let supervisor = Supervisor::of(&held.uid);
-    let supervisor = match supervisor {
-        Some(supervisor) if supervisor == this => return Ok(Predecessor::Own),
-        Some(supervisor) if supervisor.is_beside(&this) => Some(supervisor.process),
-        // The uid of a hold names no `run`. Its handle is the last `run` in it, or the program of that one.
+/// Looks for processes of an allocation's holder on this host. It blocks, because it reads `/proc`.
+pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor> {
+    let this = own_runner()?;
+    let runner = if held.uncollected { held.requester() } else { held.runner.as_ref() };
+    let supervisor = match runner.map(local_process).transpose()?.flatten() {
+        supervisor if supervisor == this.process => return Ok(Predecessor::Own),
+        Some(supervisor) => Some(supervisor),
+        // A hold has no runner. Its handle is the last `run` in it, or the program of that one.
         None if held.is_hold() => None,
-        _ => return Ok(Predecessor::Unknown),
+        None => return Ok(Predecessor::Unknown),
     };
     let liveness = held.liveness.iter().filter(|liveness| liveness.boot_id == this.boot_id);
     let handle = liveness.filter_map(|liveness| liveness.handle.clone());
@@ -131,6 +53,9 @@ fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor>
     }
     if seen.processes.unread.is_some() || !sees_other_users() {
         return Ok(Predecessor::Unknown);
+    }
+    if held.uncollected {
+        return Ok(Predecessor::Nothing);
     }
     // All descendants of the program inherit its environment, including those that left its process group.
     if let Some((pid, _)) = seen.read_instances(0).iter().find(|(_, it)| is_instance(it, held)) {
@@ -173,8 +98,7 @@ fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor>
         format!("{by}, which uses port {}", socket.port)
     });
     // A container survives its `run`, and only a handle can show that it has ended. It may still be loading a model.
-    let is_granted = held.phase() != v1::Phase::Unspecified;
-    let may_have_container = is_granted && !held.uid.ends_with(DESCENDS) && held.liveness.is_none();
+    let may_have_container = runner.is_none_or(|it| it.has_container) && held.liveness.is_none();
     let unseen = if may_have_container { Predecessor::Unknown } else { Predecessor::Nothing };
     Ok(user.map_or(unseen, Predecessor::Remains))
 }
@@ -183,55 +107,46 @@ fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor>
 mod tests {
     use portwarden_host::Linux;
     use portwarden_host::gpus::NoGpus;
-    use portwarden_table::Uid;
 
     use super::*;
 
     #[test]
-    fn uid_identifies_the_process_and_is_valid() {
-        let this = Supervisor::this_process().unwrap();
-        let fresh = "0".repeat(36);
-        assert_eq!(supervisor_handle(&uid(fresh.clone(), true)), None);
-        let uid = uid(fresh.clone(), false);
-        assert!(uid.contains(&fresh));
-        assert_eq!(supervisor_handle(&uid).unwrap().handle, Some(Handle::Process(this.process)));
-        assert_eq!(Supervisor::of(&uid), Some(this.clone()));
-        let process = v1::Process { pid: u32::MAX, start_ticks: 1 << 40 };
-        let longest = Supervisor { process, pid_namespace: u64::from(u32::MAX), ..this };
-        Uid::parse(&(longest.uid(&fresh) + DESCENDS)).unwrap();
-        assert_eq!(Supervisor::of(&fresh), None);
-    }
-
-    #[test]
     fn name_is_free_only_if_all_processes_have_ended() {
         let host = Linux::new(Box::new(NoGpus));
-        let this = Supervisor::this_process().unwrap();
-        let left = |supervisor: &Supervisor, port| {
-            let uid = supervisor.uid("x") + DESCENDS;
+        let this = own_runner().unwrap();
+        let left = |runner: &v1::Runner, port| {
+            let runner = Some(runner.clone());
             let ports = vec![v1::Port { number: port, ..Default::default() }];
             // No process has this name in its environment.
             let name = "left-of-a-test".to_string();
-            remains_of(&v1::Allocation { name, uid, ports, ..Default::default() }, &host).unwrap()
+            remains_of(&v1::Allocation { name, runner, ports, ..Default::default() }, &host)
+                .unwrap()
         };
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = u32::from(listener.local_addr().unwrap().port());
-        let ended = v1::Process { start_ticks: this.process.start_ticks - 1, ..this.process };
-        let ended = Supervisor { process: ended, ..this.clone() };
+        let process = this.process.map(|it| v1::Process { start_ticks: it.start_ticks - 1, ..it });
+        let ended = v1::Runner { process, ..this.clone() };
         assert_eq!(left(&this, 1), Predecessor::Own);
         assert_eq!(left(&ended, 1), Predecessor::Nothing);
-        let mut contained = v1::Allocation { uid: ended.uid("x"), ..Default::default() };
-        assert_eq!(remains_of(&contained, &host).unwrap(), Predecessor::Nothing, "it only waits");
-        contained.set_phase(v1::Phase::Reserved);
-        assert_eq!(remains_of(&contained, &host).unwrap(), Predecessor::Unknown);
         let Predecessor::Remains(what) = left(&ended, port) else { panic!("its port is in use") };
         assert!(what.contains(&format!("process {}", std::process::id())), "{what}");
-        for elsewhere in [
-            Supervisor { boot_id: "another".into(), ..ended.clone() },
-            Supervisor { pid_namespace: 1, ..ended },
+        for unseen in [
+            v1::Runner { has_container: true, ..ended.clone() },
+            v1::Runner { boot_id: "another".into(), ..ended.clone() },
+            v1::Runner { pid_namespace: 1, ..ended.clone() },
         ] {
-            assert_eq!(left(&elsewhere, 1), Predecessor::Unknown);
-            assert_eq!(local_requester(&elsewhere.uid("x")), None);
+            assert_eq!(left(&unseen, 1), Predecessor::Unknown);
         }
-        assert_eq!(local_requester(&this.uid("x")), Some(this.process));
+
+        // After a restore, a grant without a runner may have a program on any machine.
+        for (uncollected, expected) in [(true, Predecessor::Nothing), (false, Predecessor::Unknown)]
+        {
+            let held = v1::Allocation {
+                holder: Some(ended.clone().into()),
+                uncollected,
+                ..Default::default()
+            };
+            assert_eq!(remains_of(&held, &host).unwrap(), expected);
+        }
     }
 }

@@ -144,9 +144,31 @@ pub fn program(
         path: words.next().unwrap_or_default(),
         args: words.collect(),
         env: environment(held, all_gpus_visible, indexes),
+        unset: inherited_port_variables(),
         instance: (held.name.clone(), held.token),
         entry: None,
     }
+}
+
+/// The variables in which this process has inherited the ports of a grant. They would mislead the program of another one.
+pub fn inherited_port_variables() -> Vec<OsString> {
+    let ports = env::var_os(NAME_VARIABLE).and(env::var_os("PORTS")).unwrap_or_default();
+    let is_granted = |value: &OsString| {
+        *value == ports || ports.as_bytes().split(|byte| *byte == b',').contains(&value.as_bytes())
+    };
+    let names_port =
+        |key: &OsString| key == "PORT" || key == "PORTS" || key.as_bytes().starts_with(b"PORT_");
+    let inherited = env::vars_os()
+        .filter(|(key, value)| !ports.is_empty() && names_port(key) && is_granted(value));
+    inherited.map(|(key, _)| key).collect()
+}
+
+/// Explains how to reach a private program from another computer.
+pub fn tunnel_advice(held: &v1::Allocation) -> Option<String> {
+    let port = held.ports.first().filter(|_| held.is_private())?.number;
+    let is_loopback = held.address.parse().is_ok_and(portwarden_host::sockets::is_loopback);
+    let host = if is_loopback { &held.worker } else { &held.address };
+    Some(format!("from another computer, first run `ssh -L {port}:127.0.0.1:{port} {host}`"))
 }
 
 fn all_ports(held: &v1::Allocation) -> String {

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::container::Running;
-use super::job::Ready;
+use super::spec::Ready;
 
 /// Shortest and longest pause between two checks.
 const CHECK_PAUSE_MIN: Duration = Duration::from_millis(50);

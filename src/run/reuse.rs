@@ -14,17 +14,20 @@
 use std::sync::Arc;
 
 use portwarden_client::Client;
-use portwarden_host::Host;
+use portwarden_proto::v1::gpu_request::Share;
 use portwarden_proto::v1::port_request::Ports;
 use portwarden_proto::{PRIVATE_LABEL, v1};
 use tonic::Code;
+use tracing::warn;
 
-use super::monitor::own_handle;
-use super::predecessor::{Predecessor, find_remains};
-use super::{RunError, check_host};
+use super::error::RunError;
+use super::machine::{Machine, find_remains};
+use super::predecessor::Predecessor;
+use super::program::summary;
+use super::spec::GrantSpec;
 
-/// Returns the caller's hold with the name of a claim, unless it was asked to end. It is an error if the claim
-/// requests another worker, other numbers of ports and GPUs, a larger share, or privacy that the hold lacks.
+/// Returns the caller's hold with the name of a claim, unless it was asked to end. It is an error if the hold is no
+/// possible grant of the claim.
 pub async fn find_hold(
     client: &Client,
     claim: &v1::Claim,
@@ -36,28 +39,18 @@ pub async fn find_hold(
     let Some(held) = client.list(request).await?.items.into_iter().find(is_wanted) else {
         return Ok(None);
     };
-    let ports = claim.ports.iter().map(|request| match request.ports {
-        Some(Ports::Count(count) | Ports::Contiguous(count)) => count as usize,
-        _ => 1,
-    });
-    let gpus = claim.gpus.as_ref().map_or(0, |gpus| gpus.indexes.len().max(gpus.count as usize));
     let is_elsewhere =
         matches!(&claim.placement, Some(v1::claim::Placement::Worker(it)) if *it != held.worker);
-    let is_too_small = |gpu: &v1::Gpu| match claim.gpus.as_ref().and_then(|gpus| gpus.share) {
-        Some(v1::gpu_request::Share::MemoryBytes(bytes)) => gpu.memory_bytes < bytes,
-        Some(v1::gpu_request::Share::Exclusive(is_whole)) => is_whole && !gpu.exclusive,
-        None => false,
-    };
     if is_elsewhere
-        || held.gpus.iter().any(is_too_small)
-        || (ports.sum::<usize>(), gpus) != (held.ports.len(), held.gpus.len())
+        || !has_ports(&held.ports, &claim.ports)
+        || !has_gpus(&held.gpus, claim.gpus.as_ref())
+        || held.memory_bytes < claim.memory_bytes
     {
-        let worker = &held.worker;
-        let ports = held.ports.len();
-        let gpus = held.gpus.len();
         return Err(RunError::Held(format!(
-            "{name} is a hold with other resources (worker {worker}, ports: {ports}, GPUs: \
-             {gpus}); request the same, or end it with `portwarden stop {name}`"
+            "{name} is a hold with other resources (worker {}: {}); request the same, or end it with \
+             `portwarden stop {name}`",
+            held.worker,
+            summary(&held)
         )));
     }
     if claim.labels.get(PRIVATE_LABEL).is_some_and(|it| it == "true") && !held.is_private() {
@@ -68,18 +61,73 @@ pub async fn find_hold(
     Ok(Some(held))
 }
 
+/// Whether these ports satisfy the requests, in their order.
+fn has_ports(mut held: &[v1::Port], requests: &[v1::PortRequest]) -> bool {
+    let mut take = |request: &v1::PortRequest| {
+        let count = match request.ports {
+            Some(Ports::Count(count) | Ports::Contiguous(count)) => count as usize,
+            _ => 1,
+        };
+        let Some(ports) = held.split_off(..count) else { return false };
+        (0..).zip(ports).all(|(offset, port)| {
+            let number = match request.ports {
+                Some(Ports::Specific(number)) => number,
+                Some(Ports::Contiguous(_)) if request.first > 0 => request.first + offset,
+                Some(Ports::Contiguous(_)) => ports[0].number + offset,
+                _ => port.number,
+            };
+            port.number == number
+                && (request.name.is_empty() || request.name == port.name)
+                && (request.range.is_empty() || request.range == port.range)
+        })
+    };
+    requests.iter().all(&mut take) && held.is_empty()
+}
+
+fn has_gpus(held: &[v1::Gpu], request: Option<&v1::GpuRequest>) -> bool {
+    let Some(request) = request else { return held.is_empty() };
+    let is_large_enough = |gpu: &v1::Gpu| match request.share {
+        Some(Share::MemoryBytes(bytes)) => gpu.memory_bytes >= bytes,
+        Some(Share::Exclusive(is_whole)) => gpu.exclusive || !is_whole,
+        None => true,
+    };
+    held.len() == request.indexes.len().max(request.count as usize)
+        && held.iter().all(is_large_enough)
+        && request.indexes.iter().all(|index| held.iter().any(|gpu| gpu.index == *index))
+}
+
+/// Warns of the settings that only a new grant would have.
+pub fn warn_of_ignored(spec: &GrantSpec, held: &v1::Allocation) {
+    let gpus = spec.claim.gpus.clone().unwrap_or_default();
+    let lacks_label =
+        spec.claim.labels.iter().any(|(key, value)| held.labels.get(key) != Some(value));
+    for (flag, is_ignored) in [
+        ("--time", ![0, held.time_ms].contains(&spec.time_ms)),
+        ("--priority", ![0, held.priority].contains(&spec.priority)),
+        ("--preemptible", spec.preemptible && !held.preemptible),
+        ("--label", lacks_label),
+        ("--gpu-model", !gpus.models.is_empty()),
+        ("--gpu-min-memory", gpus.min_memory_bytes > 0),
+        ("--gpu-linked", gpus.linked),
+    ] {
+        if is_ignored {
+            warn!("{flag} has no effect in the existing hold {}", held.name);
+        }
+    }
+}
+
 /// Makes this process the only user of a hold. Returns `None` if another program may still use it.
 pub async fn enter(
     client: &Client,
-    host: &Arc<dyn Host>,
+    machine: &Arc<dyn Machine>,
     held: v1::Allocation,
 ) -> Result<Option<v1::Allocation>, RunError> {
-    check_host(client, &**host, &held.worker).await?;
-    let own = Some(own_handle()?);
+    let v1::Runner { process, boot_id, .. } = machine.runner()?;
+    let own = Some(v1::Liveness { boot_id, handle: process.map(v1::liveness::Handle::Process) });
     // The handle is this process if the outcome of an earlier attempt was unknown.
     let is_vacant = held.liveness.is_none()
         || held.liveness == own
-        || find_remains(held.clone(), host).await == Predecessor::Nothing;
+        || find_remains(held.clone(), machine).await == Predecessor::Nothing;
     // A hold is `RESERVED` while a `run` starts its program on a replaced port.
     if held.lease != 0 || held.phase() == v1::Phase::Reserved || !is_vacant {
         return Ok(None);
@@ -89,5 +137,49 @@ pub async fn enter(
     match client.confirm_with(request).await {
         Err(error) if error.code() == Some(Code::FailedPrecondition) => Ok(None),
         confirmed => Ok(confirmed?.allocation),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hold_must_have_the_names_and_numbers_of_the_requested_ports() {
+        let port = |(name, number): (&str, u32)| v1::Port {
+            name: name.into(),
+            number,
+            range: "service".into(),
+        };
+        let held = [("http", 80), ("", 82)].map(port);
+        let request = |&(name, ports): &(&str, Ports)| v1::PortRequest {
+            name: name.into(),
+            ports: Some(ports),
+            ..Default::default()
+        };
+        let one = ("", Ports::Count(1));
+        for (requests, fits) in [
+            (vec![("", Ports::Count(2))], true),
+            (vec![("http", Ports::Specific(80)), one], true),
+            (vec![("http", Ports::Specific(81)), one], false),
+            (vec![one, ("metrics", Ports::Count(1))], false),
+            (vec![("", Ports::Contiguous(2))], false),
+            (vec![one], false),
+            (vec![one; 3], false),
+        ] {
+            assert_eq!(
+                has_ports(&held, &Vec::from_iter(requests.iter().map(request))),
+                fits,
+                "{requests:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn hold_must_have_the_requested_gpu() {
+        let held = [v1::Gpu { index: 1, ..Default::default() }];
+        let request = |index| v1::GpuRequest { indexes: vec![index], ..Default::default() };
+        assert!(has_gpus(&held, Some(&request(1))));
+        assert!(!has_gpus(&held, Some(&request(0))));
     }
 }

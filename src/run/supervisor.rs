@@ -29,7 +29,7 @@ use super::monitor::{own_process, stop_reason};
 use super::ports::{self, Conflict, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
 use super::tenure::{Tenure, find_again};
-use super::{Job, RunError, SUMMARY_TARGET, program};
+use super::{JobSpec, RunError, SUMMARY_TARGET, program};
 use crate::child::{ChildEvent, Program};
 use crate::signals::{Received, Signals};
 
@@ -44,7 +44,7 @@ const HANDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct Supervisor<'a> {
     host: Arc<dyn Host>,
-    job: &'a Job,
+    job: &'a JobSpec,
     signals: &'a mut Signals,
     drain: Drain,
     /// The ports that were reported to the cluster, in this order.
@@ -69,7 +69,7 @@ enum Outcome {
 impl<'a> Supervisor<'a> {
     pub fn new(
         host: Arc<dyn Host>,
-        job: &'a Job,
+        job: &'a JobSpec,
         signals: &'a mut Signals,
         tenure: &Tenure,
     ) -> Self {
@@ -243,8 +243,13 @@ impl<'a> Supervisor<'a> {
         if let Some(reason) = self.restart_reason.take() {
             warn!("starting the program again, because {reason}");
         }
-        let Job { command, contained, all_gpus_visible, .. } = self.job;
+        let JobSpec { command, contained, all_gpus_visible, .. } = self.job;
         info!(target: SUMMARY_TARGET, "{}", program::summary(&tenure.held));
+        if std::env::var_os("SSH_CONNECTION").is_some()
+            && let Some(advice) = program::tunnel_advice(&tenure.held)
+        {
+            info!(target: SUMMARY_TARGET, "{advice}");
+        }
         info!(program = program::display(command), "starting the program");
         let make = |cidfile: Option<&Path>| Program {
             entry,
@@ -305,7 +310,7 @@ impl<'a> Supervisor<'a> {
         Ok(None)
     }
 
-    /// The error of a program that is not ready after [`Job::start_timeout`].
+    /// The error of a program that is not ready after [`JobSpec::start_timeout`].
     fn timed_out(&self, held: &v1::Allocation, listens: bool) -> RunError {
         if let Some(path) = self.job.ready_path.as_ref().filter(|_| listens) {
             return RunError::NotHealthy { path: path.to_string(), within: self.job.start_timeout };

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_client::{Client, ClientError, Holding, Keeper, LeaseStatus};
-use portwarden_host::{boot_clock, loopback, wall_clock_ms};
+use portwarden_host::loopback;
 use portwarden_proto::v1;
 use portwarden_runtime::RepeatedWarning;
 use tokio::sync::Notify;
@@ -27,9 +27,9 @@ use tracing::{debug, info, warn};
 
 use super::deadlines::Deadlines;
 use super::error::RunError;
-use super::job::OnLeaseLost;
 use super::monitor::{Monitor, stop_reason};
 use super::ports::probe_ports;
+use super::spec::OnLeaseLost;
 
 /// Pause between two attempts to confirm the allocation.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 pub struct Grant {
     pub(super) keeper: Keeper,
     pub(super) lease: Holding,
-    /// When the ports were requested, by the keeper's clock.
+    /// A time of the keeper's clock before the start of the confirm deadline.
     pub(super) requested_at: Duration,
     pub(super) held: v1::Allocation,
     /// Whether the worker has an agent.
@@ -61,22 +61,19 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Takes over an allocation that another process has requested, such as the scheduler of `portwarden submit`. The
-    /// request names the version, so only one process succeeds. `has_agent` is the result of `check_host`.
-    pub async fn take_over(
-        client: &Client,
-        held: &v1::Allocation,
-        has_agent: bool,
-        lease_ttl: Duration,
-    ) -> Result<Grant, RunError> {
-        let keeper = Keeper::start_with(client.clone(), boot_clock());
-        let lease = keeper.grant(lease_ttl).await?;
-        let attached = client.attach(&held.name, held.token, held.version, lease.id()).await?;
-        // The confirm deadline counts from the grant, and two machines share no other clock.
-        let age = Duration::from_millis(wall_clock_ms().saturating_sub(held.granted_at_ms));
-        let requested_at = keeper.now().saturating_sub(age);
-        let held = attached.allocation.unwrap_or_default();
-        Ok(Grant { keeper, lease, requested_at, held, has_agent })
+    pub fn allocation(&self) -> &v1::Allocation {
+        &self.held
+    }
+
+    /// Gives up a grant in which no program was started. A hold stays. If the release fails, the allocation lingers
+    /// until the agent has seen this process end.
+    pub async fn give_back(self, client: &Client) {
+        if !self.held.is_hold()
+            && let Err(error) = release_allocation(client, &self.held, None).await
+        {
+            debug!(%error, "cannot release the unused grant");
+        }
+        revoke(client, self.lease.id()).await;
     }
 }
 

@@ -45,7 +45,7 @@ impl Machine {
         };
         let run = timed("alice", &format!("run {resource} -- true"));
         let mut program = self.run("alice", name);
-        let durations = [run, timed("root", &format!("stop {name}"))];
+        let durations = [run, timed("root", &format!("stop alice/{name}"))];
         assert_eq!(program.ended(), 128 + 15);
         assert_eq!(self.cli("root", "worker get w1 -o json").ok()["phase"], "READY");
         durations
@@ -112,7 +112,9 @@ fn every_way_to_start_a_program_skips_the_ports_that_another_user_has_bound() {
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn run_replaces_closing_ports_although_its_dry_run_is_refused() {
-    for obstacle in ["quota set --default --ports 2", "allocate web.dry-run --worker w1 --gpus 1"] {
+    for obstacle in
+        ["quota set --default --ports 2", "allocate alice/web.dry-run --worker w1 --gpus 1"]
+    {
         let (machine, _up) = Machine::with_gpus("");
         machine.cli("root", obstacle).ok();
         let _flood = machine.flood("closed_connections", "ports");

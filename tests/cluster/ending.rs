@@ -154,6 +154,23 @@ fn release_and_exit_code_arrive_after_an_outage() {
     assert_eq!(record["exit_code"], 7, "{record}");
 }
 
+#[test]
+#[ignore = "slow"]
+fn grant_of_a_suspended_run_returns_and_the_run_waits_again() {
+    let (cluster, _agent, _) = cluster_with_agent();
+    cli(&cluster, "allocate first --gpus 1").ok();
+    let line = "run a --worker w --gpus 1 --lease-ttl 1h --start-timeout 3s --confirm-within 3s -- echo started";
+    let mut run = Spawned::cli(&cluster, &line.split(' ').collect::<Vec<_>>());
+    run.wait_for_stderr("in the queue");
+    run.signal("STOP");
+    cli(&cluster, "release first --force --now").ok();
+    wait_for("the end of the grant", || {
+        cli(&cluster, "get a").stderr().contains("not collected").then_some(())
+    });
+    run.signal("CONT");
+    assert_eq!((run.ended(), &*run.stdout()), (0, "started\n"), "{}", run.stderr());
+}
+
 /// The steps of "Adopt a running process" in docs/users.md.
 #[test]
 fn adoption_lifts_the_quarantine_that_the_process_has_caused() {

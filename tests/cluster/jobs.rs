@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Command;
+use std::rc::Rc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -44,13 +45,37 @@ while :; do sleep 3600; done
 /// A program that records its start, and runs until the file `go` exists.
 const JOB: &str = "sh -c 'echo {i} >>starts; echo output {i}; until [ -e go ]; do sleep 0.2; done'";
 
+/// Fills the disk, and also each block that becomes free, until it is stopped or the file `filler` is deleted.
+const FILL: &str =
+    "sh -c 'exec >filler 2>&-; while [ -e filler ]; do cat /dev/zero; sleep 0.1; done'";
+const FULL: &str = "cannot write to the disk /home,";
+
 struct Machine {
     /// `unshare`, whose end kills all processes of the machine.
     init: Spawned,
     up: Option<Spawned>,
     number: usize,
     disks: PathBuf,
+    _homes: Rc<SmallDisk>,
     host: Host,
+}
+
+/// A mounted file system that a test can fill.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    fn mount(dir: PathBuf) -> SmallDisk {
+        std::fs::create_dir(&dir).unwrap();
+        let options = ["-t", "tmpfs", "-o", "size=32m,nr_inodes=5000,mode=755", "tmpfs"];
+        CliOutput::of(&options, Command::new("mount").args(options).arg(&dir)).ok();
+        SmallDisk(dir)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
 }
 
 impl Machine {
@@ -58,9 +83,10 @@ impl Machine {
     fn cluster<const N: usize>(roles: &[&str]) -> (Namespace, [Machine; N]) {
         let (switch, hosts) = Host::network(N);
         let disks = hosts[N - 1].files.dir().to_path_buf();
+        let homes = Rc::new(SmallDisk::mount(disks.join("home")));
         let machine = |(number, host)| {
             let init = Machine::boot(&host, &disks, number);
-            Machine { init, up: None, number, disks: disks.clone(), host }
+            Machine { init, up: None, number, disks: disks.clone(), _homes: homes.clone(), host }
         };
         let mut machines: [_; N] = (1..).zip(hosts).map(machine).collect_array().expect("N hosts");
         machines[0].start_up("");
@@ -101,10 +127,13 @@ impl Machine {
         self.up = Some(up);
     }
 
-    fn reboot(&mut self) {
+    fn power_off(&mut self) {
         let first = self.first_process();
         self.init.kill();
         wait_for("the shutdown", || (!is_running(first)).then_some(()));
+    }
+
+    fn power_on(&mut self) {
         self.init = Machine::boot(&self.host, &self.disks, self.number);
         self.start_up("");
     }
@@ -149,6 +178,17 @@ impl Machine {
         wait_within(Duration::from_secs(180), states, || (current() == states).then_some(()));
     }
 
+    /// The number of rows of a listing.
+    fn count(&self, listing: &str) -> usize {
+        self.cli("root", &format!("{listing} -o json")).ok().as_array().expect("an array").len()
+    }
+
+    fn wait_until_full(&self) {
+        wait_for("a full disk", || {
+            (self.sh("root", "stat -f -c %a .").stdout() == "0\n").then_some(())
+        });
+    }
+
     fn lines(&self, user: &str, file: &str) -> Vec<String> {
         let text = std::fs::read_to_string(self.disks.join("home").join(user).join(file));
         text.unwrap_or_default().lines().map(String::from).collect()
@@ -162,7 +202,7 @@ fn text(value: &Value) -> String {
 /// `PORTWARDEN_TEST_JOBS=200` sets the size of each user's array.
 #[test]
 #[ignore = "needs root, ip and sshd"]
-fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_and_a_reboot() {
+fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_and_a_full_home() {
     const USERS: [&str; 2] = ["alice", "bob"];
     let count = number_from_env("PORTWARDEN_TEST_JOBS").unwrap_or(8);
     let limit = Duration::from_secs(180 + 3 * count);
@@ -198,10 +238,28 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_and_a_reboot() {
     leader.sh("root", "kill -9 $(cat /tmp/root)").ok();
     leader.up.take().unwrap().ended();
     leader.start_up("");
-    machines[0].reboot();
-    for user in USERS {
-        machines[0].sh(user, "touch go; portwarden jobs").ok();
+    wait_for("the requests", || (machines[1].count("queue") > 0).then_some(()));
+
+    // The jobs on the other machines end on a full disk, and their GPUs go to the requests of the dead schedulers.
+    machines[0].power_off();
+    let other = &machines[1];
+    let _filler =
+        Spawned::start(&other.host.files, "the filler".into(), other.command("root", FILL));
+    other.wait_until_full();
+    other.sh("root", "touch ../alice/go ../bob/go").ok();
+    let listing =
+        |flags: &str| Some(other.cli("root", &format!("list {flags}"))).filter(|it| it.code() == 0);
+    wait_for("a grant for nobody", || listing("--phase RESERVED -o json")?.ok().get(0).cloned());
+    for worker in ["w2", "w3"] {
+        let is_free =
+            || listing(&format!("--worker {worker} -o json"))?.ok().get(0).is_none().then_some(());
+        wait_within(limit, "the return of the grants", is_free);
     }
+    machines[0].power_on();
+    for user in USERS {
+        machines[0].cli(user, "jobs").refused(0, FULL);
+    }
+    machines[0].sh("root", "rm filler").ok();
     let other = &machines[1];
     wait_within(limit, "all starts", || {
         (starts(other).concat().len() as u64 >= 2 * count).then_some(())
@@ -289,6 +347,20 @@ fn program_on_another_machine_has_its_environment_pipes_signals_and_exit_code() 
     first.sh("alice", "kill $(cat /tmp/alice)").ok();
     assert_eq!(run.ended(), 9, "{}", run.stderr());
 
+    let flags = "--ports 1 --label portwarden/private=true";
+    let held = first.cli("alice", &format!("hold --name h --worker w2 {flags} -o json")).ok();
+    let port = &held["ports"][0]["number"];
+    let program = "sh -c 'echo $PORT $HOST $(ulimit -n) $(nice)'";
+    let line = format!(
+        "ulimit -Sn 99; HOST=:: nice -n 19 portwarden run h --anywhere {flags} -- {program}"
+    );
+    let ran = first.sh("alice", &line);
+    ran.refused(0, &format!("ssh -L {port}:127.0.0.1:{port} 10.65.0.2"));
+    assert_eq!(ran.stdout(), format!("{port} :: 99 19\n"));
+    assert_eq!(first.cli("alice", "get h -o json").ok()["token"], held["token"]);
+
+    // The recipe of docs/users.md needs no other key.
+    first.sh("alice", "mv .ssh/id_ed25519 .ssh/portwarden").ok();
     second.cli("alice", "submit --anywhere --gpus 1 -- true").refused(1, "joined as a worker");
     let denied = first.cli("alice", "submit --anywhere --priority 9 --gpus 1 -- true").stderr();
     assert!(denied.contains("--max-priority") && !denied.contains("joined"), "{denied}");
@@ -311,10 +383,161 @@ fn submit_and_stop_wait_for_neither_a_hanging_machine_nor_the_scheduler() {
     let (_switch, [first, _second]) = Machine::cluster(&["worker"]);
     first.sh("alice", "echo 'sleep 600' >.ssh/rc").ok();
     let submit = first.cli("alice", "submit job --worker w2 --gpus 1 -- true");
-    assert!(submit.stderr().contains("w2 may be unusable"), "{}", submit.stderr());
-    wait_for("the grant", || (first.cli("alice", "get job").code() == 0).then_some(()));
+    assert!(submit.stderr().contains("the check of w2 takes over"), "{}", submit.stderr());
+    wait_for("the grant", || (first.count("list") == 1).then_some(()));
     // The scheduler is the only orphan of this user on the machine.
     first.sh("alice", "kill -9 $(ps -o pid= --ppid 1 -o user= | sed -n s/alice//p)").ok();
     assert_eq!(first.cli("alice", "stop job --wait 0s").stdout(), "stopped alice/job\n");
-    assert_eq!(first.cli("alice", "get alice/job").code(), 3);
+    assert_eq!(first.count("list"), 0);
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn full_home_neither_prevents_a_stop_nor_keeps_a_gpu_nor_repeats_a_job() {
+    let (_switch, [machine]) = Machine::cluster(&[]);
+    let alice = |line: &str| machine.cli("alice", line);
+    let finishes = "sh -c 'echo $PPID >>runs; until [ -e finish ]; do sleep 0.2; done'";
+    alice(&format!("submit done --requeue --gpus 1 -- {finishes}")).ok();
+    let fills = format!("sh -c 'until [ -e fill ]; do sleep 0.2; done; exec \"$@\"' sh {FILL}");
+    alice(&format!("submit fills --gpus 1 -- {fills}")).ok();
+    for name in ["sweep --array 1-3%1", "next", "later --after next"] {
+        alice(&format!("submit {name} --gpus 1 -- true")).ok();
+    }
+    let run = wait_for("the start", || machine.lines("alice", "runs").pop());
+    machine.wait_for_states("fills", "running");
+    machine.sh("alice", "touch fill").ok();
+    machine.wait_until_full();
+    alice("stop sweep").ok();
+    machine.wait_for_states("sweep", "stopped stopped stopped");
+
+    // From here on, the disk takes no symbolic link either.
+    machine.sh("root", "chmod a-w ../alice/.local/state/portwarden/jobs/*/records").ok();
+    alice("stop fills later").refused(1, "alice/later may start later");
+    machine.sh("alice", "touch finish").ok();
+    wait_for("the free GPUs", || {
+        (machine.count("queue") + machine.count("list") == 0).then_some(())
+    });
+    machine.sh("alice", &format!("kill -9 {run}; cat /dev/zero >>filler"));
+    alice("jobs").refused(0, FULL);
+
+    machine.sh("alice", "chmod u+w .local/state/portwarden/jobs/*/records; rm filler").ok();
+    machine.wait_for_states("done fills next", "interrupted stopped succeeded");
+    assert_eq!(machine.lines("alice", "runs"), [run]);
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn bare_name_never_changes_or_resolves_that_of_another_user() {
+    let (_switch, [machine]) = Machine::cluster(&[]);
+    for user in ["alice", "bob"] {
+        let held = machine.cli(user, "hold --name code --ports 1 -o json").ok();
+        assert_eq!(held["name"], format!("{user}/code"));
+        assert_eq!(machine.cli(user, "get code -o json").ok()["uid"], held["uid"]);
+    }
+    for line in ["get code", "history --name code"] {
+        machine.cli("root", line).refused(4, "alice/code or bob/code");
+    }
+    for line in ["stop code", "update code --time 1h", "release code --force --yes"] {
+        machine.cli("root", line).refused(3, "type the full name: alice/code or bob/code");
+    }
+
+    let mut run = machine.spawn("bob", "run train --ports 1 --listens none -- sleep 600");
+    machine.cli("bob", "resolve train --wait --timeout 60s").ok();
+    machine.cli("alice", "resolve train").refused(3, "bob/train");
+    machine.cli("alice", "resolve bob/train").ok();
+    assert_eq!(machine.cli("alice", "get train -o json").ok()["name"], "bob/train");
+    machine.sh("root", "portwarden submit train --gpus 1 -- true && portwarden logs train -f").ok();
+    machine.cli("root", "stop train").refused(0, "type the full name: bob/train");
+    run.assert_running();
+    machine.cli("root", "stop bob/train").ok();
+    assert_eq!(
+        machine.cli("alice", "history --name train --owner bob -o json").ok()[0]["name"],
+        "bob/train"
+    );
+
+    // The name of a scheduler stays as it is, but an ordinary user cannot take the traffic of others with it.
+    machine.cli("bob", "allocate web --ports 1 --bound").ok();
+    machine.cli("alice", "resolve web").refused(3, "belongs to unix:bob");
+    machine.cli("alice", "resolve web --owner unix:bob").ok();
+    machine.cli("root", "allocate api --ports 1 --bound").ok();
+    machine.cli("alice", "resolve api").ok();
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn job_has_the_context_of_its_shell_or_is_refused() {
+    let (_switch, [machine]) = Machine::cluster(&[]);
+    let alice = |line: &str| machine.cli("alice", line);
+    let last_line = |name: &str| {
+        machine.wait_for_states(name, "succeeded");
+        alice(&format!("logs {name} --tail 1")).stdout()
+    };
+    alice("run --gpus 1 -- portwarden submit --gpus 1 -- true")
+        .refused(4, "inside a `portwarden run`");
+    assert!(machine.jobs("alice", "").is_empty());
+
+    machine
+        .sh("alice", &format!("ulimit -n 200; nice portwarden submit first --gpus 1 -- {JOB}"))
+        .ok();
+    let show = "--gpus 1 -- sh -c 'echo $HOST $PORT $PORTWARDEN_X $(umask) $(ulimit -n) $(nice)'";
+    let shell = "umask 27; ulimit -Sn 300; export HOST=:: PORT=80 PORTWARDEN_X=x; portwarden";
+    let attached = machine.sh("alice", &format!("{shell} run {show}")).stdout();
+    assert!(attached.starts_with(":: 80 x 0027 300 "), "{attached}");
+    machine.sh("alice", &format!("{shell} submit second {show}")).ok();
+    assert_eq!(last_line("second"), attached);
+
+    let inner = "portwarden submit inner --gpus 1 -- sh -c 'echo $PORT$PORTS$PORT_HTTP$PORTWARDEN_ARRAY_INDEX.'";
+    alice(&format!("submit outer --array 1 --port http=any -- {inner}")).ok();
+    machine.wait_for_states("outer", "succeeded");
+    assert_eq!(last_line("inner"), ".\n");
+
+    alice("hold --name h --ports 1").ok();
+    alice("run h --port http=20080 -- echo {port:http}").refused(4, "a hold with other resources");
+    alice("submit h --ports 1 -- true").refused(4, "is a hold");
+    machine
+        .sh("alice", "touch job.sh; portwarden submit --gpus 1 -- ./job.sh")
+        .refused(126, "chmod +x ./job.sh");
+    alice("submit --array 7 --gpus 1 -- echo 'epoch {i}'").refused(0, "`epoch 7`; write {{i}}");
+
+    alice("submit refused --after first --wait 1s --time 2h --gpus 1 -- true").ok();
+    machine.cli("root", "quota set alice --max-time 1h").ok();
+    machine.sh("alice", "touch go").ok();
+    machine.wait_for_states("refused", "failed");
+    assert!(text(&machine.jobs("alice", "refused")[0]["reason"]).contains("up to 1h"));
+    assert!(!alice("jobs refused --retry --time 1h").stdout().contains("not seen"));
+    machine.wait_for_states("refused", "succeeded");
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn operator_evicts_jobs_and_stops_an_array_and_get_shows_each_state() {
+    let (_switch, [machine]) = Machine::cluster(&[]);
+    let get = |user, name: &str| machine.cli(user, &format!("get {name} -o json")).ok();
+    for name in ["again --requeue", "once", "sweep --array 1-3%1"] {
+        machine.cli("alice", &format!("submit {name} --gpus 1 -- {JOB}")).ok();
+    }
+    wait_for("the starts", || (machine.lines("alice", "starts").len() == 2).then_some(()));
+    let own = get("alice", "once");
+    assert_eq!(
+        [&own["state"], &own["directory"], &own["command"][0]],
+        ["running", "/home/alice", "sh"]
+    );
+    let public = get("bob", "once");
+    assert!(
+        public["gpus"] == own["gpus"] && public["command"].is_null() && public["log"].is_null()
+    );
+
+    machine.cli("root", "worker drain w1 --evict --reason 'new driver' --wait --timeout 60s").ok();
+    machine.wait_for_states("", "waiting interrupted waiting waiting waiting");
+    let shown = machine.cli("alice", "get once").stdout();
+    for part in ["evicted by unix:root: new driver", "GPUS:", "0.log", "--retry"] {
+        assert!(shown.contains(part), "{part}: {shown}");
+    }
+    assert_eq!(get("alice", "sweep")["jobs"][2]["state"], "waiting");
+    assert_eq!(get("bob", "sweep")["waiting"][0]["name"], "alice/sweep-1");
+
+    machine.cli("root", "worker uncordon w1").ok();
+    machine.wait_for_states("again sweep", "running running waiting waiting");
+    machine.cli("root", "stop alice/sweep").ok();
+    machine.wait_for_states("sweep", "stopped stopped stopped");
 }

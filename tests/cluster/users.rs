@@ -147,7 +147,7 @@ fn users_share_a_machine_and_then_a_cluster() {
     let mut programs = ["alice", "bob", "carol"].map(|user| first.run(user, &format!("of-{user}")));
     let held = first.get("alice", "of-alice").expect("an allocation");
     assert_eq!(held["owner"], "unix:alice");
-    assert_eq!(first.own_names("bob"), ["of-bob"]);
+    assert_eq!(first.own_names("bob"), ["bob/of-bob"]);
     first.assert_cannot_change("bob", &held);
     assert_no_way_around_the_socket(first);
     let again = first.cli("bob", "up");
@@ -165,7 +165,7 @@ fn users_share_a_machine_and_then_a_cluster() {
     // The node of this machine stays a learner. Its alice has the user id of bob on the first machine.
     let _second = second.join(first, "node", "--address 10.65.0.2 --worker w2");
     let mut elsewhere = second.run("alice", "elsewhere");
-    assert_eq!(first.own_names("alice"), ["elsewhere", "of-alice"]);
+    assert_eq!(first.own_names("alice"), ["alice/elsewhere", "alice/of-alice"]);
     second.assert_cannot_change("carol", &held);
     first.assert_cannot_change("bob", &second.get("alice", "elsewhere").expect("an allocation"));
     for program in programs.iter_mut().chain([&mut elsewhere]) {
@@ -180,7 +180,7 @@ fn assert_no_way_around_the_socket(machine: &Machine) {
     let bob = |line: &str| machine.sh("bob", line);
     bob("portwarden release of-alice --force --endpoints 127.0.0.1:7601").refused(1, "Unix socket");
     let release =
-        "curl -sS -H content-type:application/json -d '{\"name\":\"of-alice\",\"force\":{}}'";
+        "curl -sS -H content-type:application/json -d '{\"name\":\"alice/of-alice\",\"force\":{}}'";
     for (to, says) in [
         (
             "--unix-socket /run/portwarden/portwarden.sock http://localhost",
@@ -216,7 +216,7 @@ fn assert_no_way_around_the_socket(machine: &Machine) {
 fn commands_wait_for_the_first_up() {
     let machine = Machine::new(Host::new(), 2101);
     let run = machine.spawn("alice", "run web --ports 1 --listens none -- sleep 300");
-    let mut resolve = machine.spawn("bob", "resolve web --wait");
+    let mut resolve = machine.spawn("bob", "resolve alice/web --wait");
     run.wait_for_stderr("waiting for `portwarden up`");
     resolve.wait_for_stderr("waiting for `portwarden up`");
     let _up = machine.up("root", "--worker not-the-host");

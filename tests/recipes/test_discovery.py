@@ -63,7 +63,7 @@ def test_nginx_balances_without_a_failed_request(machine: Machine) -> None:
     def post() -> str:
         return fetch("http://127.0.0.1:8080/v1/completions", b"{}")
 
-    names = [f"llm-{number}" for number in range(10)]
+    names = [f"alice/llm-{number}" for number in range(10)]
     answers: list[str] = []
     done = threading.Event()
 
@@ -94,7 +94,7 @@ def test_nginx_balances_without_a_failed_request(machine: Machine) -> None:
             restarted = names[1:6]
             for name in restarted:
                 replicas[name].terminate()
-            machine.run("portwarden stop llm-0")
+            machine.run("portwarden stop alice/llm-0")
             for name in restarted:
                 assert replicas[name].wait(TIMEOUT) == 128 + signal.SIGTERM
             earlier = len(answers)
@@ -127,7 +127,7 @@ def test_prometheus_scrapes_the_replicas(machine: Machine) -> None:
         return sorted(labels, key=lambda labels: labels["instance"])
 
     def labels(name: str) -> dict[str, str]:
-        return {"instance": name, "job": "llm", "owner": "unix:alice", "worker": "gpu1"}
+        return {"instance": f"alice/{name}", "job": "llm", "owner": "unix:alice", "worker": "gpu1"}
 
     start_replica(machine, "llm-0")
     start_replica(machine, "llm-1")
@@ -141,7 +141,7 @@ def test_prometheus_scrapes_the_replicas(machine: Machine) -> None:
     machine.start("setpriv --reuid prometheus --regid prometheus --clear-groups prometheus")
     wait_for(lambda: scraped() == [labels("llm-0"), labels("llm-1")], "both are scraped")
     wait_for(lambda: len(api("query?query=requests_total")["result"]) == 2, "their metrics")
-    machine.run("portwarden stop llm-0 --wait 0s")
+    machine.run("portwarden stop alice/llm-0 --wait 0s")
     wait_for(lambda: len(api("targets")["activeTargets"]) == 1, "only llm-1 is a target")
     # 22: a request without the token gets an HTTP error.
     machine.run(

@@ -67,6 +67,8 @@ class Host:
         assert match is not None, code
         name = f"{match[1]}-{number}"
         code = code.replace(f"{match[1]}-0", name)
+        # This cluster does not identify Unix users, so their names have no prefix.
+        code = code.replace("{getuser()}/", "")
         shell = ["sh", "-ec"] if language == "sh" else [sys.executable, "-c"]
         log = self.directory / f"{name}.log"
         with open(log, "wb") as output:

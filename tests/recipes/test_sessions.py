@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import sys
 
-from machine import HOMES, PROGRAMS, Machine, own_root_cgroup
+from machine import HOMES, PROGRAMS, Machine, own_root_cgroup, wait_for
 from pages import ROOT, blocks
 
 # The binary of the tests takes the place of the build. The tests of Rust and the demo run anyway.
@@ -53,6 +54,27 @@ def test_readme(machine: Machine) -> None:
 def test_page_for_users(machine: Machine) -> None:
     machine.up(gpus=1)
     machine.replay(sessions("docs/users.md"))
+
+
+def test_two_users_paste_the_recipe_for_vs_code(machine: Machine) -> None:
+    [recipe] = (code for code in blocks((ROOT / "docs/users.md").read_text()) if ">.env" in code)
+    machine.up(gpus=2)
+    for user in ["alice", "bob"]:
+        machine.run(recipe, user)
+        assert f"PORTWARDEN_NAME='{user}/code'" in (HOMES / user / ".env").read_text()
+
+
+def test_jupyter_kernel_keeps_its_gpu_through_a_restart(machine: Machine) -> None:
+    [kernel] = blocks((ROOT / "docs/users.md").read_text(), "json")
+    start = shlex.join(json.loads(kernel)["argv"]).replace("python3", "kernel")
+    machine.stand_in("kernel", 'test "$CUDA_VISIBLE_DEVICES" = 0')
+    machine.up(gpus=1)
+    machine.run(start, "alice")
+    log = HOMES / "bob/log"
+    sweep = machine.start("portwarden run --gpus 1 -- true 2>log", "bob")
+    wait_for(lambda: log.exists() and "in the queue" in log.read_text(), "the sweep waits")
+    machine.run(start, "alice")
+    assert sweep.poll() is None
 
 
 def test_page_for_authors_of_schedulers(machine: Machine) -> None:

@@ -51,7 +51,7 @@ impl Lab {
     fn assert_interactive_use(&self) {
         self.machine.cli("alice", "run --ports 1 -- true").ok();
         let mut run = self.machine.spawn("alice", "run waits --gpu 0 --time 7d -- true");
-        self.wait_for_rows("queue", 1, "name", "waits");
+        self.wait_for_rows("queue", 1, "name", "alice/waits");
         run.terminate();
     }
 }
@@ -89,12 +89,12 @@ fn user_has_200_concurrent_runs_and_a_console() {
     lab.wait_for_rows("list --mine", RUNS, "phase", "BOUND");
     lab.assert_interactive_use();
     let listed =
-        machine.sh("alice", &call("List", r#"{"namePrefix": "r", "pageSize": 1000}"#)).ok();
+        machine.sh("alice", &call("List", r#"{"namePrefix": "alice/r", "pageSize": 1000}"#)).ok();
     assert!(listed["allocations"].as_array().expect("an array").len() >= RUNS);
     wait_for("an event of each run", || {
         watch.assert_running();
         let events = watch.stdout();
-        (0..RUNS).all(|number| events.contains(&format!("\"r{number}\""))).then_some(())
+        (0..RUNS).all(|number| events.contains(&format!("\"alice/r{number}\""))).then_some(())
     });
 
     lab.alice("stop --mine --yes");
@@ -154,6 +154,8 @@ fn job_starts_behind_more_shapes_than_an_account_can_queue() {
     }
     lab.alice("submit fits --gpu 1 --array 1-2 -- true");
     lab.wait_for_rows("jobs fits", 2, "state", "succeeded");
+    lab.alice("submit impatient --gpu 0 --array 1-2 --wait 1s -- true");
+    lab.wait_for_rows("jobs impatient", 2, "exit_code", 5);
     lab.alice("submit urgent --gpu 0 --priority 5 -- true");
     lab.wait_for_rows("queue", 1, "name", "alice/urgent");
     lab.assert_interactive_use();

@@ -1,0 +1,173 @@
+//! Finds what a name on the command line stands for (decision 38).
+//!
+//! For alice, `train` means `alice/train`, or else a scheduler's `train`. It never means `bob/train`, except in the commands
+//! that only show something.
+
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError};
+use portwarden_identity::is_user_name;
+use portwarden_proto::v1;
+use portwarden_table::InstanceName;
+use tonic::Code;
+
+use super::account;
+use super::error::not_found;
+use super::globals::Globals;
+use super::queue::{self, Named};
+
+/// The user who runs this command.
+pub struct User {
+    /// Its name as a caller, such as `unix:alice`.
+    pub caller: String,
+    /// Whether the cluster has this name for the caller. With a token, a certificate or no identity, only submitted jobs
+    /// get the prefix.
+    pub is_unix_user: bool,
+}
+
+impl User {
+    pub async fn of(globals: &Globals, client: &Client) -> anyhow::Result<User> {
+        let is_unix_user = globals.is_unix_user()?;
+        let mut caller = account::caller();
+        // In a rootless container, only the cluster has the true account. The next request reports an outage.
+        if is_unix_user
+            && let Ok(name) =
+                client.failing_fast().with_timeout(globals.optional_timeout()).caller().await
+            && is_user_name(&name)
+        {
+            caller = name;
+        }
+        Ok(User { caller, is_unix_user })
+    }
+
+    /// Adds the user's prefix to a name without one. An account such as `_apt` cannot begin a name, and so has no prefix.
+    pub fn own(&self, name: &str) -> String {
+        let own = account::qualify_for(&self.caller, name);
+        if InstanceName::parse(&own).is_ok() { own } else { name.into() }
+    }
+
+    /// The name of a new `run` or hold.
+    pub fn name_for_claim(&self, name: &str) -> String {
+        if self.is_unix_user { self.own(name) } else { name.into() }
+    }
+}
+
+/// The requests and the allocations of an instance or an array.
+#[derive(Default)]
+pub struct InCluster {
+    pub name: String,
+    pub waiting: Vec<v1::WaitingRequest>,
+    pub held: Vec<v1::Allocation>,
+}
+
+impl InCluster {
+    /// Looks up exactly this name.
+    pub async fn find(client: &Client, name: &str) -> Result<InCluster, ClientError> {
+        let mut found = InCluster { name: name.into(), ..InCluster::default() };
+        // Only the name of a user can be that of an array.
+        if name.contains('/') {
+            let request = v1::ListQueueRequest { name_prefix: name.into(), ..Default::default() };
+            found.waiting = client.queue(request).await?.items;
+            found.waiting.retain(|request| request.array() == Some(name));
+            let request = v1::ListRequest { name_prefix: name.into(), ..Default::default() };
+            found.held = client.list(request).await?.items;
+            found.held.retain(|held| held.array() == Some(name));
+        }
+        let InCluster { waiting, held, .. } = InCluster::instance(client, name).await?;
+        found.waiting.extend(waiting);
+        found.held.extend(held);
+        Ok(found)
+    }
+
+    /// Like [`InCluster::find`], without the listings that an array needs.
+    pub async fn instance(client: &Client, name: &str) -> Result<InCluster, ClientError> {
+        let mut found = InCluster { name: name.into(), ..InCluster::default() };
+        match queue::look_up(client, name).await {
+            Ok(Named::Granted(held)) => found.held.push(*held),
+            Ok(Named::Waiting(request)) => found.waiting.push(*request),
+            Err(error) if error.code() == Some(Code::NotFound) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(found)
+    }
+
+    /// Finds a bare name among those of all Unix users.
+    pub async fn of_all_users(client: &Client, name: &str) -> Result<Vec<InCluster>, ClientError> {
+        let mut all = Vec::new();
+        if name.contains('/') {
+            return Ok(all);
+        }
+        let (_, owners) = client.quotas("").await?;
+        let callers = owners.iter().flat_map(|it| it.members.iter().chain([&it.owner]));
+        let names = callers.filter(|it| is_user_name(it)).map(|it| account::qualify_for(it, name));
+        for name in names.filter(|it| InstanceName::parse(it).is_ok()).unique() {
+            all.push(InCluster::find(client, &name).await?);
+        }
+        all.retain(|found| !found.is_empty());
+        Ok(all)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.held.is_empty()
+    }
+}
+
+/// Finds the object of a command that changes something. The result is empty if the cluster has nothing with this name. It is
+/// an error if the user may have meant something of another owner.
+pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow::Result<InCluster> {
+    let own = InCluster::find(client, &user.own(name)).await?;
+    let jobs = account::find_jobs(name).ok();
+    if own.name == name || !own.is_empty() || jobs.as_ref().is_some_and(|jobs| jobs.is_active()) {
+        return Ok(own);
+    }
+    let own_state =
+        format!("{} {}", own.name, if jobs.is_some() { "has ended" } else { "does not exist" });
+    let literal = InCluster::find(client, name).await?;
+    let owners = literal
+        .held
+        .iter()
+        .map(|it| &it.granted_by)
+        .chain(literal.waiting.iter().map(|it| &it.owner));
+    if let Some(owner) = owners
+        .into_iter()
+        .find(|owner| jobs.is_some() && user.is_unix_user && **owner != user.caller)
+    {
+        return Err(not_found(format!(
+            "{own_state}; to change {name} of {owner}, select it with --prefix {name}"
+        )));
+    }
+    if !literal.is_empty() {
+        return Ok(literal);
+    }
+    // A script may stop its job in any case, and must not fail because others use the same name.
+    let others =
+        InCluster::of_all_users(client, name).await?.into_iter().map(|it| it.name).join(" or ");
+    let advice = format!("for that of another user, type the full name: {others}");
+    match (others.is_empty(), jobs.is_some()) {
+        (false, false) => return Err(not_found(format!("{own_state}; {advice}"))),
+        (false, true) => super::output::note(&advice),
+        (true, _) => {}
+    }
+    Ok(if jobs.is_some() { own } else { literal })
+}
+
+/// The error for a name that stands for nothing. It has the reason if the cluster has recently reclaimed the allocation.
+pub async fn explain_absence(client: &Client, user: &User, name: &str) -> anyhow::Error {
+    match client.get(&user.own(name), None).await {
+        Err(error) if error.reason() == Some(portwarden_proto::Reason::Departed) => error.into(),
+        _ => match client.get(name, None).await {
+            Err(error) => error.into(),
+            Ok(_) => not_found(format!("there was no allocation {name} a moment ago; try again")),
+        },
+    }
+}
+
+/// The error for a bare name that several users have.
+pub fn ambiguous<'a>(
+    name: &str,
+    mut full_names: impl Iterator<Item = &'a String>,
+) -> anyhow::Error {
+    super::error::conflict(format!(
+        "several users have a {name}; type the full name: {}",
+        full_names.join(" or ")
+    ))
+}

@@ -1,0 +1,178 @@
+//! The settings of a submission, as they are stored. Waiting jobs outlive an upgrade of portwarden, and other machines may
+//! have another version.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use portwarden_proto::v1;
+use portwarden_run::JobSpec;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use crate::array::{Array, with_index};
+use crate::files;
+use crate::record::State;
+
+/// The version of all files of a submission. A new version must still read those of the earlier ones.
+const FORMAT: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+struct Stored<T> {
+    #[serde(default)]
+    format: u32,
+    spec: T,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Spec {
+    /// Its claim has the name of the submission, such as `alice/sweep`.
+    pub job: JobSpec,
+    pub log: LogSettings,
+    /// The job is that of a `run`. It has the input and the output of that process, and ends with the connection.
+    pub is_attached: bool,
+    pub array: Option<Array>,
+    pub after: Vec<Dependency>,
+    pub directory: PathBuf,
+    pub submitted_at_ms: u64,
+    /// The worker of the machine whose scheduler starts the jobs.
+    pub origin: String,
+    pub connection: Connection,
+    /// Jobs share a scheduler only if they have the same [`confinement`](crate::context::confinement).
+    pub confinement: u32,
+    /// The workers that are on that machine, and so need no `ssh`.
+    pub local: Vec<String>,
+    /// The workers on which the probe of `submit` has failed, with the reasons.
+    pub unusable: BTreeMap<String, String>,
+}
+
+/// The settings of the messages of `run`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct LogSettings {
+    pub filter: Option<String>,
+    pub is_json: bool,
+}
+
+/// The settings with which the submitting machine reaches the cluster. The paths are absolute.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Connection {
+    pub endpoints: Vec<String>,
+    pub only_endpoints: bool,
+    pub ca: Option<PathBuf>,
+    pub cert: Option<PathBuf>,
+    pub key: Option<PathBuf>,
+    pub token_file: Option<PathBuf>,
+    pub client_config: Option<PathBuf>,
+}
+
+impl Connection {
+    /// The settings for another machine, which has its own `client.toml`.
+    pub fn elsewhere(&self) -> Connection {
+        Connection { client_config: None, ..self.clone() }
+    }
+}
+
+/// The jobs with a name in an earlier submission.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Dependency {
+    pub id: String,
+    pub name: String,
+}
+
+impl Spec {
+    pub(crate) fn write(&self, file: &Path) -> io::Result<()> {
+        files::create(file, &Stored { format: FORMAT, spec: self })
+    }
+
+    pub(crate) fn read(file: &Path) -> io::Result<Spec> {
+        let format = match files::read::<Stored<Spec>>(file) {
+            Ok(Stored { format: FORMAT, spec }) => return Ok(spec),
+            Ok(Stored { format, .. }) => format,
+            Err(error) => match files::read::<Stored<Option<IgnoredAny>>>(file)?.format {
+                FORMAT => return Err(error),
+                format => format,
+            },
+        };
+        Err(io::Error::other(format!(
+            "{} has format {format}, and this portwarden reads format {FORMAT}; use the version that has \
+             submitted it, or delete its directory",
+            file.display()
+        )))
+    }
+
+    pub fn claim(&self) -> &v1::Claim {
+        &self.job.grant.claim
+    }
+
+    pub fn indexes(&self) -> Vec<u32> {
+        self.array.as_ref().map_or(vec![0], |array| array.indexes.iter().copied().collect())
+    }
+
+    /// The name of a job in the cluster.
+    pub fn name_of(&self, index: u32) -> String {
+        match self.array {
+            Some(_) => format!("{}-{index}", self.claim().name),
+            None => self.claim().name.clone(),
+        }
+    }
+
+    /// The jobs that a name stands for: all, one or none.
+    pub fn select(&self, name: &str) -> Vec<u32> {
+        let index = name.rsplit('-').next().and_then(|index| index.parse().ok());
+        let exists = |index: &u32| self.array.as_ref().is_some_and(|it| it.indexes.contains(index));
+        let job = index.filter(|index| exists(index) && self.name_of(*index) == name);
+        if name == self.claim().name { self.indexes() } else { Vec::from_iter(job) }
+    }
+
+    pub fn request(&self, index: u32) -> v1::AllocateRequest {
+        self.job.grant.request(v1::Claim { name: self.name_of(index), ..self.claim().clone() })
+    }
+
+    /// One job, with its own name, and with its index in the command.
+    pub fn job_of(&self, index: u32) -> JobSpec {
+        let mut job = self.job.clone();
+        job.grant.claim.name = self.name_of(index);
+        if self.array.is_some() {
+            job.command = job.command.iter().map(|word| with_index(word, index)).collect();
+        }
+        job
+    }
+
+    /// The number of jobs that may run at the same time.
+    pub fn throttle(&self) -> Option<usize> {
+        self.array.as_ref()?.throttle.map(usize::from)
+    }
+
+    pub fn state_after_interruption(&self) -> State {
+        if self.job.requeue { State::Waiting } else { State::Interrupted }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_1_stays_readable_and_a_later_one_is_named() {
+        let stored = include_str!("spec-1.json");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, stored).unwrap();
+        let job = Spec::read(file.path()).unwrap().job_of(2);
+        assert_eq!(job.command, ["echo", "2"]);
+        assert_eq!(job.grant.claim.name, "alice/sweep-2");
+        assert_eq!((job.grant.claim.gpus.unwrap().count, job.grant.time_ms), (1, 3_600_000));
+
+        std::fs::write(&file, r#"{"format": 2, "spec": []}"#).unwrap();
+        assert!(Spec::read(file.path()).unwrap_err().to_string().contains("has format 2"));
+    }
+
+    #[test]
+    fn name_selects_the_array_or_one_of_its_jobs() {
+        let mut spec = Spec { array: "1-2".parse().ok(), ..Spec::default() };
+        spec.job.grant.claim.name = "a/s".into();
+        assert_eq!((spec.select("a/s"), spec.select("a/s-2")), (vec![1, 2], vec![2]));
+        for other in ["a/s-3", "a/s-02", "a/s2", "b/s"] {
+            assert!(spec.select(other).is_empty(), "{other}");
+        }
+    }
+}
