@@ -8,7 +8,8 @@
 //!    the holders of allocations are alive, and the state and usage of the GPUs. It also answers the leader's inquiries
 //!    ([`findings`]), and records the ports that listen only on loopback ([`loopback`]).
 //!
-//! With `--enforce`, it also lets the kernel enforce the grants ([`enforcement`]).
+//! With `--enforce`, it also lets the kernel enforce the grants ([`enforcement`]), and ends the programs in
+//! [`overdue_holds`].
 //!
 //! The agent makes no decisions. The leader collects the reports and decides which ports to free or to quarantine.
 //! The agent keeps these rules, so that the leader can rely on a report:
@@ -32,6 +33,7 @@ mod error;
 mod findings;
 mod gpu_record;
 mod idle;
+mod overdue_holds;
 mod register;
 mod sample;
 #[cfg(test)]
@@ -58,6 +60,7 @@ use tracing::{info, warn};
 
 pub use self::error::AgentError;
 use self::idle::IdlePeriods;
+use self::overdue_holds::OverdueHolds;
 pub use self::register::WorkerOptions;
 use self::sample::{Plan, SeenOpen};
 use self::worker_view::WorkerView;
@@ -115,6 +118,7 @@ pub struct Agent {
     /// Number of consecutive samples with an unknown.
     unknown_samples: u32,
     enforcer: Option<Arc<Enforcer>>,
+    overdue_holds: OverdueHolds,
     node_ports: Vec<u16>,
 }
 
@@ -156,6 +160,7 @@ impl Agent {
             unknown: RepeatedWarning::default(),
             unknown_samples: 0,
             enforcer: None,
+            overdue_holds: OverdueHolds::default(),
             node_ports: Vec::new(),
         })
     }
@@ -431,6 +436,15 @@ impl Agent {
             );
             let problems = enforcer.observe(observed).await;
             report.enforcement_problems = problems.map_err(AgentError::Enforcement)?;
+            if enforcer.controls_gpus() {
+                let reviewed = self
+                    .overdue_holds
+                    .review(&self.client, &self.host, enforcer, view, &seen)
+                    .await;
+                let failed =
+                    |error| vec![format!("cannot end the programs in ended holds: {error}")];
+                report.enforcement_problems.extend(reviewed.unwrap_or_else(failed));
+            }
             report.emptied = sample::emptied(ended_jobs, &report.handles);
         }
         Ok((report, Some(seen)))

@@ -133,6 +133,21 @@ impl Enforcer {
         guard(&self.state).machine.scope
     }
 
+    /// Whether rules for GPUs are in force.
+    pub fn controls_gpus(&self) -> bool {
+        let state = guard(&self.state);
+        state.machine.scope.has_gpus() && state.filters.is_attached && !state.is_removed
+    }
+
+    /// The user id of an allocation's account. `None` if it is unknown.
+    pub fn account_of(&self, held: &v1::Allocation) -> Option<u32> {
+        Some(guard(&self.state).grants.get(&held.into())?.account.as_ref()?.uid)
+    }
+
+    pub fn exempt_users(&self) -> BTreeSet<u32> {
+        guard(&self.state).machine.exempt.clone()
+    }
+
     /// Whether a job has a deadline that only its holder has chosen.
     pub fn needs_graces(&self) -> bool {
         guard(&self.state).jobs.values().any(|job| job.needs_grace_of.is_some())

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //!
-//! - The agent kills only a cgroup that it has created, into which a process has moved at its own request.
+//! - The enforcer kills only a cgroup that it has created, into which a process has moved at its own request.
 //! - A failure of the agent, the driver or the cluster leaves the rules as they are.
 //! - Only the [`Owner`] of the rules changes them, and only [`remove`] removes them.
 //! - `status` names everything that should be enforced and is not.

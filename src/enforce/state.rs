@@ -37,7 +37,7 @@ pub struct State {
     /// The rules are complete only after a sample of the host, which follows the first listing of the allocations.
     pub is_observed: bool,
     /// Root has removed the rules.
-    is_removed: bool,
+    pub is_removed: bool,
     /// The descriptions of descriptors that have outlived their grants.
     pub kept_descriptors: Vec<String>,
     /// The last error since the previous report.

@@ -26,6 +26,7 @@ mod links;
 mod local_ports;
 pub mod loopback;
 mod netlink;
+mod pinned;
 pub mod probe;
 mod process_tree;
 pub mod processes;
@@ -57,6 +58,7 @@ pub use self::clock::{boot_clock, wall_clock_ms};
 use self::firewall::Firewall;
 use self::gpus::Gpus;
 pub use self::identity::{boot_id, host_name};
+pub use self::pinned::PinnedProcess;
 pub use self::process_tree::{Process, Processes, UNKNOWN_START};
 pub use self::processes::{
     AllocationId, NAME_VARIABLE, TOKEN_VARIABLE, is_instance, pid_namespace, read_starts,

@@ -94,8 +94,8 @@ impl Machine {
 
     /// Sends the request with which `run` shares the grant with this name and holder. Returns the response.
     fn share(&self, user: &str, (name, holder): (&str, &str), cgroups: &[u64]) -> String {
-        let uid = &self.try_sh(user, &format!("portwarden get {name} -o json")).ok()["uid"];
-        let key = json!({ "name": name, "uid": uid, "user": holder });
+        let held = self.try_sh(user, &format!("portwarden get {name} -o json")).ok();
+        let key = json!({ "name": held["name"], "uid": held["uid"], "user": holder });
         let request = json!({ "key": key, "version": 0, "action": { "Share": cgroups } });
         let send = "import socket; s = socket.socket(socket.AF_UNIX); \
                     s.connect('/run/portwarden-enforce/socket'); \
@@ -284,7 +284,7 @@ fn agent_ends_a_job_that_its_run_does_not_end() {
     jobs.iter().for_each(|job| job.run.signal("STOP"));
     assert_eq!(daemons.map(is_running), [true; 3]);
 
-    machine.sh("root", "portwarden release freed --force --now");
+    machine.sh("root", "portwarden release alice/freed --force --now");
     jobs[0].run.kill();
     let _stop = machine.spawn("alice", "portwarden stop stopped");
     let next = machine.sh("bob", "portwarden run --gpus 3 --wait 60s -- probe gpu1 gpu2 gpu3");
@@ -354,7 +354,7 @@ fn turning_it_on_takes_nothing_from_running_programs() {
 
 #[test]
 #[ignore = "needs root"]
-fn ended_hold_denies_new_opens_and_kills_nothing() {
+fn ended_hold_denies_new_opens_and_kills_nothing_during_its_grace() {
     let machine = Machine::new(GPUS);
     let _up = machine.up("--enforce=gpus");
     machine.sh("alice", "portwarden hold --name h --gpu 0");
@@ -368,6 +368,31 @@ fn ended_hold_denies_new_opens_and_kills_nothing() {
     machine.wait_for_status(&format!("process {} of user 2001 keeps GPU 0 open", user.pid()));
     machine.sh("alice", "portwarden get h");
     user.assert_running();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn program_in_a_hold_is_ended_after_the_grace() {
+    let machine = Machine::new(GPUS);
+    let _up = machine.up("--enforce=gpus");
+    machine.sh("root", "portwarden quota set --default --max-time 1h --max-grace 1s");
+    let users = ["alice", "exporter"];
+    let [mut ordinary, mut exempt] =
+        users.map(|user| machine.spawn(user, "env --ignore-signal=TERM sleep 600"));
+    let mut bystander = machine.spawn("alice", "sleep 600");
+    for (gpu, user) in users.into_iter().enumerate() {
+        machine
+            .try_sh(user, &format!("portwarden hold --name h --gpu {gpu}"))
+            .refused(0, "are killed");
+    }
+    let pids = [&ordinary, &exempt, &bystander].map(Spawned::pid);
+    let in_use = |gpus: String, pid| gpus.replacen(" 0\n", &format!(" 9 {pid} 9\n"), 1);
+    machine.driver.shows(&pids.into_iter().fold(GPUS.into(), in_use));
+    machine.sh("root", "portwarden update alice/h exporter/h --time 1s");
+    assert_eq!(ordinary.ended(), -1);
+    machine.wait_for_status(&format!("process {} stays on GPU 1", exempt.pid()));
+    exempt.assert_running();
+    bystander.assert_running();
 }
 
 #[test]
@@ -451,7 +476,8 @@ fn grace_of_the_operator_limits_every_stop() {
     let daemon = suspended.detach();
     suspended.run.signal("STOP");
     delayed.sh("trap 'echo saved; exit' TERM; echo; sleep 600 & wait");
-    let _stops = ["alice", "bob"].map(|it| machine.spawn("root", &format!("portwarden stop {it}")));
+    let _stops =
+        ["alice", "bob"].map(|it| machine.spawn("root", &format!("portwarden stop {it}/{it}")));
     machine.sh("carol", "portwarden run --gpus 3 --wait 60s -- true");
     assert!(!is_running(daemon));
     assert!(delayed.run.stdout().contains("saved"), "SIGTERM must precede the kill");
