@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from subprocess import CalledProcessError, Popen, check_call
+from subprocess import CalledProcessError, Popen, call, check_call, check_output
 
 import pytest
 from nodes import BINARY, Cluster
@@ -97,6 +97,20 @@ def test_unlisted_instance_can_be_stopped(page: Page, link: str, cluster: Cluste
     expect(page.get_by_text("Left service discovery")).to_be_visible()
     confirm(page, "Stop", "draining")
     assert cluster.run("get", "draining")["stop"]["cause"] == "REQUESTED"
+
+
+def test_array_is_stopped_with_the_jobs_outside_the_queue(
+    page: Page, link: str, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    register(cluster, "arrays")
+    flags = [*cluster.client_flags, "--worker=arrays", "--gpus=2", "--array=1-5%3"]
+    submit = [BINARY, "submit", "sweep", *flags, "--", "sleep", "60"]
+    name = check_output(submit, text=True).strip()
+    visit(page, link, "queue")
+    confirm(page, "Stop array", name)
+    assert call([BINARY, "logs", name, "--follow"], timeout=50) == 143
+    assert [job["state"] for job in cluster.run("jobs")] == ["stopped"] * 5
 
 
 def test_actions_need_a_confirmation(page: Page, link: str, cluster: Cluster) -> None:

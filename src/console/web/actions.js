@@ -2,7 +2,7 @@
 //
 // A button appears only if the caller seems to have the right for it. The cluster makes the real decision.
 
-import { call } from "./api.js";
+import { call, itemsOf, listPages } from "./api.js";
 import { h, patch } from "./dom.js";
 import { ownerName } from "./owners.js";
 import { status } from "./poll.js";
@@ -39,7 +39,8 @@ function button(action) {
   );
 }
 
-function ask({ verb, object, effect, done, method, request, hasReason }) {
+/** An action has `method` and `request`, or else a function `perform`, which takes the reason. */
+function ask({ verb, object, effect, done, method, request, perform, hasReason }) {
   const show = ({ isBusy, error }) => {
     const buttons = h(
       "div.buttons",
@@ -64,7 +65,8 @@ function ask({ verb, object, effect, done, method, request, hasReason }) {
     event.preventDefault();
     show({ isBusy: true });
     try {
-      await call(method, { ...request, reason: event.target.elements.reason?.value });
+      const reason = event.target.elements.reason?.value;
+      await (perform ? perform(reason) : call(method, { ...request, reason }));
     } catch ({ code, message }) {
       // Without a response of the gateway, the request may still have arrived.
       return show({ error: typeof code === "string" ? message : `outcome unknown: ${message}` });
@@ -109,6 +111,37 @@ export function dequeueButton(request) {
       request: { name, token: ticket },
     })
   );
+}
+
+/** Takes a request or an allocation, and stops the array of which it is a job. */
+export function stopArrayButton(job) {
+  const { array, owner } = job;
+  return (
+    array &&
+    mayStopRequest(job) &&
+    button({
+      verb: "Stop array",
+      object: array,
+      effect: `This ends all running jobs of this array of ${ownerName(owner)}, and cancels all waiting ones, also those that are not in the queue yet.`,
+      done: `The jobs of ${array} were asked to stop.`,
+      perform: (reason) => stopArray(array, reason),
+      hasReason: true,
+    })
+  );
+}
+
+async function stopArray(array, reason) {
+  const list = async (method, field) =>
+    itemsOf(await listPages(method, { namePrefix: array }), field).filter(({ holder }) => holder?.job?.array === array);
+  const stop = (name, token) => call("Allocator/Stop", { name, token, reason, kind: "ARRAY" });
+  // The last request leaves first, so that none gets the GPUs of another one.
+  for (const { names, ticket } of (await list("Queue/List", "requests")).reverse()) {
+    await stop(names[0], ticket).catch((error) => {
+      // The request was granted meanwhile, so the next listing has it.
+      if (error.code !== "failed_precondition") throw error;
+    });
+  }
+  for (const { name, token } of await list("Allocator/List", "allocations")) await stop(name, token);
 }
 
 const PHASE_CHANGES = [

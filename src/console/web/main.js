@@ -38,6 +38,7 @@ const PAGES = new Map([
 
 function header(route) {
   const { problems = [], caller, callerRole } = status().value ?? {};
+  const role = caller?.startsWith("unix:") && callerRole === "scheduler" ? "user" : callerRole;
   const current = PAGES.get(route.page)?.parent ?? route.page;
   const link = ([page, { tab }]) =>
     tab &&
@@ -56,7 +57,7 @@ function header(route) {
     searchField(route),
     h(
       "div.session",
-      caller && h("span", { title: caller }, `${ownerName(caller)} (${callerRole})`),
+      caller && h("span", { title: caller }, `${ownerName(caller)} (${role})`),
       h("span.connection", { class: tone }, connection()),
     ),
   );

@@ -20,6 +20,7 @@ export function toAllocation(json) {
   return {
     ...withNumbers(json, "grantedAtMs", "changedAtMs", "memoryBytes", "timeMs"),
     owner: json.owner ?? "",
+    array: json.holder?.job?.array,
     ports: json.ports ?? [],
     gpus: each(json.gpus, "index", "memoryBytes"),
     labels: labels(json.labels),
@@ -67,7 +68,7 @@ export function toUsage(json) {
 
 export function toRequest(json) {
   const request = withNumbers(json, "position", "priority", "queuedAtMs", "gpus", "ports", "timeMs");
-  return { ...request, name: json.names[0], startsAtMs: fromNow(json.startsInMs) };
+  return { ...request, name: json.names[0], array: json.holder?.job?.array, startsAtMs: fromNow(json.startsInMs) };
 }
 
 export function toRecord(json) {

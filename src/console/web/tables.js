@@ -1,6 +1,6 @@
 // The tables of allocations, waiting requests and records of the history.
 
-import { dequeueButton } from "./actions.js";
+import { dequeueButton, stopArrayButton } from "./actions.js";
 import { h } from "./dom.js";
 import { age, atMost, byName, count, exactTime, gpuIndexes, heldFor, portNumbers, spans, timeUntil } from "./format.js";
 import { ownerLabel, ownerName } from "./owners.js";
@@ -40,9 +40,9 @@ export function demand({ names, gpus, ports }) {
 export function mergeArrays(requests) {
   const rows = new Map();
   for (const request of requests) {
-    const array = request.uid.startsWith("array:") && request.name.replace(/-\d+$/, "");
+    const { array } = request;
     const key = array ? `${array} ${request.lease}` : request.ticket;
-    if (!rows.has(key)) rows.set(key, { ...request, array, jobs: 0 });
+    if (!rows.has(key)) rows.set(key, { ...request, jobs: 0 });
     rows.get(key).jobs += 1;
   }
   return [...rows.values()];
@@ -61,7 +61,7 @@ export function requestsTable(requests) {
     Waiting: ({ queuedAtMs }) => age(queuedAtMs),
     "Starts in": countdown(requests, "startsAtMs"),
     Reason: ({ reason = "unknown" }) => reason,
-    Action: requests.some(dequeueButton) && ((row) => !(row.jobs > 1) && dequeueButton(row)),
+    Action: requests.some(dequeueButton) && ((row) => (row.jobs > 1 ? stopArrayButton(row) : dequeueButton(row))),
   });
 }
 

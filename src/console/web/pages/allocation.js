@@ -1,6 +1,6 @@
 // One allocation, while it waits, while it exists, and after its end.
 
-import { dequeueButton, stopButton } from "../actions.js";
+import { dequeueButton, stopArrayButton, stopButton } from "../actions.js";
 import { h } from "../dom.js";
 import { age, DAY_MS, duration, exactTime, gib, gpuIndexes, portNumbers, spans, timeUntil } from "../format.js";
 import { gpuRows, gpusOf } from "../gpus.js";
@@ -68,7 +68,7 @@ function title(name, state, action) {
 function waiting(name, request) {
   const { owner, position, priority, preemptible, names, queuedAtMs, reason = "unknown" } = request;
   return [
-    title(name, badge("WAITING"), dequeueButton(request)),
+    title(name, badge("WAITING"), [dequeueButton(request), stopArrayButton(request)]),
     notice("", h("strong", `Number ${position} in the queue: `), reason),
     section(
       "Details",
@@ -92,7 +92,7 @@ function current(held, record) {
     : [];
   const own = gpus.filter(({ holders }) => holders.some(({ allocation }) => allocation === held));
   return [
-    title(held.name, allocationBadge(held), stopButton(held)),
+    title(held.name, allocationBadge(held), [stopButton(held), stopArrayButton(held)]),
     held.notice && !held.stop && notice("", held.notice),
     worker &&
       phaseNote(worker) &&

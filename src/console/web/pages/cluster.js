@@ -94,11 +94,12 @@ function problem(text) {
 
 function membersTable(members) {
   const ifReachable = (cell) => (member) => (member.state === "unreachable" ? "unknown" : cell(member));
+  const hasSpare = members.some(({ spare, pending, state }) => spare && !pending && state !== "unreachable");
   return table(members, ({ id }) => id, {
     Node: ({ id, name }) => (name ? `${id} (${name})` : id),
     State: ({ state, replacedInMs }) => [
       badge(state),
-      replacedInMs && ` replaced in ${duration(Number(replacedInMs))}`,
+      replacedInMs && (hasSpare ? ` replaced in ${duration(Number(replacedInMs))}` : " no spare can replace it"),
     ],
     Role: ({ role, spare, pending }) => (pending ? "not joined yet" : spare ? "spare" : role),
     Address: ({ endpoint }) => endpoint,
