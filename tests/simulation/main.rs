@@ -47,6 +47,7 @@ mod entropy;
 mod history;
 mod hunt;
 mod invariants;
+mod jobs;
 mod links;
 mod log;
 mod moves;

@@ -112,6 +112,9 @@ impl Sim {
         }
         self.release_everything()?;
         self.wait_for_watchers(&progress)?;
+        if !self.plan.is_small() {
+            self.check_jobs()?;
+        }
         if self.plan.restores {
             self.restore(&backup)?;
         }

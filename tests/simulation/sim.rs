@@ -45,6 +45,8 @@ pub struct Sim {
     pub invariants: Invariants,
     /// False while a restored cluster runs: the invariants would compare it with the old one.
     pub checks_invariants: bool,
+    /// False once clients run whose requests are not in the history.
+    pub records_changes: bool,
     /// The directory with the data directories of all nodes.
     pub dir: PathBuf,
     pub trace: Trace,
@@ -99,6 +101,7 @@ impl Sim {
             operator,
             invariants: Invariants::default(),
             checks_invariants: true,
+            records_changes: true,
             dir: dir.to_path_buf(),
             trace: Trace::default(),
             pending: Vec::new(),
@@ -325,7 +328,9 @@ impl Sim {
                 }
                 self.sites.iter().try_for_each(|site| site.kernel.check_ended(held))?;
             }
-            self.recorder.put(|at| Record::Watched { at, watcher: LOG_WATCHER, message });
+            if self.records_changes {
+                self.recorder.put(|at| Record::Watched { at, watcher: LOG_WATCHER, message });
+            }
         }
         checked
     }

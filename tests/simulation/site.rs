@@ -223,7 +223,12 @@ impl Kernel {
     }
 
     /// Starts a process, and returns its process id.
-    fn start(&self, ports: Vec<u16>, of: Option<(String, u64)>, lives: Option<Duration>) -> u32 {
+    pub fn start(
+        &self,
+        ports: Vec<u16>,
+        of: Option<(String, u64)>,
+        lives: Option<Duration>,
+    ) -> u32 {
         let mut machine = self.machine();
         machine.next_pid += 1;
         let pid = machine.next_pid;
@@ -236,7 +241,7 @@ impl Kernel {
     }
 
     /// The liveness handle of a process, for its confirmation.
-    fn liveness(&self, pid: u32) -> Option<v1::Liveness> {
+    pub fn liveness(&self, pid: u32) -> Option<v1::Liveness> {
         let boot_id = self.own_identity().boot_id;
         let start_ticks = self.machine().processes.get(&pid)?.start_ticks;
         let handle = v1::liveness::Handle::Process(v1::Process { pid, start_ticks });
@@ -257,7 +262,7 @@ impl Kernel {
         }
     }
 
-    fn end(&self, pid: u32) {
+    pub fn end(&self, pid: u32) {
         self.machine().end(pid);
     }
 
@@ -277,7 +282,7 @@ impl Kernel {
         machine.processes.values_mut().for_each(|process| process.ends = Some(ends));
     }
 
-    fn runs(&self, pid: u32) -> bool {
+    pub fn runs(&self, pid: u32) -> bool {
         self.machine().processes.contains_key(&pid)
     }
 }

@@ -1,0 +1,430 @@
+//! A phase of most runs: the real scheduler of `submit` and the real acquirer of `run` compete for the GPUs of a site, and
+//! their processes crash or stall at any step (decision 38).
+//!
+//! The files of the jobs are real. The simulation takes the place of `ssh` and of the supervised programs. It checks that:
+//!
+//! - A program starts only after the cluster has committed that its process has collected the grant.
+//! - A grant that nobody collects ends at its deadline.
+//! - No job starts twice, except that one with `--requeue` starts again after its process has died before the end.
+//! - All jobs end after the faults.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use portwarden_client::{Client, Clock, Options};
+use portwarden_jobs::{
+    Action, Courier, JobError, Service, Spec, State, Store, Submission, schedule,
+};
+use portwarden_proto::v1;
+use portwarden_run::{Acquirer, Grant, GrantSpec, JobSpec, Launch, Machine, Predecessor, RunError};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use crate::run::FREED_WITHIN;
+use crate::sim::{Failure, Sim};
+use crate::site::Kernel;
+use crate::world::HostId;
+
+const FAULTS_FOR: Duration = Duration::from_secs(12);
+/// The deadline of an uncollected grant, and the TTL of all leases.
+const DEADLINE: Duration = Duration::from_millis(1_500);
+/// A leader without faults has ended a grant this long after its deadline.
+const DEADLINE_SLACK: Duration = Duration::from_millis(1_500);
+const PROGRAM_LASTS: Duration = Duration::from_millis(200);
+const PREFIX: &str = "alice/";
+
+/// The events that the processes pass to the simulation.
+#[derive(Default)]
+struct Events {
+    orders: VecDeque<Order>,
+    starts: Vec<Start>,
+    /// The names of the jobs whose programs have finished.
+    finished: BTreeSet<String>,
+}
+
+struct Order {
+    dir: PathBuf,
+    action: Action,
+    /// If it is dropped, the scheduler sees a failure of `ssh`.
+    accepted: Option<oneshot::Sender<()>>,
+}
+
+struct Start {
+    held: v1::Allocation,
+    pid: u32,
+    may_repeat: bool,
+}
+
+/// A process on the site: the receiver of an order, or a `run`.
+#[derive(Clone)]
+struct Process {
+    kernel: Kernel,
+    pid: u32,
+}
+
+/// The host of a [`Process`], and the fault that awaits it.
+struct Slot {
+    host: HostId,
+    pid: u32,
+    fault: Option<(Duration, Fault)>,
+}
+
+enum Fault {
+    Crash,
+    Stall,
+    Continue,
+}
+
+struct Lab {
+    rng: StdRng,
+    store: Store,
+    kernel: Kernel,
+    events: Rc<RefCell<Events>>,
+    submitter: HostId,
+    slots: Vec<Slot>,
+    has_faults: bool,
+    /// The leader of the last step. A new one starts all deadlines again.
+    leader: Option<usize>,
+    /// The start of the deadline of each grant without a runner, by its token.
+    uncollected: BTreeMap<u64, Duration>,
+    /// The pid of the runner of each collected grant, by its token.
+    collected: BTreeMap<u64, u32>,
+    /// The process that has last started each job.
+    started: BTreeMap<String, u32>,
+}
+
+impl Sim {
+    /// The requests of this phase are not in the history, so the history ends before it.
+    pub fn check_jobs(&mut self) -> Result<(), Failure> {
+        self.clients.clone().into_iter().for_each(|host| self.world.kill(host));
+        self.records_changes = false;
+        let mut lab = Lab::new(self).map_err(|error| format!("jobs: {error}"))?;
+        lab.lose_submitter_after_a_grant(self)?;
+        lab.inject_faults(self)?;
+        lab.restart_scheduler(self);
+        lab.run_until(self, "all jobs have ended", |lab, sim| {
+            // The files are not read in each step.
+            sim.now().subsec_millis() == 0
+                && lab.store.active(|_, _| true).is_ok_and(|it| it.is_empty())
+        })
+    }
+}
+
+impl Lab {
+    fn new(sim: &mut Sim) -> Result<Lab, JobError> {
+        let store = Store { dir: sim.dir.join("jobs") };
+        for (submitted_at_ms, name, requeue) in [(1, "once", false), (2, "requeued", true)] {
+            let job = JobSpec { grant: grant_spec(name), requeue, ..JobSpec::default() };
+            store.add(&Spec {
+                job,
+                array: "1-8%3".parse().ok(),
+                submitted_at_ms,
+                ..Spec::default()
+            })?;
+        }
+        Ok(Lab {
+            rng: StdRng::seed_from_u64(sim.plan.seed),
+            store,
+            kernel: sim.sites[0].kernel.clone(),
+            events: Rc::default(),
+            submitter: sim.world.add_host("submitter"),
+            slots: Vec::new(),
+            has_faults: false,
+            leader: None,
+            uncollected: BTreeMap::new(),
+            collected: BTreeMap::new(),
+            started: BTreeMap::new(),
+        })
+    }
+
+    fn lose_submitter_after_a_grant(&mut self, sim: &mut Sim) -> Result<(), Failure> {
+        self.restart_scheduler(sim);
+        self.run_until(sim, "a job has a grant", |lab, _| !lab.uncollected.is_empty())?;
+        sim.world.kill(self.submitter);
+        self.run_until(sim, "the grants of a dead scheduler are free", |lab, _| {
+            lab.uncollected.is_empty()
+        })
+    }
+
+    fn inject_faults(&mut self, sim: &mut Sim) -> Result<(), Failure> {
+        self.has_faults = true;
+        self.restart_scheduler(sim);
+        let until = sim.now() + FAULTS_FOR;
+        while sim.now() < until {
+            // A step is a millisecond.
+            if self.rng.random_ratio(1, 700) {
+                self.restart_scheduler(sim);
+            }
+            if self.rng.random_ratio(1, 1_200) {
+                self.spawn(sim, None);
+            }
+            if let Some(leader) = self.leader.filter(|_| self.rng.random_ratio(1, 8_000)) {
+                sim.kill(leader, 0, false);
+                sim.start(leader);
+            }
+            self.step(sim)?;
+        }
+        self.has_faults = false;
+        self.run_until(sim, "the planned faults are over", |lab, _| {
+            lab.slots.iter().all(|it| it.fault.is_none())
+        })
+    }
+
+    fn run_until(
+        &mut self,
+        sim: &mut Sim,
+        what: &str,
+        is_done: fn(&Lab, &Sim) -> bool,
+    ) -> Result<(), Failure> {
+        let began = sim.now();
+        while !is_done(self, sim) {
+            if sim.now() - began > 2 * FREED_WITHIN {
+                return Err(format!(
+                    "jobs: still waiting until {what}; see {}",
+                    self.store.dir.display()
+                ));
+            }
+            self.step(sim)?;
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, sim: &mut Sim) -> Result<(), Failure> {
+        sim.step()?;
+        self.check_grants(sim)?;
+        self.check_starts()?;
+        let now = sim.now();
+        for slot in &mut self.slots {
+            match slot.fault.take_if(|(at, _)| *at <= now) {
+                Some((_, Fault::Crash)) => self.kernel.end(slot.pid),
+                Some((_, Fault::Stall)) => {
+                    sim.world.pause(slot.host, true);
+                    slot.fault =
+                        Some((now + DEADLINE * self.rng.random_range(1..8) / 4, Fault::Continue));
+                }
+                Some((_, Fault::Continue)) => sim.world.pause(slot.host, false),
+                None => {}
+            }
+            if sim.world.runs(slot.host) && !self.kernel.runs(slot.pid) {
+                sim.world.kill(slot.host);
+                slot.fault = None;
+            }
+        }
+        let order = self.events.borrow_mut().orders.pop_front();
+        if let Some(mut order) = order {
+            // The connection is cut, and its command continues.
+            order.accepted.take_if(|_| self.has_faults && self.rng.random_bool(0.15));
+            self.spawn(sim, Some(order));
+        }
+        Ok(())
+    }
+
+    fn check_grants(&mut self, sim: &Sim) -> Result<(), Failure> {
+        let mut earlier = std::mem::take(&mut self.uncollected);
+        let leader = sim.cluster.leader();
+        if std::mem::replace(&mut self.leader, leader) != leader || leader.is_none() {
+            earlier.clear();
+        }
+        for held in
+            sim.reference().allocations_after(None).filter(|held| held.claim.holder.collects())
+        {
+            if let Some(runner) = &held.runner {
+                self.collected.entry(held.token.0).or_insert(runner.pid);
+                continue;
+            }
+            let since = earlier.get(&held.token.0).copied().unwrap_or(sim.now());
+            if sim.now() - since > DEADLINE + DEADLINE_SLACK {
+                return Err(format!(
+                    "jobs: nobody has collected {} since {since:?}, and it is not free",
+                    held.name()
+                ));
+            }
+            self.uncollected.insert(held.token.0, since);
+        }
+        Ok(())
+    }
+
+    fn check_starts(&mut self) -> Result<(), Failure> {
+        let Events { starts, finished, .. } = &mut *self.events.borrow_mut();
+        for Start { held, pid, may_repeat } in starts.drain(..) {
+            let name = &held.name;
+            if self.collected.get(&held.token) != Some(&pid) {
+                return Err(format!(
+                    "jobs: process {pid} has started {name} without collecting its grant"
+                ));
+            }
+            if held.job().is_some()
+                && let Some(earlier) = self.started.insert(name.clone(), pid)
+                && (!may_repeat || self.kernel.runs(earlier) || finished.contains(name))
+            {
+                return Err(format!(
+                    "jobs: {name} has started twice, in the processes {earlier} and {pid}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn restart_scheduler(&mut self, sim: &mut Sim) {
+        sim.world.kill(self.submitter);
+        let events = self.events.clone();
+        let courier: Courier = Box::new(move |submission, _, action| {
+            let (accepted, response) = oneshot::channel();
+            let order = Order { dir: submission.dir.clone(), action, accepted: Some(accepted) };
+            events.borrow_mut().orders.push_back(order);
+            Box::pin(async { response.await.map_err(io::Error::other) })
+        });
+        let service = Service::of(&self.store, &Spec::default());
+        self.start_client(sim, self.submitter, async |client| {
+            schedule(service, client, PREFIX.into(), courier).await.expect("the disk works");
+        });
+    }
+
+    /// Starts the receiver of an order, or else a `run`.
+    fn spawn(&mut self, sim: &mut Sim, order: Option<Order>) {
+        let unused = self.slots.iter().position(|slot| !sim.world.runs(slot.host));
+        let host = match unused {
+            Some(at) => self.slots.swap_remove(at).host,
+            None => sim.world.add_host(&format!("runner{}", self.slots.len())),
+        };
+        let pid = self.kernel.start(Vec::new(), None, None);
+        // The acquisition takes about 100 ms, and the whole process about 400 ms.
+        let within_ms = if self.rng.random() { 100 } else { 400 };
+        let at = sim.now() + Duration::from_millis(self.rng.random_range(0..within_ms));
+        let fault = if self.rng.random() { Fault::Crash } else { Fault::Stall };
+        let fault = (self.has_faults && self.rng.random_bool(0.4)).then_some((at, fault));
+        self.slots.push(Slot { host, pid, fault });
+
+        let process = Process { kernel: self.kernel.clone(), pid };
+        let events = self.events.clone();
+        self.start_client(sim, host, async move |client| {
+            // After an error, the real process exits too.
+            let _ = match order {
+                Some(order) => process.execute(&client, order, &events).await,
+                None => process.run(&client, &events).await,
+            };
+            process.kernel.end(pid);
+        });
+    }
+
+    fn start_client(
+        &mut self,
+        sim: &mut Sim,
+        host: HostId,
+        work: impl AsyncFnOnce(Client) + 'static,
+    ) {
+        let connector = sim.connector(host);
+        let options = Options { seed: Some(self.rng.random()), ..Options::default() };
+        sim.world.start(host, || {
+            Box::pin(async move {
+                work(
+                    Client::from_channels(connector.open(), options).expect("there are endpoints"),
+                )
+                .await;
+                // The simulation takes the exit of a host for a failure.
+                std::future::pending().await
+            })
+        });
+    }
+}
+
+impl Process {
+    /// Takes the steps of `portwarden_jobs::execute`.
+    async fn execute(
+        &self,
+        client: &Client,
+        order: Order,
+        events: &RefCell<Events>,
+    ) -> Result<(), JobError> {
+        let Order { dir, action, accepted } = order;
+        let accept = || accepted.map(|to| to.send(()));
+        let mut submission = Submission::open(&dir)?;
+        let Action::Start { index, version, held } = action else {
+            submission.refresh()?;
+            submission.reap_if(|start| Ok(!self.kernel.runs(start.pid.cast_unsigned())))?;
+            accept();
+            return Ok(());
+        };
+        let grant = match submission.collect(client, Arc::new(self.clone()), index, &held).await {
+            Err(RunError::GrantLost(_)) => {
+                accept();
+                return Ok(());
+            }
+            collected => collected?,
+        };
+        let grant = submission.start(client, self, index, version, grant).await?;
+        accept();
+        self.run_program(&grant, submission.spec.job.requeue, events).await;
+        events.borrow_mut().finished.insert(held.name.clone());
+        submission.finish(index);
+        grant.give_back(client).await;
+        submission.end(index, State::Succeeded, "", 0).await
+    }
+
+    /// All runs have the same name, so each one meets the remains of its predecessor.
+    async fn run(&self, client: &Client, events: &RefCell<Events>) -> Result<(), JobError> {
+        let mut acquirer =
+            Acquirer::new(client, Arc::new(self.clone()), grant_spec("shell"), Launch::Here);
+        let grant = acquirer.acquire(false).await;
+        acquirer.abandon().await;
+        let grant = grant?;
+        self.run_program(&grant, false, events).await;
+        grant.give_back(client).await;
+        Ok(())
+    }
+
+    async fn run_program(&self, grant: &Grant, may_repeat: bool, events: &RefCell<Events>) {
+        let held = grant.allocation().clone();
+        events.borrow_mut().starts.push(Start { held, pid: self.pid, may_repeat });
+        sleep(PROGRAM_LASTS).await;
+    }
+}
+
+impl Machine for Process {
+    fn identity(&self) -> io::Result<v1::Identity> {
+        Ok(self.kernel.own_identity())
+    }
+
+    fn runner(&self) -> io::Result<v1::Runner> {
+        let v1::Liveness { boot_id, handle } =
+            self.kernel.liveness(self.pid).expect("the process runs");
+        let Some(v1::liveness::Handle::Process(process)) = handle else {
+            unreachable!("{handle:?}")
+        };
+        Ok(v1::Runner { process: Some(process), boot_id, ..Default::default() })
+    }
+
+    fn clock(&self) -> Clock {
+        let began = Instant::now();
+        Arc::new(move || began.elapsed())
+    }
+
+    fn remains_of(&self, held: &v1::Allocation) -> io::Result<Predecessor> {
+        let process = held.runner.as_ref().or(held.requester()).and_then(|runner| runner.process);
+        Ok(match process.map(|process| process.pid) {
+            None => Predecessor::Unknown,
+            Some(pid) if pid == self.pid => Predecessor::Own,
+            Some(pid) if self.kernel.runs(pid) => Predecessor::Supervisor(pid),
+            Some(_) => Predecessor::Nothing,
+        })
+    }
+}
+
+fn grant_spec(name: &str) -> GrantSpec {
+    let share = Some(v1::gpu_request::Share::Exclusive(true));
+    let claim = v1::Claim {
+        name: format!("{PREFIX}{name}"),
+        placement: Some(v1::claim::Placement::Worker("site0".into())),
+        gpus: Some(v1::GpuRequest { count: 1, share, ..Default::default() }),
+        confirm_within_ms: portwarden_proto::ms(DEADLINE),
+        ..Default::default()
+    };
+    GrantSpec { claim, lease_ttl: DEADLINE, ..GrantSpec::default() }
+}
