@@ -478,6 +478,15 @@ mod tests {
         let seconds = Arc::new(move || Duration::from_secs(shown.load(Ordering::Relaxed)));
         let keeper = Keeper::start_with(client.clone(), seconds);
         let lease = keeper.grant(Duration::from_secs(86_400)).await.unwrap();
+        let held = client
+            .take_over_with(v1::TakeOverRequest {
+                name: held.name,
+                token: held.token,
+                lease: lease.id(),
+                force: true,
+            })
+            .await
+            .unwrap();
         let mut tenure = tenure_with_keep(&client, keeper, lease, held);
         tenure.on_lease_lost = OnLeaseLost::Stop;
         assert_eq!(tenure.held.confirm_within_ms, 600_000);
