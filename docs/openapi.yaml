@@ -317,6 +317,39 @@ paths:
           $ref: '#/components/responses/Failure'
       tags:
       - Allocator
+  /portwarden.v1.Allocator/Collect:
+    post:
+      description: |-
+        Records that a process is about to start the program of a `run` or a job (see Claim.holder), and moves the grant to its
+        lease. Other schedulers do not need this call. Idempotent by name, token, runner and lease.
+
+        The program must not start before the call has succeeded. So an `uncollected` grant never lingers. It ends with its lease,
+        and after 60 s or a shorter `confirm_within_ms`. The confirm deadline starts again with this call.
+
+        NOT_FOUND: the grant has ended. FAILED_PRECONDITION with COLLECTED: another process may use it.
+
+        Role: `scheduler`.
+      operationId: Allocator_Collect
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/CollectRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/AttachResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
   /portwarden.v1.Allocator/Release:
     post:
       description: |-
@@ -361,6 +394,9 @@ paths:
         holder sees the mark in Watch, ends the instance, and calls Release.
 
         With the `ticket` of a waiting request as its token, the call removes that request from the queue.
+
+        The cluster remembers the stop of a submitted job, and refuses its further claims with JOB_STOPPED. If the grant of such
+        a job is `uncollected`, it ends at once.
 
         Idempotent by name and token: the first mark stays. The call also succeeds if the allocation does not exist.
 
@@ -679,7 +715,7 @@ paths:
       description: |-
         Withdraws a request in every state: removes it from the queue, or releases its allocations if it was granted
         meanwhile. Call it only if no instance of the request runs. The cluster never grants these uids afterwards, even if
-        the Allocate arrives later. An allocation that was taken over stays. Idempotent.
+        the Allocate arrives later. An allocation that was collected or taken over stays. Idempotent.
 
         Role: `scheduler`.
       operationId: Queue_Cancel
@@ -2047,6 +2083,7 @@ components:
       - slot
       - workerLost
       - firstToken
+      - uncollected
       properties:
         name:
           type: string
@@ -2187,6 +2224,17 @@ components:
           pattern: ^[0-9]+$
           type: string
           description: The token of the grant. It differs from `token` after TakeOver.
+        holder:
+          allOf:
+          - $ref: '#/components/schemas/Holder'
+          description: As in the claim.
+        uncollected:
+          type: boolean
+          description: The grant waits for Allocator.Collect, so no program uses it.
+        runner:
+          allOf:
+          - $ref: '#/components/schemas/Runner'
+          description: The process that has collected the grant.
     AttachRequest:
       type: object
       additionalProperties: false
@@ -2266,7 +2314,7 @@ components:
       description: |-
         - `WAITING`: The request is in the queue.
         - `GRANTED`: All allocations of the request exist.
-        - `ENDED`: The request was cancelled or stopped, one of its leases has ended, or an allocation has ended or lingers.
+        - `ENDED`: The request was cancelled or stopped, one of its leases has ended, or an allocation has ended, lingers or was taken over.
         - `UNKNOWN`: The cluster has no record of the request, as after a restore from a backup. Call Cancel, and submit the request again with new uids.
     BatchCommand:
       type: object
@@ -2535,6 +2583,10 @@ components:
 
             An allocation fills its slot until it ends, is asked to end, or has `worker_lost`. Until then, other claims for the
             slot fail with NAME_TAKEN. A grant that replaces an allocation on a LOST worker also asks that one to end.
+        holder:
+          allOf:
+          - $ref: '#/components/schemas/Holder'
+          description: Absent for the claims of schedulers. A retry may have another one, which is ignored.
     ClaimExplanation:
       type: object
       description: Explains the placement of one claim, after the earlier claims of the request were placed.
@@ -2580,6 +2632,24 @@ components:
           type: string
         uid:
           type: string
+    CollectRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The token of the grant.
+        lease:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: A lease that the runner keeps alive.
+        runner:
+          $ref: '#/components/schemas/Runner'
     ConfirmRequest:
       type: object
       additionalProperties: false
@@ -3261,6 +3331,9 @@ components:
         withGpus:
           type: boolean
           description: Only allocations with at least one GPU.
+        anyPrefix:
+          type: boolean
+          description: '`name` also matches after the prefix of any user, so `train` finds `alice/train`.'
     HistoryGap:
       type: object
       description: |-
@@ -3413,6 +3486,29 @@ components:
         gpuMsIsUpperBound:
           type: boolean
           description: '`gpu_ms` includes an allocation whose end is an upper bound (HistoryEnd.is_upper_bound).'
+    Holder:
+      type: object
+      description: The command of portwarden that has made a claim.
+      properties:
+        run:
+          allOf:
+          - $ref: '#/components/schemas/Runner'
+          description: |-
+            The `portwarden run` that waits for the grant.
+
+            One of `run`, `hold`, `job`. Exactly one must be set. The grant of a `run` or a `job` needs Allocator.Collect.
+        hold:
+          allOf:
+          - $ref: '#/components/schemas/Holder.Hold'
+          description: One of `run`, `hold`, `job`. Exactly one must be set. The grant of a `run` or a `job` needs Allocator.Collect.
+        job:
+          allOf:
+          - $ref: '#/components/schemas/SubmittedJob'
+          description: One of `run`, `hold`, `job`. Exactly one must be set. The grant of a `run` or a `job` needs Allocator.Collect.
+    Holder.Hold:
+      type: object
+      description: An allocation of `portwarden hold` is meant to be unused at times. It ends only after a stop mark, a release or a boot.
+      properties: {}
     HolderUsage:
       type: object
       description: The memory that the processes of one allocation use on one GPU.
@@ -3699,6 +3795,7 @@ components:
       required:
       - members
       - clusterId
+      - caller
       properties:
         members:
           items:
@@ -3710,6 +3807,9 @@ components:
           description: 'Missing: only operators change the voters.'
         clusterId:
           type: string
+        caller:
+          type: string
+          description: 'With `endpoints_only`: the name of the caller, as in StatusResponse.'
     ListQueueRequest:
       type: object
       description: A request is listed if one of its claims matches all filters that are set.
@@ -4839,6 +4939,22 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+    Runner:
+      type: object
+      description: A process of portwarden that supervises a program, or waits to do so.
+      properties:
+        process:
+          $ref: '#/components/schemas/Process'
+        bootId:
+          type: string
+          description: The boot and the PID namespace in which `process` is valid. The namespace is given by its inode number.
+        pidNamespace:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        hasContainer:
+          type: boolean
+          description: The program starts a container, whose processes do not descend from the runner.
     Selection:
       type: object
       description: Chooses a READY worker by its labels.
@@ -5116,6 +5232,7 @@ components:
       - UNLISTED
       - IDLE
       - EXPIRED
+      - EVICTED
       type: string
       description: |-
         Clients must treat unknown causes like REQUESTED.
@@ -5127,6 +5244,7 @@ components:
         - `UNLISTED`: Allocator.Unlist. Nobody has asked the instance to end, and a mark with any other cause replaces this one.
         - `IDLE`: A waiting request needs the GPUs, which were idle for longer than `max_idle_ms` of the owner's quota.
         - `EXPIRED`: The time limit is over.
+        - `EVICTED`: Allocator.Stop with EVICT: the worker is needed for maintenance. The instance can start again in a new allocation.
     StopRequest:
       type: object
       additionalProperties: false
@@ -5141,6 +5259,20 @@ components:
         reason:
           type: string
           description: Shown to the holder. At most 256 bytes.
+        kind:
+          allOf:
+          - $ref: '#/components/schemas/StopRequest.Kind'
+          description: Unlist ignores it.
+    StopRequest.Kind:
+      enum:
+      - INSTANCE
+      - ARRAY
+      - EVICT
+      type: string
+      description: |-
+        - `INSTANCE`: Stops this instance.
+        - `ARRAY`: For a job of an array, also refuses all further claims of that array. Its other requests and allocations need calls of their own.
+        - `EVICT`: Sets a mark with the cause EVICTED and a grace. A waiting request stays in the queue.
     StopResponse:
       type: object
       required:
@@ -5154,6 +5286,21 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+    SubmittedJob:
+      type: object
+      description: A job of `portwarden submit`.
+      properties:
+        submission:
+          type: string
+          description: Identifies the submission among those of its user. It has the form of a uid.
+        array:
+          type: string
+          description: The name of the job's array. Empty for a single job.
+        generation:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Changes when the user submits the job again. A stop applies to one generation.
     SumHistoryRequest:
       type: object
       additionalProperties: false
@@ -5381,6 +5528,10 @@ components:
         foreign:
           type: boolean
           description: The caller cannot change the request, because it belongs to another user or is outside the caller's scope.
+        holder:
+          allOf:
+          - $ref: '#/components/schemas/Holder'
+          description: As in the first claim.
     WatchEvent:
       type: object
       required:
@@ -5402,7 +5553,8 @@ components:
               `worker_lost` has changed), lingering, released, reclaimed.
             - The queue: queued, dequeued (`reason` is "granted" or the cause of its end), queue_changed (it has a reservation,
               or exceeds a quota, or no longer does, or its rank or time limit has changed), cancelled (`reason` has a name that
-              was not in the queue), quota (`reason` has the owner). A grant from the queue is also `allocated`.
+              was not in the queue, or that of a stopped job or array), quota (`reason` has the owner).
+              A grant from the queue is also `allocated`.
             - Workers: worker (added or changed), worker_removed.
             - Leases: lease_granted, lease_ended.
             - The cluster: feature_level (`reason` has the new level), sizing (`reason` has the new size), token_created and

@@ -114,7 +114,7 @@ def test_notebook_is_private(machine: Machine) -> None:
     machine.start(command, "alice")
     is_bound = "portwarden get notebook -o json | grep -q BOUND"
     wait_for(lambda: machine.spawn(is_bound, "alice").wait() == 0, "the notebook listens")
-    machine.run("portwarden resolve notebook 2>&1 | grep 'is private'")
+    machine.run("portwarden resolve alice/notebook 2>&1 | grep 'is private'")
 
 
 def test_prometheus_scrapes_the_replicas(machine: Machine) -> None:
