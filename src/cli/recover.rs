@@ -20,7 +20,7 @@ use super::snapshot::{note_old_cluster, print_created};
 #[command(after_long_help = "\
 Examples:
   # In place, after `portwarden down`; then start the machine as usual
-  sudo portwarden recover
+  portwarden recover
 
   # Into a new directory, with other ids or addresses
   portwarden recover --from ./n2 --data-dir ./n1 --id 1 \\
