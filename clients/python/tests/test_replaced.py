@@ -19,10 +19,11 @@ def test_old_cluster_is_refused_at_the_address_of_its_successor(tmp_path: Path) 
             return Client(cluster.endpoints, timeout=timeout, members_dir=saved)
 
         cluster.run("worker", "register", "w", "--address=10.0.0.1", "--range=s=20000-20009")
-        old_id = cluster.run("status")["cluster_id"]
+        status = cluster.run("status")
+        old_id, peer = status["cluster_id"], status["members"][0]["peer_endpoint"]
         cluster.kill(1)
         data.rename(old)
-        members = f"--initial-cluster=1={cluster.hosts[1]}:7701"
+        members = f"--initial-cluster=1={peer}"
         cluster.run("recover", f"--from={old}", f"--data-dir={data}", "--id=1", members)
         cluster.start(1)
         cluster.wait_until_healthy()
