@@ -193,6 +193,7 @@ fn changed_names(request: &Request) -> Vec<&str> {
         Request::Release(r) => vec![&r.name],
         Request::ReportConflict(r) => vec![&r.name],
         Request::Attach(r) => vec![&r.name],
+        Request::TakeOver(r) => vec![&r.name],
         Request::Confirm(r) if r.lease != 0 => vec![&r.name],
         Request::Cancel(r) => r.claims.iter().map(|claim| claim.name.as_str()).collect(),
         _ => Vec::new(),
