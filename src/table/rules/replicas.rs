@@ -30,7 +30,8 @@ use super::allocations::{check_not_on_other_lease, lingers};
 use super::change::Change;
 use crate::allocation::{Allocation, Cause, ChangeKind, LastChange, Phase, StopCause};
 use crate::claim::Claim;
-use crate::name::{InstanceName, LeaseId, Token};
+use crate::holder::Holder;
+use crate::name::{InstanceName, Invalid, LeaseId, Token};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 
@@ -50,6 +51,11 @@ impl Change<'_> {
             return Ok(Outcome::TakenOver(held.clone())); // a retry
         }
         let held = self.changeable_allocation(name, token)?;
+        // A runner supervises its program until the end, and accepts a new token because of restores.
+        if held.claim.holder != Holder::Scheduler {
+            let limit = "the allocation of a scheduler, and not that of `run`, `hold` or `submit`";
+            return Err(Invalid::new("name", name, limit).into());
+        }
         // The other causes of lingering suggest that the instance does not run. Replicas that take over everything
         // without a lease would revive such an allocation again and again. A restore forgets the cause.
         let lease_ended = ChangeKind::Lingered { cause: Cause::LeaseEnded };
