@@ -51,6 +51,8 @@ spec:
             readOnlyRootFilesystem: true
           volumeMounts:
             - {name: machine-id, mountPath: /etc/machine-id, readOnly: true}
+            # The agent saves the clusters that a recovery has replaced, and refuses them after its restart.
+            - {name: cache, mountPath: /var/cache/portwarden}
             - {name: ca, mountPath: /etc/portwarden/ca, readOnly: true}
             # Only the token of this machine. After you have replaced tokens, run
             # `kubectl rollout restart daemonset/portwarden-agent`.
@@ -58,6 +60,8 @@ spec:
       volumes:
         - name: machine-id
           hostPath: {path: /etc/machine-id, type: File}
+        - name: cache
+          hostPath: {path: /var/cache/portwarden, type: DirectoryOrCreate}
         - name: ca
           secret: {secretName: portwarden-ca}
         - name: tokens

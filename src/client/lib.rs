@@ -144,6 +144,7 @@ pub use self::history::HistoryResult;
 pub use self::hold::{Ending, Held};
 pub use self::keeper::{Clock, Holding, Keeper, LeaseStatus};
 use self::replaced::ReplacedClusters;
+pub use self::replaced::replaced_clusters_dir;
 pub use self::replicas::Ensured;
 use self::saved_members::SavedMembers;
 pub use self::tokens::{TOKEN_PREFIX, TokenFile, TokenFileError, read_token};

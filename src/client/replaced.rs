@@ -32,7 +32,7 @@ pub(super) struct ReplacedClusters {
 
 impl ReplacedClusters {
     pub fn load(members_dir: Option<&Path>) -> ReplacedClusters {
-        let Some(dir) = members_dir.map(|dir| dir.join("replaced")) else { return Self::default() };
+        let Some(dir) = members_dir.map(replaced_clusters_dir) else { return Self::default() };
         let ids = read_ids(&dir).unwrap_or_else(|error| {
             // A client that cannot enter the directory has saved nothing there.
             if dir.exists() {
@@ -90,6 +90,11 @@ impl ReplacedClusters {
             "{REFUSAL} {id} (to use it again, stop its successor, then {delete}restart this program)"
         ))
     }
+}
+
+/// The directory in which clients with this `members_dir` have one file for each cluster that they refuse.
+pub fn replaced_clusters_dir(members_dir: &Path) -> PathBuf {
+    members_dir.join("replaced")
 }
 
 /// Whether an error contains a text of [`ReplacedClusters::describe_refusal`].

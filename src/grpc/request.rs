@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::TryFutureExt as _;
 use http_body::Body as _;
+use portwarden_identity::Role;
 use portwarden_net::budget::ConnectionBudget;
 use portwarden_net::connections::{Caller, ConnectInfo};
 use portwarden_proto::{BytesCodec, methods, v1};
@@ -77,6 +78,17 @@ impl Client {
         let connection = self.connection.as_ref()?;
         let is_unknown = self.caller == Caller::Anonymous && !connection.is_proven();
         (is_unknown || self.caller.is_account()).then(|| connection.budget())
+    }
+
+    /// Ordinary accounts, readers and clients without a certificate must not make an operator stop the cluster.
+    fn may_raise_alerts(&self) -> bool {
+        match &self.caller {
+            Caller::Unchecked => true,
+            Caller::Anonymous => false,
+            Caller::Known(caller) => {
+                caller.role.allows(Role::Scheduler) && !caller.is_limited_to_own()
+            }
+        }
     }
 
     pub fn account(&self) -> Account {
@@ -149,8 +161,7 @@ impl Router {
         // This check comes first, because a replaced cluster would refuse the credentials of its successor as invalid.
         let node = self.services.api.node();
         if let Err(status) = replaced::check(node, headers) {
-            // Ordinary accounts and strangers must not be able to raise an alert.
-            if client.limited().is_none() {
+            if client.may_raise_alerts() {
                 node.report_replacement();
             }
             if protocol == Protocol::Json {

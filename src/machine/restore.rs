@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use portwarden_client::replaced_clusters_dir;
 use portwarden_raft::{Backup, NodeId, RestoreError, Table, predecessor, restore, salvage};
 use portwarden_server::history::{recover_history, restore_history};
 use portwarden_server::wall_clock;
@@ -116,6 +117,22 @@ fn read(file: &Path) -> anyhow::Result<Backup> {
     Backup::read(file).map_err(|error| usage(error.to_string()))
 }
 
+/// Fails if the agent of this machine has reached a successor of the cluster in its data directory. A start or a second
+/// recovery of that cluster would grant the same ports and GPUs again.
+pub(crate) fn check_not_replaced(data_dir: &Path) -> anyhow::Result<()> {
+    let Some(id) = DataDir::cluster_of(data_dir) else { return Ok(()) };
+    let file = replaced_clusters_dir(data_dir).join(&id);
+    if file.try_exists()? {
+        return Err(conflict(format!(
+            "a recovery or a restore has replaced cluster {id}: move {} away, and let this machine join the new cluster. \
+             To use the old one again, stop the new one permanently, and delete {}",
+            data_dir.display(),
+            file.display()
+        )));
+    }
+    Ok(())
+}
+
 /// A stopped node of a cluster that has lost its quorum.
 pub struct Survivor {
     /// Its lock keeps the node from starting during the recovery.
@@ -129,6 +146,7 @@ pub struct Survivor {
 impl Survivor {
     pub fn read(dir: &Path) -> anyhow::Result<Survivor> {
         let id = DataDir::owner(dir).map_err(|error| usage(error.to_string()))?;
+        check_not_replaced(dir)?;
         let data = DataDir::open(dir, id)?;
         let table = salvage(&data)?;
         Ok(Survivor { data, id, table })

@@ -75,10 +75,14 @@ impl DataDir {
     /// Returns whether the directory belongs to a node that has bootstrapped or joined a cluster. An unreadable
     /// directory counts as no; opening it reports the error.
     pub fn has_cluster(path: &Path) -> bool {
+        DataDir::cluster_of(path).is_some()
+    }
+
+    /// Like [`DataDir::has_cluster`], and returns the id of that cluster.
+    pub fn cluster_of(path: &Path) -> Option<String> {
         let file = path.join(IDENTITY);
-        let text = fs::read_to_string(&file);
-        let identity = text.ok().and_then(|text| IdentityFile::parse(&file, &text).ok());
-        identity.is_some_and(|identity| identity.cluster_id.is_some())
+        let text = fs::read_to_string(&file).ok()?;
+        IdentityFile::parse(&file, &text).ok()?.cluster_id
     }
 
     /// Fails if the directory has another format version, or the data of a replaced cluster. It changes no file. Opening

@@ -372,6 +372,14 @@ fn machine_that_has_lost_its_data_bootstraps_no_second_cluster() {
     wait_for("a healthy cluster", || {
         (survivor.cli(&["status", "--check"]).code() == 0).then_some(())
     });
+
+    // The agent saves such a file when it reaches a successor.
+    let id = recovered["cluster_id"].as_str().expect("an id");
+    survivor.cli(&["down"]).ok();
+    fs::write(survivor.files.dir().join("data/replaced").join(id), "").expect("a file");
+    for command in ["up", "recover"] {
+        survivor.cli(&[command]).refused(4, &format!("has replaced cluster {id}"));
+    }
 }
 
 /// Runs short commands one after the other, until it is dropped. Each change must succeed.

@@ -29,6 +29,7 @@ use crate::client_config::ClientConfig;
 use crate::error::{conflict, usage};
 use crate::node::{self, Plan, resolve};
 use crate::parse::HostPort;
+use crate::restore::check_not_replaced;
 use crate::settings::{LOOPBACK, PORTS, Settings};
 use crate::up_toml::UpToml;
 use crate::{agent, join};
@@ -87,6 +88,7 @@ impl Machine {
         // `client.toml` gets the paths of the certificates.
         let data_dir = std::path::absolute(data_dir)?;
         DataDir::check_format(&data_dir)?;
+        check_not_replaced(&data_dir)?;
         check_dedicated(&data_dir)?;
         let stored = UpToml::load(&data_dir)?;
         let has_cluster = DataDir::has_cluster(&data_dir);

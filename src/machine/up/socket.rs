@@ -137,11 +137,7 @@ impl Relay {
     /// Keeps a connection open while the agent uses a node on another machine: to that node, or else to the next one.
     async fn stay_connected(self: Arc<Self>, tls: ClientTls) -> Infallible {
         loop {
-            let mut endpoints = self.agent.endpoints();
-            // The other endpoints may belong to a replaced cluster, which a tunnel cannot detect.
-            if self.agent.refuses_replaced_clusters() {
-                endpoints.truncate(1);
-            }
+            let endpoints = self.trusted_endpoints().await;
             for endpoint in endpoints.iter().filter(|_| !self.agent_uses_own_node()) {
                 let connected = timeout(CONNECT_TIMEOUT, Tunnels::connect(&tls, endpoint)).await;
                 match connected.map_err(io::Error::from).flatten() {
@@ -157,6 +153,18 @@ impl Relay {
             }
             sleep(NODE_CHECK_INTERVAL).await;
         }
+    }
+
+    /// The endpoints of the agent, without those that may belong to a replaced cluster. A tunnel cannot detect these, so after
+    /// a replacement only the one that has just served the agent is left.
+    async fn trusted_endpoints(&self) -> Vec<String> {
+        if !self.agent.refuses_replaced_clusters() {
+            return self.agent.endpoints();
+        }
+        if self.agent_uses_own_node() || self.agent.member_endpoints().await.is_err() {
+            return Vec::new();
+        }
+        vec![self.agent.last_endpoint()]
     }
 
     async fn wait_until(&self, condition: impl Fn() -> bool) {
