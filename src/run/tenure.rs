@@ -341,14 +341,16 @@ pub async fn release_allocation(
 ) -> Result<Option<v1::Allocation>, ClientError> {
     let probed = probe_ports(&held.port_numbers());
     let closed = probed.in_use.is_none() && !probed.unknown;
+    // The user may have started further programs in a hold, so only the agent can tell that its GPUs are free.
+    let may_run = held.is_hold() && !held.gpus.is_empty();
     let release = |token| {
         client.release_with(v1::ReleaseRequest {
             name: held.name.clone(),
             authority: Some(v1::release_request::Authority::Token(token)),
-            closed,
-            now: true,
-            exit_code: exit_code.map(i32::from),
-            ..Default::default()
+            may_run,
+            closed: closed && !may_run,
+            now: !may_run,
+            exit_code: exit_code.filter(|_| !may_run).map(i32::from),
         })
     };
     let mut released = release(held.token).await;

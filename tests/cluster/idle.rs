@@ -132,3 +132,19 @@ fn hold_ends_across_a_change_of_the_leader_and_keeps_its_gpu_while_that_is_in_us
     assert_eq!(job.ended(), 0, "{}", job.stderr());
     assert!(site.history_of("ide").contains("out of time"), "{}", site.history_of("ide"));
 }
+
+#[test]
+#[ignore = "slow"]
+fn stopped_run_does_not_free_the_gpu_of_another_program_in_its_hold() {
+    let site = Site::new();
+    site.cli("alice", "hold --name ide --worker w --gpus 1").ok();
+    site.library.shows(BUSY);
+    site.wait_for_utilization(90);
+    let mut run = site.run("alice", "ide", "sleep 600");
+    wait_for("the program", || (!site.allocation()["lease"].is_null()).then_some(()));
+    site.cli("alice", "stop ide --wait 0s").ok();
+    run.ended();
+    assert_eq!(site.allocation()["phase"], "LINGERING");
+    site.library.shows(UNUSED);
+    wait_for("the end", || site.allocation().is_null().then_some(()));
+}
