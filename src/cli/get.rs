@@ -56,8 +56,10 @@ pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
         InCluster::default()
     });
     let held = found.held.iter().find(|held| submission.owns(held.job()));
-    if submission.is_active() || held.is_some() || found.is_empty() {
-        let name = account::qualify(&name);
+    let name = account::qualify(&name);
+    // A later `run` of this user hides an ended job with its name, and the allocation of somebody else does not.
+    let is_foreign = user.is_unix_user && found.name != name;
+    if submission.is_active() || held.is_some() || found.is_empty() || is_foreign {
         return print_own(&name, submission, held.filter(|held| held.name == name), &globals).await;
     }
     print_public(&found, &globals)

@@ -119,20 +119,19 @@ pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow:
     if own.name == name || !own.is_empty() || jobs.as_ref().is_some_and(|jobs| jobs.is_active()) {
         return Ok(own);
     }
-    let own_state =
-        format!("{} {}", own.name, if jobs.is_some() { "has ended" } else { "does not exist" });
     let literal = InCluster::find(client, name).await?;
-    let owners = literal
+    let mut owners = literal
         .held
         .iter()
         .map(|it| &it.granted_by)
         .chain(literal.waiting.iter().map(|it| &it.owner));
-    if let Some(owner) = owners
-        .into_iter()
-        .find(|owner| jobs.is_some() && user.is_unix_user && **owner != user.caller)
+    if user.is_unix_user
+        && let Some(owner) = owners.find(|owner| **owner != user.caller)
+        && (jobs.is_some() || is_in_history(client, &own.name).await)
     {
         return Err(not_found(format!(
-            "{own_state}; to change {name} of {owner}, select it with --prefix {name}"
+            "{} has ended; to change {name} of {owner}, select it with --prefix {name}",
+            own.name
         )));
     }
     if !literal.is_empty() {
@@ -143,15 +142,30 @@ pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow:
         InCluster::of_all_users(client, name).await?.into_iter().map(|it| it.name).join(" or ");
     let advice = format!("for that of another user, type the full name: {others}");
     match (others.is_empty(), jobs.is_some()) {
-        (false, false) => return Err(not_found(format!("{own_state}; {advice}"))),
+        (false, false) => return Err(not_found(format!("{} does not exist; {advice}", own.name))),
         (false, true) => super::output::note(&advice),
         (true, _) => {}
     }
     Ok(if jobs.is_some() { own } else { literal })
 }
 
+/// Whether the history certainly has this name. An operator must be able to act while the history is off or unavailable.
+async fn is_in_history(client: &Client, name: &str) -> bool {
+    let filter = v1::HistoryFilter { name: name.into(), ..Default::default() };
+    client.history(filter, 1).await.is_ok_and(|found| !found.items.is_empty())
+}
+
 /// The error for a name that stands for nothing. It has the reason if the cluster has recently reclaimed the allocation.
 pub async fn explain_absence(client: &Client, user: &User, name: &str) -> anyhow::Error {
+    if let Some((account, job)) = name.split_once('/')
+        && user.is_unix_user
+        && user.own(job) != name
+    {
+        super::output::note(&format!(
+            "a job that waits outside the queue, as with --after, is only in its owner's files; see \
+             `sudo -iu {account} portwarden jobs`"
+        ));
+    }
     match client.get(&user.own(name), None).await {
         Err(error) if error.reason() == Some(portwarden_proto::Reason::Departed) => error.into(),
         _ => match client.get(name, None).await {

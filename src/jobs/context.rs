@@ -206,6 +206,23 @@ fn is_in(list: &str, key: &OsStr) -> bool {
     list.split(' ').any(|name| key == name || name.ends_with('_') && key.starts_with(name))
 }
 
+/// Gives a command the hard limits of time, memory and files as its soft ones. `ulimit -St 1` in the shell that happens to start
+/// the scheduler must not end it, because it also serves the jobs of other shells.
+pub(crate) fn lift_soft_limits(command: &mut Command) {
+    use Resource::{As, Cpu, Data, Fsize, Nofile, Nproc};
+    // SAFETY: between fork and exec, the closure only makes system calls.
+    unsafe {
+        command.pre_exec(|| {
+            for resource in [Cpu, As, Data, Fsize, Nofile, Nproc] {
+                let maximum = getrlimit(resource).maximum;
+                // If this fails, the scheduler still works within the old limit.
+                let _ = setrlimit(resource, Rlimit { current: maximum, maximum });
+            }
+            Ok(())
+        });
+    }
+}
+
 /// Starts a process that outlives this one and its terminal. It inherits no descriptor above stderr, and does not ignore the
 /// signals that `nohup` or a shell's `&` ignore.
 pub(crate) fn spawn_detached(command: &mut Command) -> io::Result<()> {

@@ -324,7 +324,7 @@ impl Line {
                 submission.set(
                     index,
                     State::Stopped,
-                    &format!("{name} was removed from the queue"),
+                    &format!("{name} was stopped in the cluster, for example by an operator"),
                 )?;
             }
         }

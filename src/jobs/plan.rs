@@ -130,13 +130,15 @@ impl Plan {
         let mut spec = self.spec;
         let here = spec.origin.clone();
         let parent = env::var(SUBMISSION_VARIABLE).ok().and_then(|id| store.open(&id));
+        // The job of a job is stored even while the scheduler is down, because nobody could repeat the command.
+        let needs_scheduler = parent.is_none();
         if let Some(Submission { spec: parent, .. }) = parent
             && parent.connection.elsewhere() == spec.connection.elsewhere()
         {
             let Spec { origin, local, connection, confinement, .. } = parent;
             spec = Spec { origin, local, connection, confinement, ..spec };
         }
-        if spec.origin == here {
+        if needs_scheduler {
             Service::of(store, &spec)
                 .check(account)
                 .map_err(|why| JobError::Conflict(why.to_string()))?;

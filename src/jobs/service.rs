@@ -10,7 +10,7 @@ use std::process::Command;
 use itertools::Itertools as _;
 use tracing::warn;
 
-use crate::context::{portable_variables, spawn_detached};
+use crate::context::{confinement, lift_soft_limits, portable_variables, spawn_detached};
 use crate::files;
 use crate::logout::lingers;
 use crate::spec::{Connection, Spec};
@@ -20,9 +20,9 @@ use crate::submission::Submission;
 /// Starts the schedulers of those submissions that belong to the worker `here`, and deletes its old ones.
 pub fn resume(store: &Store, submissions: &[Submission], here: &str, account: &str) {
     let active = submissions.iter().filter(|it| it.is_active()).map(|it| &it.spec);
-    let services = active.filter(|it| it.origin == here).map(|spec| Service::of(store, spec));
-    for service in services.unique_by(|it| it.name.clone()) {
-        if let Err(error) = service.start(account) {
+    let local = active.filter(|it| it.origin == here);
+    for spec in local.unique_by(|spec| Service::of(store, spec).name) {
+        if let Err(error) = Service::of(store, spec).start(account, spec.confinement) {
             warn!("your jobs wait until you run `portwarden jobs` in a new login here: {error}");
         }
     }
@@ -89,8 +89,8 @@ impl Service {
         }
     }
 
-    /// Starts the scheduler unless it runs.
-    fn start(&self, account: &str) -> io::Result<()> {
+    /// Starts the scheduler unless it runs. `expected` is the confinement of the shells that have submitted its jobs.
+    fn start(&self, account: &str, expected: u32) -> io::Result<()> {
         if self.lock()?.is_none() {
             return Ok(());
         }
@@ -103,6 +103,13 @@ impl Service {
             }
         }
         check_outside_run()?;
+        if confinement()? != expected {
+            warn!(
+                "the scheduler of your jobs has restarted from this shell, so they get its hard limits, niceness, groups \
+                 and processors, which differ from those of their submission"
+            );
+        }
+        lift_soft_limits(&mut command);
         let log = File::create(self.path().with_extension("log"))?;
         command.env_clear().envs(portable_variables()).current_dir("/");
         spawn_detached(command.stdout(log.try_clone()?).stderr(log))

@@ -75,7 +75,9 @@ impl Status {
     pub fn next_step(&self, name: &str) -> String {
         match self.state {
             State::Waiting => {
-                format!("it starts automatically; `portwarden stop {name}` cancels it")
+                format!(
+                    "it starts automatically once nothing blocks it; `portwarden stop {name}` cancels it"
+                )
             }
             State::Running if self.stale => {
                 format!("check its machine; `portwarden stop {name}` gives it up")

@@ -459,6 +459,10 @@ fn bare_name_never_changes_or_resolves_that_of_another_user() {
     machine.cli("bob", "allocate web --ports 1 --bound").ok();
     machine.cli("alice", "resolve web").refused(3, "belongs to unix:bob");
     machine.cli("alice", "resolve web --owner unix:bob").ok();
+    machine.cli("root", "run web --gpus 1 -- true").ok();
+    machine.cli("root", "stop web").refused(3, "root/web has ended");
+    machine.cli("bob", "allocate train --ports 1").ok();
+    assert_eq!(machine.cli("root", "get train -o json").ok()["name"], "root/train");
     machine.cli("root", "allocate api --ports 1 --bound").ok();
     machine.cli("alice", "resolve api").ok();
 }
@@ -477,8 +481,15 @@ fn job_has_the_context_of_its_shell_or_is_refused() {
     assert!(machine.jobs("alice", "").is_empty());
 
     machine
-        .sh("alice", &format!("ulimit -n 200; nice portwarden submit first --gpus 1 -- {JOB}"))
+        .sh(
+            "alice",
+            &format!(
+                "ulimit -n 200; ulimit -St 999; nice portwarden submit first --gpus 1 -- {JOB}"
+            ),
+        )
         .ok();
+    let limits = machine.sh("alice", "cat /proc/$(pgrep -f 'internal [s]chedule')/limits").stdout();
+    assert!(limits.contains("Max cpu time") && !limits.contains(" 999 "), "{limits}");
     let show = "--gpus 1 -- sh -c 'echo $HOST $PORT $PORTWARDEN_X $(umask) $(ulimit -n) $(nice)'";
     let shell = "umask 27; ulimit -Sn 300; export HOST=:: PORT=80 PORTWARDEN_X=x; portwarden";
     let attached = machine.sh("alice", &format!("{shell} run {show}")).stdout();
