@@ -291,7 +291,8 @@ paths:
         with an earlier token fail with TAKEN_OVER. So of several callers with the same token, only one succeeds.
 
         An allocation that lingers because its lease has ended returns to its former phase. FAILED_PRECONDITION if it lingers
-        for another reason (LINGERING), or if it is on another lease and `force` is false (LEASED).
+        for another reason (LINGERING), or if it is on another lease and `force` is false (LEASED). INVALID_ARGUMENT if its
+        claim has a `holder`.
 
         Idempotent by name, token and lease.
 
