@@ -170,7 +170,10 @@ fn must_await_scans(state: &State, origin: &Origin, command: &Command) -> bool {
     let is_costly = |account| state.queue.accounts.get(account, Cap::Shapes) > CHEAP_SHAPES_MAX;
     let starts_a_job = matches!(
         command,
-        Command::GrantLease { .. } | Command::Attach { .. } | Command::Confirm { .. }
+        Command::GrantLease { .. }
+            | Command::Collect { .. }
+            | Command::Attach { .. }
+            | Command::Confirm { .. }
     );
     state.needs_dispatch()
         && !starts_a_job
