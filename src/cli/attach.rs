@@ -10,6 +10,7 @@ use super::{output, parse};
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("to").args(["lease", "detach"]).required(true)),
+    override_usage = "portwarden attach [OPTIONS] <NAME> --token <TOKEN> <--lease|--detach>",
     after_long_help = "Examples:
   portwarden attach qwen-0 --token 7 --lease 12
   # Without a lease, the allocation lasts until it is released
