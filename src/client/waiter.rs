@@ -29,6 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The state of a request.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant)] // one exists at a time
 pub enum Progress {
     Waiting(v1::WaitingRequest),
     /// The allocations, in the order of the claims.
