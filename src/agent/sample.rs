@@ -468,6 +468,16 @@ mod tests {
     }
 
     #[test]
+    fn closed_port_of_a_hold_is_drift_only_while_a_program_serves_in_it() {
+        for (lease, drift) in [(0, 0), (5, 1)] {
+            let holder = Some(v1::Holder::HOLD);
+            let (name, bound) = held("a", v1::Phase::Bound, &[40001], 0);
+            let hold = (name, v1::Allocation { holder, lease, ..bound });
+            assert_eq!(report_of(&view([hold]), &Seen::default()).drift.len(), drift);
+        }
+    }
+
+    #[test]
     fn only_handles_with_a_known_state_are_reported() {
         let view = view([
             held("a", v1::Phase::Bound, &[], 50),

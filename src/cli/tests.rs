@@ -881,6 +881,17 @@ fn tables_for_operators_fit_into_100_columns() {
     }
 }
 
+#[test]
+fn replacement_of_a_voter_is_announced_only_with_a_spare() {
+    let members = json!([
+        {"id": 1, "state": "unreachable", "replaced_in_ms": 550_000},
+        {"id": 2, "state": "learner", "spare": true},
+    ]);
+    let members: Vec<_> = serde_json::from_value(members).unwrap();
+    assert!(output::members_table(&members, Format::Wide).contains("replaced in 9m10s"));
+    assert!(output::members_table(&members[..1], Format::Wide).contains("no spare"));
+}
+
 #[tokio::test]
 async fn certificates_connect_a_client_to_a_node() {
     let dir = tempfile::tempdir().unwrap();

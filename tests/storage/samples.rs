@@ -248,7 +248,7 @@ fn lifecycle() -> Vec<Command> {
         register_unwatched("w4"),
         allocate(leased("h", "w3", 20)),
         confirm("h", 23, Some(Handle::Process { pid: 300, start_ticks: 70_000 }), None),
-        allocate(leased("i", "w1", 21)),
+        allocate(leased("i", "w1", 20)),
         confirm("i", 25, Some(Handle::Cgroup("system.slice/i.scope".into())), Some(20)),
         one("j", "w3"),
         confirm("j", 27, Some(Handle::Container("0123456789abcdef".into())), None),

@@ -83,6 +83,8 @@ pub struct Held {
     pub swaps: u32,
     pub stop: Option<StopCause>,
     pub seen_open: bool,
+    pub uncollected: bool,
+    pub runner: Option<Arc<Runner>>,
     pub loopback: BTreeSet<u16>,
 }
 
@@ -125,6 +127,7 @@ impl Model {
         for held in self.held.values_mut() {
             (held.token, held.version, held.last) = (self.revision, self.revision, None);
             held.first_token = self.revision;
+            held.uncollected = false;
         }
     }
 
@@ -216,6 +219,18 @@ impl Model {
                 }
                 let next = Held { lease: *lease, ..held.clone() };
                 self.change(held, next, version.0, ChangeKind::Attached, "attached")
+            }
+            Command::Collect { name, token, lease, runner } => {
+                let held = self.unreleased(name, token.0)?;
+                let next =
+                    Held { lease: Some(*lease), runner: Some(runner.clone()), ..held.clone() };
+                if next == held {
+                    return Ok("attached");
+                }
+                if held.runner.is_some() || held.phase != Phase::Reserved {
+                    return Err("Collected");
+                }
+                self.change(Held { lease: None, ..held }, next, 0, ChangeKind::Attached, "attached")
             }
             Command::TakeOver { name, token, lease, force } => {
                 self.take_over(name, token.0, *lease, *force)
@@ -380,7 +395,6 @@ impl Model {
             }
             Command::Submit { .. }
             | Command::Cancel { .. }
-            | Command::Collect { .. }
             | Command::Dispatch
             | Command::MarkOverdue { .. }
             | Command::Tick { .. }
@@ -434,7 +448,7 @@ impl Model {
         }
         let last = Some(LastChange { from, kind });
         let name = held.claim.name.clone();
-        self.held.insert(name, Held { version: self.revision, last, ..next });
+        self.held.insert(name, Held { version: self.revision, last, uncollected: false, ..next });
         Ok(short)
     }
 
@@ -450,6 +464,9 @@ impl Model {
             return Ok("taken");
         }
         let held = self.unreleased(name, token)?;
+        if held.claim.holder != Holder::Scheduler {
+            return Err("Invalid");
+        }
         if let Some(LastChange { kind: ChangeKind::Lingered { cause }, .. }) = held.last
             && cause != Cause::LeaseEnded
         {
@@ -503,7 +520,7 @@ impl Model {
     fn waits_for_agent(&self, name: &InstanceName) -> bool {
         let held = &self.held[name];
         let only_ports = held.gpus.is_empty() && held.claim.memory_bytes == 0;
-        !only_ports && self.workers[&held.worker].spec.identity.is_some()
+        !only_ports && !held.uncollected && self.workers[&held.worker].spec.identity.is_some()
     }
 
     /// Grants the named ports and GPUs to a running instance, unless an allocation or an operator has taken them.
@@ -541,7 +558,7 @@ impl Model {
     /// allocated until the agent proves that the instance has ended.
     fn linger_or_free(&mut self, name: &InstanceName, cause: &'static str) -> ShortResult {
         let held = self.held[name].clone();
-        if self.host(&held.worker)?.spec.identity.is_none() {
+        if self.host(&held.worker)?.spec.identity.is_none() || held.uncollected {
             return self.drop(name, cause, "released true");
         }
         let cause = match cause {
@@ -971,6 +988,8 @@ impl Model {
             swaps: 0,
             stop: None,
             seen_open: false,
+            uncollected: claim.holder != Holder::Scheduler,
+            runner: None,
             loopback: BTreeSet::new(),
         };
         self.held.insert(claim.name.clone(), held);
@@ -1058,6 +1077,7 @@ impl Model {
         (held.version, held.last) = (now, Some(LastChange { from, kind }));
         (held.swaps, held.seen_open) = (held.swaps + 1, false);
         held.loopback.clear();
+        held.uncollected = false;
         self.held.insert(name.clone(), held);
         Ok("swapped")
     }
@@ -1076,9 +1096,13 @@ impl Model {
         for number in held.ports.iter().flatten() {
             if host.ports[number].1 == Slot::Held {
                 host.free(*number, Slot::Held);
-                host.mark_closing(*number, now);
+                if !held.uncollected {
+                    host.mark_closing(*number, now);
+                }
             }
-            if let Some((_, slot @ Slot::Closing(_))) = host.ports.get_mut(number) {
+            if !held.uncollected
+                && let Some((_, slot @ Slot::Closing(_))) = host.ports.get_mut(number)
+            {
                 *slot = Slot::Kept(now, name.clone(), false);
             }
         }

@@ -24,10 +24,10 @@ const NAMES: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 /// Number of sequences in CI. Other runs have a tenth of them by default.
 const CASES: u32 = 1000;
 /// Maximum number of commands in a sequence.
-const STEPS: usize = 80;
+const STEPS: usize = 90;
 
 /// Results that must occur at least ten times in a full run. Otherwise the test would not cover them.
-const RESULTS: [&str; 40] = [
+const RESULTS: [&str; 41] = [
     "worker",
     "removed true",
     "granted",
@@ -48,6 +48,7 @@ const RESULTS: [&str; 40] = [
     "ended false",
     "refused AddressTaken",
     "refused AgentReports",
+    "refused Collected",
     "refused Deposed",
     "refused IdentityTaken",
     "refused Invalid",
@@ -127,6 +128,8 @@ enum Op {
     TakeOver(Target, usize, bool),
     /// The first holder of an allocation that was taken over releases it, or takes it to the n-th lease.
     FormerHolder(Option<usize>),
+    /// The runner with this pid collects an allocation on the n-th lease.
+    Collect(Target, usize, u32),
     /// Releases an allocation. `true` if the holder has seen its ports closed.
     Release(Target, bool),
     /// The same, and the holder states that the instance has ended.
@@ -203,6 +206,10 @@ impl Op {
             Op::TakeOver(target, to, force) => {
                 let (name, token, _) = target.choose(model);
                 take_over(name.as_str(), token, lease(*to), *force)
+            }
+            Op::Collect(target, to, pid) => {
+                let (name, token, _) = target.choose(model);
+                collect(name.as_str(), token, lease(*to), *pid)
             }
             Op::FormerHolder(to) => {
                 let held = model.held.values().find(|held| held.taken_from.is_some())?;
@@ -570,6 +577,12 @@ fn in_slot(claim: Claim) -> Claim {
     Claim { name: instance(&format!("slot.{}", claim.name)), slot: Some(instance("slot")), ..claim }
 }
 
+/// Makes a claim that of a `run`, whose grant must be collected.
+fn of_run(claim: Claim) -> Claim {
+    let name = instance(&format!("run.{}", claim.name));
+    Claim { name, holder: Holder::Run(crate::testing::make::runner(1)), bound: false, ..claim }
+}
+
 /// Commands of clients, and the reclaims by the leader.
 fn any_holder_op() -> impl Strategy<Value = Op> {
     let lease = || proptest::option::weighted(0.6, 0..=SOME);
@@ -582,7 +595,9 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         5 => (any_target(), any_handle(), lease()).prop_map(|(target, how, on)| Op::Confirm(target, how, on)),
         3 => (any_target(), lease()).prop_map(|(target, to)| Op::Attach(target, to)),
         3 => (any_target(), 0..=SOME, any::<bool>()).prop_map(|(target, to, force)| Op::TakeOver(target, to, force)),
-        1 => lease().prop_map(Op::FormerHolder),
+        6 => lease().prop_map(Op::FormerHolder),
+        3 => (any_claim(), lease()).prop_map(|(claim, on)| Op::Allocate(vec![of_run(claim)], on, None)),
+        2 => (any_target(), 0..=SOME, 1..3u32).prop_map(|(target, to, pid)| Op::Collect(target, to, pid)),
         3 => (any_claim(), lease()).prop_map(|(claim, on)| Op::Allocate(vec![in_slot(claim)], on, None)),
         3 => (any_target(), any::<bool>()).prop_map(|(target, closed)| Op::Release(target, closed)),
         1 => select(&NAMES[..]).prop_map(|n| Op::As(force_now(n, "stuck"))),
@@ -636,6 +651,7 @@ fn is_in_table(
         Command::Confirm { name, .. }
         | Command::Attach { name, .. }
         | Command::TakeOver { name, .. }
+        | Command::Collect { name, .. }
         | Command::Reclaim { name, .. }
         | Command::Release { name, .. }
         | Command::Stop { name, .. }
@@ -737,6 +753,8 @@ fn held(a: &Allocation) -> Held {
         swaps: a.swaps,
         stop: a.stop.as_ref().map(|stop| stop.cause),
         seen_open: a.seen_open,
+        uncollected: a.uncollected,
+        runner: a.runner.clone(),
         loopback: a.loopback_ports.iter().copied().collect(),
     }
 }

@@ -43,7 +43,7 @@ async fn hold_outlives_its_program_and_a_stop_waits_for_the_next_one() {
 #[tokio::test(start_paused = true)]
 async fn stopped_allocation_of_a_scheduler_may_still_be_starting() {
     let mut s = Scene::new();
-    s.ok(make::allocate(&[Claim { program: None, ..hold("a").gpus_alone(1) }]));
+    s.ok(make::allocate(&[Claim { bound: true, ..make::claim("a", "w").gpus_alone(1) }]));
     s.ok(make::stop("a", s.held("a").token, ""));
     s.sample.gpus.insert(0, gpu_use(0));
     s.report(ZOMBIE_AFTER.as_secs() as usize).await;
