@@ -79,7 +79,7 @@ fn polls(history: &History) -> Vec<String> {
     answers(history).filter_map(judge).collect()
 }
 
-/// Finds requests of the queue that have two tokens, or share one.
+/// Finds requests of the queue whose grants have two tokens, or share one. A takeover is no grant.
 fn tokens(history: &History) -> Vec<String> {
     let mut requests: BTreeMap<Id, Id> = BTreeMap::new();
     for op in &history.ops {
@@ -92,7 +92,7 @@ fn tokens(history: &History) -> Vec<String> {
     }
     let (mut tokens, mut holders) = (BTreeMap::new(), BTreeMap::new());
     let mut broken = Vec::new();
-    for v1::Allocation { name, uid, token, .. } in inspect::all_allocations(history) {
+    for v1::Allocation { name, uid, first_token: token, .. } in inspect::all_allocations(history) {
         let Some(request) = requests.get(&(name.as_str(), uid.as_str())) else { continue };
         if let Some(other) = tokens.insert(request, token).filter(|other| *other != token) {
             broken.push(format!("{request:?} was granted with the tokens {other} and {token}"));

@@ -92,6 +92,7 @@ fn rejects_second_grant_and_shared_token() {
         let held = &mut response.allocations[0];
         (held.name, held.uid) = (name.into(), ids(name).remove(0).uid);
         held.token += later;
+        held.first_token += later;
         record_poll(&mut s, name, response);
         assert!(s.assert_breaks(Rule::Queue).contains(expected), "{expected}");
     }
