@@ -3,7 +3,7 @@
 //! The rule needs neither revisions nor a model. For each grant it computes the time span in which the
 //! grant *certainly* held its resources, and then looks for spans that contradict each other:
 //!
-//! - A (name, token) pair identifies one grant, and its ports change only by swaps, which are counted. So
+//! - A name and a first token identify one grant, and its ports change only by swaps, which are counted. So
 //!   between two responses that show the same grant with the same swap count, the grant held these ports
 //!   all the time. The span starts at the end of the first request that saw the grant, and lasts until the
 //!   start of the last one.
@@ -83,7 +83,7 @@ fn spans(history: &History) -> BTreeMap<Resource, Vec<Span>> {
             false => op.invoked,
         };
         for (resource, bytes, exclusive) in resources(allocation) {
-            let (name, token) = (allocation.name.clone(), allocation.token);
+            let (name, token) = (allocation.name.clone(), allocation.first_token);
             let key = (resource, name.clone(), token, allocation.swaps);
             let span = Span { from: op.returned, until, name, token, bytes, exclusive };
             let known = held.entry(key).or_insert(span);
