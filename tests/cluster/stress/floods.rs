@@ -111,7 +111,7 @@ fn grants_and_conflicts_of_many_ports_leave_the_table_to_the_others() {
 #[ignore = "needs root, ip and python3"]
 fn events_are_slowed_and_end_no_watch() {
     let (machine, up) = Machine::with_gpus("");
-    let mut watch = machine.spawn("alice", "watch --prefix during");
+    let mut watch = machine.spawn("alice", "watch --prefix alice/during");
     machine.withstand(&up, "events", "unix:bob is slowed to 5000 events a second");
     wait_for("the last event", || watch.stdout().contains("released").then_some(()));
     watch.assert_running();
