@@ -60,7 +60,7 @@ LIST_RESTARTS_MAX = 8
 """How often a listing starts again because the node no longer has its revision."""
 WATCH_RETRY_DELAY = 1.0
 CANCELLED_EXIT_TIMEOUT = 0.5
-"""A cancelled block waits this long for the end of its lease, which then continues without it."""
+"""A cancelled block tries this long to end its lease. Further retries run in the background."""
 SAME_START = {"lease", "confirm_within", "bound", "labels"}
 """For a claim with a uid, `ensure` finds an allocation that differs only in these fields."""
 ANY_START = {"uid", "occupant"}
@@ -205,9 +205,8 @@ class Core(Generic[E]):
                 named, request = _request(claims, terms, self._revision.value)
                 request["waitLease"] = str(lease.id)
                 try:
-                    return await self._queue.wait_for(
-                        named, request, until, _has_uid(claims)
-                    ), lease
+                    granted = await self._queue.wait_for(named, request, until, _has_uid(claims))
+                    return granted, lease
                 except (errors.RequestEnded, errors.StaleToken, errors.NotFound) as error:
                     is_lost = isinstance(error, Forgotten) or not await self._keeper.renew(lease)
                     if not is_lost or _has_uid(claims):
@@ -762,7 +761,7 @@ class Core(Generic[E]):
             await client._end(lease, held)
 
     async def _end(self, lease: Lease[E], held: AsyncHeld[E] | None = None) -> None:
-        """Releases an allocation and ends its lease. After a failure, the background retries."""
+        """Releases an allocation and ends its lease. Failed calls continue in the background."""
         if not lease._is_own():
             return
         self._keeper.remove(lease)
