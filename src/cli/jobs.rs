@@ -27,7 +27,8 @@ const RETRIED: [&str; 3] = ["failed", "interrupted", "stopped"];
 A job is waiting, running, succeeded, failed, stopped, or interrupted by a
 reboot, a preemption or an eviction. `running?` means that its machine has lost
 contact. For an array, GPUS is the number in use, and TIME is that of its
-longest job. Jobs and their output are kept for 30 days after their end.
+longest job. ATTEMPT counts the starts, and TIME is that of the last one. Jobs
+and their output are kept for 30 days after their end.
 
 `portwarden get NAME` has the details of one job. `portwarden queue` and `list`
 show the jobs of all users.
@@ -179,6 +180,10 @@ pub(super) fn table<'a>(rows: &'a [&'a [Status]]) -> Table<'a, &'a [Status]> {
         .column(Optional, "GPUS", gpus)
         .column(Optional, "EXIT", |jobs| {
             code(jobs).map(|code| code.to_string()).unwrap_or_default()
+        })
+        .column(Optional, "ATTEMPT", |jobs| {
+            let latest = jobs.iter().map(|job| job.attempt).filter(|attempt| *attempt > 1).max();
+            latest.map(|attempt| attempt.to_string()).unwrap_or_default()
         })
         .column(Fixed, "TIME", |jobs| time(jobs).map(output::duration).unwrap_or_default())
         .column(Fixed, "AGE", |jobs| output::since(jobs[0].submitted_at_ms))

@@ -19,7 +19,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
   portwarden logs sweep                 # all jobs of the array, in order
 
 The output has both stdout and stderr. `portwarden jobs NAME -o wide` shows its
-file. Python buffers its output in a file, unless you submit `python -u`.
+file. Each attempt of a job appends to it.
 
 With --follow, the exit code is that of the job, as `portwarden run` has it, or
 that of the first job of an array that has not succeeded. A job without a code

@@ -65,10 +65,20 @@ pub fn stop_delay(text: &str) -> Result<Duration, String> {
     duration_in(Duration::ZERO..=DAY, "0s to 24h", text)
 }
 
-/// Parses a time limit.
+/// Parses a time limit, such as `4h` or Slurm's `4:00:00`.
 pub fn time(text: &str) -> Result<Duration, String> {
     let [least, most] = [limits::SPAN_MIN_MS, limits::TIME_MAX_MS].map(Duration::from_millis);
-    duration_in(least..=most, "1s to 3650d", text)
+    duration_in(least..=most, "1s to 3650d", &with_units(text).unwrap_or_else(|| text.into()))
+        .map_err(|why| format!("{why}, or [DAYS-]H:MM:SS"))
+}
+
+/// Converts `1-12:30:00` to `1d 12h 30m 0s`. It refuses `4:30`, which means minutes to Slurm, and hours to most people.
+fn with_units(text: &str) -> Option<String> {
+    let (days, clock) = text.split_once('-').unwrap_or(("0", text));
+    let numbers = [days].into_iter().chain(clock.split(':')).map(|it| it.parse::<u32>().ok());
+    let [days, hours, minutes, seconds] = numbers.collect_array()?;
+    let [minutes, seconds] = [minutes, seconds].map(|it| it.filter(|it| *it < 60));
+    Some(format!("{}d {}h {}m {}s", days?, hours?, minutes?, seconds?))
 }
 
 /// Parses a time in a quota, in which 0 means no limit.
@@ -334,6 +344,16 @@ pub fn linked_gpus(text: &str) -> Result<LinkedGpus, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn time_has_units_or_hours_minutes_and_seconds() {
+        for (clock, units) in [("4:00:00", "4h"), ("72:00:09", "3d 9s"), ("1-02:30:00", "1590m")] {
+            assert_eq!(time(clock).unwrap(), time(units).unwrap());
+        }
+        for invalid in ["4:30", "30", "0:00:00", "1:60:00", "1:0:0:0", "-1:00:00", "3651-0:00:00"] {
+            assert!(time(invalid).unwrap_err().contains("H:MM:SS"), "{invalid}");
+        }
+    }
 
     #[test]
     fn duplicate_gpu_keys_are_rejected() {

@@ -46,7 +46,7 @@ pub struct Args {
 // The flags that decide when a request is granted, and for how long.
 #[derive(Debug, clap::Args)]
 pub(super) struct RankFlags {
-    /// Time limit from the grant, such as 4h (1s to 3650d); a short one can start earlier [default: that of your quota,
+    /// Time limit from the grant, such as 4h or 4:00:00 (1s to 3650d); a short one can start earlier [default: that of your quota,
     /// or none]
     #[arg(long, value_name = "DURATION", value_parser = parse::time)]
     pub time: Option<Duration>,

@@ -67,9 +67,10 @@ If the ports or GPUs are busy, `run` waits for its turn, and prints its place
 and the reason. Ctrl-C leaves the queue; `portwarden queue` shows it.
 
 `run` warns shortly before the end of --time, and `portwarden update` extends
-it. If the cluster stops the program (time, idleness or preemption), the quota's
-grace of 5m limits --stop-delay and --stop-timeout: SIGTERM comes after half of
-it at the latest, and SIGKILL after nine tenths.
+it. If the cluster stops the program (time, idleness, preemption or eviction),
+SIGKILL comes at the end of the quota's grace of 5m, or after a shorter
+--stop-timeout. --stop-delay can take half of the grace. Unless you have set
+TORCH_ELASTIC_SHUTDOWN_TIMEOUT, it lets torchrun wait as long for its workers.
 
 If NAME is a `portwarden hold` of yours, the program runs in it, with its time
 limit and priority. The hold stays afterwards, unless the job was asked to stop
@@ -203,15 +204,15 @@ pub struct Args {
         help_heading = "Advanced"
     )]
     stop_delay: Duration,
-    /// Time between SIGTERM and SIGKILL when `run` stops the program or its remaining processes (1s to 24h)
+    /// Time between SIGTERM and SIGKILL when `run` stops the program or its remaining processes (1s to 24h) [default:
+    /// the quota's grace if the cluster stops the program, else 10s]
     #[arg(
         long,
         value_name = "DURATION",
-        default_value = "10s",
         value_parser = parse::duration,
         help_heading = "Advanced"
     )]
-    stop_timeout: Duration,
+    stop_timeout: Option<Duration>,
     /// Leave CUDA_VISIBLE_DEVICES or ROCR_VISIBLE_DEVICES unchanged if no GPU of that vendor is granted
     #[arg(long, help_heading = "Advanced")]
     all_gpus_visible: bool,
@@ -224,7 +225,7 @@ pub struct Args {
     log_format: LogFormat,
     /// The program and its arguments, in which {port} is replaced
     #[arg(last = true, required = true, value_name = "CMD")]
-    command: Vec<OsString>,
+    pub(super) command: Vec<OsString>,
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {

@@ -88,6 +88,7 @@ fn documented_command_lines_parse() {
         "adopt a --pid 7 --gpu 0,1",
         "stop a --wait 0s",
         "submit a --gpus 1 --array 1-9%2 --after b,c --requeue --anywhere -- train {i}",
+        "submit --gpus 1 --time 4:00:00 --continue 1000 --script -",
         "run --gpus 1 --wait 365d --timeout 365d --lease-ttl 1d --stop-delay 1d -- train",
         "gpus --all --watch",
         "resolve --wait a --port http",
@@ -468,6 +469,8 @@ fn usage_errors_name_the_flag_and_the_limit() {
     for (line, named) in [
         ("adopt a --pid 7 --gpu 256", "0..=255"),
         ("submit --gpus 1 --array 0-4000 -- train", "at most 4000"),
+        ("submit --gpus 1 --continue 1001 -- train", "0..=1000"),
+        ("submit --gpus 1", "<CMD>"),
         ("history --limit 0", "0 is not in 1.."),
         ("allocate a --worker w --ports 0", "--ports"),
         ("allocate a --worker w --ports 1025", "1024"),

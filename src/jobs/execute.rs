@@ -97,14 +97,18 @@ async fn run_job(
         Ok(_) => (State::Failed, String::new()),
         Err(error) => (State::Failed, error.to_string()),
     };
+    let continues = matches!(ended, Err(RunError::Expired(_))) && submission.may_continue(index);
     let code = ended.unwrap_or_else(report);
     if let Some(log) = log {
-        if state != State::Succeeded {
+        if state != State::Succeeded && !continues {
             let cause = if is_terminated { " after a signal" } else { "" };
             warn!("the job has ended with exit code {code}{cause}");
         }
         // On NFS, this lets `logs` see all output before the end. The end is also recorded after an error.
         let _ = log.sync_data();
+    }
+    if continues {
+        return submission.continue_later(index, code).await;
     }
     submission.end(index, state, &reason, code).await
 }

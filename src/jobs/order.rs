@@ -210,7 +210,7 @@ impl Order {
     /// Checks this machine, and starts the process that executes the order. For an attached job, that process replaces
     /// this one.
     pub fn receive(file: &Path, account: &str) -> io::Result<()> {
-        let (order, submission) = Order::read(file)?;
+        let (order, mut submission) = Order::read(file)?;
         let spec = &submission.spec;
         if let Some(Err(error)) = order.marker.as_ref().map(fs::remove_file) {
             let dir = spec.directory.display();
@@ -237,10 +237,22 @@ impl Order {
             }
             return Err(command.exec());
         }
-        if let (Action::Start { index, .. }, Some(_)) = (order.action, &spec.array) {
-            command.env("PORTWARDEN_ARRAY_INDEX", index.to_string());
+        if let Action::Start { index, .. } = order.action {
+            if spec.array.is_some() {
+                command.env("PORTWARDEN_ARRAY_INDEX", index.to_string());
+            }
+            submission.refresh_jobs(&[index])?;
+            command.env("PORTWARDEN_ATTEMPT", submission.jobs[&index].attempt().to_string());
         }
+        unbuffer_python(&mut command);
         spawn_detached(command.env(SUBMISSION_VARIABLE, submission.id()))
+    }
+}
+
+/// Python buffers its output unless that is a terminal, and loses the buffer at SIGTERM. A value of the user stays.
+fn unbuffer_python(command: &mut std::process::Command) {
+    if !command.get_envs().any(|(key, _)| key == "PYTHONUNBUFFERED") {
+        command.env("PYTHONUNBUFFERED", "1");
     }
 }
 

@@ -50,6 +50,12 @@ pub struct Record {
     pub generation: u64,
     /// The priority and the time limit in milliseconds, if `portwarden update` has changed them.
     pub terms: Option<(i32, u64)>,
+    /// How often the job has started, for any reason.
+    #[serde(default)]
+    pub starts: u32,
+    /// How often the job has waited again after its time limit, since it was last submitted.
+    #[serde(default)]
+    pub continuations: u32,
 }
 
 impl Record {
@@ -59,7 +65,13 @@ impl Record {
         let state = if is_stopped { State::Stopped } else { state };
         let version = self.version + 1;
         let reason = reason.into();
-        Record { version, state, at_ms: now_ms(), reason, exit_code: None, ..self.clone() }
+        let starts = if state == State::Running { self.attempt() } else { self.starts };
+        Record { version, state, at_ms: now_ms(), reason, exit_code: None, starts, ..self.clone() }
+    }
+
+    /// The number of the latest start, or that of the next one while the job waits. The first one is 1.
+    pub fn attempt(&self) -> u32 {
+        self.starts + u32::from(self.state == State::Waiting)
     }
 
     /// Returns the next version after a request to stop. A running job continues until its `run` has ended.
@@ -69,7 +81,8 @@ impl Record {
 
     /// Returns the next version after `jobs --retry`.
     pub fn retried(&self, generation: u64) -> Record {
-        Record { is_stopping: false, generation, ..self.clone() }.next(State::Waiting, "")
+        Record { is_stopping: false, generation, continuations: 0, ..self.clone() }
+            .next(State::Waiting, "")
     }
 
     /// Whether a claim with this holder was sent since the last retry. The stop of an older one does not stop the job again.
@@ -100,7 +113,8 @@ impl Brief {
     /// Returns `None` unless the change is a stop or an end.
     pub fn between(last: &Record, next: &Record) -> Option<Brief> {
         let brief_fields = |it: &Record| (it.state, it.exit_code, it.is_stopping);
-        let other_fields = |it: &Record| (it.start.clone(), it.generation, it.terms);
+        let other_fields =
+            |it: &Record| (it.start.clone(), it.generation, it.terms, it.continuations);
         (brief_fields(last) != brief_fields(next) && other_fields(last) == other_fields(next))
             .then_some(Brief(next.state, next.exit_code, next.is_stopping, next.at_ms))
     }
@@ -182,6 +196,19 @@ mod tests {
         let stopping = Record::default().next(State::Running, "").stopping();
         assert_eq!(stopping.state, State::Running);
         assert_eq!(stopping.next(State::Waiting, "reboot").state, State::Stopped);
+    }
+
+    #[test]
+    fn each_start_is_an_attempt_and_a_retry_renews_the_continuations() {
+        let first = Record::default().next(State::Running, "");
+        let waiting = Record { continuations: 1, ..first.next(State::Waiting, "") };
+        let second = waiting.next(State::Waiting, "ssh has failed").next(State::Running, "");
+        let stopped = second.stopping().next(State::Waiting, "");
+        let retried = stopped.retried(7);
+        let attempts = [&first, &waiting, &second, &stopped, &retried].map(Record::attempt);
+        assert_eq!(attempts, [1, 2, 2, 2, 3]);
+        assert_eq!((stopped.continuations, retried.continuations), (1, 0));
+        assert!(Brief::between(&first, &waiting).is_none(), "a full disk must not lose the count");
     }
 
     #[test]

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::array::{Array, with_index};
 use crate::files;
 use crate::record::State;
+use crate::script::Script;
 
 /// The version of all files of a submission. A new version must still read those of the earlier ones.
 const FORMAT: u32 = 1;
@@ -33,6 +34,10 @@ pub struct Spec {
     pub is_attached: bool,
     pub array: Option<Array>,
     pub after: Vec<Dependency>,
+    /// How often a job waits again after its time limit.
+    #[serde(default)]
+    pub continuations: u32,
+    pub script: Option<Script>,
     pub directory: PathBuf,
     pub submitted_at_ms: u64,
     /// The worker of the machine whose scheduler starts the jobs.

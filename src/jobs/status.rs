@@ -45,6 +45,8 @@ pub struct Status {
     /// The GPUs on which the job runs or has run.
     pub gpus: Vec<v1::Gpu>,
     pub exit_code: Option<u8>,
+    /// The number of the latest start, or that of the next one while the job waits.
+    pub attempt: u32,
     pub reason: Option<String>,
     pub array: Option<String>,
     pub submitted_on: String,
@@ -128,6 +130,7 @@ impl View {
             worker: start.map(|start| start.worker.clone()),
             gpus: start.map(|start| start.gpus.clone()).unwrap_or_default(),
             exit_code: record.exit_code.filter(|_| !waits),
+            attempt: record.attempt(),
             reason: Some(reason).filter(|reason| !reason.is_empty()),
             array: spec.array.as_ref().map(|_| spec.claim().name.clone()),
             submitted_on: spec.origin.clone(),

@@ -54,7 +54,7 @@ impl Store {
         let dir = self.dir.join(draft.id().replace(DRAFT, &format!("{}-", spec.submitted_at_ms)));
         fs::rename(&draft.dir, &dir)?;
         files::sync_parent(&dir)?;
-        Ok(Submission { dir, ..draft })
+        Ok(Submission { jobs: draft.jobs, ..Submission::open(&dir)? })
     }
 
     /// Refuses a name that also stands for an active job.

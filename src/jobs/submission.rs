@@ -3,6 +3,7 @@
 //! ```text
 //! spec.json       the settings, which never change
 //! context.json    the environment, the umask and the limits
+//! script          the copy of `--script`
 //! records/7.1     job 7 waits again, because ssh has failed
 //! records/7.2     job 7 runs on gpu2
 //! unfinished-UID  the program in the grant with this uid has not finished
@@ -44,12 +45,18 @@ impl Submission {
     pub fn create(dir: &Path, spec: &Spec) -> io::Result<Submission> {
         fs::create_dir(dir.join(RECORDS))?;
         files::create(&dir.join(CONTEXT), &Context::of_this_process()?)?;
+        if let Some(script) = &spec.script {
+            script.write(dir)?;
+        }
         spec.write(&dir.join(SPEC))?;
         Submission::open(dir)
     }
 
     pub fn open(dir: &Path) -> io::Result<Submission> {
-        let spec = Spec::read(&dir.join(SPEC))?;
+        let mut spec = Spec::read(&dir.join(SPEC))?;
+        if let Some(script) = &spec.script {
+            script.use_copy(dir, &mut spec.job.command);
+        }
         Ok(Submission { dir: dir.into(), spec, jobs: BTreeMap::new() })
     }
 

@@ -130,10 +130,38 @@ impl Submission {
 
     /// Records the end of a job that this process has started. `stop` may have recorded it first, without the exit code.
     pub async fn end(&mut self, index: u32, state: State, reason: &str, code: u8) -> Result {
+        self.record_end(index, |last| Record { exit_code: Some(code), ..last.next(state, reason) })
+            .await
+    }
+
+    /// Whether `--continue` lets a job wait again after its time limit.
+    pub(crate) fn may_continue(&self, index: u32) -> bool {
+        self.jobs[&index].continuations < self.spec.continuations
+    }
+
+    /// Like [`Submission::end`], but the job waits again, unless it was stopped meanwhile.
+    pub(crate) async fn continue_later(&mut self, index: u32, code: u8) -> Result {
+        let next = |last: &Record| Record {
+            exit_code: Some(code),
+            continuations: last.continuations + 1,
+            ..last.next(State::Waiting, "")
+        };
+        self.record_end(index, next).await?;
+        let record = &self.jobs[&index];
+        if record.state == State::Waiting {
+            let left = self.spec.continuations.saturating_sub(record.continuations);
+            warn!(
+                "waiting for attempt {}; --continue allows {left} more after it",
+                record.attempt()
+            );
+        }
+        Ok(())
+    }
+
+    async fn record_end(&mut self, index: u32, next: impl Fn(&Record) -> Record) -> Result {
         // Each conflict reads the next version, so the loop cannot skip one in which the job waits again.
         while self.jobs[&index].state != State::Waiting {
-            let next = Record { exit_code: Some(code), ..self.jobs[&index].next(state, reason) };
-            match self.advance(index, next) {
+            match self.advance(index, next(&self.jobs[&index])) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     warn!("cannot record the end of the job yet: {error}");
                     tokio::time::sleep(RECORD_DELAY).await;

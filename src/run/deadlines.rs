@@ -6,30 +6,39 @@
 //! ```text
 //! 0:00  `run` sees the grace, and the stop delay begins
 //! 2:30  SIGTERM, if the stop delay has not ended earlier
-//! 4:30  SIGKILL, if the stop timeout has not ended earlier
+//! 5:00  SIGKILL, unless the job has asked for a shorter stop timeout
 //! ```
 
 use std::convert::Infallible;
+use std::env;
 use std::future::pending;
 use std::time::Duration;
 
 use portwarden_client::Client;
 use portwarden_enforce::is_enforced;
 use portwarden_proto::v1;
+use portwarden_proto::v1::stop::Cause;
 use portwarden_table::{Millis, limits};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::warn;
 
 use super::tenure::find_again;
 
 /// The parts of the grace after which the program receives SIGTERM and SIGKILL at the latest, in percent.
 pub const TERM_PERCENT: u32 = 50;
-pub const KILL_PERCENT: u32 = 90;
+pub const KILL_PERCENT: u32 = 100;
 /// The warning comes when a tenth of the time limit is left, but not earlier than this before the end.
 const WARNING_LEAD_MAX: Duration = Duration::from_secs(300);
 /// Interval of the lookups that find a grace while the program is ending.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
+/// The default time between SIGTERM and SIGKILL, unless the cluster itself has asked for the stop.
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// torchrun kills its workers this long after a signal. From PyTorch 2.12 on, the variable sets another time.
+const TORCHRUN_TIMEOUT: Duration = Duration::from_secs(30);
+const TORCHRUN_VARIABLE: &str = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT";
+/// Longest delay of a start for reading the quota.
+const QUOTA_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The deadlines of one allocation. Clones share them.
 #[derive(Clone, Default)]
@@ -41,6 +50,8 @@ struct Observed {
     limit: Option<(Duration, Instant)>,
     /// The grace of the stop mark, and when `run` first saw it.
     grace: Option<(Duration, Instant)>,
+    /// Whether the cluster itself has asked for the stop. That of a user can have a grace too, as an upper limit.
+    is_stopped_by_cluster: bool,
     notice: String,
 }
 
@@ -50,7 +61,11 @@ impl Deadlines {
         let now = Instant::now();
         let ms = Duration::from_millis;
         let grace = found.stop.as_ref().map(|stop| stop.grace_ms).filter(|grace| *grace > 0);
+        let is_by_cluster = |stop: &v1::Stop| {
+            matches!(stop.cause(), Cause::Expired | Cause::Preempted | Cause::Evicted | Cause::Idle)
+        };
         self.0.send_modify(|seen| {
+            seen.is_stopped_by_cluster |= found.stop.as_ref().is_some_and(is_by_cluster);
             seen.limit = found.remaining_ms.map(|left| (ms(found.time_ms), now + ms(left)));
             seen.grace = seen.grace.or(grace.map(|grace| (ms(grace), now)));
             if seen.notice != found.notice && !found.notice.is_empty() {
@@ -63,6 +78,12 @@ impl Deadlines {
     /// The time until the end of the time limit. `None` without a limit.
     pub fn remaining(&self) -> Option<Duration> {
         self.0.borrow().limit.map(|(_, end)| end.saturating_duration_since(Instant::now()))
+    }
+
+    /// The time between SIGTERM and SIGKILL for a job that has not chosen one.
+    pub fn default_stop_timeout(&self) -> Duration {
+        let seen = self.0.borrow();
+        seen.grace.filter(|_| seen.is_stopped_by_cluster).map_or(STOP_TIMEOUT, |(grace, _)| grace)
     }
 
     /// Logs a warning shortly before the end, once for each value of the time limit.
@@ -114,9 +135,43 @@ impl Deadlines {
     }
 }
 
+/// Returns the variable with which torchrun leaves its workers as much time as `run` does, unless the user has set it.
+///
+/// The time is not simply unlimited, because after Ctrl-C only torchrun kills a worker that hangs.
+pub async fn torchrun_timeout(
+    client: &Client,
+    held: &v1::Allocation,
+    stop_timeout: Option<Duration>,
+) -> Option<(String, String)> {
+    if env::var_os(TORCHRUN_VARIABLE).is_some() {
+        return None;
+    }
+    let time = match stop_timeout {
+        Some(time) => time,
+        None => {
+            let quotas = timeout(QUOTA_TIMEOUT, client.quotas(&held.owner)).await;
+            let (default, owners) = quotas.ok().and_then(Result::ok).unwrap_or_default();
+            let own = owners.first().and_then(|owner| owner.quota?.max_grace_ms);
+            Duration::from_millis(own.or(default.max_grace_ms).unwrap_or(limits::GRACE_DEFAULT_MS))
+        }
+    };
+    Some((TORCHRUN_VARIABLE.into(), time.max(TORCHRUN_TIMEOUT).as_secs().to_string()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_stop_by_the_cluster_has_the_whole_grace() {
+        for (cause, seconds) in [(Cause::Expired, 300), (Cause::Idle, 300), (Cause::Requested, 10)]
+        {
+            let stop = v1::Stop { cause: cause.into(), grace_ms: 300_000, ..Default::default() };
+            let deadlines = Deadlines::default();
+            deadlines.observe(&v1::Allocation { stop: Some(stop), ..Default::default() });
+            assert_eq!(deadlines.default_stop_timeout().as_secs(), seconds, "{cause:?}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn grace_counts_from_its_first_sight() {
@@ -124,7 +179,7 @@ mod tests {
         let stop = Some(v1::Stop { grace_ms: 300_000, ..Default::default() });
         let marked = v1::Allocation { stop, ..Default::default() };
         let (deadlines, began) = (Deadlines::default(), Instant::now());
-        for (percent, seconds) in [(TERM_PERCENT, 150), (KILL_PERCENT, 270)] {
+        for (percent, seconds) in [(TERM_PERCENT, 150), (KILL_PERCENT, 300)] {
             deadlines.observe(&marked);
             deadlines.clone().wait_for_grace(client.clone(), marked.clone(), percent).await;
             assert_eq!(began.elapsed().as_secs(), seconds);

@@ -71,8 +71,9 @@ pub struct JobSpec {
     pub ready_path: Option<String>,
     /// Time between a request to stop and SIGTERM to the program, in which load balancers can remove the instance.
     pub stop_delay: Duration,
-    /// Time between SIGTERM and SIGKILL when `run` itself stops the program or its orphaned processes.
-    pub stop_grace: Duration,
+    /// Time between SIGTERM and SIGKILL when `run` itself stops the program or its orphaned processes. `None`: the
+    /// whole grace if the cluster stops the program, and else 10 s.
+    pub stop_grace: Option<Duration>,
     /// Whether a program without an allocated GPU sees all GPUs of the host.
     pub all_gpus_visible: bool,
 }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::container::Running;
-use super::deadlines::{KILL_PERCENT, TERM_PERCENT};
+use super::deadlines::{KILL_PERCENT, STOP_TIMEOUT, TERM_PERCENT, torchrun_timeout};
 use super::drain::Drain;
 use super::gpu_names::{self, Indexes};
 use super::health::wait_until_healthy;
@@ -47,6 +47,8 @@ pub struct Supervisor<'a> {
     job: &'a JobSpec,
     signals: &'a mut Signals,
     drain: Drain,
+    /// The variables of the program that do not follow from its allocation.
+    variables: Vec<(String, String)>,
     /// The ports that were reported to the cluster, in this order.
     replaced: Vec<u16>,
     /// The conflict that has ended the last start of the program.
@@ -78,6 +80,7 @@ impl<'a> Supervisor<'a> {
             job,
             signals,
             drain: Drain::new(tenure.client.clone(), tenure.held.clone()),
+            variables: Vec::new(),
             replaced: Vec::new(),
             restart_reason: None,
             processes_left: false,
@@ -89,6 +92,7 @@ impl<'a> Supervisor<'a> {
     /// set.
     pub async fn supervise(&mut self, tenure: &mut Tenure) -> Result<u8, RunError> {
         let (client, held) = (tenure.client.clone(), tenure.held.clone());
+        self.variables.extend(torchrun_timeout(&client, &held, self.job.stop_grace).await);
         // Without the list, a report still replaces one port.
         let ports_in_use = async |with_closing| {
             let listed = ports::all_in_use(&client, &held, with_closing).await;
@@ -204,7 +208,8 @@ impl<'a> Supervisor<'a> {
         tenure: &Tenure,
         indexes: Indexes,
     ) -> Result<Running, RunError> {
-        let stop_within = self.job.stop_delay + self.job.stop_grace;
+        // The agent applies the grace instead if the stop has one.
+        let stop_within = self.job.stop_delay + self.job.stop_grace.unwrap_or(STOP_TIMEOUT);
         let settings = JobSettings { stop_within, has_container: self.job.contained.is_some() };
         let entry = Arc::new(Call::new(&tenure.held, Action::Enter(settings))?);
         match (self.start(tenure, indexes, Some(entry.clone())), entry.response()) {
@@ -251,9 +256,11 @@ impl<'a> Supervisor<'a> {
             info!(target: SUMMARY_TARGET, "{advice}");
         }
         info!(program = program::display(command), "starting the program");
-        let make = |cidfile: Option<&Path>| Program {
-            entry,
-            ..program::program(command, &tenure.held, cidfile, *all_gpus_visible, indexes)
+        let make = |cidfile: Option<&Path>| {
+            let mut program =
+                program::program(command, &tenure.held, cidfile, *all_gpus_visible, indexes);
+            program.env.extend(self.variables.clone());
+            Program { entry, ..program }
         };
         Running::start(self.host.clone(), contained.clone(), make).map_err(|error| {
             let code = program::exit_code_of(&error);
@@ -436,15 +443,15 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Ends all remaining processes of the program with SIGTERM. SIGKILL follows after the stop timeout, or before the
+    /// Ends all remaining processes of the program with SIGTERM. SIGKILL follows after the stop timeout, or when the
     /// grace of a stop by the cluster ends.
     async fn end_all(&mut self, child: &mut Running, tenure: &mut Tenure, was_ready: bool) {
-        let most_of_grace = tenure.wait_for_grace(KILL_PERCENT);
+        let end_of_grace = tenure.wait_for_grace(KILL_PERCENT);
         let have_ended = tokio::select! {
             // The program gets its SIGTERM even if the grace is already over.
             biased;
             have_ended = self.terminate_all(child, tenure, was_ready) => have_ended,
-            () = most_of_grace => false,
+            () = end_of_grace => false,
         };
         if have_ended {
             return;
@@ -478,10 +485,11 @@ impl<'a> Supervisor<'a> {
         if had_ended && self.wait_until_all_ended(child, tenure, ORPHAN_DELAY).await {
             return true;
         }
-        if child.terminate(self.job.stop_grace) && had_ended {
+        let stop_timeout = self.job.stop_grace.unwrap_or(tenure.deadlines.default_stop_timeout());
+        if child.terminate(stop_timeout) && had_ended {
             warn!("the program has ended; stopping its orphaned child processes");
         }
-        let kill_at = Instant::now() + self.job.stop_grace;
+        let kill_at = Instant::now() + stop_timeout;
         let grace = || kill_at.saturating_duration_since(Instant::now());
         if self.wait_until_all_ended(child, tenure, ORPHAN_DELAY.min(grace())).await {
             return true;

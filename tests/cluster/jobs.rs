@@ -469,6 +469,82 @@ fn bare_name_never_changes_or_resolves_that_of_another_user() {
 
 #[test]
 #[ignore = "needs root, ip and sshd"]
+fn training_continues_behind_the_others_until_it_finishes_or_is_stopped() {
+    // The program needs three attempts. It exits with 0 at SIGTERM, as soon as the file `slow` is missing.
+    const TRAIN: &str = r#"--gpus 2 --time 1h -- sh -c '
+        trap "echo saving; while [ -e slow ]; do sleep 0.1; done; exit 0" TERM
+        echo $PORTWARDEN_NAME $PORTWARDEN_ATTEMPT | tee -a starts
+        while [ $PORTWARDEN_ATTEMPT -lt 3 ]; do sleep 0.1; done'"#;
+    let (_switch, [machine]) = Machine::cluster(&[]);
+    let alice = |line: &str| machine.cli("alice", line);
+    let expire = |name: &str, attempt: u32| {
+        let start = format!("alice/{name} {attempt}");
+        wait_for(&start, || machine.lines("alice", "starts").contains(&start).then_some(()));
+        alice(&format!("update {name} --time 1s")).ok();
+    };
+    let other = "--gpus 2 --time 1h -- sh -c 'echo $PORTWARDEN_NAME >>starts'";
+    alice(&format!("submit train --continue 2 {TRAIN}")).ok();
+    machine.wait_for_states("train", "running");
+    alice(&format!("submit eval --after train {other}")).ok();
+    alice(&format!("submit other {other}")).ok();
+    wait_for("the other request", || (machine.count("queue") == 1).then_some(()));
+    expire("train", 1);
+    expire("train", 2);
+    machine.wait_for_states("train eval", "succeeded succeeded");
+    let starts = "alice/train 1, alice/other, alice/train 2, alice/train 3, alice/eval";
+    assert_eq!(machine.lines("alice", "starts").join(", "), starts);
+    assert_eq!(alice("logs train").stdout().matches("saving").count(), 2);
+
+    alice(&format!("submit short --continue 1 {TRAIN}")).ok();
+    expire("short", 1);
+    expire("short", 2);
+    assert_eq!(alice("logs short --follow").code(), 124);
+    assert_eq!(machine.jobs("alice", "short")[0]["attempt"], 2);
+
+    // An operator cannot write the records, so this stop must reach the next attempt through the cluster.
+    machine.sh("alice", "touch slow").ok();
+    alice(&format!("submit stopped --continue 9 {TRAIN}")).ok();
+    expire("stopped", 1);
+    wait_for("the save", || alice("logs stopped").stdout().contains("saving").then_some(()));
+    machine.cli("root", "stop alice/stopped --wait 0s");
+    machine.sh("alice", "rm slow").ok();
+    machine.wait_for_states("stopped", "stopped");
+    assert_eq!(machine.lines("alice", "starts").last().unwrap(), "alice/stopped 1");
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn script_is_copied_and_input_that_would_be_lost_causes_a_warning() {
+    let (_switch, [machine]) = Machine::cluster(&[]);
+    let sh = |line: &str| machine.sh("alice", line);
+    sh(&format!("portwarden submit first --gpus 2 -- {JOB}")).ok();
+    let script = r"printf '#!/bin/sh -u\necho %s $1 $PYTHONUNBUFFERED >>results' $n";
+    let submit = "portwarden submit --after first --gpus 1 --script";
+    let submitted = sh(&format!(
+        "for n in 1 2; do {script} >j.sh; {submit} j.sh -- a; done; rm j.sh
+        n=3; {script} | PYTHONUNBUFFERED= {submit} - --array 7 -- {{i}}; touch go"
+    ));
+    assert_eq!((submitted.stdout().matches("alice/j.sh-").count(), &*submitted.stderr()), (2, ""));
+    machine.wait_for_states("", &["succeeded"; 4].join(" "));
+    let results = machine.lines("alice", "results");
+    itertools::assert_equal(results.iter().sorted(), ["1 a 1", "2 a 1", "3 7"]);
+
+    let submit = "portwarden submit --gpus 1";
+    let piped = sh(&format!("echo unread | {{ {submit} -- true; cat; }}"));
+    piped.refused(0, "--script -");
+    assert!(piped.stdout().ends_with("\nunread\n"));
+    assert_eq!(sh(&format!("true | {submit} -- true")).stderr(), "");
+    sh(&format!("true | {submit} -- bash -s")).refused(0, "--script -");
+    sh(&format!("true | {submit} --script -")).refused(2, "is empty");
+    sh(&format!("echo 'echo {{i}}' | {submit} --array 1 --script -")).refused(0, "not replaced");
+    sh("echo 'echo $SLURM_ARRAY_TASK_ID' >j.sh").ok();
+    for command in ["--script j.sh", "-- sh j.sh"] {
+        sh(&format!("{submit} {command}")).refused(0, "use $PORTWARDEN_ARRAY_INDEX");
+    }
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
 fn job_has_the_context_of_its_shell_or_is_refused() {
     let (_switch, [machine]) = Machine::cluster(&[]);
     let alice = |line: &str| machine.cli("alice", line);

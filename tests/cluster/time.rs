@@ -102,6 +102,24 @@ fn grace_ends_the_stop_delay_and_the_stop_timeout() {
     assert_eq!(greedy.stdout(), "started\nSIGTERM\n");
 }
 
+#[test]
+#[ignore = "slow"]
+fn save_after_the_time_limit_has_the_whole_grace_unless_the_job_asks_for_less() {
+    let cluster = one_gpu();
+    cli(&cluster, "quota set --default --max-grace 7m").ok();
+    let saves = "trap 'sleep 12; echo saved; exit' TERM; echo torchrun waits \
+        $TORCH_ELASTIC_SHUTDOWN_TIMEOUT s; while :; do sleep 0.1; done";
+    for (flags, output) in [
+        ("job", "torchrun waits 420 s\nsaved\n"),
+        ("job --stop-timeout 1s", "torchrun waits 30 s\n"),
+    ] {
+        let mut job = run(&cluster, flags, saves);
+        wait_for_stdout(&job, "torchrun");
+        cli(&cluster, "update job --time 1s").ok();
+        assert_eq!((job.ended(), &*job.stdout()), (124, output));
+    }
+}
+
 /// A user can begin a stop of 24 hours in three ways before the cluster asks for its own.
 #[test]
 #[ignore = "slow"]

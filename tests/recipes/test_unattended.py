@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import configparser
 import json
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -13,7 +14,7 @@ import pytest
 from machine import HOMES, PROGRAMS, TIMEOUT, Machine, wait_for
 from pages import blocks, sections
 
-BATCH, SYSTEM_SERVICE, USER_SERVICE = sections("docs/unattended.md").values()
+BATCH, SCRIPT, TRAINING, SYSTEM_SERVICE, USER_SERVICE = sections("docs/unattended.md").values()
 HOME = HOMES / "alice"
 
 
@@ -48,6 +49,26 @@ def test_batch_survives_a_hangup(machine: Machine) -> None:
     wait_for(lambda: len(query(machine, "queue")) == 2, "two jobs of another batch wait")
     machine.run(later, "alice")
     assert query(machine, "list") == query(machine, "queue") == []
+
+
+def test_each_job_runs_its_own_copy_of_a_script(machine: Machine) -> None:
+    machine.up(gpus=1)
+    machine.stand_in("python", 'until [ -e finish ]; do sleep 0.1; done; echo "$3" >>rates')
+    machine.run(blocks(SCRIPT)[0] + "touch finish", "alice")
+    wait_for(lambda: len((HOME / "rates").read_text().split()) == 3, "all jobs run")
+    assert sorted((HOME / "rates").read_text().split()) == ["0.001", "0.01", "0.1"]
+
+
+def test_training_resumes_from_its_checkpoint(machine: Machine) -> None:
+    submit, program = blocks(TRAINING)
+    machine.up(gpus=1)
+    machine.stand_in("python", 'exec python3 "$@"')
+    (HOME / "train.py").write_text(program)
+    (HOME / "eval.py").touch()
+    machine.run(submit.replace("24h", "3s") + "portwarden logs eval --follow", "alice")
+    [job] = query(machine, "jobs train")
+    steps = re.findall(r"begins at step (\d+)", Path(job["log"]).read_text())
+    assert job["attempt"] > 1 and steps[0] == "0" and int(steps[-1]) > 0
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
