@@ -378,7 +378,9 @@ pub(super) fn with_tip(
     let is_run = subcommand.is_some_and(|command| ["run", "submit"].contains(&command.get_name()));
     let tip = match words.get(1).and_then(|word| equivalent_of(word.to_str()?)) {
         Some(tip) => tip,
-        None if !is_run || words.iter().any(|word| word == "--") => return error,
+        None if !is_run || words.iter().any(|word| word == "--" || word == "--script") => {
+            return error;
+        }
         None => "put `--` before the program, as in `--gpus 1 -- python3 train.py`",
     };
     error.remove(ContextKind::SuggestedSubcommand);
@@ -473,6 +475,7 @@ mod tests {
             ("portwarden run --gpus 1 nvidia-smi", true),
             ("portwarden -o json run --gpus 1 ./x.py", true),
             ("portwarden run --gpus x -- true", false),
+            ("portwarden submit --gpus x --script job.sh", false),
             ("portwarden run -h", false),
             ("portwarden get run x", false),
         ] {

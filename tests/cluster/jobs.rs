@@ -537,9 +537,10 @@ fn script_is_copied_and_input_that_would_be_lost_causes_a_warning() {
     sh(&format!("true | {submit} -- bash -s")).refused(0, "--script -");
     sh(&format!("true | {submit} --script -")).refused(2, "is empty");
     sh(&format!("echo 'echo {{i}}' | {submit} --array 1 --script -")).refused(0, "not replaced");
-    sh("echo 'echo $SLURM_ARRAY_TASK_ID' >j.sh").ok();
-    for command in ["--script j.sh", "-- sh j.sh"] {
-        sh(&format!("{submit} {command}")).refused(0, "use $PORTWARDEN_ARRAY_INDEX");
+    sh("mkdir bin; echo 'echo $SLURM_ARRAY_TASK_ID' >bin/j.sh; chmod +x bin/j.sh").ok();
+    for command in ["--script bin/j.sh", "-- sh bin/j.sh", "-- j.sh"] {
+        sh(&format!("PATH=$PATH:~/bin {submit} {command}"))
+            .refused(0, "use $PORTWARDEN_ARRAY_INDEX");
     }
 }
 

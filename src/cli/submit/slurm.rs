@@ -3,6 +3,7 @@
 //! portwarden neither obeys `#SBATCH` nor sets `SLURM_*`. Libraries such as Lightning would conclude from these variables
 //! that `srun` has started them. So an array with `$SLURM_ARRAY_TASK_ID` would succeed with the same parameter in each job.
 
+use std::env;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::Read as _;
@@ -47,8 +48,12 @@ const EQUIVALENTS: [(&str, &str); 23] = [
 /// Warns if the command, a file that it names, or the script of `--script` was written for Slurm.
 pub fn warn_of_slurm(command: &[OsString], script: Option<&Script>) {
     let line = command.iter().map(|word| word.to_string_lossy()).join(" ");
+    let search_path = env::var_os("PATH").unwrap_or_default();
+    let program =
+        env::split_paths(&search_path).map(|dir| dir.join(&command[0])).find(|it| it.is_file());
     // The argument of `sh -c` can name a script too.
-    let paths = command.iter().map(Path::new).chain(line.split([' ', ';']).map(Path::new));
+    let words = command.iter().map(Path::new).chain(line.split([' ', ';']).map(Path::new));
+    let paths = program.as_deref().into_iter().chain(words);
     // A path such as /dev/stdin stands for the input of this process.
     let is_file =
         |path: &&Path| !path.starts_with("/dev") && !path.starts_with("/proc") && path.is_file();
