@@ -2588,6 +2588,11 @@ components:
           allOf:
           - $ref: '#/components/schemas/Holder'
           description: Absent for the claims of schedulers. A retry may have another one, which is ignored.
+        distinctWorker:
+          type: boolean
+          description: |-
+            All claims of a request that set this get different workers, as the ranks of a distributed training need. The other
+            claims of the request can share these workers, and so can other requests.
     ClaimExplanation:
       type: object
       description: Explains the placement of one claim, after the earlier claims of the request were placed.

@@ -193,6 +193,7 @@ A file contains a list of claims, either directly or under the key `claims`:
   - name: rank-0
     worker: w1                 # or selector: 'zone=a'; without both, any worker
     policy: spread             # or binpack
+    distinct_worker: true      # no two claims with this share a worker
     ports:                     # each with count, specific or contiguous
     - {name: http, count: 1}
     - {range: ray, contiguous: 4}      # and first: 41000 for specific ports
@@ -375,6 +376,8 @@ struct ClaimInFile {
     selector: Option<String>,
     policy: Option<Policy>,
     #[serde(default)]
+    distinct_worker: bool,
+    #[serde(default)]
     ports: Vec<PortsInFile>,
     gpus: Option<GpusInFile>,
     memory: Option<String>,
@@ -473,6 +476,7 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
         memory_bytes: parse::field("memory", claim.memory, parse::host_memory)?,
         lease: claim.lease,
         bound: claim.bound,
+        distinct_worker: claim.distinct_worker,
         labels: claim.labels,
         confirm_within_ms: parse::ms(confirm_within),
         ..Default::default()

@@ -46,6 +46,12 @@ impl Claim {
         self
     }
 
+    /// Places the instance on another worker than each other claim of the request that calls this.
+    pub fn distinct_worker(mut self) -> Self {
+        self.0.distinct_worker = true;
+        self
+    }
+
     /// Adds one port with this name, which [`v1::Allocation::port`] looks up.
     pub fn port(self, name: impl Into<String>) -> Self {
         self.ports(Ports::count(1).named(name))

@@ -332,7 +332,7 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
         add("never_fits", "true".into());
     }
     match lack {
-        Lack::NoRanges => {}
+        Lack::NoRanges | Lack::SameWorker => {}
         Lack::NoRange(range) => {
             add("range", range.to_string());
         }

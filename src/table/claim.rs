@@ -29,6 +29,8 @@ pub struct Claim {
     /// At most one allocation occupies a slot (see `rules::replicas`). The name begins with it.
     pub slot: Option<InstanceName>,
     pub placement: Placement,
+    /// The claims of a gang that set this get different workers.
+    pub distinct_worker: bool,
     pub ports: PortRequests,
     pub gpus: Option<Box<GpuRequest>>,
     /// Host memory; 0 if the claim requests none.
@@ -227,6 +229,11 @@ impl Claim {
         matches!(self.placement, Placement::Select { .. })
     }
 
+    /// Whether two claims of one gang need different workers.
+    pub(super) fn repels(&self, other: &Claim) -> bool {
+        self.distinct_worker && other.distinct_worker
+    }
+
     pub(super) fn names_ports(&self) -> bool {
         self.ports.iter().any(|ask| matches!(ask.ports, Ports::Specific(..)))
     }
@@ -343,6 +350,7 @@ impl Claim {
             ("uid", self.uid != other.uid),
             ("slot", self.slot != other.slot),
             ("placement", self.placement != other.placement),
+            ("placement", self.distinct_worker != other.distinct_worker),
             ("ports", self.ports != other.ports),
             ("gpus", self.gpus != other.gpus),
             ("memory", self.memory_bytes != other.memory_bytes),

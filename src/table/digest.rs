@@ -42,6 +42,7 @@ pub(crate) fn shape(claims: &[Arc<Claim>], terms: Terms) -> Shape {
     let mut hasher = Hasher::default();
     hasher.add((terms.priority, terms.preemptible, terms.time));
     for claim in claims {
+        hasher.add(claim.distinct_worker);
         hasher.add((&claim.placement, &claim.ports, &claim.gpus, claim.memory_bytes));
     }
     let hash = hasher.finish();

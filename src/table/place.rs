@@ -133,9 +133,18 @@ impl Match<'_> {
 }
 
 /// Chooses a worker on which the claim fits. For a claim with a selector, the index of free capacity must be up to
-/// date.
-pub(super) fn place(state: &State, claim: &Claim, budget: &mut Budget) -> Result<Fit, Refusal> {
+/// date. `taken` has the workers of the claims of its gang that [repel](Claim::repels) it.
+pub(super) fn place(
+    state: &State,
+    claim: &Claim,
+    taken: &[WorkerName],
+    budget: &mut Budget,
+) -> Result<Fit, Refusal> {
     let selector = match &claim.placement {
+        Placement::Worker(name) if taken.contains(name) => {
+            let shortage = Shortage::OnWorker { worker: name.clone(), lack: Lack::SameWorker };
+            return Err(Refusal::NothingFits { name: claim.name.clone(), shortage });
+        }
         Placement::Worker(name) => {
             return Ok(on_worker(state, name, claim, budget)?.choose(state, budget));
         }
@@ -143,7 +152,7 @@ pub(super) fn place(state: &State, claim: &Claim, budget: &mut Budget) -> Result
     };
     let names = candidates::in_order(state, claim, selector, budget);
     let mut names = portwarden_planted::in_hash_order(names);
-    let mut search = WorkerSearch::new(state, claim, selector);
+    let mut search = WorkerSearch { taken, ..WorkerSearch::new(state, claim, selector) };
     let Some(mut best) = search.next_match(&mut names, budget) else {
         return Err(search.refusal(budget));
     };
@@ -182,6 +191,8 @@ struct WorkerSearch<'a> {
     state: &'a State,
     claim: &'a Claim,
     selector: &'a Selector,
+    /// The workers that the claim must leave to other claims of its gang.
+    taken: &'a [WorkerName],
     seen: BTreeSet<&'a WorkerName>,
     lacks: BTreeMap<LackKind, u64>,
     /// The first worker with each kind of lack.
@@ -198,6 +209,7 @@ impl<'a> WorkerSearch<'a> {
             state,
             claim,
             selector,
+            taken: &[],
             seen: BTreeSet::new(),
             lacks: BTreeMap::new(),
             examples: BTreeMap::new(),
@@ -243,6 +255,9 @@ impl<'a> WorkerSearch<'a> {
     fn examine(&mut self, worker: &'a Worker, budget: &mut Budget) -> Result<Match<'a>, LackKind> {
         if !self.selector.matches_worker(&worker.name, &worker.spec.labels) {
             return Err(LackKind::Labels);
+        }
+        if self.taken.contains(&worker.name) {
+            return Err(LackKind::SameWorker);
         }
         self.ports_left = self.ports_left.saturating_sub(ports_to_examine(worker, self.claim));
         fits(worker, self.claim, budget).map_err(|lack| {

@@ -97,6 +97,8 @@ impl fmt::Display for Inventory {
 /// w1".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Lack {
+    #[error("has another claim of this gang, which requests distinct workers")]
+    SameWorker,
     #[error("has no port range")]
     NoRanges,
     #[error("has no port range {0}")]
@@ -203,6 +205,7 @@ pub enum LackKind {
     Memory,
     GpuModel,
     GpuLinks,
+    SameWorker,
 }
 
 impl LackKind {
@@ -217,6 +220,9 @@ impl LackKind {
 
     fn name_and_text(self) -> (&'static str, &'static str) {
         match self {
+            LackKind::SameWorker => {
+                ("same_worker", "the gang needs distinct workers, and already has a claim")
+            }
             LackKind::Labels => ("labels", "the labels do not match"),
             LackKind::NoRange => ("range", "there is no such port range"),
             LackKind::PortTaken => ("port", "the port is not free"),
@@ -247,7 +253,8 @@ impl Lack {
             | Lack::GpuMemory { holders, .. }
             | Lack::GpuBusy { holders, .. }
             | Lack::Gpus { holders, .. } => holders,
-            Lack::NoRanges
+            Lack::SameWorker
+            | Lack::NoRanges
             | Lack::NoRange(_)
             | Lack::Port { .. }
             | Lack::Contiguous { .. }
@@ -295,6 +302,7 @@ impl Lack {
     pub fn kind(&self) -> LackKind {
         match self {
             _ if self.is_temporary() => LackKind::Closing,
+            Lack::SameWorker => LackKind::SameWorker,
             Lack::NoRanges | Lack::NoRange(_) => LackKind::NoRange,
             Lack::Port { .. } => LackKind::PortTaken,
             Lack::Ports { .. } => LackKind::Ports,

@@ -368,3 +368,9 @@ def test_tls_with_an_access_token(tmp_path: Path) -> None:
         with Client(url, ca=cluster.ca, timeout=2) as pw, pytest.raises(Unavailable):
             pw._core._caller.endpoints.server_names[cluster.endpoints[0]] = "other"
             pw.workers()
+
+
+def test_claims_with_distinct_worker_do_not_share_one(cluster: Cluster) -> None:
+    ranks = [Claim(f"rank-{i}", ports=[Ports()], worker="gpu1") for i in range(2)]
+    with Client(cluster.endpoints) as pw, pytest.raises(NoCapacity, match="distinct workers"):
+        pw.allocate([replace(rank, distinct_worker=True) for rank in ranks])

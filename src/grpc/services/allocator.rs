@@ -489,16 +489,25 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
     // taken.
     let mut copy = view;
     let mut explained = BTreeMap::new();
+    let mut taken = Vec::new();
     for i in table::placement_order(&simulation.request.claims) {
         if Instant::now() >= simulation.context.deadline {
             break; // nobody waits for the response any more
         }
         let claim = &simulation.request.claims[i];
         let held = granted.allocation(&claim.name).filter(|_| is_new);
-        let explanation = table::explain(&mut copy, claim, held.map(Arc::as_ref));
+        let mut explanation = table::explain(&mut copy, claim, held.map(Arc::as_ref));
+        let mut placed = held.map_or_else(|| Claim::clone(claim), |held| as_granted(held));
+        if claim.distinct_worker {
+            explanation.exclude(&taken);
+            let fitting = explanation.workers.iter().find(|(_, verdict)| verdict.is_ok());
+            if let (None, Some((worker, _))) = (held, fitting) {
+                placed.placement = Placement::Worker(worker.clone());
+            }
+            taken.extend(placed.placement.worker().cloned());
+        }
         explained.insert(i, limited_explanation(&mut budget_bytes, claim, explanation));
-        let placed = held.map_or_else(|| claim.clone(), |held| Arc::new(as_granted(held)));
-        let request = Claims { claims: [placed].into(), ..simulation.request };
+        let request = Claims { claims: [Arc::new(placed)].into(), ..simulation.request };
         let _ = Simulation { request, ..simulation.clone() }.run(&mut copy);
     }
     answer.claims = explained.into_values().collect();

@@ -99,6 +99,7 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
             .transpose()
             .map_err(|e| with_field("slot", e))?,
         placement: parse_placement(claim.placement.as_ref())?,
+        distinct_worker: claim.distinct_worker,
         ports: parse_each("ports", &claim.ports, parse_port_request)?,
         gpus: claim
             .gpus

@@ -15,7 +15,7 @@ use crate::limits::{
 };
 use crate::name::{Revision, WorkerName};
 use crate::queue::{Owner, QueueSearch, Rank, Standing, Terms};
-use crate::shortage::{KINDS_SHOWN, rounded_size};
+use crate::shortage::{KINDS_SHOWN, Lack, rounded_size};
 use crate::state::State;
 use crate::worker::{Worker, WorkerPhase};
 
@@ -31,6 +31,15 @@ pub struct Explanation {
     pub workers: Vec<(WorkerName, Result<(), String>)>,
     /// The reasons for the choice of the granted GPUs, one sentence each.
     pub gpu_reasons: Vec<String>,
+}
+
+impl Explanation {
+    /// Rules out the workers of earlier claims of the gang, for a claim with `distinct_worker`.
+    pub fn exclude(&mut self, taken: &[WorkerName]) {
+        for (_, verdict) in self.workers.iter_mut().filter(|(name, _)| taken.contains(name)) {
+            *verdict = Err(Lack::SameWorker.to_string());
+        }
+    }
 }
 
 /// Explains where a claim would fit. `granted` is the allocation that it gets, if its request is granted. This may update
@@ -119,7 +128,7 @@ impl Choice<'_> {
         if matches!(self.request.which, GpuChoice::Indexes(_)) {
             return vec![format!("the claim names {}", self.name(&self.set))];
         }
-        let alone = place(self.state, self.claim, &mut Budget::default());
+        let alone = place(self.state, self.claim, &[], &mut Budget::default());
         if !alone.is_ok_and(|fit| {
             fit.worker == self.worker.name && fit.gpus.iter().sorted().eq(&self.set)
         }) {

@@ -50,8 +50,9 @@ fn names_gpus(claim: &Claim) -> bool {
 }
 
 pub(super) fn is_same_request(a: &Claim, b: &Claim) -> bool {
-    (&a.placement, &a.ports, &a.gpus, a.memory_bytes)
-        == (&b.placement, &b.ports, &b.gpus, b.memory_bytes)
+    a.distinct_worker == b.distinct_worker
+        && (&a.placement, &a.ports, &a.gpus, a.memory_bytes)
+            == (&b.placement, &b.ports, &b.gpus, b.memory_bytes)
 }
 
 /// The position of a claim that does not fit, and the reason.
@@ -78,7 +79,9 @@ impl Plan {
         let order = placement_order(claims);
         let mut plan = Plan::default();
         for (placed, &i) in order.iter().enumerate() {
-            match place(plan.view_for(&claims[i], claims, state), &claims[i], budget) {
+            let repelling = plan.workers().filter(|(other, _)| claims[*other].repels(&claims[i]));
+            let taken = repelling.map(|(_, worker)| worker.clone()).collect_vec();
+            match place(plan.view_for(&claims[i], claims, state), &claims[i], &taken, budget) {
                 Ok(fit) => plan.fits.push((i, fit)),
                 Err(_) if placed > 0 && planted::is(Bug::GangInPart) => break,
                 Err(refusal) if placed == 0 || is_uniform(claims) => {
@@ -245,6 +248,7 @@ impl<'a> Backtracking<'a> {
             _ => 0,
         };
         has(whole_gpus, Worker::idle_gpus)
+            && has(|claim| claim.distinct_worker.into(), |_| 1)
             && has(Claim::port_count, Worker::free_ports)
             && has(|claim| claim.memory_bytes, Worker::free_memory_bytes)
     }
@@ -287,6 +291,10 @@ impl<'a> Backtracking<'a> {
 
     /// Tries the next member on one of its workers, with each set of GPUs.
     fn place_rest_from(&mut self, claim: &'a Claim, at: usize, worker: &Worker) -> bool {
+        if self.on(worker).into_iter().any(|other| self.members[other].claim.repels(claim)) {
+            self.budget.spend(WORKER_STEPS);
+            return false;
+        }
         let Some((worker, _)) = self.pack(worker, Some(claim)) else { return false };
         let offer = match gpus::offer(&worker, claim, self.budget) {
             Ok(Some(offer)) if check_memory(&worker, claim).is_ok() => offer,

@@ -159,6 +159,7 @@ pub fn claim(name: &str, worker_name: &str) -> Claim {
         program: None,
         adopt: None,
         slot: None,
+        distinct_worker: false,
         holder: Holder::Scheduler,
     }
 }

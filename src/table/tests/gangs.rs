@@ -84,6 +84,8 @@ struct Room {
     free_gib: Vec<u64>,
     specific: BTreeSet<Port>,
     ports: u32,
+    /// A claim with `distinct_worker` is on the worker.
+    has_distinct: bool,
 }
 
 /// Tries every worker and every set of GPUs for each claim.
@@ -100,6 +102,9 @@ fn fits_somehow(claims: &[Claim], rooms: &[Room]) -> bool {
     let take = |at: usize, set: &[u32]| {
         let mut rooms = rooms.to_vec();
         let room = &mut rooms[at];
+        if claim.distinct_worker && std::mem::replace(&mut room.has_distinct, true) {
+            return None;
+        }
         for gpu in set {
             let free = room.free_gib.get_mut(*gpu as usize)?;
             *free = free.checked_sub(gib)?;
@@ -132,10 +137,14 @@ fn any_claim() -> impl Strategy<Value = Claim> {
         1 => (0..2u32).prop_map(|index| GpuChoice::indexes([index], GpuShare::Exclusive)),
     ];
     let specific = proptest::option::weighted(0.3, 20000..20000 + PORTS);
-    (placed, gpus, specific, 0..2u32).prop_map(|(claim, gpus, specific, count)| {
-        let claim = specific.into_iter().fold(claim.gpus(gpus), Claim::specific);
-        if count == 0 { claim } else { claim.count(count) }
-    })
+    let distinct = proptest::bool::weighted(0.3);
+    (placed, gpus, specific, 0..2u32, distinct).prop_map(
+        |(claim, gpus, specific, count, distinct)| {
+            let claim = Claim { distinct_worker: distinct, ..claim };
+            let claim = specific.into_iter().fold(claim.gpus(gpus), Claim::specific);
+            if count == 0 { claim } else { claim.count(count) }
+        },
+    )
 }
 
 proptest! {
@@ -147,5 +156,9 @@ proptest! {
         let fits = fits_somehow(&gang, &gpus.iter().map(room).collect_vec());
         let outcome = fleet(&gpus).apply(allocate(&named(gang)));
         prop_assert_eq!(outcome.is_ok(), fits, "{:?}", outcome);
+        if let Ok(Outcome::Allocated { allocations, .. }) = outcome {
+            let distinct = allocations.iter().filter(|held| held.claim.distinct_worker);
+            prop_assert!(distinct.map(|held| &held.worker).all_unique());
+        }
     }
 }

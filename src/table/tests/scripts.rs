@@ -92,6 +92,8 @@ enum Line {
         uid: Option<String>,
         #[arg(key)]
         slot: Option<String>,
+        #[arg(key, optional)]
+        distinct: bool,
         #[arg(key)]
         gpus: Option<u32>,
         #[arg(key)]
@@ -326,6 +328,7 @@ impl goldenscript::Runner for Runner {
                 lease,
                 uid,
                 slot,
+                distinct,
                 gpus,
                 model,
                 wait,
@@ -346,6 +349,7 @@ impl goldenscript::Runner for Runner {
                 asked = model.iter().fold(asked, |asked, model| asked.filter(models(model)));
                 asked = uid.iter().fold(asked, |asked, uid| asked.uid(uid));
                 asked.slot = slot.as_deref().map(instance);
+                asked.distinct_worker = *distinct;
                 let run = run.map(|pid| Holder::Run(runner(pid)));
                 let holder = run.or(job.map(job_of_sweep)).unwrap_or_default();
                 self.gang.push(Claim { lease: lease.map(LeaseId), holder, ..asked });

@@ -132,6 +132,8 @@ class Claim:
     slot: str = ""
     """The slot that the instance fills, such as `qwen-3`: see `ensure`. Without `name` and `uid`,
     the client names each start after the slot, such as `qwen-3.9f41c2d7`."""
+    distinct_worker: bool = False
+    """All claims of one request that set this get different workers."""
 
     def _message(self, revision: int) -> dict[str, Any]:
         """`revision` is one that the client received before it chose the uid, or 0."""
@@ -152,6 +154,7 @@ class Claim:
             "knownRevision": str(revision),
             "program": self.program,
             **({"slot": self.slot} if self.slot else {}),
+            **({"distinctWorker": True} if self.distinct_worker else {}),
             **({"adopt": liveness(self.adopt, None) or {}} if self.adopt else {}),
         }
 
