@@ -136,7 +136,9 @@ async fn print_own(
         let gpus =
             spec.claim().gpus.as_ref().map_or(0, |it| it.indexes.len().max(it.count as usize));
         let job = jobs::table(&[&jobs[..]])
-            .column(Wide, "GPUS PER JOB", |_| output::unless_zero(gpus as u64))
+            .column(Wide, "GPUS PER JOB", |_| {
+                output::unless_zero(gpus as u64 * u64::from(spec.nodes().unwrap_or(1)))
+            })
             .column(Wide, "COMMAND", |_| command.iter().map(quoted).join(" "))
             .column(Wide, "DIRECTORY", |_| spec.directory.display())
             .column(Wide, "NEXT STEP", |_| &next_step)

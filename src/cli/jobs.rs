@@ -159,12 +159,24 @@ pub(super) fn table<'a>(rows: &'a [&'a [Status]]) -> Table<'a, &'a [Status]> {
     };
     let time = |jobs: &[Status]| jobs.iter().filter_map(|job| job.elapsed_ms).max();
     let code = |jobs: &[Status]| jobs.iter().filter_map(|job| job.exit_code).max();
-    let workers = |jobs: &&[Status]| jobs.iter().flat_map(|it| &it.worker).unique().join(",");
+    let workers = |jobs: &&[Status]| {
+        let of_job =
+            jobs.iter().map(|job| job.worker.iter().chain(job.ranks.iter().map(|it| &it.worker)));
+        of_job.flatten().unique().join(",")
+    };
     let gpus = |jobs: &&[Status]| match jobs {
+        [job] if job.ranks.len() > 1 => job
+            .ranks
+            .iter()
+            .map(|it| output::gpus_text(&it.gpus))
+            .filter(|it| !it.is_empty())
+            .join(" + "),
         [job] => output::gpus_text(&job.gpus),
         _ => {
             let running = jobs.iter().filter(|job| job.state == State::Running);
-            output::unless_zero(running.map(|job| job.gpus.len() as u64).sum())
+            output::unless_zero(
+                running.map(|job| (job.gpus.len() * job.ranks.len().max(1)) as u64).sum(),
+            )
         }
     };
     let reason = |jobs: &&[Status]| {

@@ -1,9 +1,9 @@
 //! `portwarden logs`: prints the output of submitted jobs.
 
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 use std::time::Duration;
 
-use portwarden_jobs::{Record, State, Submission, resume};
+use portwarden_jobs::{Marked, Record, State, Submission, resume};
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 
 use super::error::exit_with;
@@ -64,14 +64,26 @@ async fn print(
     index: u32,
     &Args { follow, tail, .. }: &Args,
 ) -> io::Result<()> {
-    let mut offset = tail.map_or(Ok(0), |lines| submission.tail_of_log(index, lines))?;
+    let nodes = submission.spec.nodes();
+    // For each rank: the offset in its file, and the output.
+    let mut logs = Vec::<(u64, Box<dyn Write>)>::new();
+    for rank in 0..nodes.unwrap_or(1) {
+        let offset = tail.map_or(Ok(0), |lines| submission.tail_of_log(index, rank, lines))?;
+        logs.push(match nodes {
+            Some(_) => (offset, Box::new(Marked::new(rank, io::stdout()))),
+            None => (offset, Box::new(io::stdout())),
+        });
+    }
     let mut reported = None;
     loop {
-        offset += submission.copy_log(index, offset, &mut io::stdout())?;
-        io::stdout().flush()?;
+        for (rank, (offset, to)) in (0..).zip(&mut logs) {
+            *offset += submission.copy_log(index, rank, *offset, to)?;
+            to.flush()?;
+        }
+        let is_empty = logs.iter().all(|(offset, _)| *offset == 0);
         // The record is older than the output, so the output of an ended job is complete.
         let Record { state, reason, .. } = &submission.jobs[&index];
-        if offset == 0 && *state != State::Running && reported.replace(*state) != Some(*state) {
+        if is_empty && *state != State::Running && reported.replace(*state) != Some(*state) {
             let text =
                 format!("{} has no output: {state}; {reason}", submission.spec.name_of(index));
             output::note(text.trim_end_matches("; "));

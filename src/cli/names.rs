@@ -7,6 +7,7 @@ use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
 use portwarden_identity::is_user_name;
 use portwarden_proto::v1;
+use portwarden_run::rank_of;
 use portwarden_table::InstanceName;
 use tonic::Code;
 
@@ -51,7 +52,7 @@ impl User {
     }
 }
 
-/// The requests and the allocations of an instance or an array.
+/// The requests and the allocations of an instance, of an array, or of all ranks of a job.
 #[derive(Default)]
 pub struct InCluster {
     pub name: String,
@@ -63,22 +64,25 @@ impl InCluster {
     /// Looks up exactly this name.
     pub async fn find(client: &Client, name: &str) -> Result<InCluster, ClientError> {
         let mut found = InCluster { name: name.into(), ..InCluster::default() };
+        let InCluster { waiting, held, .. } = InCluster::instance(client, name).await?;
+        let is_further_rank = |held: &v1::Allocation| {
+            rank_of(held).is_some_and(|(job, rank)| job == name && rank > 0)
+        };
         // Only the name of a user can be that of an array.
-        if name.contains('/') {
+        if name.contains('/') || held.iter().any(|held| rank_of(held).is_some()) {
             let request = v1::ListQueueRequest { name_prefix: name.into(), ..Default::default() };
             found.waiting = client.queue(request).await?.items;
             found.waiting.retain(|request| request.array() == Some(name));
             let request = v1::ListRequest { name_prefix: name.into(), ..Default::default() };
             found.held = client.list(request).await?.items;
-            found.held.retain(|held| held.array() == Some(name));
+            found.held.retain(|held| held.array() == Some(name) || is_further_rank(held));
         }
-        let InCluster { waiting, held, .. } = InCluster::instance(client, name).await?;
         found.waiting.extend(waiting);
         found.held.extend(held);
         Ok(found)
     }
 
-    /// Like [`InCluster::find`], without the listings that an array needs.
+    /// Like [`InCluster::find`], without the listings that an array or a gang needs.
     pub async fn instance(client: &Client, name: &str) -> Result<InCluster, ClientError> {
         let mut found = InCluster { name: name.into(), ..InCluster::default() };
         match queue::look_up(client, name).await {

@@ -7,7 +7,7 @@ use portwarden_client::{Client, ClientError, Keeper, WaitError};
 use portwarden_machine::service::stop_signals;
 use portwarden_proto::v1::stop_request::Kind;
 use portwarden_proto::{Precondition, v1};
-use portwarden_run::{GrantSpec, report_places};
+use portwarden_run::{GrantSpec, rank_name, report_places};
 use portwarden_table::WorkerName;
 use tokio::time::Instant;
 use tonic::Code;
@@ -73,7 +73,7 @@ impl RankFlags {
         lease_ttl: Duration,
     ) -> GrantSpec {
         let v1::AllocateRequest { priority, preemptible, time_ms, .. } = self.request(Vec::new());
-        GrantSpec { claim, priority, preemptible, time_ms, wait, lease_ttl }
+        GrantSpec { claim, priority, preemptible, time_ms, wait, lease_ttl, nodes: None }
     }
 
     pub fn request(&self, claims: Vec<v1::Claim>) -> v1::AllocateRequest {
@@ -123,10 +123,14 @@ pub(super) fn rows(requests: &[v1::WaitingRequest]) -> Vec<v1::WaitingRequest> {
 }
 
 pub(super) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingRequest> {
-    let name = |r: &v1::WaitingRequest| match (r.names.len(), r.array()) {
-        (0 | 1, _) => r.name().to_string(),
-        (count, Some(array)) => format!("{array} ({count} jobs)"),
-        (count, None) => format!("{} (+{})", r.name(), count - 1),
+    let name = |r: &v1::WaitingRequest| {
+        let ranks = (0..).zip(&r.names).take_while(|(rank, it)| **it == rank_name(r.name(), *rank));
+        match (r.names.len(), ranks.count(), r.array()) {
+            (0 | 1, ..) => r.name().to_string(),
+            (count, ranks, _) if count == ranks => format!("{} ({ranks} machines)", r.name()),
+            (count, ranks, Some(array)) => format!("{array} ({} jobs)", count / ranks),
+            (count, _, None) => format!("{} (+{})", r.name(), count - 1),
+        }
     };
     Table::of(requests)
         .column(Name, "NAME", name)

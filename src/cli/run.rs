@@ -13,7 +13,9 @@ use portwarden_jobs::{JobError, LogSettings, Plan, Spec, free_elsewhere, run_att
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{PRIVATE_LABEL, v1};
-use portwarden_run::{self as run, ContainerSource, JobSpec, OnLeaseLost, Ready, RunError};
+use portwarden_run::{
+    self as run, ContainerSource, GrantSpec, JobSpec, OnLeaseLost, Ready, RunError,
+};
 use portwarden_table::{InstanceName, limits};
 use tonic::codegen::http::uri::PathAndQuery;
 use tracing::info;
@@ -51,6 +53,7 @@ const NAME_STEM_BYTES: usize = 32;
   portwarden run --gpus 2 --time 4h --wait 10m -- python train.py
   portwarden run --gpus 4 --preemptible --requeue -- python sweep.py
   portwarden run --anywhere --gpus 1 -- bash
+  portwarden run --nodes 2 --gpus 4 -- torchrun train.py
   portwarden run web --ports 1 -- python3 -m http.server {port}
   portwarden run llm --ports 1 --ready /health -- llama-server --port {port}
   portwarden run api --port http=any --port metrics=any \\
@@ -84,6 +87,13 @@ NVIDIA_VISIBLE_DEVICES and CUDA_DEVICE_ORDER (NVIDIA), or ROCR_VISIBLE_DEVICES,
 HIP_VISIBLE_DEVICES and AMD_VISIBLE_DEVICES (AMD). Set other variables before
 `portwarden`, and not after `--`. {gpus} and CUDA_VISIBLE_DEVICES have indexes,
 or UUIDs where an index could name another GPU.
+
+With --nodes, the program runs once on each machine, and all start together.
+Each such rank has MASTER_ADDR, MASTER_PORT, NODE_RANK, NNODES and
+NPROC_PER_NODE, also with torchrun's prefix PET_, and as placeholders such as
+{node_rank}. If one rank fails or is stopped, all stop, and the exit code is
+that of the first failure. Each line of output begins with its rank. No rank has
+a terminal, and only the first has stdin.
 
 A container is not a child of `docker run` or `podman run`. With {cidfile},
 --container or --cgroup, the allocation is held until the container has ended.
@@ -135,7 +145,11 @@ pub struct Args {
     claim: ClaimFlags,
     /// Run on any machine, with ssh; it must share this directory and ~/.local/state
     #[arg(long, env = "PORTWARDEN_ANYWHERE", value_parser = clap::builder::BoolishValueParser::new())]
-    pub anywhere: bool,
+    anywhere: bool,
+    /// Run on N machines at once, as for torchrun; each has --gpus, and the first has the ports. This implies --anywhere
+    #[arg(long, value_name = "N", conflicts_with = "private", help_heading = "Several machines")]
+    #[arg(value_parser = parse::up_to(limits::CLAIMS_MAX as u32))]
+    nodes: Option<u32>,
     /// The program serves only this machine, as a notebook on 127.0.0.1 does: keep it out of service discovery. This
     /// sets the label portwarden/private=true, and keeps other users out only under `up --enforce`
     #[arg(long, help_heading = "Startup")]
@@ -229,7 +243,7 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let anywhere = args.anywhere;
+    let anywhere = args.is_anywhere();
     let has_placement = args.claim.has_placement();
     let log = args.log(&globals);
     start_log(&log)?;
@@ -244,7 +258,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     }
     let client = globals.patient_client()?;
     claim.name = User::of(&globals, &client).await?.name_for_claim(&claim.name);
-    if claim.placement != here {
+    // The ranks of a gang are connected through the files of a plan, even if there is only one.
+    let needs_plan = anywhere || job.grant.nodes.is_some();
+    if needs_plan || claim.placement != here {
         // With --anywhere, this is the first request that has to outlast an outage.
         let planner = match anywhere {
             true => client.with_timeout(job.grant.retry_timeout().max(globals.timeout())),
@@ -252,7 +268,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         };
         let spec = Spec { is_attached: true, ..to_spec(job.clone(), log, &globals)? };
         match Plan::new(&planner, spec, anywhere).await {
-            Ok(mut plan) if anywhere || !plan.remote.is_empty() => {
+            Ok(mut plan) if needs_plan || !plan.remote.is_empty() => {
                 let store = account::store()?;
                 plan.check(&client, &store, globals.optional_timeout()).await?;
                 return match Box::pin(run_attached(&client, &store, plan)).await {
@@ -260,7 +276,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
                     ended => exit_with(ended?),
                 };
             }
-            Err(error) if anywhere => return Err(error.into()),
+            Err(error) if needs_plan => return Err(error.into()),
             // A local `run` retries after transient errors, and refuses a worker on another machine.
             _ => {}
         }
@@ -307,13 +323,17 @@ async fn mention_other_machines(client: Client, claim: v1::Claim) {
 
 pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
     let confirm_within = args.claim.confirm_within;
+    let anywhere = args.is_anywhere();
     let name = args.name.unwrap_or_else(|| generated_name(&args.command[0]));
     let flags =
-        if args.anywhere { args.claim } else { args.claim.or_worker(|| globals.own_worker())? };
+        if anywhere { args.claim } else { args.claim.or_worker(|| globals.own_worker())? };
     let mut claim = flags.claim(name)?;
     claim.program = program_name(&args.command[0]);
     if args.private {
         claim.labels.insert(PRIVATE_LABEL.into(), "true".into());
+    }
+    if let Some(nodes) = args.nodes {
+        prepare_gang(&mut claim, nodes)?;
     }
     run::check_command(&args.command, &claim).map_err(usage)?;
     if let Some(within) = confirm_within
@@ -348,7 +368,7 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
         return Err(usage(text));
     }
     Ok(JobSpec {
-        grant: args.rank.grant(claim, args.wait, args.lease_ttl),
+        grant: GrantSpec { nodes: args.nodes, ..args.rank.grant(claim, args.wait, args.lease_ttl) },
         command: args.command,
         contained: cidfile.or(named),
         requeue: args.requeue,
@@ -361,6 +381,23 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
         stop_grace: args.stop_timeout,
         all_gpus_visible: args.all_gpus_visible,
     })
+}
+
+/// Checks the claim of a job with `--nodes`, and adds the rendezvous port unless `--port master=…` has.
+fn prepare_gang(claim: &mut v1::Claim, nodes: u32) -> anyhow::Result<()> {
+    if let (Some(Placement::Worker(worker)), 2..) = (&claim.placement, nodes) {
+        return Err(usage(format!(
+            "--nodes {nodes} needs {nodes} workers, and --worker {worker} names one; use --selector"
+        )));
+    }
+    if !claim.ports.iter().any(|port| port.name == run::MASTER_PORT) {
+        claim.ports.push(v1::PortRequest {
+            name: run::MASTER_PORT.into(),
+            ports: Some(v1::port_request::Ports::Count(1)),
+            ..Default::default()
+        });
+    }
+    Ok(())
 }
 
 fn http_path(text: &str) -> Result<PathAndQuery, &'static str> {
@@ -420,6 +457,10 @@ pub(super) fn generated_name(program: &OsStr) -> String {
 }
 
 impl Args {
+    pub(super) fn is_anywhere(&self) -> bool {
+        self.anywhere || self.nodes > Some(1)
+    }
+
     pub(super) fn log(&self, globals: &Globals) -> LogSettings {
         let filter = self.log_level.clone().or(globals.verbose.then(|| "info".into()));
         LogSettings { filter, is_json: self.log_format == LogFormat::Json }

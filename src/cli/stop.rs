@@ -119,10 +119,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     may_return.map_or(Ok(()), |text| Err(anyhow::anyhow!(text)))
 }
 
-/// Replaces several jobs of an array with their number.
+/// Replaces several jobs of an array with their number, and the ranks of a job with its name.
 fn summarize(names: &[String], submitted: &[Submission]) -> impl Iterator<Item = String> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for name in names {
+    let is_further_rank = |name: &String| {
+        let (job, rank) = portwarden_run::split_rank(name);
+        rank > 0 && names.iter().any(|name| name == job)
+    };
+    for name in names.iter().filter(|name| !is_further_rank(name)) {
         let array = submitted.iter().find(|it| !it.spec.select(name).is_empty());
         groups.entry(array.map_or(name, |it| &it.spec.claim().name)).or_default().push(name);
     }

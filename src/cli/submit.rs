@@ -85,7 +85,7 @@ pub struct Args {
 }
 
 pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
-    let anywhere = args.run.anywhere;
+    let anywhere = args.run.is_anywhere();
     let log = args.run.log(&globals);
     start_log(&log)?;
     let script = args.script.as_deref().map(read_script).transpose()?;

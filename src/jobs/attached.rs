@@ -13,6 +13,7 @@ use portwarden_run::{Acquirer, Launch, RunError, ThisMachine, run_in, unless_sig
 use rustix::process::Signal;
 use tracing::warn;
 
+use crate::attached_gang::run_gang;
 use crate::error::{JobError, Result};
 use crate::order::{Action, Sender};
 use crate::plan::Plan;
@@ -55,7 +56,12 @@ async fn run_once(
         acquirer.place(plan.placement()?);
         let offer = unless_signalled(acquirer.wait_for_offer(), signals).await?;
         let v1::Allocation { name, worker, .. } = &offer;
-        if plan.spec.local.contains(worker) {
+        if plan.spec.nodes().is_some() {
+            let offers = acquirer.offers().to_vec();
+            if let Some(code) = run_gang(client, store, plan, offers, signals).await? {
+                return Ok(code);
+            }
+        } else if plan.spec.local.contains(worker) {
             let job = &plan.spec.job;
             match unless_signalled(acquirer.collect(&offer, job.contained.is_some()), signals).await
             {

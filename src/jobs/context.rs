@@ -33,6 +33,9 @@ const MACHINE_VARIABLES: &str = "HOSTNAME PORTWARDEN_CLIENT_CONFIG PORTWARDEN_WO
 /// The variables of the grant in which the submitting command runs, apart from its ports.
 const GRANT_VARIABLES: &str = "PORTWARDEN_NAME PORTWARDEN_TOKEN PORTWARDEN_WORKER PORTWARDEN_ADDRESS \
     PORTWARDEN_ARRAY_INDEX PORTWARDEN_ATTEMPT PORTWARDEN_SUBMISSION";
+/// The variables of a rank, if the submitting command runs in a job with `--nodes`.
+const RANK_VARIABLES: &str =
+    "MASTER_ADDR MASTER_PORT NODE_RANK NNODES NPROC_PER_NODE PET_ GLOO_SOCKET_IFNAME";
 /// These belong both to a machine and to a grant.
 const GPU_VARIABLES: &str = "CUDA_VISIBLE_DEVICES NVIDIA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES \
     HIP_VISIBLE_DEVICES AMD_VISIBLE_DEVICES";
@@ -189,9 +192,13 @@ fn own_status() -> io::Result<Status> {
 fn own_variables() -> impl Iterator<Item = Variable> {
     let is_in_grant = env::var_os(NAME_VARIABLE).is_some();
     let ports = inherited_port_variables();
+    let is_in_rank = env::var_os("PET_NODE_RANK").is_some();
     let is_of_grant = move |key: &OsString| {
         is_in_grant
-            && (is_in(GRANT_VARIABLES, key) || is_in(GPU_VARIABLES, key) || ports.contains(key))
+            && (is_in(GRANT_VARIABLES, key)
+                || is_in_rank && is_in(RANK_VARIABLES, key)
+                || is_in(GPU_VARIABLES, key)
+                || ports.contains(key))
     };
     env::vars_os().filter(move |(key, _)| !is_in(LOGIN_VARIABLES, key) && !is_of_grant(key))
 }

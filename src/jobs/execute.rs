@@ -9,9 +9,11 @@ use portwarden_run::{RunError, ThisMachine, check_executable, check_host, run_in
 use tracing::warn;
 
 use crate::array::INDEX;
+use crate::attempt::End;
 use crate::error::Result;
 use crate::files;
 use crate::order::{Action, Order, accept};
+use crate::rank::Rank;
 use crate::record::State;
 use crate::submission::Submission;
 
@@ -67,7 +69,9 @@ async fn run_job(
     report: fn(RunError) -> u8,
 ) -> Result {
     let is_detached = !submission.spec.is_attached;
-    let log = is_detached.then(|| submission.open_log(index)).transpose()?;
+    let rank = Rank::of(&submission, index, offer);
+    let number = rank.as_ref().map_or(0, |rank| rank.number);
+    let log = is_detached.then(|| submission.open_log(index, number)).transpose()?;
     let machine = Arc::new(ThisMachine);
     let grant = match submission.collect(&client, machine, index, offer).await {
         // The job waits again, and the machine is not at fault.
@@ -75,19 +79,31 @@ async fn run_job(
         collected => collected?,
     };
     let mut signals = Signals::listen()?;
-    let grant = submission.start(&client, &ThisMachine, index, version, grant).await?;
+    let mut grant = match &rank {
+        Some(rank) => rank.get_ready(&client, &submission, version, grant, &mut signals).await?,
+        None => submission.start(&client, &ThisMachine, index, version, grant).await?,
+    };
     if is_detached {
         accept(log.as_ref())?;
+    }
+    // A rank waits only now, because its worker gets no further order until it has accepted this one.
+    if let Some(rank) = &rank {
+        match rank.start(&client, &mut submission, version, grant, &mut signals).await? {
+            Some(started) => grant = started,
+            None => return Ok(()),
+        }
     }
     if let Err(error) = submission.context().and_then(|context| context.warn_of_differences()) {
         warn!("cannot check the limits of the job: {error}");
     }
     let job = submission.spec.job_of(index);
-    let ended = run_in(client, &job, &mut signals, grant, || submission.finish(index)).await;
+    let finish = || rank.as_ref().map_or_else(|| submission.finish(index), Rank::finish);
+    let ended = run_in(client, &job, &mut signals, grant, finish).await;
 
     // At the end of a session, systemd sends SIGHUP after SIGTERM.
-    let is_terminated =
-        is_detached && signals.last_termination().is_some() && submission.is_unfinished(index)?;
+    let is_terminated = is_detached
+        && signals.last_termination().is_some()
+        && rank.as_ref().map_or_else(|| submission.is_unfinished(index), Rank::is_unfinished)?;
     let interrupted = submission.spec.state_after_interruption();
     let (state, reason) = match &ended {
         Err(RunError::Requested(why) | RunError::Gone(why)) => (State::Stopped, why.clone()),
@@ -107,8 +123,11 @@ async fn run_job(
         // On NFS, this lets `logs` see all output before the end. The end is also recorded after an error.
         let _ = log.sync_data();
     }
-    if continues {
-        return submission.continue_later(index, code).await;
+    match rank {
+        Some(rank) => {
+            rank.end(&mut submission, End { state, code: Some(code), reason, continues }).await
+        }
+        None if continues => submission.continue_later(index, code).await,
+        None => submission.end(index, state, &reason, code).await,
     }
-    submission.end(index, state, &reason, code).await
 }

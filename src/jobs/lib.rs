@@ -5,6 +5,8 @@
 //! 3. After a grant, the scheduler sends an [`Order`] to the granted worker, through `ssh` if that is another machine.
 //! 4. The receiver collects the grant, stores a [`Record`] of the start, runs the program, and records its end.
 //!
+//! A job with `--nodes` has a grant, an order and a receiver for each rank, and still one record ([`attempt`]).
+//!
 //! Invariants:
 //!
 //! - A program starts only after [`Submission::advance`] has durably changed its job from waiting to running.
@@ -15,6 +17,8 @@
 
 mod array;
 mod attached;
+mod attached_gang;
+mod attempt;
 mod change;
 mod context;
 mod error;
@@ -22,9 +26,11 @@ mod execute;
 mod files;
 mod line;
 mod logout;
+mod marked;
 mod order;
 mod outages;
 mod plan;
+mod rank;
 mod record;
 mod scheduler;
 mod script;
@@ -41,6 +47,7 @@ pub use self::attached::run_attached;
 pub use self::change::Update;
 pub use self::error::JobError;
 pub use self::execute::execute;
+pub use self::marked::Marked;
 pub use self::order::{Action, Courier, Order, deliver};
 pub use self::plan::{Plan, free_elsewhere};
 pub use self::record::{Record, Start, State};

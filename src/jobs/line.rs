@@ -121,7 +121,7 @@ impl Line {
     pub fn find_unsent(&mut self, held: &Held, granted: usize) -> Result {
         let spec = &self.submission.spec;
         let throttle = spec.throttle().unwrap_or(usize::MAX);
-        let namesake = |index: &u32| held.get(&spec.name_of(*index));
+        let namesake = |index: &u32| spec.names_of(*index).iter().find_map(|name| held.get(name));
         let waiting = self.submission.in_state(State::Waiting).into_iter();
         self.unsent = waiting
             .clone()
@@ -171,7 +171,8 @@ impl Line {
         let preemptible = submission.spec.job.grant.preemptible;
         for (&(priority, time_ms), group) in &mut groups {
             let resources = format!("{placement:?} {ports:?} {gpus:?} {memory_bytes}");
-            group.shape = Shape { preemptible, priority, time_ms, resources };
+            group.shape =
+                Shape { preemptible, priority, time_ms, resources, nodes: submission.spec.nodes() };
         }
         groups.into_values().rev().collect()
     }
@@ -208,10 +209,11 @@ impl Line {
     }
 
     fn request(&self, index: u32) -> v1::AllocateRequest {
-        let mut request = self.submission.spec.request(index);
+        let mut claim = self.submission.spec.claim_of(index);
+        claim.placement.clone_from(&self.placement);
+        claim.holder = Some(self.submission.holder(index).into());
+        let mut request = self.submission.spec.job.grant.request(claim);
         (request.priority, request.time_ms) = self.submission.terms(index);
-        request.claims[0].placement.clone_from(&self.placement);
-        request.claims[0].holder = Some(self.submission.holder(index).into());
         request
     }
 
@@ -228,9 +230,11 @@ impl Line {
             None => self.lease.insert(keeper.grant(ttl).await?).id(),
         };
         let mut request = v1::AllocateRequest { wait_lease, ..self.request(index) };
-        let claim = &mut request.claims[0];
-        claim.known_revision = client.known_revision().await?;
-        claim.uid = self.unanswered_uid.get_or_insert_with(|| client.new_uid()).clone();
+        let known_revision = client.known_revision().await?;
+        let uid = self.unanswered_uid.get_or_insert_with(|| client.new_uid());
+        for claim in &mut request.claims {
+            (claim.known_revision, claim.uid) = (known_revision, uid.clone());
+        }
         let response = client.submit(request).await;
         if matches!(response, Ok(_) | Err(ClientError::Refused(_))) {
             self.unanswered_uid = None;

@@ -74,6 +74,7 @@ pub fn deliver(
 }
 
 /// Sends the orders of one submission to one worker.
+#[derive(Clone)]
 pub struct Sender {
     worker: String,
     /// The destinations that `ssh` tries. A worker on this machine has none.
@@ -135,11 +136,28 @@ impl Sender {
     ///
     /// `ssh` ignores the signals that would end it, because the caller forwards them to the program.
     pub fn attach(&self, action: Action, tty: bool) -> io::Result<(Child, Vec<TempPath>)> {
+        self.attach_to(action, tty, [(); 3].map(|()| Stdio::inherit()))
+    }
+
+    /// Like [`Sender::attach`], with another stdin, stdout and stderr. On this machine, the receiver gets a session of its own.
+    /// So it receives only the forwarded signals, as on any other machine.
+    pub fn attach_to(
+        &self,
+        action: Action,
+        tty: bool,
+        [stdin, stdout, stderr]: [Stdio; 3],
+    ) -> io::Result<(Child, Vec<TempPath>)> {
         let files = self.write(action)?;
         let mut command = self.command(self.hosts.first(), &files[0], tty)?;
+        command.stdin(stdin).stdout(stdout).stderr(stderr);
+        let is_local = self.hosts.is_empty();
         // SAFETY: between fork and exec, the closure only makes system calls.
         unsafe {
-            command.pre_exec(|| {
+            command.pre_exec(move || {
+                if is_local {
+                    libc::signal(libc::SIGHUP, libc::SIG_DFL);
+                    return Ok(rustix::process::setsid().map(drop)?);
+                }
                 for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM] {
                     libc::signal(signal, libc::SIG_IGN);
                 }
@@ -234,6 +252,9 @@ impl Order {
             if File::open("/dev/tty").is_err() {
                 // Without a terminal, sshd sends no signal when the connection ends.
                 set_parent_process_death_signal(Some(Signal::HUP))?;
+            }
+            if spec.nodes().is_some() {
+                unbuffer_python(&mut command);
             }
             return Err(command.exec());
         }

@@ -100,8 +100,9 @@ impl Plan {
         }
         // The last job has the longest name.
         let last = self.spec.indexes().pop().unwrap_or_default();
-        let mut request = v1::AllocateRequest { dry_run: true, ..self.spec.request(last) };
-        request.claims[0].placement = Some(placement);
+        let claim = v1::Claim { placement: Some(placement), ..self.spec.claim_of(last) };
+        let mut request =
+            v1::AllocateRequest { dry_run: true, ..self.spec.job.grant.request(claim) };
         request.wait_lease = client.lease_grant(DRY_RUN_TTL).await?.lease.unwrap_or_default().id;
         let tried = client.submit(request.clone()).await;
         client.lease_revoke(request.wait_lease).await?;

@@ -79,6 +79,11 @@ impl Record {
         Record { is_stopping: true, ..self.clone() }.next(self.state, "")
     }
 
+    /// Returns the next version after a time limit with `--continue`.
+    pub fn continued(&self) -> Record {
+        Record { continuations: self.continuations + 1, ..self.next(State::Waiting, "") }
+    }
+
     /// Returns the next version after `jobs --retry`.
     pub fn retried(&self, generation: u64) -> Record {
         Record { is_stopping: false, generation, continuations: 0, ..self.clone() }
@@ -88,12 +93,6 @@ impl Record {
     /// Whether a claim with this holder was sent since the last retry. The stop of an older one does not stop the job again.
     pub fn is_current(&self, holder: Option<&v1::SubmittedJob>) -> bool {
         holder.is_some_and(|job| job.generation == self.generation)
-    }
-
-    /// Returns the start of a running job, unless the allocation with its name shows that its `run` is alive.
-    pub fn unconfirmed(&self, held: Option<&v1::Allocation>) -> Option<&Start> {
-        let live = held.filter(|held| held.phase() != v1::Phase::Lingering);
-        self.running().filter(|_| !live.is_some_and(|held| self.has_started_in(held)))
     }
 
     pub fn running(&self) -> Option<&Start> {
@@ -145,6 +144,13 @@ pub struct Start {
     host: String,
     boot_id: String,
     pub(crate) uid: String,
+    #[serde(default)]
+    pub(crate) address: String,
+    #[serde(default)]
+    pub(crate) ports: Vec<v1::Port>,
+    /// With `--nodes`, this is the start of the first rank, and these are those of the others.
+    #[serde(default)]
+    pub(crate) others: Vec<Start>,
 }
 
 impl Start {
@@ -160,7 +166,15 @@ impl Start {
             host: host_name()?,
             boot_id: runner.boot_id,
             uid: held.uid.clone(),
+            address: held.address.clone(),
+            ports: held.ports.clone(),
+            others: Vec::new(),
         })
+    }
+
+    /// The start of each rank with its number. A job without `--nodes` has only rank 0.
+    pub fn ranks(&self) -> impl Iterator<Item = (u32, &Start)> {
+        (0..).zip(std::iter::once(self).chain(&self.others))
     }
 
     /// Whether the process still exists. That is unknown on another host, or in a container, even if a shared `client.toml`

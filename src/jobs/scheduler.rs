@@ -246,9 +246,8 @@ impl Scheduler {
         line.refresh()?;
         if let Some(queue) = queue {
             line.audit(&self.client, queue).await?;
-            for (index, job) in &line.submission.jobs {
-                let held = self.held.get(&line.submission.spec.name_of(*index));
-                if let Some(start) = job.unconfirmed(held) {
+            for index in line.submission.in_state(State::Running) {
+                for start in line.submission.unconfirmed(index, &self.held) {
                     self.send(&line.submission, &start.worker, Action::Reap).await?;
                 }
             }
@@ -277,7 +276,8 @@ impl Scheduler {
         }
         line.queued.retain(|index, _| line.submission.jobs[index].state.is_active());
         if waits && line.is_ready()? {
-            line.find_unsent(&self.held, grants.len())?;
+            // The ranks of a job share its uid.
+            line.find_unsent(&self.held, grants.iter().unique_by(|held| &held.uid).count())?;
             if self.is_disk_suspect {
                 return line.fail_overdue(&line.unsent.clone());
             }
@@ -320,6 +320,8 @@ impl Scheduler {
         }
         let is_usable = held.phase() == v1::Phase::Reserved
             && !self.is_disk_suspect
+            // A gang that has lost the grant of one rank cannot start.
+            && submission.spec.names_of(index).iter().all(|name| self.held.contains_key(name))
             && !self.outages.of(&submission.spec).contains_key(&held.worker);
         if is_usable && held.stop.is_none() && record.state == State::Waiting {
             if !may_start_on(&held.worker, self.held.values()) {

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use portwarden_proto::v1;
-use portwarden_run::JobSpec;
+use portwarden_run::{JobSpec, split_rank};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
@@ -121,8 +121,20 @@ impl Spec {
         }
     }
 
-    /// The jobs that a name stands for: all, one or none.
+    /// The names of all ranks of a job.
+    pub fn names_of(&self, index: u32) -> Vec<String> {
+        self.job.grant.names(&self.name_of(index))
+    }
+
+    pub fn nodes(&self) -> Option<u32> {
+        self.job.grant.nodes
+    }
+
+    /// The jobs that a name stands for: all, one or none. The name of a rank stands for its job.
     pub fn select(&self, name: &str) -> Vec<u32> {
+        let (job, rank) = split_rank(name);
+        let is_rank = self.nodes().is_some_and(|count| rank < count) && name != self.claim().name;
+        let name = if is_rank { job } else { name };
         let index = name.rsplit('-').next().and_then(|index| index.parse().ok());
         let exists = |index: &u32| self.array.as_ref().is_some_and(|it| it.indexes.contains(index));
         let job = index.filter(|index| exists(index) && self.name_of(*index) == name);
@@ -130,7 +142,11 @@ impl Spec {
     }
 
     pub fn request(&self, index: u32) -> v1::AllocateRequest {
-        self.job.grant.request(v1::Claim { name: self.name_of(index), ..self.claim().clone() })
+        self.job.grant.request(self.claim_of(index))
+    }
+
+    pub fn claim_of(&self, index: u32) -> v1::Claim {
+        v1::Claim { name: self.name_of(index), ..self.claim().clone() }
     }
 
     /// One job, with its own name, and with its index in the command.

@@ -57,6 +57,15 @@ pub struct Status {
     /// The run time, if it is known.
     pub elapsed_ms: Option<u64>,
     pub log: PathBuf,
+    /// The ranks of a job with `--nodes` that has started. `worker`, `gpus` and `log` above are those of the first.
+    pub ranks: Vec<RankStatus>,
+}
+
+#[derive(Serialize)]
+pub struct RankStatus {
+    pub worker: String,
+    pub gpus: Vec<v1::Gpu>,
+    log: PathBuf,
 }
 
 /// The cluster, as a command has read it. Both listings are empty if the cluster is unreachable.
@@ -111,7 +120,7 @@ impl View {
         let record = &submission.jobs[&index];
         let name = spec.name_of(index);
         let waits = record.state == State::Waiting;
-        let unconfirmed = record.unconfirmed(self.held.get(&name));
+        let unconfirmed = submission.unconfirmed(index, &self.held).first().copied();
         let reason = match unconfirmed {
             Some(start) => format!("outcome unknown: no contact with the job on {}", start.worker),
             None if waits => self.explain_wait(&name, spec, record),
@@ -123,6 +132,13 @@ impl View {
             State::Running => unconfirmed.is_none().then(now_ms),
             _ => record.exit_code.map(|_| record.at_ms),
         };
+        let ranks = start.iter().filter(|_| spec.nodes().is_some()).flat_map(|start| start.ranks());
+        let ranks = ranks.map(|(rank, start)| RankStatus {
+            worker: start.worker.clone(),
+            gpus: start.gpus.clone(),
+            log: submission.log_file(index, rank),
+        });
+        let ranks = ranks.collect();
         Status {
             name,
             state: record.state,
@@ -138,7 +154,8 @@ impl View {
             started_at_ms: start.map(|start| start.at_ms),
             ended_at_ms: (!record.state.is_active()).then_some(record.at_ms),
             elapsed_ms: start.zip(until_ms).map(|(start, ms)| ms.saturating_sub(start.at_ms)),
-            log: submission.log_file(index),
+            log: submission.log_file(index, 0),
+            ranks,
         }
     }
 
@@ -147,7 +164,8 @@ impl View {
             return error.clone();
         }
         let after = spec.after.iter().map(|it| &it.name).join(", ");
-        let why = match (self.queue.get(name), self.held.get(name), spec.throttle()) {
+        let held = spec.job.grant.names(name).iter().find_map(|name| self.held.get(name));
+        let why = match (self.queue.get(name), held, spec.throttle()) {
             (Some(request), ..) => return request.reason.clone(),
             (_, Some(it), _) if record.has_started_in(it) => "its last allocation is ending".into(),
             (_, Some(it), _) if it.job().is_none() => {

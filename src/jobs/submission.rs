@@ -8,6 +8,8 @@
 //! records/7.2     job 7 runs on gpu2
 //! unfinished-UID  the program in the grant with this uid has not finished
 //! 7.log           the output of job 7
+//! 7.rank1.log     with `--nodes`, the output of its second rank
+//! gang-UID/       with `--nodes`, the state of the ranks in the grant with this uid
 //! ```
 //!
 //! The record with the highest version counts, and a job without one waits. A single job has the index 0.
@@ -20,6 +22,7 @@ use std::path::{Path, PathBuf};
 
 use itertools::Itertools as _;
 use portwarden_proto::v1;
+use portwarden_run::rank_name;
 use tracing::warn;
 
 use crate::change::Terms;
@@ -169,25 +172,32 @@ impl Submission {
         self.advance(index, self.jobs[&index].next(state, reason))
     }
 
-    pub fn log_file(&self, index: u32) -> PathBuf {
-        self.dir.join(format!("{index}.log"))
+    /// Each rank has a file of its own, because NFS loses data if several machines append to one.
+    pub fn log_file(&self, index: u32, rank: u32) -> PathBuf {
+        self.dir.join(format!("{}.log", rank_name(&index.to_string(), rank)))
     }
 
-    pub fn open_log(&self, index: u32) -> io::Result<File> {
-        let file = self.log_file(index);
+    pub fn open_log(&self, index: u32, rank: u32) -> io::Result<File> {
+        let file = self.log_file(index, rank);
         File::options().append(true).create(true).mode(0o600).open(&file).map_err(files::at(&file))
     }
 
     /// Copies the output of a job from an offset on, and returns the number of bytes.
-    pub fn copy_log(&self, index: u32, offset: u64, to: &mut impl Write) -> io::Result<u64> {
-        let Some(mut file) = self.read_log(index)? else { return Ok(0) };
+    pub fn copy_log(
+        &self,
+        index: u32,
+        rank: u32,
+        offset: u64,
+        to: &mut impl Write,
+    ) -> io::Result<u64> {
+        let Some(mut file) = self.read_log(index, rank)? else { return Ok(0) };
         file.seek(io::SeekFrom::Start(offset))?;
         io::copy(&mut file, to)
     }
 
     /// The offset at which the last `lines` lines of a job's output begin.
-    pub fn tail_of_log(&self, index: u32, mut lines: u64) -> io::Result<u64> {
-        let Some(file) = self.read_log(index)? else { return Ok(0) };
+    pub fn tail_of_log(&self, index: u32, rank: u32, mut lines: u64) -> io::Result<u64> {
+        let Some(file) = self.read_log(index, rank)? else { return Ok(0) };
         let length = file.metadata()?.len();
         if lines == 0 {
             return Ok(length);
@@ -211,10 +221,10 @@ impl Submission {
     }
 
     /// Returns `None` if the job has no output yet.
-    fn read_log(&self, index: u32) -> io::Result<Option<File>> {
+    fn read_log(&self, index: u32, rank: u32) -> io::Result<Option<File>> {
         // An NFS client sees new files after it has opened their directory, and new data after it has opened the file.
         self.dir.read_dir()?;
-        match File::open(self.log_file(index)) {
+        match File::open(self.log_file(index, rank)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             opened => opened.map(Some),
         }
@@ -223,7 +233,7 @@ impl Submission {
     /// Appends a message to the output of a job that does not run. Nothing depends on it, so a failure is only logged.
     pub fn log(&self, index: u32, text: &str) {
         if let Err(error) =
-            self.open_log(index).and_then(|mut log| writeln!(log, "portwarden: {text}"))
+            self.open_log(index, 0).and_then(|mut log| writeln!(log, "portwarden: {text}"))
         {
             warn!("cannot add to the output of {}: {error}", self.spec.name_of(index));
         }
@@ -259,8 +269,8 @@ mod tests {
         let submission = Submission::create(dir.path(), &Spec::default()).unwrap();
         for end in ["c", "c\n"] {
             let text = format!("a\n{}\n{end}", "b".repeat(9997));
-            fs::write(submission.log_file(0), &text).unwrap();
-            let offsets = [0, 1, 2, 3, 4].map(|lines| submission.tail_of_log(0, lines).unwrap());
+            fs::write(submission.log_file(0, 0), &text).unwrap();
+            let offsets = [0, 1, 2, 3, 4].map(|lines| submission.tail_of_log(0, 0, lines).unwrap());
             assert_eq!(offsets, [text.len() as u64, 10_000, 2, 0, 0]);
         }
     }

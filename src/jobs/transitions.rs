@@ -22,7 +22,7 @@ use crate::status::read_held;
 use crate::submission::Submission;
 
 /// The delay between two attempts to record the end of a job, for example on a full disk.
-const RECORD_DELAY: Duration = Duration::from_secs(10);
+pub(crate) const RECORD_DELAY: Duration = Duration::from_secs(10);
 
 impl Submission {
     /// Collects the offer for a job. A submitted job declines one that was already asked to end, and so waits again.
@@ -59,10 +59,15 @@ impl Submission {
         let unfinished = self.unfinished_file(&grant.allocation().uid);
         let mut store = || {
             self.refresh_jobs(&[index])?;
-            let start = Some(Start::new(grant.allocation(), machine.runner()?)?);
-            files::create(&unfinished, &index)?;
+            let mut start = Start::new(grant.allocation(), machine.runner()?)?;
+            let Some(others) = self.other_ranks(&start.uid, version)? else { return Ok(false) };
+            start.others = others;
+            // Each rank of a gang has a file of its own for this.
+            if self.spec.nodes().is_none() {
+                files::create(&unfinished, &index)?;
+            }
             let record = &self.jobs[&index];
-            let next = Record { start, ..record.next(State::Running, "") };
+            let next = Record { start: Some(start), ..record.next(State::Running, "") };
             io::Result::Ok(
                 record.version == version
                     && (planted::is(Bug::StartNotRecorded) || self.advance(index, next)?),
@@ -108,24 +113,29 @@ impl Submission {
     /// Like [`Submission::reap`], with another check of the process.
     pub fn reap_if(&mut self, is_gone: impl Fn(&Start) -> io::Result<bool>) -> io::Result<()> {
         for index in self.in_state(State::Running) {
-            if let Some(start) = self.jobs[&index].running()
+            if self.spec.nodes().is_some() {
+                self.reap_ranks(index, &is_gone)?;
+            } else if let Some(start) = self.jobs[&index].running()
                 && is_gone(start)?
             {
-                let (state, why) = if self.is_unfinished(index)? {
-                    let why =
-                        format!("{} has rebooted, or the job's `run` was killed", start.worker);
-                    (self.spec.state_after_interruption(), why)
-                } else {
-                    let why =
-                        "outcome unknown: the program has finished, and its end was not recorded";
-                    (State::Interrupted, why.into())
-                };
+                let (state, why) = self.after_lost_run(start, self.is_unfinished(index)?);
                 if self.set(index, state, &why)? {
                     self.log(index, &why);
                 }
             }
         }
         Ok(())
+    }
+
+    /// The state and its reason after the `run` of this start has died.
+    pub(crate) fn after_lost_run(&self, start: &Start, is_unfinished: bool) -> (State, String) {
+        if is_unfinished {
+            let why = format!("{} has rebooted, or the job's `run` was killed", start.worker);
+            (self.spec.state_after_interruption(), why)
+        } else {
+            let why = "outcome unknown: the program has finished, and its end was not recorded";
+            (State::Interrupted, why.into())
+        }
     }
 
     /// Records the end of a job that this process has started. `stop` may have recorded it first, without the exit code.
@@ -141,11 +151,7 @@ impl Submission {
 
     /// Like [`Submission::end`], but the job waits again, unless it was stopped meanwhile.
     pub(crate) async fn continue_later(&mut self, index: u32, code: u8) -> Result {
-        let next = |last: &Record| Record {
-            exit_code: Some(code),
-            continuations: last.continuations + 1,
-            ..last.next(State::Waiting, "")
-        };
+        let next = |last: &Record| Record { exit_code: Some(code), ..last.continued() };
         self.record_end(index, next).await?;
         let record = &self.jobs[&index];
         if record.state == State::Waiting {
@@ -251,8 +257,8 @@ impl Submission {
 
     /// Fails if the quota forbids the terms that a job would have after an update.
     pub async fn check_terms(&self, client: &Client, index: u32, update: Update) -> Result {
-        let mut trial = v1::AllocateRequest { dry_run: true, ..self.spec.request(index) };
-        trial.claims[0].name = client.new_uid();
+        let claim = v1::Claim { name: client.new_uid(), ..self.spec.claim().clone() };
+        let mut trial = v1::AllocateRequest { dry_run: true, ..self.spec.job.grant.request(claim) };
         (trial.priority, trial.time_ms) = update.apply(self.terms(index));
         match client.submit(trial).await {
             Err(error) if error.is_denied() => return Err(error.into()),
@@ -269,17 +275,9 @@ impl Submission {
         let mut held = read_held(client, &self.spec.claim().name).await?;
         let mut granted = Vec::new();
         for index in self.indexes() {
-            let found = held.remove(&self.spec.name_of(index)).filter(|it| self.owns(it.job()));
-            let settled = match &found {
-                Some(held) if !held.uncollected && !self.jobs[&index].has_started_in(held) => {
-                    self.give_back(client, index, held).await
-                }
-                None if self.jobs[&index].state == State::Running => {
-                    let stored = self.set(index, State::Stopped, "outcome unknown: no allocation");
-                    stored.map(drop).map_err(JobError::from)
-                }
-                _ => Ok(()),
-            };
+            let found = self.spec.names_of(index).into_iter().filter_map(|name| held.remove(&name));
+            let found = found.filter(|it| self.owns(it.job())).collect_vec();
+            let settled = self.settle_job(client, index, &found).await;
             // The stop of the allocations must not depend on the disk. The scheduler completes the records later.
             if !matches!(settled, Err(JobError::Store(_))) {
                 settled?;
@@ -287,6 +285,23 @@ impl Submission {
             granted.extend(found);
         }
         Ok(granted)
+    }
+
+    async fn settle_job(
+        &mut self,
+        client: &Client,
+        index: u32,
+        grants: &[v1::Allocation],
+    ) -> Result {
+        for held in grants {
+            if !held.uncollected && !self.jobs[&index].has_started_in(held) {
+                self.give_back(client, index, held).await?;
+            }
+        }
+        if grants.is_empty() && self.jobs[&index].state == State::Running {
+            self.set(index, State::Stopped, "outcome unknown: no allocation")?;
+        }
+        Ok(())
     }
 
     /// Makes the jobs in these final states wait again, and returns their number. `here` is the worker of this machine.

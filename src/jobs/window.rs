@@ -40,6 +40,14 @@ pub(crate) struct Shape {
     pub time_ms: u64,
     /// The placement, ports, GPUs and memory, as a text for comparisons.
     pub resources: String,
+    pub nodes: Option<u32>,
+}
+
+impl Shape {
+    /// The number of claims in one request.
+    fn claims(&self) -> usize {
+        self.nodes.unwrap_or(1) as usize
+    }
 }
 
 /// The waiting jobs of one submission that have the same shape. A submission has several groups only after an `update`.
@@ -79,7 +87,8 @@ impl Window {
     pub fn new(groups: &[&Group], other_claims: usize) -> Window {
         let in_queue = groups.iter().filter(|group| group.queued > 0);
         let queued = in_queue.map(|group| group.shape.clone()).collect();
-        let claims = other_claims + groups.iter().map(|group| group.queued).sum::<usize>();
+        let claims = other_claims
+            + groups.iter().map(|group| group.queued * group.shape.claims()).sum::<usize>();
 
         // At equal priority, a shape keeps its place in the queue.
         let ranked = groups
@@ -129,7 +138,7 @@ impl Window {
     /// Counts a new request of a group.
     pub fn count_request(&mut self, group: &mut Group) {
         group.queued += 1;
-        self.claims += 1;
+        self.claims += group.shape.claims();
         self.queued.insert(group.shape.clone());
     }
 }

@@ -63,8 +63,8 @@ enum Stage {
     Idle,
     /// The cluster may have the request.
     Waiting(Box<Waiter>),
-    /// Another process may collect this grant.
-    Offered(Box<v1::Allocation>),
+    /// Other processes may collect these grants, one for each rank.
+    Offered(Vec<v1::Allocation>),
     /// This process may have collected the grant, and has started no program.
     Collecting(Box<v1::Allocation>),
 }
@@ -158,6 +158,11 @@ impl Acquirer {
         }
     }
 
+    /// The offers of all ranks, after [`Acquirer::wait_for_offer`] has returned that of the first one.
+    pub fn offers(&self) -> &[v1::Allocation] {
+        if let Stage::Offered(offers) = &self.stage { offers } else { &[] }
+    }
+
     /// Makes this process the only one that may start a program in an offer. After [`RunError::GrantLost`], the job needs
     /// another offer.
     pub async fn collect(
@@ -199,19 +204,25 @@ impl Acquirer {
 
     async fn withdraw(&self, stage: Stage) -> Result<(), ClientError> {
         let client = &self.client;
-        let (offer, own_lease) = match stage {
+        let (offers, own_lease) = match stage {
             Stage::Idle => return Ok(()),
             Stage::Waiting(waiter) => return waiter.cancel().await,
-            Stage::Offered(offer) => (offer, None),
-            Stage::Collecting(offer) => (offer, self.lease.as_ref().map(Holding::id)),
+            Stage::Offered(offers) => (offers, None),
+            Stage::Collecting(offer) => (vec![*offer], self.lease.as_ref().map(Holding::id)),
         };
-        match find_again(client, &offer).await? {
-            Some(found) if Some(found.lease) == own_lease => {
-                release_allocation(client, &found, None).await.map(drop)
+        for offer in &offers {
+            match find_again(client, offer).await {
+                Ok(Some(found)) if Some(found.lease) == own_lease => {
+                    release_allocation(client, &found, None).await?;
+                }
+                Ok(Some(found)) if found.uncollected => {
+                    client.cancel(&[(&found).into()]).await?;
+                }
+                Err(error) if error.code() != Some(Code::NotFound) => return Err(error),
+                _ => {}
             }
-            Some(found) if found.uncollected => client.cancel(&[(&found).into()]).await.map(drop),
-            _ => Ok(()),
         }
+        Ok(())
     }
 
     /// Sends one request on a new lease, and waits for its turn.
@@ -240,13 +251,12 @@ impl Acquirer {
             lease,
             ..self.spec.claim.clone()
         });
-        let mut granted = match self.spec.wait {
+        let granted = match self.spec.wait {
             Some(Duration::ZERO) => self.client.submit(request).await?.allocations,
             _ => self.wait_in_queue(v1::AllocateRequest { wait_lease, ..request }).await?,
         };
-        let offer = granted.pop().unwrap_or_default();
-        self.stage =
-            if offer.is_hold() { Stage::Idle } else { Stage::Offered(offer.clone().into()) };
+        let offer = granted.first().cloned().unwrap_or_default();
+        self.stage = if offer.is_hold() { Stage::Idle } else { Stage::Offered(granted) };
         Ok(offer)
     }
 
@@ -326,7 +336,14 @@ impl Acquirer {
         }
         let keeper = keeper.clone();
         self.stage = Stage::Idle;
-        Ok(self.lease.take().map(|lease| Grant { keeper, lease, requested_at, held, has_agent }))
+        Ok(self.lease.take().map(|lease| Grant {
+            keeper,
+            lease,
+            requested_at,
+            held,
+            has_agent,
+            gang: None,
+        }))
     }
 
     fn deadline(&self) -> Option<Instant> {
@@ -402,12 +419,17 @@ impl Acquirer {
     /// allocation or its request ends, and the job can have the name at once.
     async fn take_over_name(&self, refused: RunError) -> AfterRefusal {
         let client = &self.client;
-        let name = &self.spec.claim.name;
-        let held = match self.find_namesake().await {
+        let held = match self.find_any_namesake().await {
             Ok(Some(held)) => held,
             Ok(None) => return AfterRefusal::Again,
             Err(_) => return AfterRefusal::Wait(refused),
         };
+        let name = &held.name;
+        if held.is_hold() && self.spec.nodes.is_some() {
+            return AfterRefusal::GiveUp(RunError::Held(format!(
+                "{name} is a hold, in which no job with --nodes can run; use another name"
+            )));
+        }
         if held.is_hold() {
             return match reuse::find_hold(client, &self.spec.claim).await {
                 Ok(Some(held)) => AfterRefusal::Hold(held.into()),
@@ -457,10 +479,18 @@ impl Acquirer {
         }
     }
 
-    /// Returns the allocation with the requested name. A waiting request has no program either, so it is returned as an
+    async fn find_any_namesake(&self) -> Result<Option<v1::Allocation>, ClientError> {
+        for name in self.spec.names(&self.spec.claim.name) {
+            if let Some(found) = self.find_namesake(name).await? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the allocation with a requested name. A waiting request has no program either, so it is returned as an
     /// uncollected grant.
-    async fn find_namesake(&self) -> Result<Option<v1::Allocation>, ClientError> {
-        let name = self.spec.claim.name.clone();
+    async fn find_namesake(&self, name: String) -> Result<Option<v1::Allocation>, ClientError> {
         let why = match self.client.get(&name, None).await {
             Err(ClientError::Refused(why)) if why.status.code() == Code::NotFound => why,
             found => return Ok(found?.allocation),

@@ -75,6 +75,20 @@ impl Deadlines {
         });
     }
 
+    /// The grace of the stop mark, if the cluster itself has asked for the stop.
+    pub fn grace(&self) -> Option<Duration> {
+        let seen = self.0.borrow();
+        seen.grace.filter(|_| seen.is_stopped_by_cluster).map(|(grace, _)| grace)
+    }
+
+    /// Begins the grace that another rank of the gang has received, unless this one has its own.
+    pub fn share_grace(&self, grace: Option<Duration>) {
+        self.0.send_modify(|seen| {
+            seen.grace = seen.grace.or(grace.zip(Some(Instant::now())));
+            seen.is_stopped_by_cluster |= grace.is_some();
+        });
+    }
+
     /// The time until the end of the time limit. `None` without a limit.
     pub fn remaining(&self) -> Option<Duration> {
         self.0.borrow().limit.map(|(_, end)| end.saturating_duration_since(Instant::now()))
@@ -82,8 +96,7 @@ impl Deadlines {
 
     /// The time between SIGTERM and SIGKILL for a job that has not chosen one.
     pub fn default_stop_timeout(&self) -> Duration {
-        let seen = self.0.borrow();
-        seen.grace.filter(|_| seen.is_stopped_by_cluster).map_or(STOP_TIMEOUT, |(grace, _)| grace)
+        self.grace().unwrap_or(STOP_TIMEOUT)
     }
 
     /// Logs a warning shortly before the end, once for each value of the time limit.

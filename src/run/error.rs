@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use portwarden_client::{ClientError, NoPortLeft, WaitError};
+use portwarden_client::{ClientError, NoPortLeft, StartError, WaitError};
 use rustix::process::Signal;
 
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +79,16 @@ impl RunError {
     /// Whether the program was stopped because of a stop mark.
     pub(super) fn is_stop(&self) -> bool {
         matches!(self, RunError::Requested(_) | RunError::Preempted(_) | RunError::Expired(_))
+    }
+}
+
+impl From<StartError<RunError>> for RunError {
+    fn from(error: StartError<RunError>) -> RunError {
+        match error {
+            StartError::Start(error) => error,
+            StartError::Call(error) => error.into(),
+            StartError::NoPortLeft(error) => RunError::NoPortLeft(error),
+        }
     }
 }
 

@@ -14,13 +14,14 @@
 //!
 //! - The allocation fails with a transient error: `run` retries ([`acquire`]).
 //! - A port is in use: `run` reports the conflict, and tries the next port. From the second conflict on, it reports all
-//!   ports in use ([`ports::all_in_use`]). [`supervisor`] has the rule for a program that was already started.
+//!   ports in use ([`ports::list_in_use`]). [`supervisor`] has the rule for a program that was already started.
 //! - The program is the client of a container engine, such as `docker run`: see [`container`].
 //! - `run` receives SIGTERM: the instance leaves service discovery before the program gets the signal ([`drain`]).
 //! - The allocation is preempted: `run` stops the program. With [`JobSpec::requeue`], it starts again at step 1.
 //! - The time limit is over, or the cluster stops the program for another reason: see [`deadlines`].
 //! - Another process has waited for the allocation: step 1 is only [`Acquirer::collect`].
 //! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
+//! - The program is one rank of a job on several machines: see [`gang`].
 //! - The lease is lost: see [`tenure`].
 //! - `run` itself is killed: the kernel kills the program. Processes that the program has started may survive. The
 //!   agent finds them by their environment, and the allocation stays. An agent with `--enforce` kills them.
@@ -36,6 +37,7 @@ mod drain;
 mod error;
 mod foreign;
 mod freeze;
+mod gang;
 mod gpu_names;
 mod health;
 mod machine;
@@ -43,6 +45,7 @@ mod monitor;
 mod ports;
 mod predecessor;
 mod program;
+mod ranks;
 mod readiness;
 mod reuse;
 pub mod signals;
@@ -68,12 +71,14 @@ use tracing::{info, warn};
 pub use self::acquire::{Acquirer, Launch};
 pub use self::container::ContainerSource;
 pub use self::error::RunError;
+pub use self::gang::{Halt, Membership};
 pub use self::machine::{Machine, ThisMachine, check_host, host};
 pub use self::predecessor::Predecessor;
 pub use self::program::{
     check as check_command, check_executable, inherited_port_variables, names_cidfile, summary,
     tunnel_advice,
 };
+pub use self::ranks::{MASTER_PORT, rank_name, rank_of, split_rank};
 use self::signals::{Received, Sender, Signals, raise_with_default_action};
 pub use self::spec::{GrantSpec, JobSpec, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 use self::supervisor::Supervisor;

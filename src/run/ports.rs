@@ -10,7 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use portwarden_client::Client;
+use portwarden_client::{Client, StartAttempt};
+use portwarden_enforce::VisibleGpus;
+use portwarden_enforce::client::wait_for_rules;
 use portwarden_host::probe::{Probe, probe_each};
 use portwarden_host::sockets::{SocketState, loopback_clients, sockets};
 use portwarden_proto::v1;
@@ -18,7 +20,7 @@ use portwarden_proto::v1::error::Reason;
 use portwarden_proto::v1::port_request::Ports;
 use portwarden_runtime::RepeatedWarning;
 use tokio::time::{Instant, sleep};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{JobSpec, RunError};
 
@@ -31,6 +33,18 @@ pub struct Conflict {
     pub why: String,
     /// The port only has closing connections, so the allocation keeps it if there is no other.
     pub is_tolerable: bool,
+}
+
+impl Conflict {
+    /// Logs the conflict, and converts it for [`Client::start_avoiding`].
+    pub fn into_attempt<T>(self) -> StartAttempt<T> {
+        let Conflict { port, why, is_tolerable } = self;
+        info!(port, why, "port is in use; trying the next one");
+        match is_tolerable {
+            true => StartAttempt::PrefersOther { port: port.into(), why },
+            false => StartAttempt::InUse { port: port.into(), why },
+        }
+    }
 }
 
 /// The result of probing the ports of an allocation by binding them.
@@ -79,7 +93,7 @@ fn early_clients() -> std::io::Result<impl Iterator<Item = (u16, u32)>> {
 }
 
 /// Finds a port of the allocation that has one of the [`early_clients`].
-pub fn find_early_client(held: &v1::Allocation) -> std::io::Result<Option<Conflict>> {
+fn find_early_client(held: &v1::Allocation) -> std::io::Result<Option<Conflict>> {
     let ports = held.port_numbers();
     Ok(early_clients()?.find(|(port, _)| ports.contains(port)).map(|(port, uid)| {
         let why = format!("user {uid} has connected to it before it became private");
@@ -91,7 +105,7 @@ pub fn find_early_client(held: &v1::Allocation) -> std::io::Result<Option<Confli
 /// connections count only `with_closing`.
 ///
 /// The list comes from the kernel, because a probe would bind ports that other programs are about to use.
-pub async fn all_in_use(
+async fn all_in_use(
     client: &Client,
     held: &v1::Allocation,
     with_closing: bool,
@@ -112,9 +126,50 @@ pub async fn all_in_use(
     Ok(ports.into_iter().map(u32::from).collect())
 }
 
+/// Like [`all_in_use`], but empty after an error. Without the list, a report still replaces one port.
+pub async fn list_in_use(client: &Client, held: &v1::Allocation, with_closing: bool) -> Vec<u32> {
+    let listed = all_in_use(client, held, with_closing).await;
+    listed.inspect_err(|error| warn!(%error, "cannot list the ports in use")).unwrap_or_default()
+}
+
+/// Replaces ports of an allocation until a program could start on all of them.
+pub async fn settle(
+    client: &Client,
+    job: &JobSpec,
+    held: &mut v1::Allocation,
+) -> Result<(), RunError> {
+    let granted = held.clone();
+    let in_use = |with_closing| list_in_use(client, &granted, with_closing);
+    let mut replaced = Vec::new();
+    let settled = client.start_avoiding(granted.clone(), job.retries, in_use, async |current| {
+        held.clone_from(current);
+        let conflict = prepare_start(client, job, current, &replaced).await?.0.in_use;
+        replaced.extend(conflict.as_ref().map(|conflict| conflict.port));
+        Ok::<_, RunError>(conflict.map_or(StartAttempt::Started(()), Conflict::into_attempt))
+    });
+    settled.await?;
+    Ok(())
+}
+
+/// Like [`prepare`], after the wait for the rules of an enforced machine. Also returns the GPUs that these rules show.
+pub async fn prepare_start(
+    client: &Client,
+    job: &JobSpec,
+    held: &v1::Allocation,
+    replaced: &[u16],
+) -> Result<(Probed, Option<VisibleGpus>), RunError> {
+    // The probe of the ports needs the right to bind them.
+    let enforced = wait_for_rules(held).await?;
+    let mut probed = prepare(client, job, held, replaced).await?;
+    if enforced.is_some() && held.is_private() && probed.in_use.is_none() {
+        probed.in_use = find_early_client(held)?;
+    }
+    Ok((probed, enforced))
+}
+
 /// Waits until the program can start on its ports, or until one of them must be replaced ([`Probed::in_use`]).
 /// `replaced` has the ports that were replaced before.
-pub async fn prepare(
+async fn prepare(
     client: &Client,
     job: &JobSpec,
     held: &v1::Allocation,

@@ -177,20 +177,31 @@ fn all_ports(held: &v1::Allocation) -> String {
 
 /// Replaces each placeholder in an argument.
 fn fill(argument: &OsStr, value: impl Fn(Placeholder<'_>) -> OsString) -> OsString {
+    replace(argument, |inside| placeholder(inside).map(&value))
+}
+
+/// Replaces each pair of braces in an argument for whose content `value` returns something.
+pub fn replace(argument: &OsStr, value: impl Fn(&[u8]) -> Option<OsString>) -> OsString {
     let mut filled = argument.as_bytes().to_vec();
-    for (place, placeholder) in placeholders(argument) {
-        filled.splice(place, value(placeholder).into_vec());
+    for (place, inside) in in_braces(argument) {
+        if let Some(value) = value(inside) {
+            filled.splice(place, value.into_vec());
+        }
     }
     OsString::from_vec(filled)
 }
 
-/// Finds the placeholders in an argument, from the last to the first. Other braces are none, nor is `${port}` for a shell.
 fn placeholders(argument: &OsStr) -> impl Iterator<Item = (Range<usize>, Placeholder<'_>)> {
+    in_braces(argument).filter_map(|(place, inside)| Some((place, placeholder(inside)?)))
+}
+
+/// Finds the pairs of braces in an argument, from the last to the first. It skips `${port}`, which is meant for a shell.
+fn in_braces(argument: &OsStr) -> impl Iterator<Item = (Range<usize>, &[u8])> {
     let bytes = argument.as_bytes();
     let braces = bytes.iter().positions(|byte| b"{}".contains(byte));
     braces.rev().tuple_windows().filter_map(|(end, start)| {
         let inside = bytes[start..=end].strip_prefix(b"{")?.strip_suffix(b"}")?;
-        (!bytes[..start].ends_with(b"$")).then_some((start..end + 1, placeholder(inside)?))
+        (!bytes[..start].ends_with(b"$")).then_some((start..end + 1, inside))
     })
 }
 

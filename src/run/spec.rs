@@ -10,6 +10,7 @@ use portwarden_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use super::container::ContainerSource;
+use super::ranks;
 
 /// The log target of the lines that show the user the place in the queue, the grant, and a requested stop.
 pub const SUMMARY_TARGET: &str = "portwarden_run::summary";
@@ -29,19 +30,30 @@ pub struct GrantSpec {
     /// has no limit.
     pub wait: Option<Duration>,
     pub lease_ttl: Duration,
+    /// The number of ranks of a job with `--nodes`. The claim is then that of the first one.
+    #[serde(default)]
+    pub nodes: Option<u32>,
 }
 
 impl GrantSpec {
-    /// The request for a variant of the claim, without a waiting lease.
+    /// The request for a variant of the claim, with all ranks and without a waiting lease.
     pub fn request(&self, claim: v1::Claim) -> v1::AllocateRequest {
         let GrantSpec { priority, preemptible, time_ms, .. } = *self;
         v1::AllocateRequest {
-            claims: vec![claim],
+            claims: match self.nodes {
+                Some(count) => ranks::claims(&claim, count),
+                None => vec![claim],
+            },
             priority,
             preemptible,
             time_ms,
             ..Default::default()
         }
+    }
+
+    /// The names in the cluster of a job with this name, one for each rank.
+    pub fn names(&self, job: &str) -> Vec<String> {
+        (0..self.nodes.unwrap_or(1)).map(|rank| ranks::rank_name(job, rank)).collect()
     }
 
     /// How long to retry after transient errors.

@@ -9,8 +9,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_client::{StartAttempt, StartError};
-use portwarden_enforce::client::{Call, wait_for_rules};
+use portwarden_client::StartAttempt;
+use portwarden_enforce::client::Call;
 use portwarden_enforce::{Action, JobSettings};
 use portwarden_host::{Host, liveness_of};
 use portwarden_proto::v1;
@@ -93,35 +93,23 @@ impl<'a> Supervisor<'a> {
     pub async fn supervise(&mut self, tenure: &mut Tenure) -> Result<u8, RunError> {
         let (client, held) = (tenure.client.clone(), tenure.held.clone());
         self.variables.extend(torchrun_timeout(&client, &held, self.job.stop_grace).await);
-        // Without the list, a report still replaces one port.
-        let ports_in_use = async |with_closing| {
-            let listed = ports::all_in_use(&client, &held, with_closing).await;
-            listed
-                .inspect_err(|error| warn!(%error, "cannot list the ports in use"))
-                .unwrap_or_default()
-        };
-        let ended =
-            client.start_avoiding(held.clone(), self.job.retries, ports_in_use, async |held| {
-                tenure.held = held.clone();
-                let Conflict { port, why, is_tolerable } = match self.attempt(tenure).await? {
-                    Ok(code) => return Ok(StartAttempt::Started(code)),
-                    Err(conflict) => conflict,
-                };
-                info!(port, why, "port is in use; trying the next one");
-                self.replaced.push(port);
-                if is_tolerable {
-                    // If the port stays, so does the cluster's deadline for the confirmation.
-                    return Ok(StartAttempt::PrefersOther { port: port.into(), why });
-                }
+        let ports_in_use = |with_closing| ports::list_in_use(&client, &held, with_closing);
+        // The ports of a gang were settled before its start.
+        let retries = if tenure.gang.is_some() { 0 } else { self.job.retries };
+        let ended = client.start_avoiding(held.clone(), retries, ports_in_use, async |held| {
+            tenure.held = held.clone();
+            let conflict = match self.attempt(tenure).await? {
+                Ok(code) => return Ok(StartAttempt::Started(code)),
+                Err(conflict) => conflict,
+            };
+            self.replaced.push(conflict.port);
+            // A tolerable port may stay, and so does the cluster's deadline for the confirmation then.
+            if !conflict.is_tolerable {
                 tenure.restart_confirm_time();
-                Ok(StartAttempt::InUse { port: port.into(), why })
-            });
-        match ended.await {
-            Ok((_, code)) => Ok(code),
-            Err(StartError::Start(error)) => Err(error),
-            Err(StartError::Call(error)) => Err(error.into()),
-            Err(StartError::NoPortLeft(error)) => Err(RunError::NoPortLeft(error)),
-        }
+            }
+            Ok::<_, RunError>(conflict.into_attempt())
+        });
+        Ok(ended.await?.1)
     }
 
     /// Runs the program on the current ports. Returns its exit code, or a port that must be replaced.
@@ -129,14 +117,12 @@ impl<'a> Supervisor<'a> {
         let (client, held) = (tenure.client.clone(), tenure.held.clone());
         let lost = tenure.wait_until_lost();
         let has_container = self.job.contained.is_some();
+        let is_settled = tenure.gang.is_some();
         let prepare = async {
-            // The probe of the ports needs the right to bind them.
-            let enforced = wait_for_rules(&held).await?;
+            let (mut probed, enforced) =
+                ports::prepare_start(&client, self.job, &held, &self.replaced).await?;
+            probed.in_use.take_if(|conflict| is_settled && conflict.is_tolerable);
             let indexes = gpu_names::choose(&client, &held, has_container, enforced).await;
-            let mut probed = ports::prepare(&client, self.job, &held, &self.replaced).await?;
-            if enforced.is_some() && held.is_private() && probed.in_use.is_none() {
-                probed.in_use = ports::find_early_client(&held)?;
-            }
             Ok::<_, RunError>((probed, indexes, enforced.is_some()))
         };
         let (probed, indexes, is_enforced) = tokio::select! {
@@ -155,7 +141,8 @@ impl<'a> Supervisor<'a> {
             true => self.start_as_job(tenure, indexes).await?,
             false => self.start(tenure, indexes, None)?,
         };
-        let mut readiness = ReadinessCheck::new(self.host.clone(), self.job.ready, &held);
+        let mut readiness =
+            ReadinessCheck::new(self.host.clone(), self.job.ready, &tenure.awaited());
         let started = self.wait_until_ready(&mut child, &mut readiness, tenure).await;
         let was_ready = matches!(started, Ok(None));
         tenure.loopback_ports.clone_from(&readiness.loopback_ports);
@@ -166,6 +153,12 @@ impl<'a> Supervisor<'a> {
         };
         if let Some(status) = child.process.unexpected_death() {
             warn!("the program was killed: {status}");
+        }
+        if let Some(gang) =
+            tenure.gang.as_ref().filter(|_| !matches!(outcome, Ok(Outcome::Exited(0))))
+        {
+            // The programs of the other ranks may fail once this one has ended, and must not count as the first failure.
+            gang.report_failure(tenure.deadlines.grace()).await;
         }
         self.end_all(&mut child, tenure, was_ready).await;
         self.exit_code = child.process.exit_code();
@@ -257,8 +250,12 @@ impl<'a> Supervisor<'a> {
         }
         info!(program = program::display(command), "starting the program");
         let make = |cidfile: Option<&Path>| {
-            let mut program =
-                program::program(command, &tenure.held, cidfile, *all_gpus_visible, indexes);
+            let mut program = match &tenure.gang {
+                Some(gang) => gang.program(self.job, &tenure.held, cidfile, indexes),
+                None => {
+                    program::program(command, &tenure.held, cidfile, *all_gpus_visible, indexes)
+                }
+            };
             program.env.extend(self.variables.clone());
             Program { entry, ..program }
         };

@@ -27,9 +27,11 @@ use tracing::{debug, info, warn};
 
 use super::deadlines::Deadlines;
 use super::error::RunError;
+use super::gang::Membership;
 use super::monitor::{Monitor, stop_reason};
-use super::ports::probe_ports;
-use super::spec::OnLeaseLost;
+use super::ports::{self, probe_ports};
+use super::ranks::MASTER_PORT;
+use super::spec::{JobSpec, OnLeaseLost};
 
 /// Pause between two attempts to confirm the allocation.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -58,11 +60,22 @@ pub struct Grant {
     pub(super) held: v1::Allocation,
     /// Whether the worker has an agent.
     pub(super) has_agent: bool,
+    pub(super) gang: Option<Membership>,
 }
 
 impl Grant {
     pub fn allocation(&self) -> &v1::Allocation {
         &self.held
+    }
+
+    /// Replaces the ports that are in use. The other ranks of a gang get their numbers, so they cannot change later.
+    pub async fn settle_ports(&mut self, client: &Client, job: &JobSpec) -> Result<(), RunError> {
+        ports::settle(client, job, &mut self.held).await
+    }
+
+    /// Makes the program of this grant a rank of a gang.
+    pub fn join(self, gang: Membership) -> Grant {
+        Grant { gang: Some(gang), ..self }
     }
 
     /// Gives up a grant in which no program was started. A hold stays. If the release fails, the allocation lingers
@@ -91,13 +104,14 @@ pub struct Tenure {
     /// The loopback ports to record before each confirmation.
     pub loopback_ports: Vec<u32>,
     pub deadlines: Deadlines,
+    pub gang: Option<Membership>,
     /// [`Monitor`] signals that the cluster was restored from a backup, which may lack the confirmation.
     restored: Arc<Notify>,
 }
 
 impl Tenure {
     pub fn new(client: Client, grant: Grant, on_lease_lost: OnLeaseLost) -> Self {
-        let Grant { keeper, lease, requested_at, held, .. } = grant;
+        let Grant { keeper, lease, requested_at, held, gang, .. } = grant;
         let deadlines = Deadlines::default();
         deadlines.observe(&held);
         Tenure {
@@ -109,6 +123,7 @@ impl Tenure {
             held,
             loopback_ports: Vec::new(),
             deadlines,
+            gang,
             restored: Arc::default(),
         }
     }
@@ -281,7 +296,26 @@ impl Tenure {
     pub fn wait_until_lost(&self) -> impl Future<Output = RunError> + use<> {
         let (client, held) = (self.client.clone(), self.held.clone());
         let monitor = Monitor::new(client, held, self.restored.clone(), self.deadlines.clone());
-        monitor.run(self.lease.ttl() / 3)
+        let lost = monitor.run(self.lease.ttl() / 3);
+        let (gang, deadlines) = (self.gang.clone(), self.deadlines.clone());
+        async move {
+            let Some(gang) = gang else { return lost.await };
+            tokio::select! {
+                biased;
+                lost = lost => lost,
+                halt = gang.wait_for_halt() => {
+                    deadlines.share_grace(halt.grace);
+                    RunError::Requested(halt.why)
+                }
+            }
+        }
+    }
+
+    /// The allocation with the ports on which the program has to listen. It may open a rendezvous port late, or never.
+    pub fn awaited(&self) -> v1::Allocation {
+        let mut held = self.held.clone();
+        held.ports.retain(|port| self.gang.is_none() || port.name != MASTER_PORT);
+        held
     }
 
     /// Resolves when `percent` of the grace of a stop by the cluster has passed.
@@ -401,7 +435,7 @@ mod tests {
         held: v1::Allocation,
     ) -> Tenure {
         let requested_at = keeper.now();
-        let grant = Grant { keeper, lease, requested_at, held, has_agent: true };
+        let grant = Grant { keeper, lease, requested_at, held, has_agent: true, gang: None };
         Tenure::new(client.clone(), grant, OnLeaseLost::Keep)
     }
 

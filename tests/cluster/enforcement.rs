@@ -21,23 +21,36 @@ const EVERYTHING: &str = "gpu1 gpu2 gpu3 20001 20002 20003";
 struct Machine {
     namespaces: Spawned,
     driver: StandIn,
-    cgroup: TempDir,
+    cgroup: RootCgroup,
     /// No node of it is started. It has the directory for the output of processes.
     files: Cluster,
 }
 
 /// A command that runs its arguments in a cgroup.
-fn in_cgroup(dir: &Path) -> Command {
+pub fn in_cgroup(dir: &Path) -> Command {
     let mut command = Command::new("sh");
     command.args(["-ec", r#"echo $$ >"$0/cgroup.procs"; exec "$@""#]).arg(dir);
     command
 }
 
-impl Machine {
-    fn new(gpus: &str) -> Machine {
+/// The root cgroup of a machine. Dropping it kills its processes.
+pub struct RootCgroup(TempDir);
+
+impl RootCgroup {
+    pub fn new() -> RootCgroup {
         let mounts = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
         let mount = mounts.iter().find(|it| it.join("cgroup.controllers").exists());
-        let cgroup = TempDir::with_prefix_in("portwarden-test", mount.expect("cgroup v2")).unwrap();
+        RootCgroup(TempDir::with_prefix_in("portwarden-test", mount.expect("cgroup v2")).unwrap())
+    }
+
+    pub fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
+
+impl Machine {
+    fn new(gpus: &str) -> Machine {
+        let cgroup = RootCgroup::new();
         let (driver, files) = (StandIn::new(gpus), Cluster::prepare(1));
         let probe = driver.path().with_file_name("probe");
         fs::write(&probe, include_str!("enforcement/probe.py")).unwrap();
@@ -114,13 +127,10 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for RootCgroup {
     fn drop(&mut self) {
         let remove = "echo 1 >$0/cgroup.kill; until find $0 -type d -delete; do sleep 0.1; done";
-        let _ = Command::new("timeout")
-            .args(["60", "sh", "-c", remove])
-            .arg(self.cgroup.path())
-            .output();
+        let _ = Command::new("timeout").args(["60", "sh", "-c", remove]).arg(self.path()).output();
     }
 }
 

@@ -1,6 +1,8 @@
 //! Submitted jobs and `run --anywhere`, on machines with real accounts, sshd and a shared `/home`. Each machine also has a
 //! PID namespace and a boot id, so that it can reboot.
 
+mod gangs;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,14 +12,21 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use serde_json::Value;
 
+use crate::enforcement::{RootCgroup, in_cgroup};
 use crate::spawned::{Spawned, is_running};
 use crate::support::{BINARY, CliOutput, number_from_env, wait_for, wait_within};
 use crate::up::{Host, Namespace};
 
-/// The first process of a machine. The arguments are the program, the directory with the disks, and the machine's name.
+/// The first process of a machine. The arguments are the program, the directory with the disks, the machine's name,
+/// and `true` if it has a cgroup namespace.
 const BOOT: &str = r#"
 cd "$1"
 mkdir -p home $2/etc/systemd $2/var
+cp -a /etc/alternatives $2/etc
+if $3; then
+    mount -t tmpfs tmpfs /sys/fs/cgroup
+    mount -t cgroup2 cgroup2 /sys/fs/cgroup
+fi
 cat /proc/sys/kernel/random/uuid >$2/boot
 mount --bind $2/boot /proc/sys/kernel/random/boot_id
 mount -t tmpfs -o mode=755 tmpfs /run
@@ -56,8 +65,21 @@ struct Machine {
     up: Option<Spawned>,
     number: usize,
     disks: PathBuf,
+    /// A machine without a PID namespace has one.
+    cgroup: Option<RootCgroup>,
+    kind: Kind,
     _homes: Rc<SmallDisk>,
     host: Host,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// The machine has a PID namespace. So it can reboot, but its agent does not report the end of a process.
+    Rebootable,
+    /// The machine has a cgroup instead, and its agent sees all processes.
+    Watched,
+    /// Like `Watched`, with `--enforce`.
+    Enforced,
 }
 
 /// A mounted file system that a test can fill.
@@ -81,12 +103,26 @@ impl Drop for SmallDisk {
 impl Machine {
     /// Starts a cluster whose machines w1, w2 and so on have two GPUs each. The roles are those of the further machines.
     fn cluster<const N: usize>(roles: &[&str]) -> (Namespace, [Machine; N]) {
+        Machine::cluster_with(roles, Kind::Rebootable)
+    }
+
+    fn cluster_with<const N: usize>(roles: &[&str], kind: Kind) -> (Namespace, [Machine; N]) {
         let (switch, hosts) = Host::network(N);
         let disks = hosts[N - 1].files.dir().to_path_buf();
         let homes = Rc::new(SmallDisk::mount(disks.join("home")));
         let machine = |(number, host)| {
-            let init = Machine::boot(&host, &disks, number);
-            Machine { init, up: None, number, disks: disks.clone(), _homes: homes.clone(), host }
+            let cgroup = (kind != Kind::Rebootable).then(RootCgroup::new);
+            let init = Machine::boot(&host, &disks, number, cgroup.as_ref());
+            Machine {
+                init,
+                up: None,
+                number,
+                disks: disks.clone(),
+                cgroup,
+                kind,
+                _homes: homes.clone(),
+                host,
+            }
         };
         let mut machines: [_; N] = (1..).zip(hosts).map(machine).collect_array().expect("N hosts");
         machines[0].start_up("");
@@ -102,26 +138,31 @@ impl Machine {
         (switch, machines)
     }
 
-    fn boot(host: &Host, disks: &std::path::Path, number: usize) -> Spawned {
-        let mut command = Command::new("ip");
-        command.args([
-            "netns",
-            "exec",
-            &host.namespace.0,
-            "unshare",
-            "--pid",
-            "--kill-child",
-            "--mount-proc",
-        ]);
+    fn boot(
+        host: &Host,
+        disks: &std::path::Path,
+        number: usize,
+        cgroup: Option<&RootCgroup>,
+    ) -> Spawned {
+        let mut command = cgroup.map_or_else(|| Command::new("env"), |it| in_cgroup(it.path()));
+        command.args(["ip", "netns", "exec", &host.namespace.0, "unshare"]);
+        match cgroup {
+            Some(_) => command.arg("--cgroup"),
+            None => command.args(["--pid", "--kill-child", "--mount-proc"]),
+        };
         command.args(["sh", "-ec", BOOT, BINARY]).arg(disks).arg(format!("w{number}"));
+        command.arg(cgroup.is_some().to_string());
         let init = Spawned::start(&host.files, "the machine".into(), command);
         wait_for("the boot", || init.stdout().contains("ready").then_some(()));
         init
     }
 
     fn start_up(&mut self, flags: &str) {
-        let up = self
-            .spawn("root", &format!("up --worker w{0} --address 10.65.0.{0} {flags}", self.number));
+        let enforce = if self.kind == Kind::Enforced { "--enforce" } else { "" };
+        let up = self.spawn(
+            "root",
+            &format!("up --worker w{0} --address 10.65.0.{0} {enforce} {flags}", self.number),
+        );
         let is_up = || up.stdout().contains("To add another").then_some(());
         wait_within(Duration::from_secs(180), "`up`", is_up);
         self.up = Some(up);
@@ -134,18 +175,23 @@ impl Machine {
     }
 
     fn power_on(&mut self) {
-        self.init = Machine::boot(&self.host, &self.disks, self.number);
+        self.init = Machine::boot(&self.host, &self.disks, self.number, self.cgroup.as_ref());
         self.start_up("");
     }
 
     fn first_process(&self) -> u32 {
+        if self.cgroup.is_some() {
+            return self.init.pid();
+        }
         let children =
             std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.init.pid()));
         children.expect("the machine runs").trim().parse().expect("one pid")
     }
 
     fn command(&self, user: &str, line: &str) -> Command {
-        let mut command = Command::new("nsenter");
+        let mut command =
+            self.cgroup.as_ref().map_or_else(|| Command::new("env"), |it| in_cgroup(it.path()));
+        command.arg("nsenter").args(self.cgroup.as_ref().map(|_| "--cgroup"));
         command.env_clear().env("PATH", "/run/bin:/usr/sbin:/usr/bin:/sbin:/bin");
         command.env("HOME", format!("/home/{user}"));
         command.args(["--mount", "--net", "--pid", "--target", &self.first_process().to_string()]);
