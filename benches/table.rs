@@ -67,7 +67,7 @@ fn table_of(workers: u32, labels: usize) -> State {
                 uuid: String::new(),
                 model: "RTX4090".into(),
                 memory_bytes: 24 << 30,
-                vendor: String::new(),
+                ..GpuSpec::default()
             }],
             identity: None,
             ..WorkerSpec::default()

@@ -30,6 +30,12 @@ body:
       description: The output of `portwarden status -o json`
       render: json
   - type: textarea
+    id: doctor
+    attributes:
+      label: The machine, if GPUs are involved
+      description: The output of `portwarden doctor -o json` on the worker. It has no names, addresses or UUIDs, and lets us replay your driver in a test.
+      render: json
+  - type: textarea
     id: logs
     attributes:
       label: Logs

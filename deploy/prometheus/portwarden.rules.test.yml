@@ -227,6 +227,9 @@ tests:
       - {series: 'portwarden_reclaims_total{cause="gone"}', values: '0+1x200'}
       - {series: 'portwarden_allocations{phase="LINGERING"}', values: '4x200'}
       - {series: 'portwarden_drift{kind="open_but_unknown"}', values: '3x200'}
+      - {series: 'portwarden_quarantined_gpus{source="observed"}', values: '2x200'}
+      - {series: 'portwarden_quarantined_gpus{source="operator"}', values: '7x200'}
+      - {series: 'portwarden_missing_gpus', values: '1x200'}
       - {series: 'portwarden_workers{phase="LOST"}', values: '2x200'}
       - {series: 'portwarden_workers{phase="UNVERIFIED"}', values: '5x200'}
       - {series: 'portwarden_ports{state="quarantined",instance="a"}', values: '20x200'}
@@ -276,6 +279,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations: {summary: 5 restored workers grant nothing until they are verified}
+      - eval_time: 20m
+        alertname: PortwardenGpusWithheld
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: 3 GPUs cannot be granted
+              description: "`portwarden status` has the reason and the remedy."
       - eval_time: 20m
         alertname: PortwardenPortsQuarantined
         exp_alerts:

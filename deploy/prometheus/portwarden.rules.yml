@@ -234,6 +234,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} restored workers grant nothing until they are verified"
+      - alert: PortwardenGpusWithheld
+        expr: max by (cluster) (portwarden_quarantined_gpus{source="observed"}) + max by (cluster) (portwarden_missing_gpus) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} GPUs cannot be granted"
+          description: "`portwarden status` has the reason and the remedy."
       - alert: PortwardenPortsQuarantined
         expr: max by (cluster) (portwarden_ports{state="quarantined"}) / max by (cluster) (sum by (cluster, instance) (portwarden_ports)) > 0.1
         for: 10m

@@ -10,7 +10,7 @@ use std::time::Duration;
 use portwarden_client::Client;
 use portwarden_enforce::{Enforcer, Observation, Owner, Scope};
 use portwarden_host::{
-    Host, LocalPorts, SampleRequest, Seen, local_process, pid_namespace, start_ticks,
+    GpuUsers, Host, LocalPorts, SampleRequest, Seen, local_process, pid_namespace, start_ticks,
 };
 use portwarden_proto::v1;
 use portwarden_table::limits;
@@ -57,17 +57,18 @@ pub async fn run(enforcer: Arc<Enforcer>, client: Client, host: Arc<dyn Host>) -
     }
 }
 
-/// Fails unless the driver shows no compute process on the GPUs that only this allocation holds.
+/// Fails if a job whose cgroup is empty may still use one of its whole GPUs.
 fn check_driver(host: &dyn Host, held: &v1::Allocation) -> io::Result<()> {
     let seen = host.look(&SampleRequest::default())?;
-    let look = seen.gpus.unwrap_or_default();
+    let is_complete =
+        seen.gpu_error.is_none() && seen.gpus.as_ref().is_none_or(|look| look.pending.is_empty());
     for v1::Gpu { index, uuid, .. } in held.gpus.iter().filter(|gpu| gpu.exclusive) {
-        let why = match look.find(*index, uuid) {
-            Some(gpu) => match gpu.processes.keys().find(|pid| !gpu.graphics_only.contains(pid)) {
-                Some(pid) => format!("process {pid} still uses GPU {index}"),
+        let why = match seen.gpus.as_ref().and_then(|look| look.find(*index, uuid)) {
+            Some(gpu) => match GpuUsers::new(&seen, gpu, &[held]).use_by(held, true) {
+                Some(found) => format!("GPU {index} is not free: {found}"),
                 None => continue,
             },
-            None if seen.gpu_error.is_none() && look.pending.is_empty() => continue,
+            None if is_complete => continue,
             None => format!("the driver has not responded for GPU {index}"),
         };
         return Err(io::Error::other(why));

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use portwarden_host::gpus::GpuSeen;
 use portwarden_host::sockets::SocketState;
 use portwarden_host::{Host, SampleRequest, Seen};
 use portwarden_proto::v1;
@@ -80,14 +81,16 @@ fn find(
     for v1::GpuSpec { index, uuid, .. } in gpus {
         let Some(exclusive) = inquiry.gpus.get(index) else { continue };
         let gpu = seen.gpus.as_ref().and_then(|look| look.find(*index, uuid));
-        let Some(processes) = gpu.map(|gpu| &gpu.processes) else { continue };
+        let Some(gpu @ GpuSeen { processes, .. }) = gpu else { continue };
         own.extend(processes.keys().copied().filter(belongs));
         if processes.keys().any(belongs) {
             finding.gpus.push(*index);
         }
-        // Only the largest process on a whole GPU must belong to the instance. A smaller one, such as a desktop, is no
-        // conflict.
-        let largest = processes.iter().max_by_key(|(pid, bytes)| (**bytes, belongs(pid)));
+        // Only the largest process on a whole GPU must belong to the instance. A smaller one is no conflict, and neither
+        // is a desktop.
+        let rivals =
+            processes.iter().filter(|(pid, _)| belongs(pid) || !seen.is_resident(**pid, gpu));
+        let largest = rivals.max_by_key(|(pid, bytes)| (**bytes, belongs(pid)));
         if let Some((pid, _)) = largest.filter(|(pid, _)| *exclusive && !belongs(pid)) {
             finding.conflict = format!("process {pid} uses GPU {index}");
         }
@@ -106,7 +109,7 @@ fn find(
 #[cfg(test)]
 mod tests {
     use portwarden_host::Process;
-    use portwarden_host::gpus::{GpuSeen, Look};
+    use portwarden_host::gpus::Look;
     use portwarden_host::sockets::Socket;
 
     use super::*;

@@ -7,10 +7,12 @@
 //! | the driver shows | effect on the record |
 //! |---|---|
 //! | a GPU that the record does not have | it is added, at the driver's index if that is free |
+//! | such a GPU with a fault | none until it works, so that it is never granted; `status` names it |
 //! | another GPU at the index of an old one | it replaces the old one once no allocation holds that |
 //! | a GPU no longer, or the GPU does not respond | none; the leader quarantines the GPU |
 //! | a GPU that `CUDA_VISIBLE_DEVICES` excludes | it is removed; the leader quarantines it while it is held |
 //! | other slices of a partitioned GPU | new slices are added; missing ones are removed unless they are held |
+//! | a slice whose memory is now divided with a new one | both change once no allocation holds the old one |
 //!
 //! A GPU without a UUID was described by an operator. An agent does not change a record with such a GPU, unless it
 //! was started with `--gpus-of-driver`. With that flag, the record has exactly the GPUs that the driver shows, and
@@ -18,87 +20,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portwarden_host::gpus::{GpuSeen, Look, gpu_of_slice};
+use portwarden_host::gpus::{GpuSeen, Look};
 use portwarden_proto::v1;
 use portwarden_table::GpuLinks;
-use portwarden_table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX, REASON_MAX_BYTES};
+use portwarden_table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX};
 
-/// Maximum number of holders of one GPU whose memory a report lists. A node refuses more.
-const GPU_HOLDERS_MAX: usize = 64;
-
-/// Lists the GPUs of the record that respond, and those that cannot be used, for a report. A GPU whose state is
-/// unknown is in neither list. `holder(index, pid)` returns the name of the allocation on the GPU to which the process
-/// belongs.
-pub fn report<'a>(
-    record: &[v1::GpuSpec],
-    look: &Look,
-    holder: impl Fn(u32, u32) -> Option<&'a str>,
-) -> (Vec<v1::GpuInUse>, Vec<v1::GpuFault>) {
-    let (mut in_use, mut faults) = (Vec::new(), Vec::new());
-    for v1::GpuSpec { index, uuid, .. } in record {
-        if let Some(seen) = look.find(*index, uuid) {
-            in_use.push(gpu_in_use(*index, seen, |pid| holder(*index, pid)));
-            if look.hidden.contains(&seen.uuid) {
-                let reason = "it is not in CUDA_VISIBLE_DEVICES of the agent".into();
-                faults.push(v1::GpuFault { index: *index, reason });
-            }
-        } else if let Some(mut reason) = fault(look, *index, uuid) {
-            // A node refuses a report with a longer reason.
-            reason.truncate(reason.floor_char_boundary(REASON_MAX_BYTES));
-            faults.push(v1::GpuFault { index: *index, reason });
-        }
-    }
-    (in_use, faults)
-}
-
-fn gpu_in_use<'a>(
-    index: u32,
-    seen: &GpuSeen,
-    holder: impl Fn(u32) -> Option<&'a str>,
-) -> v1::GpuInUse {
-    let mut holders = BTreeMap::<_, u64>::new();
-    let mut strangers = Vec::new();
-    for (pid, bytes) in &seen.processes {
-        match holder(*pid) {
-            // The driver does not report the memory of this process.
-            Some(_) if *bytes == 0 => {}
-            Some(name) => *holders.entry(name).or_default() += bytes,
-            None => strangers.push((*bytes, *pid)),
-        }
-    }
-    let holders = holders.into_iter().take(GPU_HOLDERS_MAX).map(|(name, used_bytes)| {
-        v1::HolderUsage { name: name.into(), used_bytes, overused: false }
-    });
-    v1::GpuInUse {
-        index,
-        processes: u32::try_from(seen.processes.len()).unwrap_or(u32::MAX),
-        used_bytes: seen.used_bytes,
-        pid: strangers.into_iter().max().map_or(0, |(_, pid)| pid),
-        utilization_percent: seen.utilization_percent,
-        holders: holders.collect(),
-        ..Default::default()
-    }
-}
-
-/// Returns the reason for which an unresponsive GPU is unusable, if that is certain.
-fn fault(look: &Look, index: u32, uuid: &str) -> Option<String> {
-    let whole = gpu_of_slice(index).filter(|_| uuid.starts_with("MIG-"));
-    if let Some(why) = look.failed.get(&whole.unwrap_or(index)) {
-        return Some(format!("the driver reports: {why}"));
-    }
-    // A missing GPU proves no fault if it may be among the pending ones, or if an operator has described it without a
-    // UUID.
-    if uuid.is_empty() || !look.pending.is_empty() {
-        return None;
-    }
-    if look.gpus.iter().any(|seen| seen.slice_of.as_deref() == Some(uuid)) {
-        return Some("it is divided into MIG slices".into());
-    }
-    Some(match look.gpus.iter().find(|seen| seen.index == index) {
-        Some(other) => format!("the driver shows {} in its place", other.uuid),
-        None => "the driver does not show it".into(),
-    })
-}
+/// The record has the memory of residents in steps of this size, so that a desktop causes few log entries.
+const RESIDENT_STEP_BYTES: u64 = 256 << 20;
 
 /// Returns the GPUs that the record should have, or `None` if it needs no change. GPUs whose index is in `held` are
 /// allocated and stay as they are. With `exact`, GPUs that the driver does not show are removed.
@@ -120,15 +48,26 @@ pub fn follow(
         let kept = match seen(gpu) {
             _ if held.contains(&gpu.index) => gpu.clone(),
             _ if look.hidden.contains(&gpu.uuid) => continue,
-            Some(seen) if exact || gpu.memory_bytes == 0 => spec(gpu.index, seen),
+            Some(seen) if exact || is_slice || gpu.memory_bytes == 0 => {
+                v1::GpuSpec { resident_bytes: gpu.resident_bytes, ..spec(gpu.index, seen) }
+            }
             None if is_divided || (has_all_answered && (exact || is_slice)) => continue,
             _ => gpu.clone(),
         };
         gpus.insert(gpu.index, kept);
     }
     let is_new = |seen: &&GpuSeen| record.iter().all(|gpu| gpu.uuid != seen.uuid);
+    let if_too_large =
+        |gpu| seen(gpu).filter(|seen| seen.memory_bytes < gpu.memory_bytes)?.slice_of.as_ref();
+    let overlapping: BTreeSet<_> =
+        record.iter().filter(|gpu| held.contains(&gpu.index)).filter_map(if_too_large).collect();
+    let is_usable = |new: &&GpuSeen| {
+        new.fault.is_none()
+            && !look.hidden.contains(&new.uuid)
+            && new.slice_of.as_ref().is_none_or(|whole| !overlapping.contains(whole))
+    };
     let mut displaced = Vec::new();
-    for new in look.gpus.iter().filter(is_new).filter(|new| !look.hidden.contains(&new.uuid)) {
+    for new in look.gpus.iter().filter(is_new).filter(is_usable) {
         match gpus.get(&new.index) {
             _ if new.index > GPU_INDEX_MAX => displaced.push(new),
             // The driver has renumbered the GPUs, and the one with this index still exists.
@@ -147,6 +86,31 @@ pub fn follow(
     }
     let changed = gpus.len() != record.len() || gpus.values().any(|gpu| !record.contains(gpu));
     changed.then(|| gpus.into_values().take(GPUS_PER_WORKER_MAX).collect())
+}
+
+/// Updates the memory of the residents in a record from a report.
+pub fn follow_residents(
+    record: &mut [v1::GpuSpec],
+    reported: &[v1::GpuInUse],
+    held: &BTreeSet<u32>,
+) {
+    for gpu in record {
+        let Some(seen) = reported.iter().find(|seen| seen.index == gpu.index) else { continue };
+        // Without a list of processes, the memory of the holders cannot be told from that of residents.
+        if !(seen.hides_processes && held.contains(&gpu.index)) {
+            gpu.resident_bytes = recorded_resident_bytes(gpu.resident_bytes, seen.resident_bytes);
+        }
+    }
+}
+
+/// The record rises at once, but falls only if it is two steps too high. Less than half a step counts as nothing, because a
+/// display server has a few MiB on every GPU.
+fn recorded_resident_bytes(recorded: u64, measured: u64) -> u64 {
+    if measured < RESIDENT_STEP_BYTES / 2 {
+        return 0;
+    }
+    let is_close = (measured..measured + 2 * RESIDENT_STEP_BYTES).contains(&recorded);
+    if is_close { recorded } else { measured.next_multiple_of(RESIDENT_STEP_BYTES) }
 }
 
 /// The links that the driver shows between the GPUs of the record, in the form in which a node returns them. `None` if
@@ -169,6 +133,8 @@ fn spec(index: u32, seen: &GpuSeen) -> v1::GpuSpec {
         model: seen.model.clone(),
         memory_bytes: seen.memory_bytes,
         vendor: seen.vendor.into(),
+        unified_memory: seen.has_unified_memory,
+        resident_bytes: 0,
     }
 }
 
@@ -243,8 +209,6 @@ mod tests {
         assert_eq!(followed(&[], &[], &look, false), named(&[(1, "B")]));
         assert_eq!(followed(&two, &[], &look, false), named(&[(1, "B")]));
         assert_eq!(followed(&two, &[0], &look, false), None);
-        let (in_use, faults) = report(&record(&two), &look, |_, _| None);
-        assert_eq!((in_use.len(), Vec::from_iter(faults.iter().map(|f| f.index))), (2, vec![0]));
     }
 
     #[test]
@@ -260,42 +224,34 @@ mod tests {
     }
 
     #[test]
-    fn report_lists_a_limited_number_of_holders() {
-        let names: Vec<_> = (0..=GPU_HOLDERS_MAX).map(|number| number.to_string()).collect();
-        let processes = (0..).zip(&names).map(|(pid, _)| (pid, 1)).collect();
-        let seen = GpuSeen { processes, ..GpuSeen::default() };
-        let gpu = gpu_in_use(0, &seen, |pid| Some(names[pid as usize].as_str()));
-        assert_eq!(gpu.holders.len(), GPU_HOLDERS_MAX);
+    fn second_compute_instance_waits_for_the_memory_of_the_first() {
+        let half = |index, uuid| GpuSeen {
+            slice_of: Some("A".into()),
+            memory_bytes: 4,
+            ..seen(index, uuid)
+        };
+        let look = Look { gpus: vec![half(16, "MIG-1"), half(17, "MIG-2")], ..Look::default() };
+        let record = record(&[(16, "MIG-1")]);
+        assert_eq!(follow(&record, &[16].into(), &look, false), None);
+        let divided = follow(&record, &[].into(), &look, false).unwrap();
+        assert_eq!(Vec::from_iter(divided.iter().map(|gpu| gpu.memory_bytes)), [4, 4]);
     }
 
     #[test]
-    fn report_lists_usable_and_failed_gpus() {
-        let mut look = look(&[(0, "B"), (1, "A")]);
-        look.gpus[0].processes = [(70, 5), (71, 9), (72, 7), (73, 2), (74, 0)].into();
-        look.gpus[0].used_bytes = 21;
-        let record = record(&[(0, "A"), (1, "B"), (2, ""), (3, "D")]);
-        let holder = |index, pid| match (index, pid) {
-            (1, 71 | 73) => Some("a"),
-            (1, 74) => Some("without-memory"),
-            _ => None,
-        };
-        let reported = |look: &Look| report(&record, look, holder);
-        let holders = vec![v1::HolderUsage { name: "a".into(), used_bytes: 11, overused: false }];
-        let idle = v1::GpuInUse::default();
-        let busy = v1::GpuInUse {
-            index: 1,
-            processes: 5,
-            used_bytes: 21,
-            pid: 72,
-            holders,
-            ..idle.clone()
-        };
-        let (in_use, faults) = reported(&look);
-        assert_eq!(in_use, [idle, busy]);
-        let fault = |index, reason: &str| v1::GpuFault { index, reason: reason.into() };
-        assert_eq!(faults, [fault(3, "the driver does not show it")]);
-        look.failed.insert(2, "it is lost".into());
-        look.pending.insert(5);
-        assert_eq!(reported(&look).1, [fault(2, "the driver reports: it is lost")]);
+    fn gpu_with_a_fault_is_not_added() {
+        let mut look = look(&[(0, "A"), (1, "B")]);
+        look.gpus[0].fault = Some("it needs a reset".into());
+        assert_eq!(followed(&[], &[], &look, false), named(&[(1, "B")]));
+    }
+
+    #[test]
+    fn memory_of_a_desktop_changes_the_record_rarely() {
+        let mut recorded = 0;
+        for (measured_mib, expected_mib) in
+            [(22, 0), (1128, 1280), (900, 1280), (1300, 1536), (600, 768), (4, 0)]
+        {
+            recorded = recorded_resident_bytes(recorded, measured_mib << 20);
+            assert_eq!(recorded >> 20, expected_mib, "at {measured_mib} MiB");
+        }
     }
 }

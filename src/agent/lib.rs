@@ -11,6 +11,9 @@
 //! With `--enforce`, it also lets the kernel enforce the grants ([`enforcement`]), and ends the programs in
 //! [`overdue_holds`].
 //!
+//! While its worker is cordoned and no allocation has a GPU, the agent keeps NVIDIA's driver closed, so that an operator can
+//! reset the GPUs. They are quarantined meanwhile, and so are checked again before their next grant.
+//!
 //! The agent makes no decisions. The leader collects the reports and decides which ports to free or to quarantine.
 //! The agent keeps these rules, so that the leader can rely on a report:
 //!
@@ -32,10 +35,12 @@ mod enforcement;
 mod error;
 mod findings;
 mod gpu_record;
+mod gpu_report;
 mod idle;
 mod overdue_holds;
 mod register;
 mod sample;
+mod slow_gpus;
 #[cfg(test)]
 mod testing;
 mod worker_view;
@@ -63,6 +68,7 @@ use self::idle::IdlePeriods;
 use self::overdue_holds::OverdueHolds;
 pub use self::register::WorkerOptions;
 use self::sample::{Plan, SeenOpen};
+use self::slow_gpus::SlowGpus;
 use self::worker_view::WorkerView;
 
 /// Delay between two attempts to register the worker.
@@ -102,6 +108,7 @@ pub struct Agent {
     /// The differences in the last report.
     drift: Vec<v1::Drift>,
     seen_open: Arc<Mutex<SeenOpen>>,
+    slow_gpus: Arc<Mutex<SlowGpus>>,
     idle_periods: IdlePeriods,
     /// The inquiries in the last response, for the next report.
     inquiries: Vec<v1::Inquiry>,
@@ -148,6 +155,7 @@ impl Agent {
             sample_number: 0,
             drift: Vec::new(),
             seen_open: Arc::default(),
+            slow_gpus: Arc::default(),
             idle_periods: IdlePeriods::default(),
             inquiries: Vec::new(),
             restored_at: None,
@@ -241,6 +249,9 @@ impl Agent {
         let Ok(Ok(seen)) = spawn_blocking(move || host.look(&Default::default())).await else {
             return;
         };
+        for (index, why) in seen.gpus.iter().flat_map(|look| &look.unsupported) {
+            warn!("GPU {index} is not offered: {why}");
+        }
         let found =
             seen.gpus.and_then(|look| gpu_record::follow(&[], &BTreeSet::new(), &look, true));
         self.options.spec.gpus = found.unwrap_or_default();
@@ -369,6 +380,7 @@ impl Agent {
         });
         drift::log_changes(&self.drift, &report.drift);
         self.drift.clone_from(&report.drift);
+        let gpus_in_use = report.gpus.clone();
         let timeout = REPORT_TIMEOUT_MAX.min(self.interval.max(Duration::from_secs(2)));
         let client = self.client.with_timeout(timeout);
         match client.worker_report(report).await {
@@ -392,7 +404,7 @@ impl Agent {
                 // The next sample continues after a timeout.
                 let _ = tokio::time::timeout(loopback::RECORD_TIMEOUT, record_all).await;
                 if let Some(look) = &seen.gpus {
-                    self.follow_gpus(&client, view, look).await;
+                    self.follow_gpus(&client, view, look, &gpus_in_use).await;
                     self.follow_links(&client, view, look).await;
                 }
                 Ok(())
@@ -412,11 +424,19 @@ impl Agent {
         let boot_id = self.identity.boot_id.clone();
         let known = view.clone();
         let seen_open = self.seen_open.clone();
+        let slow_gpus = self.slow_gpus.clone();
+        let follows_driver = !self.lists_gpus();
         // The cost of the report grows with the allocations, so it is built outside the async runtime, too.
         let sampled = spawn_blocking(move || {
-            let plan = Plan::of(&known, &boot_id);
+            let mut plan = Plan::of(&known, &boot_id);
+            (plan.ended_jobs, plan.follows_driver) = (ended_jobs, follows_driver);
             let kernel = host.local_ports()?;
-            let seen = host.look(&plan.wanted)?;
+            host.keep_gpu_driver_closed(known.is_ready_for_maintenance());
+            let mut seen = host.look(&plan.wanted)?;
+            let ended = plan.ended_tokens(&known, &seen);
+            if let Some(look) = &mut seen.gpus {
+                guard(&slow_gpus).accept_answers(look, &known, &ended);
+            }
             let report = sample::report(&kernel, &known, &plan, &seen, &mut guard(&seen_open));
             Ok((kernel, seen, report))
         });
@@ -427,13 +447,8 @@ impl Agent {
         self.warn_of_exposed_ranges(view, &kernel);
         self.idle_periods.count(&mut report.gpus, view, Instant::now());
         if let Some((enforcer, spec)) = self.enforcer.as_ref().zip(view.spec()) {
-            let observed = enforcement::observation(
-                spec,
-                !self.lists_gpus(),
-                &self.node_ports,
-                &kernel,
-                &seen,
-            );
+            let observed =
+                enforcement::observation(spec, follows_driver, &self.node_ports, &kernel, &seen);
             let problems = enforcer.observe(observed).await;
             report.enforcement_problems = problems.map_err(AgentError::Enforcement)?;
             if enforcer.controls_gpus() {
@@ -445,7 +460,6 @@ impl Agent {
                     |error| vec![format!("cannot end the programs in ended holds: {error}")];
                 report.enforcement_problems.extend(reviewed.unwrap_or_else(failed));
             }
-            report.emptied = sample::emptied(ended_jobs, &report.handles);
         }
         Ok((report, Some(seen)))
     }
@@ -514,13 +528,22 @@ impl Agent {
 
     /// Updates the GPUs in the worker's record to those that the driver shows, unless the agent's flags list the
     /// GPUs.
-    async fn follow_gpus(&mut self, client: &Client, view: &WorkerView, look: &Look) {
+    async fn follow_gpus(
+        &mut self,
+        client: &Client,
+        view: &WorkerView,
+        look: &Look,
+        in_use: &[v1::GpuInUse],
+    ) {
         let Some(record) = view.spec().filter(|_| !self.lists_gpus()) else { return };
-        // The record's own count of GPU holders is only as recent as the record's last change.
-        let held = view.allocations.values().flat_map(|held| &held.gpus).map(|gpu| gpu.index);
-        let held = held.collect();
+        let held = view.held_gpus();
         let exact = self.options.gpus_of_driver;
-        let Some(gpus) = gpu_record::follow(&record.gpus, &held, look, exact) else { return };
+        let followed = gpu_record::follow(&record.gpus, &held, look, exact);
+        let mut gpus = followed.unwrap_or_else(|| record.gpus.clone());
+        gpu_record::follow_residents(&mut gpus, in_use, &held);
+        if gpus == record.gpus {
+            return;
+        }
         let shown = gpus.iter().map(|gpu| format!("{}={}", gpu.index, gpu.uuid));
         let shown = shown.collect::<Vec<_>>().join(", ");
         let spec = v1::WorkerSpec { gpus, ..v1::WorkerSpec::default() };

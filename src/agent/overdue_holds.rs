@@ -13,7 +13,7 @@ use itertools::Itertools as _;
 use portwarden_client::Client;
 use portwarden_enforce::Enforcer;
 use portwarden_host::gpus::GpuSeen;
-use portwarden_host::{Host, PinnedProcess, SampleRequest, Seen};
+use portwarden_host::{GpuUsers, Host, MPS_SERVER, PinnedProcess, SampleRequest, Seen};
 use portwarden_proto::v1;
 use portwarden_runtime::spawn_blocking;
 use portwarden_table::limits::GRACE_DEFAULT_MS;
@@ -21,7 +21,6 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::sample::MPS_SERVER;
 use crate::worker_view::WorkerView;
 
 /// Time from the first SIGTERM for a hold until SIGKILL.
@@ -98,9 +97,7 @@ impl OverdueHolds {
             let signal = self.next_signal(&hold.held);
             for (index, gpu, pid) in processes_on(&hold.held, &seen) {
                 let Some(process) = processes.iter().find(|it| it.pid == pid) else { continue };
-                let rivals = holders.iter().filter(|it| {
-                    !it.is_overdue && it.held.gpus.iter().any(|gpu| gpu.index == index)
-                });
+                let rivals = holders.iter().filter(|it| !it.is_overdue && it.held.has_gpu(index));
                 let rivals: Vec<_> = rivals.map(|rival| rival.account).collect();
                 // The programs of other accounts on a shared GPU are no problem.
                 if process.user.is_some()
@@ -189,13 +186,17 @@ fn key(held: &v1::Allocation) -> (u64, String) {
     (held.first_token, held.name.clone())
 }
 
-/// The processes on the GPUs of an allocation, each once, and with the index and the sample of a GPU.
+/// The processes on the GPUs of an allocation, without the residents. Each appears once, with the index and the sample of
+/// a GPU.
 fn processes_on<'a>(held: &v1::Allocation, seen: &'a Seen) -> Vec<(u32, &'a GpuSeen, u32)> {
     let gpus = held
         .gpus
         .iter()
         .filter_map(|gpu| Some((gpu.index, seen.gpus.as_ref()?.find(gpu.index, &gpu.uuid)?)));
-    let all = gpus.flat_map(|(index, gpu)| gpu.processes.keys().map(move |pid| (index, gpu, *pid)));
+    let all = gpus.flat_map(|(index, gpu)| {
+        let pids = GpuUsers::new(seen, gpu, &[held]).non_residents();
+        pids.into_iter().map(move |pid| (index, gpu, pid))
+    });
     all.unique_by(|(.., pid)| *pid).collect()
 }
 

@@ -8,20 +8,18 @@
 //! Missing information is safe: the leader frees nothing because a report omits something. Therefore a report that is
 //! too large is truncated ([`trimmed`]).
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::RangeInclusive;
 
-use itertools::Itertools as _;
-use portwarden_host::gpus::GpuSeen;
+use portwarden_host::gpus::DriverError;
 use portwarden_host::loopback::Listeners;
 use portwarden_host::sockets::SocketState;
-use portwarden_host::{GpuProgram, LocalPorts, SampleRequest, Seen, is_instance};
+use portwarden_host::{LocalPorts, SampleRequest, Seen, is_instance};
 use portwarden_proto::v1;
 use prost::Message as _;
 
-use super::gpu_record;
+use super::gpu_report::GpuReport;
 use super::worker_view::WorkerView;
 
 /// Maximum number of drift entries in one report. More of them have a single cause, such as a wrong range.
@@ -30,13 +28,6 @@ const DRIFT_MAX: usize = 1024;
 /// (docs/limits.md).
 const HANDLES_MAX: usize = 16_384;
 const REPORT_MAX_BYTES: usize = 1_000_000;
-/// Maximum number of foreign processes of one GPU in a report. A node refuses more.
-const FOREIGN_PROCESSES_MAX: usize = 8;
-/// Smaller processes that only render are not reported. A display server has a few MiB on every GPU.
-const GRAPHICS_PROCESS_MIN_BYTES: u64 = 128 << 20;
-/// The name of NVIDIA's MPS server, as the kernel shortens it. It computes on behalf of other processes, which the
-/// driver lists too.
-pub const MPS_SERVER: &str = "nvidia-cuda-mps";
 
 /// The way out if the agent cannot read the host.
 const RESTART_ADVICE: &str = "check the limits and privileges of the agent, and restart it";
@@ -45,6 +36,10 @@ const RESTART_ADVICE: &str = "check the limits and privileges of the agent, and 
 pub struct Plan {
     pub wanted: SampleRequest,
     names: Vec<String>,
+    /// The tokens of the jobs that an enforcer had found ended before the sample, each with whether it has a container.
+    pub ended_jobs: Vec<(u64, bool)>,
+    /// The agent updates the GPUs of the worker to match the driver.
+    pub follows_driver: bool,
 }
 
 impl Plan {
@@ -58,7 +53,15 @@ impl Plan {
             Some((a.name.clone(), liveness.handle.filter(|_| liveness.boot_id == boot_id)?))
         };
         let (names, handles) = view.in_fair_order().filter_map(handle).take(HANDLES_MAX).unzip();
-        Plan { wanted: SampleRequest { ports: managed_ranges(view), handles }, names }
+        let wanted = SampleRequest { ports: managed_ranges(view), handles };
+        Plan { wanted, names, ended_jobs: Vec::new(), follows_driver: false }
+    }
+
+    /// The allocations of which the sample shows that their handles or their jobs have ended.
+    pub fn ended_tokens(&self, view: &WorkerView, seen: &Seen) -> BTreeSet<u64> {
+        let gone = self.names.iter().zip(&seen.alive).filter(|(_, alive)| **alive == Some(false));
+        let gone = gone.filter_map(|(name, _)| Some(view.allocations.get(name)?.token));
+        gone.chain(self.ended_jobs.iter().map(|(token, _)| *token)).collect()
     }
 }
 
@@ -157,14 +160,21 @@ pub fn report(
         listening: !port.listeners.is_empty(),
         pid: port.pids.first().copied().unwrap_or(0),
     };
-    let (gpus, gpu_faults) = gpus(view, seen);
+    let handles = Vec::from_iter(handles);
+    let emptied = emptied(&plan.ended_jobs, &handles);
+    let gone = handles.iter().filter(|handle| !handle.alive).map(|handle| handle.token);
+    let ended = gone.chain(emptied.iter().copied()).collect();
+    let gpus = GpuReport::of(view, seen, &ended, plan.follows_driver);
     v1::ReportRequest {
         revision: view.revision,
         ports: ports.iter().map(port).collect(),
-        handles: handles.collect(),
-        gpus,
+        handles,
+        emptied,
+        gpus: gpus.in_use,
         drift: drift(view, &ports, seen),
-        gpu_faults,
+        gpu_faults: gpus.faults,
+        gpu_problems: gpus.problems,
+        missing_gpus: gpus.missing,
         gpus_pending: seen.gpu_error.is_some()
             || seen.gpus.as_ref().is_some_and(|look| !look.pending.is_empty()),
         closed: seen_open.newly_closed(view, &ports),
@@ -175,8 +185,8 @@ pub fn report(
 
 /// Describes the first thing that the sample could not determine, and the way out.
 fn unknown(plan: &Plan, seen: &Seen) -> Option<String> {
-    if let Some(why) = &seen.gpu_error {
-        return Some(format!("{why}; repair the driver until `nvidia-smi` or `rocminfo` works"));
+    if let Some(why) = seen.gpu_error.as_ref().filter(|error| **error != DriverError::Closed) {
+        return Some(format!("cannot read the GPUs: {why}"));
     }
     if let Some(why) = &seen.processes.unread {
         return Some(format!("cannot read all processes: {why}; {RESTART_ADVICE}"));
@@ -206,16 +216,16 @@ fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<
 }
 
 /// The tokens of the ended jobs of an enforcer, except for those whose containers may still run.
-pub fn emptied(ended_jobs: Vec<(u64, bool)>, handles: &[v1::HandleState]) -> Vec<u64> {
+fn emptied(ended_jobs: &[(u64, bool)], handles: &[v1::HandleState]) -> Vec<u64> {
     let gone: BTreeSet<_> = handles.iter().filter(|it| !it.alive).map(|it| it.token).collect();
     let if_empty = |(token, has_container): (u64, bool)| {
         (!has_container || gone.contains(&token)).then_some(token)
     };
-    ended_jobs.into_iter().filter_map(if_empty).take(HANDLES_MAX).collect()
+    ended_jobs.iter().copied().filter_map(if_empty).take(HANDLES_MAX).collect()
 }
 
 /// Truncates a report that is too large. It first removes the details, which are for people, and then halves the lists
-/// of handles and closed ports until the report fits. The leader frees nothing because of a missing entry.
+/// of handles, closed ports and vacated GPUs until the report fits. The leader frees nothing because of a missing entry.
 pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
     if report.encoded_len() > REPORT_MAX_BYTES {
         report.drift.clear();
@@ -226,67 +236,18 @@ pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
             port.pid = 0;
         }
     }
-    while report.encoded_len() > REPORT_MAX_BYTES
-        && !(report.handles.is_empty() && report.closed.is_empty())
-    {
+    let can_shrink = |report: &v1::ReportRequest| {
+        let vacated: usize = report.gpus.iter().map(|gpu| gpu.vacated.len()).sum();
+        report.handles.len() + report.closed.len() + vacated > 0
+    };
+    while report.encoded_len() > REPORT_MAX_BYTES && can_shrink(&report) {
+        for gpu in &mut report.gpus {
+            gpu.vacated.truncate(gpu.vacated.len() / 2);
+        }
         report.handles.truncate(report.handles.len() / 2);
         report.closed.truncate(report.closed.len() / 2);
     }
     report
-}
-
-/// Lists the worker's GPUs that respond, with their use, and those that cannot be used. Both lists are empty if the
-/// driver was not queried.
-fn gpus(view: &WorkerView, seen: &Seen) -> (Vec<v1::GpuInUse>, Vec<v1::GpuFault>) {
-    let (Some(spec), Some(look)) = (view.spec(), &seen.gpus) else { return Default::default() };
-    let holder = |index, pid| {
-        let owns = |held: &&v1::Allocation| {
-            held.handle().is_some_and(|handle| seen.processes.belongs(pid, handle))
-        };
-        view.holders_of(index).find(owns).map(|held| held.name.as_str())
-    };
-    let (mut in_use, faults) = gpu_record::report(&spec.gpus, look, holder);
-    for v1::GpuSpec { index, uuid, .. } in &spec.gpus {
-        let reported = in_use.iter_mut().find(|gpu| gpu.index == *index);
-        if let Some((reported, gpu)) = reported.zip(look.find(*index, uuid)) {
-            reported.foreign =
-                foreign_processes(gpu, &Vec::from_iter(view.holders_of(*index)), seen);
-        }
-    }
-    (in_use, faults)
-}
-
-/// Lists the largest processes on a GPU that certainly belong to none of its holders.
-fn foreign_processes(
-    gpu: &GpuSeen,
-    holders: &[&v1::Allocation],
-    seen: &Seen,
-) -> Vec<v1::ForeignProcess> {
-    let foreign = |(&pid, &used_bytes): (&u32, &u64)| {
-        let GpuProgram { user, name, instance } =
-            seen.gpu_programs.get(&pid).cloned().unwrap_or_default();
-        let is_visible = seen.processes.lives(pid)
-            && seen.processes.unread.is_none()
-            && seen.gpu_programs.contains_key(&pid);
-        // A daemon of the holder has left its process tree, but still has its environment.
-        let is_foreign_to = |held: &&v1::Allocation| {
-            held.handle().is_some_and(|handle| is_visible && !seen.processes.belongs(pid, handle))
-                && !instance.as_ref().is_some_and(|instance| is_instance(instance, held))
-        };
-        let graphics_only = gpu.graphics_only.contains(&pid);
-        let is_small = (1..GRAPHICS_PROCESS_MIN_BYTES).contains(&used_bytes); // 0 is unknown
-        let is_harmless = (graphics_only && is_small) || name == MPS_SERVER;
-        (!is_harmless && holders.iter().all(is_foreign_to)).then_some(v1::ForeignProcess {
-            pid,
-            used_bytes,
-            user,
-            program: name,
-            graphics_only,
-        })
-    };
-    let largest =
-        gpu.processes.iter().filter_map(foreign).sorted_by_key(|it| Reverse(it.used_bytes));
-    largest.take(FOREIGN_PROCESSES_MAX).collect()
 }
 
 /// Lists the differences between the table and the host, for operators:
@@ -380,7 +341,7 @@ mod tests {
     use std::sync::Arc;
 
     use portwarden_host::Process;
-    use portwarden_host::gpus::Look;
+    use portwarden_host::gpus::{GpuSeen, Look};
     use portwarden_host::sockets::Socket;
     use portwarden_proto::v1::liveness::Handle;
 
@@ -542,7 +503,7 @@ mod tests {
     #[test]
     fn end_of_an_instance_is_unknown_while_its_whole_gpu_cannot_be_read() {
         let ended = Seen { alive: vec![Some(false)], ..Seen::default() };
-        let failed = Seen { gpu_error: Some("no response".into()), ..ended.clone() };
+        let failed = Seen { gpu_error: Some(DriverError::Pending), ..ended.clone() };
         let look = Look { pending: [0].into(), ..Look::default() };
         let pending = Seen { gpus: Some(look), ..ended.clone() };
         for (seen, exclusive, reported) in
@@ -553,43 +514,6 @@ mod tests {
             let view = view([(name, v1::Allocation { gpus, ..held })]);
             assert_eq!(report_of(&view, seen).handles.len(), reported, "{seen:?} {exclusive}");
         }
-    }
-
-    #[test]
-    fn process_on_a_gpu_is_foreign_only_if_it_cannot_belong_to_a_holder() {
-        // Process 51 is a child of 50, 90 is a stranger, 91 is not visible, and 92 is a display server.
-        // Process 93 is a small daemon of the holder, and 94 is the MPS server.
-        let small = [92, 93, 94].map(|pid| (pid, 4 << 20));
-        let processes = [(51, 1 << 30), (90, 3 << 30), (91, 0)].into_iter().chain(small).collect();
-        let gpu = GpuSeen { processes, graphics_only: [92].into(), ..GpuSeen::default() };
-        let program = |name: &str, instance| GpuProgram {
-            user: "unix:bob".into(),
-            name: name.into(),
-            instance,
-        };
-        let seen = Seen {
-            processes: [process(50, 1), process(51, 50), process(90, 1), process(93, 1)]
-                .into_iter()
-                .collect(),
-            gpu_programs: [
-                (90, program("python", None)),
-                (93, program("raylet", Some(("a".into(), 7)))),
-                (94, program(MPS_SERVER, None)),
-            ]
-            .into(),
-            ..Seen::default()
-        };
-        let [started, starting] = [50, 0].map(|pid| held("a", v1::Phase::Bound, &[], pid).1);
-        for (holders, expected) in
-            [(&[][..], &[90, 51, 93, 91][..]), (&[&started], &[90]), (&[&started, &starting], &[])]
-        {
-            let found = foreign_processes(&gpu, holders, &seen);
-            assert_eq!(Vec::from_iter(found.iter().map(|process| process.pid)), expected);
-        }
-        let largest = foreign_processes(&gpu, &[], &seen).remove(0);
-        assert_eq!((&*largest.user, &*largest.program), ("unix:bob", "python"));
-        let crowded = GpuSeen { processes: (0..99).map(|pid| (pid, 0)).collect(), ..gpu };
-        assert_eq!(foreign_processes(&crowded, &[], &seen).len(), FOREIGN_PROCESSES_MAX);
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! An event changes one entry in place. Each sample takes a [`WorkerView::snapshot`], which shares the allocations. The
 //! copy omits the labels that the agent does not use, because they are most of the size that a user can choose.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,19 @@ impl WorkerView {
 
     /// The allocations that hold a share of the GPU with this index.
     pub fn holders_of(&self, index: u32) -> impl Iterator<Item = &v1::Allocation> {
-        self.held().filter(move |held| held.gpus.iter().any(|gpu| gpu.index == index))
+        self.held().filter(move |held| held.has_gpu(index))
+    }
+
+    /// The indexes of the GPUs that have a holder. The record's own count is only as recent as its last change.
+    pub fn held_gpus(&self) -> BTreeSet<u32> {
+        self.held().flat_map(|held| &held.gpus).map(|gpu| gpu.index).collect()
+    }
+
+    /// Whether an operator has taken the worker out of service, and no allocation has one of its GPUs.
+    pub fn is_ready_for_maintenance(&self) -> bool {
+        use v1::WorkerPhase::{Cordoned, Draining};
+        let phase = self.worker.as_ref().map(v1::Worker::phase);
+        matches!(phase, Some(Cordoned | Draining)) && self.held_gpus().is_empty()
     }
 
     pub fn held(&self) -> impl Iterator<Item = &v1::Allocation> {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_agent::{Agent, WorkerOptions};
+use portwarden_host::Driver;
 use portwarden_host::Linux;
-use portwarden_host::gpus::Driver;
 use portwarden_machine::agent::{Enforcement, INTERVAL, classify};
 use portwarden_machine::logging::Logging;
 use portwarden_machine::service::{notify_ready, stop_signals};

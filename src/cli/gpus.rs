@@ -97,12 +97,15 @@ struct ForeignProcess {
     user: Option<String>,
     program: Option<String>,
     used_bytes: Option<u64>,
+    /// It is a part of a desktop.
+    resident: bool,
 }
 
 impl From<&v1::ForeignProcess> for ForeignProcess {
     fn from(process: &v1::ForeignProcess) -> ForeignProcess {
         ForeignProcess {
             pid: process.pid,
+            resident: process.resident,
             user: output::non_empty(&process.user).map(String::from),
             program: output::non_empty(&process.program).map(String::from),
             used_bytes: Some(process.used_bytes).filter(|bytes| *bytes > 0),

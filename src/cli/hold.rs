@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_client::Client;
 use portwarden_enforce::is_enforced;
 use portwarden_proto::v1;
 use portwarden_run as run;
@@ -77,6 +78,12 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let summary = run::summary(&held);
     let time = time.unwrap_or_default();
     output::note(&format!("holding {summary}{time}; `portwarden stop {name}` ends it"));
+    if hides_processes(&client, &held).await {
+        output::note(&format!(
+            "the driver cannot list the processes on these GPUs, so neither `stop` nor a time limit frees them; \
+             when you are done, run `portwarden release {name} --force`"
+        ));
+    }
     let when = match held.worker == globals.own_worker()? {
         _ if held.gpus.is_empty() => None,
         _ if is_enforced(&held.worker)? => Some("this machine enforces grants"),
@@ -89,4 +96,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         ));
     }
     Ok(())
+}
+
+/// Whether the agent has reported that it cannot see who uses one of the GPUs. If that is unknown, the hold's owner learns
+/// it from `status` later.
+async fn hides_processes(client: &Client, held: &v1::Allocation) -> bool {
+    let request = v1::ListUsageRequest { worker: held.worker.clone(), ..Default::default() };
+    let Ok(usage) = client.worker_usage(request).await else { return false };
+    let mut gpus = usage.items.iter().flat_map(|worker| &worker.gpus);
+    gpus.any(|gpu| gpu.hides_processes && held.has_gpu(gpu.index))
 }

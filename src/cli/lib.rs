@@ -39,6 +39,7 @@ mod config_file;
 mod confirm;
 pub mod demo;
 pub mod dev;
+mod doctor;
 mod down;
 mod error;
 mod explain;
@@ -223,6 +224,8 @@ commands! {
         Explain: explain,
     }
     Operator "For operators" {
+        /// Check this machine: GPUs, driver, ports and kernel
+        Doctor: doctor,
         /// Run one node of a cluster
         Serve: serve,
         /// Run the agent that reports a worker's ports and GPUs

@@ -179,6 +179,8 @@ json_objects! {
         uuid: non_empty(&spec.uuid),
         model: non_empty(&spec.model),
         vendor: non_empty(&spec.vendor),
+        unified_memory: spec.unified_memory,
+        resident_bytes: spec.resident_bytes,
         memory_bytes, held_bytes, exclusive, holder_count, holders, foreign_use,
         quarantined: g.quarantine.as_ref().map(QuarantinedGpu),
     }
@@ -398,7 +400,9 @@ pub fn workers<'a>(workers: impl IntoIterator<Item = &'a v1::Worker>) -> Table<'
         .column(Fixed, "ALLOCATIONS", |w| w.allocations)
         .column(Wide, "ADDRESS", |w| &spec(w).address)
         .column(Wide, "FREE GPU MEMORY", |w| {
-            w.gpus.iter().map(|g| format!("#{}: {}", g.index, free_memory(g))).join(", ")
+            let gpus = w.gpus.iter().zip(&spec(w).gpus);
+            gpus.map(|(g, spec)| format!("#{}: {}", g.index, free_memory(g, spec.resident_bytes)))
+                .join(", ")
         })
         .column(Wide, "QUARANTINED PORTS", |w| ports(w, |r| r.quarantined_count))
         .column(Wide, "LABELS", |w| labels_text(&spec(w).labels))
@@ -411,10 +415,10 @@ pub fn part_of<N: Default + PartialEq + std::fmt::Display>(part: N, whole: N) ->
     if whole == N::default() { String::new() } else { format!("{part} of {whole}") }
 }
 
-fn free_memory(gpu: &v1::GpuUse) -> String {
+fn free_memory(gpu: &v1::GpuUse, resident_bytes: u64) -> String {
     match gpu.memory_bytes {
         0 => "an unknown size".into(),
-        size => part_of(bytes(size.saturating_sub(gpu.held_bytes)), bytes(size)),
+        size => part_of(bytes(size.saturating_sub(gpu.held_bytes + resident_bytes)), bytes(size)),
     }
 }
 
@@ -444,11 +448,19 @@ pub fn worker_text(worker: &v1::Worker, format: Format) -> String {
         lines.push(format!("GPU memory: {gpu_overcommit_percent} % of each GPU can be granted"));
     }
     lines.extend(worker.ranges.iter().flat_map(range_lines));
-    for gpu in &worker.gpus {
+    for (gpu, v1::GpuSpec { resident_bytes, .. }) in worker.gpus.iter().zip(&spec(worker).gpus) {
+        let free = free_memory(gpu, *resident_bytes);
         lines.push(match gpu.holders.join(", ") {
-            _ if gpu.holder_count == 0 => format!("GPU {}: {} free", gpu.index, free_memory(gpu)),
-            holders => format!("GPU {}: used by {holders}; {} free", gpu.index, free_memory(gpu)),
+            _ if gpu.holder_count == 0 => format!("GPU {}: {free} free", gpu.index),
+            holders => format!("GPU {}: used by {holders}; {free} free", gpu.index),
         });
+        if *resident_bytes > 0 {
+            lines.push(format!(
+                "GPU {}: {} are kept for a desktop",
+                gpu.index,
+                bytes(*resident_bytes)
+            ));
+        }
         if let Some(v1::GpuQuarantine { reason, since, .. }) = &gpu.quarantine {
             lines.push(format!("GPU {}: {}", gpu.index, quarantine_text(*since, reason)));
         }

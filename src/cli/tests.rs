@@ -780,6 +780,7 @@ fn json_of_a_worker_has_the_documented_fields() {
         "gpus": [{
             "index": 0, "uuid": null, "model": "M", "vendor": null, "memory_bytes": 0, "held_bytes": 0,
             "exclusive": false, "foreign_use": false, "holder_count": 0, "holders": [],
+            "unified_memory": false, "resident_bytes": 0,
             "quarantined": {"reason": "broken", "since": 6},
         }],
         "allocations": 0, "created": 0, "version": 0, "identity": null,

@@ -90,12 +90,14 @@ fn print(event: Event<'_>, format: Format) -> anyhow::Result<()> {
             note_old_cluster(&created);
             return Ok(());
         }
-        Event::Installed { unit } => {
+        Event::Installed { unit, is_enforced } => {
+            // The rules outlast the service, and would keep every user from the GPUs.
+            let unenforce = if is_enforced { " && portwarden unenforce" } else { "" };
             let text = format!(
                 "portwarden runs as {unit}, and starts at each boot\n  \
                  portwarden status\n  \
                  journalctl -u {unit}\n\n\
-                 `systemctl disable --now {unit}` undoes this, and keeps the data."
+                 `systemctl disable --now {unit}{unenforce}` undoes this, and keeps the data."
             );
             (json!({ "unit": unit }), text)
         }

@@ -616,7 +616,7 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
             (None, Some(bytes)) => bytes,
             _ => return Err(": must have memory or memory_bytes".into()),
         };
-        let spec = v1::GpuSpec { index: 0, uuid, model, memory_bytes, vendor };
+        let spec = v1::GpuSpec { uuid, model, memory_bytes, vendor, ..Default::default() };
         Ok(parse::GpuFlag { index, spec })
     };
     let link = |text: String| parse::linked_gpus(&text).map_err(|why| format!(": {text:?} {why}"));

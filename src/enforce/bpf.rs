@@ -9,6 +9,9 @@ use crate::error::if_exists;
 const NAME: [u8; 16] = *b"portwarden\0\0\0\0\0\0";
 /// The kernel's limit for the programs on one hook of a cgroup.
 const PROGRAMS_PER_HOOK: usize = 64;
+/// The size of the buffer for the verifier's log, and the number of its last lines that an error shows.
+const VERIFIER_LOG_BYTES: usize = 1 << 20;
+const VERIFIER_LOG_LINES: usize = 12;
 
 enum Command {
     MapCreate = 0,
@@ -130,20 +133,33 @@ pub struct Program {
 }
 
 impl Program {
+    /// If the verifier refuses the program, the error has the end of its log.
     pub fn load(hook: Hook, code: &[Instruction]) -> io::Result<Program> {
         const CGROUP_DEVICE: u32 = 15;
         const CGROUP_SOCK_ADDR: u32 = 18;
-        let attributes = Attributes::default()
-            .number(if hook == Hook::Device { CGROUP_DEVICE } else { CGROUP_SOCK_ADDR })
-            .number(code.len() as u32)
-            .pointer(code.as_ptr())
-            .pointer(c"Apache-2.0".as_ptr())
-            .bytes(&[0; 24]) // the verifier's log, the kernel version and the flags
-            .bytes(&NAME)
-            .number(0) // the device for offloading
-            .number(hook as u32);
-        // SAFETY: the kernel reads `code.len()` instructions and a C string, and returns a descriptor.
-        Ok(Program { fd: unsafe { attributes.open(Command::Load) }?, hook })
+        let load = |log: &mut [u8]| {
+            let attributes = Attributes::default()
+                .number(if hook == Hook::Device { CGROUP_DEVICE } else { CGROUP_SOCK_ADDR })
+                .number(code.len() as u32)
+                .pointer(code.as_ptr())
+                .pointer(c"Apache-2.0".as_ptr())
+                .number(u32::from(!log.is_empty())) // the level of the log
+                .number(log.len() as u32)
+                .pointer(if log.is_empty() { std::ptr::null_mut() } else { log.as_mut_ptr() })
+                .bytes(&[0; 8]) // the kernel version and the flags
+                .bytes(&NAME)
+                .number(0) // the device for offloading
+                .number(hook as u32);
+            // SAFETY: the kernel reads `code.len()` instructions and a C string, writes at most `log.len()` bytes, and
+            // returns a descriptor.
+            Ok(Program { fd: unsafe { attributes.open(Command::Load) }?, hook })
+        };
+        // The first attempt has no log, because a log that is too long fails the load.
+        load(&mut []).map_err(|error: io::Error| {
+            let mut log = vec![0; VERIFIER_LOG_BYTES];
+            let _ = load(&mut log);
+            with_verifier_log(error, &log)
+        })
     }
 
     /// Returns the programs of portwarden on a cgroup, whichever process has attached them.
@@ -185,6 +201,18 @@ impl Program {
     }
 }
 
+fn with_verifier_log(error: io::Error, log: &[u8]) -> io::Error {
+    let log = String::from_utf8_lossy(log.split(|byte| *byte == 0).next().unwrap_or_default());
+    let lines = Vec::from_iter(log.lines());
+    match &lines[lines.len().saturating_sub(VERIFIER_LOG_LINES)..] {
+        [] => error,
+        last => io::Error::new(
+            error.kind(),
+            format!("{error}; the verifier's log ends with:\n{}", last.join("\n")),
+        ),
+    }
+}
+
 fn has_our_name(program: &OwnedFd) -> io::Result<bool> {
     // This is `struct bpf_prog_info`, up to its field `name`.
     let mut info = [0_u8; 80];
@@ -192,4 +220,18 @@ fn has_our_name(program: &OwnedFd) -> io::Result<bool> {
     // SAFETY: the kernel writes at most `info.len()` bytes.
     unsafe { query.call(Command::Info) }?;
     Ok(info.ends_with(&NAME))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn refused_program_has_the_log_of_the_verifier() {
+        // The program exits without a result.
+        let exit = Instruction { opcode: 0x95, registers: 0, offset: 0, immediate: 0 };
+        let error = Program::load(Hook::Device, &[exit]).err().unwrap().to_string();
+        assert!(error.contains("R0 !read_ok"), "{error}");
+    }
 }

@@ -36,4 +36,4 @@ pub use self::policy::{AllocationKey, GpuDevices, Observation, Scope};
 pub use self::protocol::{Action, CONTAINER_CGROUPS_MAX, JobSettings, VisibleGpus};
 pub use self::rule::Resource;
 pub use self::socket::{accept_in_turn, listen_for_all_users};
-pub use self::store::{Owner, is_enforced, is_pending, notices, remove};
+pub use self::store::{Owner, denies_gpus, is_enforced, is_pending, notices, remove};

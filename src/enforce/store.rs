@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::bpf::Program;
 use crate::cgroup;
 use crate::error::{cannot, if_exists};
+use crate::policy::Machine;
 
 const DIR: &str = "/run/portwarden-enforce";
 pub const OWNER: &str = "owner";
@@ -92,6 +93,11 @@ pub fn is_pending(worker: &str) -> io::Result<bool> {
 
 pub fn is_enforced(worker: &str) -> io::Result<bool> {
     Ok(Owner::current()?.is_some_and(|owner| owner.worker == worker))
+}
+
+/// Whether the kernel of this machine denies GPUs to users without a grant.
+pub fn denies_gpus() -> io::Result<bool> {
+    Ok(load::<Machine>(MACHINE)?.is_some_and(|machine| machine.scope.has_gpus()))
 }
 
 /// The sentences that tell a user what is enforced on this machine, and what to type.

@@ -28,11 +28,16 @@ pub fn absent_if<T>(answers: &[&[Errno]], probed: io::Result<T>) -> io::Result<O
     }
 }
 
-/// Maps the errors to `None` by which NVIDIA's library answers that it, or the GPU, lacks a feature.
+/// Whether NVIDIA's library answers with this error that it or the GPU lacks a feature, or that only root may use it.
+pub fn is_unsupported(error: &NvmlError) -> bool {
+    use NvmlError::{FailedToLoadSymbol, FunctionNotFound, NoPermission, NotSupported};
+    matches!(error, NotSupported | FunctionNotFound | FailedToLoadSymbol(_) | NoPermission)
+}
+
+/// Maps the errors of [`is_unsupported`] to `None`.
 pub fn if_supported<T>(queried: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
-    use NvmlError::{FailedToLoadSymbol, FunctionNotFound, NotSupported};
     match queried {
-        Err(NotSupported | FunctionNotFound | FailedToLoadSymbol(_)) => Ok(None),
+        Err(error) if is_unsupported(&error) => Ok(None),
         queried => queried.map(Some),
     }
 }

@@ -15,8 +15,8 @@
 //! | `drm/renderDM/device/config`, `device` | PCI configuration and device id | `Documentation/PCI/sysfs-pci.rst` |
 //!
 //! The UUID consists of `GPU-` and the `unique_id` in 16 hexadecimal digits. `ROCR_VISIBLE_DEVICES` accepts this form
-//! (`amd_filter_device.cpp` in AMD's ROCR-Runtime). GPUs whose `unique_id` is 0 have no UUID. They are not listed,
-//! because the agent could not recognise them.
+//! (`amd_filter_device.cpp` in AMD's ROCR-Runtime). GPUs whose `unique_id` is 0 have no UUID. They are unsupported,
+//! because the agent could not recognise them. The partitions of a GPU all have its `unique_id`, and count as failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -24,19 +24,26 @@ use std::io::{self, ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use itertools::Itertools as _;
 use portwarden_runtime::guard;
 
 use super::absence::{GONE, absent_if};
-use super::gpus::{AMD, ANSWER_MAX, GpuCalls, GpuSeen, Gpus, HANG_MAX, Look, collect};
+use super::gpus::{
+    AMD, ANSWER_TIMEOUT, DriverError, GpuQueries, GpuSeen, Gpus, HANG_TIMEOUT, Look, Reading,
+    collect,
+};
 
 const NODES: &str = "class/kfd/kfd/topology/nodes";
 const PROCESSES: &str = "class/kfd/kfd/proc";
+
+const PARTITIONED: &str = "it is divided into partitions, which are not supported; set its compute partition to SPX with `amd-smi`";
+const WITHOUT_ID: &str = "it has no unique id; to offer it, describe it with `portwarden worker apply --gpu memory=SIZE,vendor=amd,index=N`";
 
 /// The GPUs of AMD's driver.
 pub struct Amd {
     /// The directory where sysfs is mounted.
     sys: PathBuf,
-    asked: Mutex<GpuCalls<io::Error>>,
+    asked: Mutex<BTreeMap<u32, GpuQueries>>,
 }
 
 impl Amd {
@@ -46,18 +53,40 @@ impl Amd {
 }
 
 impl Gpus for Amd {
-    fn look(&self) -> Result<Option<Look>, String> {
-        let nodes = nodes(&self.sys).map_err(|error| error.to_string())?;
+    fn look(&self) -> Result<Option<Look>, DriverError> {
+        let failed = |error| DriverError::Failed {
+            vendor: AMD,
+            reason: describe_error(&error),
+            nvml_code: None,
+        };
+        let mut nodes = nodes(&self.sys).map_err(failed)?;
         if nodes.is_empty() {
             return Ok(None);
         }
+        let without_id = nodes.extract_if(.., |_, node| node.unique_id == 0);
+        let unsupported = without_id.map(|(index, _)| (index, WITHOUT_ID.into())).collect();
+        let counts = nodes.values().counts_by(|node| node.unique_id);
+        let partitions = nodes.extract_if(.., |_, node| counts[&node.unique_id] > 1).collect_vec();
+
         let asked = &mut *guard(&self.asked);
         asked.retain(|index, _| nodes.contains_key(index));
         for (index, node) in nodes {
             let sys = self.sys.clone();
-            asked.entry(index).or_default().start(move || Ok(vec![seen(&sys, index, &node)?]))?;
+            asked.entry(index).or_default().start(move || {
+                let gpus = seen(&sys, index, &node).map(|gpu| vec![gpu]);
+                Reading { gpus: gpus.map_err(|error| describe_error(&error)), answers: None }
+            });
         }
-        Ok(Some(collect(asked, ANSWER_MAX, HANG_MAX)))
+        let mut look = Look { unsupported, ..collect(asked, ANSWER_TIMEOUT, HANG_TIMEOUT) };
+        look.failed.extend(partitions.into_iter().map(|(index, _)| (index, PARTITIONED.into())));
+        Ok(Some(look))
+    }
+}
+
+fn describe_error(error: &io::Error) -> String {
+    match error.kind() {
+        ErrorKind::Unsupported => error.to_string(),
+        _ => format!("{error}; repair the driver until `rocminfo` works"),
     }
 }
 
@@ -86,7 +115,7 @@ impl Node {
     }
 }
 
-/// The GPUs that have a `unique_id`, by their index in ROCm. ROCm also counts the others.
+/// The GPUs by their index in ROCm.
 fn nodes(sys: &Path) -> io::Result<BTreeMap<u32, Node>> {
     let dir = sys.join(NODES);
     let mut found = Vec::new();
@@ -97,14 +126,14 @@ fn nodes(sys: &Path) -> io::Result<BTreeMap<u32, Node>> {
             node => found.extend(node?),
         }
     }
-    Ok((0..).zip(found).filter(|(_, node)| node.unique_id != 0).collect())
+    Ok((0..).zip(found).collect())
 }
 
 fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
     let device = sys.join(format!("class/drm/renderD{}/device", node.render_minor));
     let partition = optional_text(&device.join("current_compute_partition"))?;
     if partition.is_some_and(|mode| ["DPX", "TPX", "QPX", "CPX"].contains(&mode.as_str())) {
-        return Err(io::Error::other("it is divided into partitions, which are not supported"));
+        return Err(io::Error::new(ErrorKind::Unsupported, PARTITIONED));
     }
     let memory_bytes = number(&device.join("mem_info_vram_total"))?;
     let used_bytes = number(&device.join("mem_info_vram_used"))?;
@@ -116,6 +145,10 @@ fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
         _ => format!("AMD GPU {}", text(&device.join("device"))?),
     };
     let busy_percent = number(&device.join("gpu_busy_percent")).ok();
+    let processes = processes(sys, node.gpu_id)?;
+    let devices = super::devices::of_amd(&device);
+    let unlisted_bytes = used_bytes.saturating_sub(processes.values().sum());
+    let drives_display = devices.as_ref().is_some_and(|devices| devices.drives_display);
     Ok(GpuSeen {
         vendor: AMD,
         index,
@@ -124,8 +157,9 @@ fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
         memory_bytes,
         used_bytes,
         utilization_percent: busy_percent.and_then(|percent| percent.try_into().ok()),
-        processes: processes(sys, node.gpu_id)?,
-        devices: super::devices::of_amd(&device),
+        unlisted_desktop_bytes: if drives_display { unlisted_bytes } else { 0 },
+        processes,
+        devices,
         ..GpuSeen::default()
     })
 }
@@ -263,7 +297,9 @@ mod tests {
         sysfs.write(&device(1, "drm/card1/dev"), "226:1\n");
         for (state, drives_display) in [("disabled\n", false), ("enabled\n", true)] {
             sysfs.write(&device(1, "drm/card1/card1-DP-1/enabled"), state);
-            let found = sysfs.look().unwrap().gpus.remove(0).devices.unwrap();
+            let gpu = sysfs.look().unwrap().gpus.remove(0);
+            assert_eq!(gpu.unlisted_desktop_bytes, u64::from(drives_display) << 30);
+            let found = gpu.devices.unwrap();
             let nodes = [1, 128].map(|minor| portwarden_enforce::Resource::device(226, minor));
             assert_eq!(BTreeSet::from_iter(found.nodes), nodes.into());
             assert_eq!(found.drives_display, drives_display);
@@ -271,12 +307,24 @@ mod tests {
     }
 
     #[test]
-    fn host_without_a_usable_gpu_counts_as_without_a_driver() {
+    fn gpu_without_a_unique_id_is_unsupported() {
         let sysfs = Sysfs(tempfile::tempdir().unwrap());
         assert_eq!(sysfs.look(), None);
         let sysfs = Sysfs::new();
         sysfs.add_gpu(1, 0);
-        assert_eq!(sysfs.look(), None);
+        let unsupported = [(0, WITHOUT_ID.into())].into();
+        assert_eq!(sysfs.look(), Some(Look { unsupported, ..Look::default() }));
+    }
+
+    /// In `testdata/topology-parsing-mi308` of ROCm/k8s-device-plugin, four nodes share each unique id.
+    #[test]
+    fn partitions_of_an_mi308_are_not_offered() {
+        let sysfs = Sysfs::new();
+        for node in 2..6 {
+            sysfs.add_gpu(node, 598_046_273_873_802_902);
+        }
+        let failed = (0..4).map(|index| (index, PARTITIONED.into())).collect();
+        assert_eq!(sysfs.look(), Some(Look { failed, ..Look::default() }));
     }
 
     #[test]

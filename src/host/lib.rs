@@ -16,16 +16,20 @@ mod absence;
 pub mod accounts;
 mod amd;
 mod bounded;
+mod call;
 pub mod cgroups;
 mod clock;
-mod devices;
+pub mod devices;
+mod driver;
 mod firewall;
+mod gpu_program;
+mod gpu_users;
 pub mod gpus;
 mod identity;
-mod links;
 mod local_ports;
 pub mod loopback;
 mod netlink;
+mod nvidia;
 mod pinned;
 pub mod probe;
 mod process_tree;
@@ -55,9 +59,13 @@ use rustix::process::{Pid, Signal, kill_process};
 pub use self::absence::{GONE, absent_if};
 use self::bounded::{by_account, read_each};
 pub use self::clock::{boot_clock, wall_clock_ms};
+pub use self::driver::Driver;
 use self::firewall::Firewall;
-use self::gpus::Gpus;
+pub use self::gpu_program::{GpuProgram, MPS_SERVER};
+pub use self::gpu_users::{GpuUsers, Use};
+use self::gpus::{DriverError, GpuSeen, Gpus};
 pub use self::identity::{boot_id, host_name};
+pub use self::nvidia::answers;
 pub use self::pinned::PinnedProcess;
 pub use self::process_tree::{Process, Processes, UNKNOWN_START};
 pub use self::processes::{
@@ -101,29 +109,49 @@ pub struct Seen {
     /// The processes on GPUs that could be read, by their pids.
     pub gpu_programs: BTreeMap<u32, GpuProgram>,
     /// The reason for which the GPUs cannot be read.
-    pub gpu_error: Option<String>,
-}
-
-/// A process on a GPU.
-#[derive(Debug, Clone, Default)]
-pub struct GpuProgram {
-    /// The user and the name are empty if they are unknown.
-    pub user: String,
-    pub name: String,
-    /// The allocation that its environment names.
-    pub instance: Option<AllocationId>,
+    pub gpu_error: Option<DriverError>,
 }
 
 impl Seen {
+    /// Reads the programs on the GPUs of the sample. `processes` must have been read.
+    pub fn read_gpu_programs(&mut self) {
+        self.gpu_programs =
+            read_each(self.processes.select(&self.pids_on_gpus()), GpuProgram::read);
+    }
+
+    fn pids_on_gpus(&self) -> BTreeSet<u32> {
+        let Some(look) = &self.gpus else { return BTreeSet::new() };
+        let late = look.late.values().flat_map(|late| &late.gpus);
+        look.gpus.iter().chain(late).flat_map(|gpu| gpu.processes.keys().copied()).collect()
+    }
+
+    /// Whether a process on a GPU certainly belongs to the holder. A daemon has left the holder's process tree, but still
+    /// has its environment.
+    fn is_process_of(&self, pid: u32, held: &v1::Allocation) -> bool {
+        let names_holder = |program: &GpuProgram| match &program.instance {
+            Some(instance) => is_instance(instance, held),
+            None => program.allocation.as_ref() == Some(&held.name),
+        };
+        held.handle().is_some_and(|handle| self.processes.belongs(pid, handle))
+            || self.gpu_programs.get(&pid).is_some_and(names_holder)
+    }
+
+    /// Whether a process is a part of a desktop, or the server of MPS. It may still belong to a holder.
+    pub fn is_resident(&self, pid: u32, gpu: &GpuSeen) -> bool {
+        self.gpu_programs.get(&pid).is_some_and(|program| program.is_resident(pid, gpu))
+    }
+
     /// Finds a process that may be an orphan of the allocation's instance: it runs on a GPU that only this allocation
-    /// holds, and was started after the process of the handle. This finds daemons that have left the session and
-    /// cleared their environment.
+    /// holds, is no resident, and was started after the process of the handle. This finds daemons that have left the
+    /// session and cleared their environment.
     pub fn orphan_on_gpus(&self, held: &v1::Allocation) -> Option<u32> {
         let root = process_of(held.handle()?)?;
         let look = self.gpus.as_ref()?;
         let whole = held.gpus.iter().filter(|gpu| gpu.exclusive);
         let gpus = whole.filter_map(|gpu| look.find(gpu.index, &gpu.uuid));
-        let mut on_gpus = self.processes.select(gpus.flat_map(|gpu| gpu.processes.keys()));
+        let pids = gpus.flat_map(|gpu| GpuUsers::new(self, gpu, &[held]).non_residents());
+        let pids = Vec::from_iter(pids);
+        let mut on_gpus = self.processes.select(&pids);
         on_gpus.find(|process| process.start_ticks >= root.start_ticks).map(|process| process.pid)
     }
 
@@ -169,6 +197,8 @@ pub trait Host: Send + Sync + 'static {
     fn blind_spots(&self) -> Vec<String>;
     /// Takes one sample.
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen>;
+    /// As [`Gpus::keep_closed`].
+    fn keep_gpu_driver_closed(&self, _is_closed: bool) {}
     /// The name that the user of a process has as a caller. `None` if the process has ended.
     fn user_of(&self, pid: u32) -> Option<String>;
 }
@@ -258,6 +288,10 @@ impl Host for Linux {
         blind_spots.chain(firewall).collect()
     }
 
+    fn keep_gpu_driver_closed(&self, is_closed: bool) {
+        self.gpus.keep_closed(is_closed);
+    }
+
     fn user_of(&self, pid: u32) -> Option<String> {
         processes::user_of(pid)
     }
@@ -270,12 +304,9 @@ impl Host for Linux {
         let mut seen = Seen::default();
         match self.gpus.look() {
             Ok(gpus) => seen.gpus = gpus,
-            Err(why) => {
-                seen.gpu_error = Some(format!("cannot read the GPUs from the driver: {why}"))
-            }
+            Err(error) => seen.gpu_error = Some(error),
         }
-        let devices = seen.gpus.iter().flat_map(|look| &look.gpus);
-        let on_gpus = BTreeSet::from_iter(devices.flat_map(|gpu| gpu.processes.keys().copied()));
+        let on_gpus = seen.pids_on_gpus();
         if !(handles.is_empty() && sockets.is_empty() && on_gpus.is_empty()) {
             seen.processes = processes::processes()?;
         }
@@ -284,11 +315,7 @@ impl Host for Linux {
         read_starts(&mut seen.processes, |it| it.pids().any(|pid| compared.contains(&pid)));
         self.add_sockets(sockets, &mut seen);
         let owners = add_containers(published, &mut seen);
-        seen.gpu_programs = read_each(seen.processes.select(&on_gpus), |pid| {
-            let (user, name) =
-                processes::user_of(pid).zip(processes::name(pid)).unwrap_or_default();
-            Ok(GpuProgram { user, name, instance: instance_of(pid)? })
-        });
+        seen.read_gpu_programs();
         if handles.iter().any(|handle| process_of(handle).is_none()) {
             let users = seen.processes.select(owners.union(&on_gpus));
             let mut cgroups = read_each(users, processes::cgroups_of);

@@ -151,16 +151,28 @@ pub fn inode_in(name: &str, kind: &str) -> Option<u64> {
 /// The allocation that the environment of a process names. All processes that a program of `run` starts inherit it.
 /// The environments of other users' processes may be unreadable.
 pub fn instance_of(pid: u32) -> io::Result<Option<AllocationId>> {
-    Ok(absent_if(&[GONE, FORBIDDEN], environment_of(pid))?.as_deref().and_then(instance_in))
+    Ok(Environment::of(pid)?.instance())
 }
 
-fn instance_in(environment: &[u8]) -> Option<AllocationId> {
-    let value = |name: &str| {
-        let mut variables = environment.split(|byte| *byte == 0);
+/// The variables of a process, each followed by a zero byte.
+pub(crate) struct Environment(Vec<u8>);
+
+impl Environment {
+    /// It is empty if the process has ended, or if this user may not read it.
+    pub fn of(pid: u32) -> io::Result<Environment> {
+        Ok(Environment(absent_if(&[GONE, FORBIDDEN], environment_of(pid))?.unwrap_or_default()))
+    }
+
+    /// Returns `None` also for a value that is longer than the name of an allocation can be.
+    pub fn value(&self, name: &str) -> Option<&str> {
+        let mut variables = self.0.split(|byte| *byte == 0);
         let value = variables.find_map(|v| v.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
         std::str::from_utf8(value).ok().filter(|value| value.len() <= NAME_MAX_BYTES)
-    };
-    Some((value(NAME_VARIABLE)?.into(), value(TOKEN_VARIABLE)?.parse().ok()?))
+    }
+
+    pub fn instance(&self) -> Option<AllocationId> {
+        Some((self.value(NAME_VARIABLE)?.into(), self.value(TOKEN_VARIABLE)?.parse().ok()?))
+    }
 }
 
 /// Reads the environment of a process. It seems empty during `exec`, so this function waits for the end of that call.

@@ -47,6 +47,7 @@ pub use self::attached::run_attached;
 pub use self::change::Update;
 pub use self::error::JobError;
 pub use self::execute::execute;
+pub use self::logout::{lingers, logout_kills};
 pub use self::marked::Marked;
 pub use self::order::{Action, Courier, Order, deliver};
 pub use self::plan::{Plan, free_elsewhere};

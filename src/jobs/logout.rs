@@ -12,7 +12,7 @@ pub const LOGOUT_KILLS: &str = "a logout kills your processes on this machine (K
     run `loginctl enable-linger` on it";
 
 /// Whether the user's systemd starts at boot, and stays after a logout.
-pub(crate) fn lingers(account: &str) -> bool {
+pub fn lingers(account: &str) -> bool {
     Path::new("/var/lib/systemd/linger").join(account).exists()
 }
 

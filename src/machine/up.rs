@@ -35,6 +35,7 @@ use portwarden_storage::DataDir;
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
+pub use self::machine::default_ranges;
 use self::machine::{Machine, Started};
 pub use self::options::Options;
 use self::socket::{LocalSocket, OwnNode};
@@ -73,6 +74,8 @@ pub enum Event<'a> {
     Restored(Created),
     Installed {
         unit: &'a str,
+        /// The service runs with `--enforce`.
+        is_enforced: bool,
     },
     Ready(Ready<'a>),
 }
@@ -126,7 +129,8 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     }
     if options.install {
         install::run(&machine, options).await?;
-        return report(Event::Installed { unit: install::NAME });
+        let is_enforced = options.enforcement.enforce.is_some();
+        return report(Event::Installed { unit: install::NAME, is_enforced });
     }
     let started = match machine.start(options).await {
         Ok(Some(started)) => started,

@@ -3,6 +3,10 @@
 use crate::v1::Allocation;
 
 impl Allocation {
+    pub fn has_gpu(&self, index: u32) -> bool {
+        self.gpus.iter().any(|gpu| gpu.index == index)
+    }
+
     /// The first port with this name.
     pub fn port(&self, name: &str) -> Option<u16> {
         let port = self.ports.iter().find(|port| port.name == name)?;

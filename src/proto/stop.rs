@@ -10,6 +10,13 @@ impl Allocation {
     pub fn request_to_end(&self) -> Option<&Stop> {
         self.stop.as_ref().filter(|stop| stop.cause() != Cause::Unlisted)
     }
+
+    /// Whether the allocation was released, and only lingers until its GPUs are unused.
+    pub fn is_released(&self) -> bool {
+        self.stop
+            .as_ref()
+            .is_some_and(|stop| matches!(stop.cause(), Cause::Released | Cause::Forced))
+    }
 }
 
 impl fmt::Display for Stop {

@@ -3,18 +3,20 @@
 //! A UUID always names the same GPU, but launchers such as DeepSpeed read only integers. An index is a position in the
 //! list of GPUs that a process can use. It names another GPU if that list differs from the worker's record:
 //!
-//! - CUDA skips a GPU that has failed, or that the cgroup of the process excludes.
+//! - CUDA skips a GPU that has failed or needs a reset, or that the cgroup of the process excludes.
 //! - MIG slices have no index in CUDA, and each vendor counts its GPUs from 0.
 //! - CUDA sorts GPUs of different models by their speed, unless `CUDA_DEVICE_ORDER` reaches the program.
 //! - A container can have any subset of the GPUs.
 //!
 //! For example, the record has GPUs 0, 1 and 2, and GPU 0 has fallen off the bus. The holder of GPU 1 would then
-//! compute on GPU 2. So `run` reads the driver before the start, and uses UUIDs if anything differs or is unknown.
+//! compute on GPU 2. So `run` reads the driver before the start, and uses UUIDs if anything differs or is unknown. A sick
+//! GPU 2 would not matter to that holder, because it shifts only the indexes above it.
 
 use itertools::Itertools as _;
 use portwarden_client::Client;
 use portwarden_enforce::VisibleGpus;
-use portwarden_host::gpus::{Driver, GpuSeen, Gpus as _, Look};
+use portwarden_host::Driver;
+use portwarden_host::gpus::{Gpus as _, Look};
 use portwarden_proto::v1;
 use portwarden_runtime::spawn_blocking;
 use tracing::{info, warn};
@@ -48,14 +50,21 @@ pub async fn choose(
     if held.gpus.iter().all(|gpu| gpu.uuid.is_empty()) {
         return Indexes::Everywhere; // there are no UUIDs to use
     }
-    let look = spawn_blocking(|| Driver::of_all_gpus().look());
+    let look = spawn_blocking(|| Driver::of_all_gpus().look().map_err(|error| error.to_string()));
     let (look, record) = tokio::join!(look, client.worker_get(&held.worker, None));
     let why = match (look.unwrap_or_else(|error| Err(error.to_string())), record) {
         // Without a driver, the program cannot use a GPU itself.
         (Ok(None), _) => return Indexes::InPlaceholder,
         (Ok(Some(look)), Ok(record)) => {
             let spec = record.worker.and_then(|worker| worker.spec).unwrap_or_default();
-            let indexes = compare(&spec.gpus, &look, is_contained);
+            let highest = held.gpus.iter().map(|gpu| gpu.index).max().unwrap_or(0);
+            if let Some(sick) = first_sick(&look).filter(|sick| *sick <= highest) {
+                warn!(
+                    "the program gets its GPUs by UUID, because GPU {sick} has a fault that can shift their indexes"
+                );
+                return Indexes::Nowhere;
+            }
+            let indexes = compare(&spec.gpus, &look, highest, is_contained);
             info!(?indexes, "compared the GPUs of the driver with those of the worker");
             return indexes;
         }
@@ -66,20 +75,27 @@ pub async fn choose(
     Indexes::Nowhere
 }
 
-fn compare(record: &[v1::GpuSpec], look: &Look, is_contained: bool) -> Indexes {
-    let is_in_place =
-        |(position, gpu): (u32, &GpuSeen)| gpu.index == position && gpu.slice_of.is_none();
-    let is_shown = |gpu: &v1::GpuSpec| {
-        look.gpus.get(gpu.index as usize).is_some_and(|seen| seen.uuid == gpu.uuid)
-    };
-    let is_same_list = look.failed.is_empty()
-        && look.pending.is_empty()
-        && (0..).zip(&look.gpus).all(is_in_place)
-        && record.iter().all(is_shown)
+/// The lowest index of a GPU that CUDA may skip.
+fn first_sick(look: &Look) -> Option<u32> {
+    let faulty = look.gpus.iter().filter(|gpu| gpu.fault.is_some()).map(|gpu| gpu.index);
+    faulty.chain(look.failed.keys().copied()).min()
+}
+
+/// `highest` is the highest index of the program's GPUs.
+fn compare(record: &[v1::GpuSpec], look: &Look, highest: u32, is_contained: bool) -> Indexes {
+    let at = |index| look.gpus.iter().find(|seen| seen.index == index);
+    let is_shown = |gpu: &v1::GpuSpec| at(gpu.index).is_some_and(|seen| seen.uuid == gpu.uuid);
+    let is_same_list = look.pending.is_empty()
+        && (0..=highest).all(|index| at(index).is_some())
+        && record.iter().filter(|gpu| gpu.index <= highest).all(is_shown)
+        && look.gpus.iter().all(|gpu| gpu.slice_of.is_none())
         && look.gpus.iter().map(|gpu| gpu.vendor).all_equal();
+    // Only the record has the model of a failed GPU.
+    let failed = record.iter().filter(|gpu| look.failed.contains_key(&gpu.index));
+    let mut models = look.gpus.iter().map(|gpu| &gpu.model).chain(failed.map(|gpu| &gpu.model));
     if !is_same_list {
         Indexes::Nowhere
-    } else if is_contained || !look.gpus.iter().map(|gpu| &gpu.model).all_equal() {
+    } else if is_contained || !models.all_equal() {
         Indexes::InPlaceholder
     } else {
         Indexes::Everywhere
@@ -88,7 +104,7 @@ fn compare(record: &[v1::GpuSpec], look: &Look, is_contained: bool) -> Indexes {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::gpus::AMD;
+    use portwarden_host::gpus::{AMD, GpuSeen};
 
     use super::*;
 
@@ -104,7 +120,7 @@ mod tests {
         let shown = |gpus: &[GpuSeen]| Look { gpus: gpus.into(), ..Look::default() };
         let with_third = |third| shown(&[gpu(0, "A"), gpu(1, "B"), third]);
         let both = shown(&[gpu(0, "A"), gpu(1, "B")]);
-        assert_eq!(compare(&record, &both, true), Indexes::InPlaceholder, "a container");
+        assert_eq!(compare(&record, &both, 1, true), Indexes::InPlaceholder, "a container");
         for (look, expected) in [
             (both.clone(), Indexes::Everywhere),
             (with_third(gpu(2, "not offered")), Indexes::Everywhere),
@@ -114,13 +130,13 @@ mod tests {
                 with_third(GpuSeen { slice_of: Some("C".into()), ..gpu(48, "MIG") }),
                 Indexes::Nowhere,
             ),
-            (with_third(gpu(3, "after a GPU in MIG mode without slices")), Indexes::Nowhere),
-            (Look { failed: [(2, "lost".into())].into(), ..both.clone() }, Indexes::Nowhere),
+            (shown(&[gpu(1, "B")]), Indexes::Nowhere),
+            (Look { failed: [(2, "lost".into())].into(), ..both.clone() }, Indexes::Everywhere),
             (Look { pending: [2].into(), ..both }, Indexes::Nowhere),
             (shown(&[gpu(0, "A")]), Indexes::Nowhere),
             (shown(&[gpu(0, "B"), gpu(1, "A")]), Indexes::Nowhere),
         ] {
-            assert_eq!(compare(&record, &look, false), expected, "{look:?}");
+            assert_eq!(compare(&record, &look, 1, false), expected, "{look:?}");
         }
     }
 }

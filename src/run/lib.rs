@@ -35,10 +35,10 @@ mod container;
 mod deadlines;
 mod drain;
 mod error;
-mod foreign;
 mod freeze;
 mod gang;
 mod gpu_names;
+mod gpu_warnings;
 mod health;
 mod machine;
 mod monitor;
@@ -194,15 +194,15 @@ pub async fn run_in(
         ?on_lease_lost,
         "allocated ports and GPUs"
     );
-    let may_see_foreign_use = has_agent && !held.gpus.is_empty();
-    let foreign_use = foreign::warn_of_processes(client.clone(), held.clone());
+    let has_watched_gpus = has_agent && !held.gpus.is_empty();
+    let gpu_warnings = gpu_warnings::warn_of_trouble(client.clone(), held.clone());
     let mut tenure = Tenure::new(client, grant, on_lease_lost);
     let mut supervisor = Supervisor::new(host(), job, signals, &tenure);
     let warning = tenure.deadlines.clone().warn_before_end(tenure.held.name.clone());
     let ended = tokio::select! {
         never = warning => match never {},
         ended = supervisor.supervise(&mut tenure) => ended,
-        never = foreign_use, if may_see_foreign_use => match never {},
+        never = gpu_warnings, if has_watched_gpus => match never {},
     };
     let Supervisor { processes_left, exit_code, .. } = supervisor;
     if signals.last_termination().is_none() && !matches!(ended, Err(RunError::Preempted(_))) {

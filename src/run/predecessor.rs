@@ -7,7 +7,8 @@
 
 use std::io;
 
-use portwarden_host::gpus::{Driver, Gpus as _};
+use portwarden_host::Driver;
+use portwarden_host::gpus::Gpus as _;
 use portwarden_host::{
     Host, SampleRequest, describe_process, is_instance, local_process, own_runner, read_starts,
     sees_other_users,
@@ -69,6 +70,7 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
             look.pending.extend(look.failed.keys());
         }
         read_starts(&mut seen.processes, |_| true);
+        seen.read_gpu_programs();
     }
     if let Some(pid) = seen.orphan_on_gpus(held) {
         return Ok(Predecessor::Remains(describe_process(pid)));

@@ -126,6 +126,11 @@ pub fn describe() {
         ),
         ("portwarden_gpu_bytes", "GPU memory, by state"),
         (
+            "portwarden_quarantined_gpus",
+            "Quarantined GPUs of ready workers, by who has set the quarantine",
+        ),
+        ("portwarden_missing_gpus", "GPUs that agents do not offer because they have never worked"),
+        (
             "portwarden_drift",
             "Differences between hosts and table that agents report, by kind; only on the leader",
         ),
@@ -210,6 +215,7 @@ pub fn describe() {
     for kind in ["bound_but_closed", "open_but_unknown", "held_by_another"] {
         gauge!("portwarden_drift", "kind" => kind).set(0.0);
     }
+    gauge!("portwarden_missing_gpus").set(0.0);
 }
 
 /// Counts applied commands, in the same way on every replica.

@@ -23,7 +23,7 @@ impl Worker {
         }
         for held in gpus {
             match self.gpus.iter_mut().find(|g| g.index == held.index) {
-                Some(gpu) if gpu.fits(held.share()) && !gpu.holders.contains_key(name) => {
+                Some(gpu) if gpu.can_keep(held.share()) && !gpu.holders.contains_key(name) => {
                     gpu.take(name, held.share());
                 }
                 _ => return Err(format!("GPU {} cannot be held", held.index)),
@@ -35,6 +35,13 @@ impl Worker {
         self.held_memory_bytes += claim.memory_bytes;
         self.allocations.insert(name.clone(), ());
         Ok(())
+    }
+
+    /// Whether a new grant could get these shares.
+    pub(super) fn has_free_gpus(&self, gpus: &[HeldGpu]) -> bool {
+        gpus.iter().all(|wanted| {
+            self.gpus.iter().any(|gpu| gpu.index == wanted.index && gpu.fits(wanted.share()))
+        })
     }
 
     /// Frees the ports, GPUs and host memory of an allocation. With `closing`, its ports are closing from that revision on.

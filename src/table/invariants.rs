@@ -160,8 +160,10 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
     }
     let mut gpu_holders = BTreeSet::new();
     for (gpu, spec) in worker.gpus.iter().zip(&worker.spec.gpus) {
-        let sizes = (spec.memory_bytes, worker.spec.capacity_bytes(spec));
-        if gpu.index != spec.index || (gpu.memory_bytes, gpu.capacity_bytes) != sizes {
+        let sizes = (spec.memory_bytes, worker.spec.capacity_bytes(spec), spec.resident_bytes);
+        if gpu.index != spec.index
+            || (gpu.memory_bytes, gpu.capacity_bytes, gpu.resident_bytes) != sizes
+        {
             return fail(format!("GPU {} differs from its spec", gpu.index));
         }
         let sum: u128 = gpu.holders().map(|(_, share)| u128::from(gpu.taken_bytes(share))).sum();

@@ -21,6 +21,9 @@ use super::name::{
 };
 use super::ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 
+/// The memory that may be in use on a GPU without an explanation. A CUDA context takes a few hundred MiB.
+pub const GPU_OVERHEAD_BYTES: u64 = 1 << 30;
+
 /// Whether a worker accepts new allocations. Its existing allocations keep their ports and GPUs in every phase.
 #[derive(
     Debug,
@@ -88,7 +91,7 @@ pub struct RangeSpec {
     pub last: Port,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct GpuSpec {
     pub index: u32,
     /// Unique in the cluster; empty if it is not known.
@@ -98,6 +101,10 @@ pub struct GpuSpec {
     pub memory_bytes: u64,
     /// For example `nvidia`; empty if it is not known.
     pub vendor: String,
+    /// The GPU has no memory of its own, so `memory_bytes` is that of the host.
+    pub unified_memory: bool,
+    /// The memory that a desktop uses. New shares cannot have it, but it does not prevent an exclusive grant.
+    pub resident_bytes: u64,
 }
 
 impl WorkerSpec {
@@ -161,9 +168,13 @@ impl WorkerSpec {
             if !gpu.uuid.is_empty() && !uuids.insert(&gpu.uuid) {
                 return Err(Invalid::new(field("uuid"), &gpu.uuid, "unique in the cluster"));
             }
-            if gpu.memory_bytes > GPU_MEMORY_MAX_BYTES {
-                let limit = format!("at most {GPU_MEMORY_MAX_BYTES} bytes (16 TiB)");
-                return Err(Invalid::new(field("memory_bytes"), gpu.memory_bytes, limit));
+            for (name, bytes) in
+                [("memory_bytes", gpu.memory_bytes), ("resident_bytes", gpu.resident_bytes)]
+            {
+                if bytes > GPU_MEMORY_MAX_BYTES {
+                    let limit = format!("at most {GPU_MEMORY_MAX_BYTES} bytes (16 TiB)");
+                    return Err(Invalid::new(field(name), bytes, limit));
+                }
             }
         }
         if let Some(WorkerIdentity { machine_id, boot_id, .. }) = &self.identity {
@@ -266,6 +277,8 @@ pub struct Gpu {
     pub memory_bytes: u64,
     /// The memory that can be granted in total. It exceeds `memory_bytes` if the worker allows over-commitment.
     pub capacity_bytes: u64,
+    /// As in [`GpuSpec`]. A desktop can grow after a grant, so this and `held_bytes` together may exceed the capacity.
+    pub resident_bytes: u64,
     pub(super) holders: OrdMap<InstanceName, GpuShare>,
 }
 
@@ -276,12 +289,18 @@ impl Gpu {
             held_bytes: 0,
             memory_bytes: gpu.memory_bytes,
             capacity_bytes: worker.capacity_bytes(gpu),
+            resident_bytes: gpu.resident_bytes,
             holders: OrdMap::new(),
         }
     }
 
+    /// The memory that all shares together can get at present.
+    pub(super) fn shareable_bytes(&self) -> u64 {
+        self.capacity_bytes.saturating_sub(self.resident_bytes)
+    }
+
     pub fn free_bytes(&self) -> u64 {
-        self.capacity_bytes - self.held_bytes
+        self.shareable_bytes().saturating_sub(self.held_bytes)
     }
 
     pub fn held_bytes(&self) -> u64 {
@@ -304,6 +323,14 @@ impl Gpu {
         }
     }
 
+    /// Like [`Gpu::fits`], for a share that was granted earlier. Residents never displace such a share.
+    pub(super) fn can_keep(&self, share: GpuShare) -> bool {
+        match share {
+            GpuShare::Exclusive => self.is_idle(),
+            GpuShare::MemoryBytes(bytes) => bytes <= self.capacity_bytes - self.held_bytes,
+        }
+    }
+
     /// The part of the capacity that a share takes. An exclusive share takes all of it.
     pub(super) fn taken_bytes(&self, share: GpuShare) -> u64 {
         match share {
@@ -321,7 +348,7 @@ impl Gpu {
     }
 
     pub(super) fn take(&mut self, holder: &InstanceName, share: GpuShare) {
-        debug_assert!(self.fits(share) && !self.holders.contains_key(holder));
+        debug_assert!(self.can_keep(share) && !self.holders.contains_key(holder));
         self.held_bytes += self.taken_bytes(share);
         self.holders.insert(holder.clone(), share);
     }

@@ -88,7 +88,7 @@ fn worker() -> Value {
             "index": "number", "uuid": "string?", "model": "string?", "memory_bytes": "number",
             "vendor": "string?",
             "held_bytes": "number", "exclusive": "bool", "holder_count": "number",
-            "foreign_use": "bool",
+            "foreign_use": "bool", "unified_memory": "bool", "resident_bytes": "number",
             "holders": ["string"], "quarantined": "map?",
         }],
         "allocations": "number", "created": "number", "version": "number", "identity": "map?",

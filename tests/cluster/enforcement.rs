@@ -18,9 +18,9 @@ const GPUS: &str = "gpu GPU-a 1000 0\ngpu GPU-b 1000 0\ngpu GPU-c 1000 0\n";
 const PROBE: &str = "probe gpu1 gpu2 gpu3 20001 20002 20003";
 const EVERYTHING: &str = "gpu1 gpu2 gpu3 20001 20002 20003";
 
-struct Machine {
+pub struct Machine {
     namespaces: Spawned,
-    driver: StandIn,
+    pub driver: StandIn,
     cgroup: RootCgroup,
     /// No node of it is started. It has the directory for the output of processes.
     files: Cluster,
@@ -49,9 +49,13 @@ impl RootCgroup {
 }
 
 impl Machine {
-    fn new(gpus: &str) -> Machine {
+    pub fn new(gpus: &str) -> Machine {
+        Machine::with_driver(StandIn::new(gpus))
+    }
+
+    pub fn with_driver(driver: StandIn) -> Machine {
         let cgroup = RootCgroup::new();
-        let (driver, files) = (StandIn::new(gpus), Cluster::prepare(1));
+        let files = Cluster::prepare(1);
         let probe = driver.path().with_file_name("probe");
         fs::write(&probe, include_str!("enforcement/probe.py")).unwrap();
         let mut command = in_cgroup(cgroup.path());
@@ -74,32 +78,32 @@ impl Machine {
         command
     }
 
-    fn try_sh(&self, user: &str, line: &str) -> CliOutput {
+    pub fn try_sh(&self, user: &str, line: &str) -> CliOutput {
         CliOutput::of(&[user, line], &mut self.command(user, line))
     }
 
     /// Returns the output of a command that must succeed.
-    fn sh(&self, user: &str, line: &str) -> String {
+    pub fn sh(&self, user: &str, line: &str) -> String {
         let output = self.try_sh(user, line);
         output.ok();
         output.stdout().trim().into()
     }
 
     /// Waits for an output. A command fails if the rules change between two of its attempts.
-    fn wait_for(&self, user: &str, line: &str, expected: &str) {
+    pub fn wait_for(&self, user: &str, line: &str, expected: &str) {
         let is_expected = |it: CliOutput| it.code() == 0 && it.stdout().trim() == expected;
         wait_for(line, || is_expected(self.try_sh(user, line)).then_some(()));
     }
 
-    fn wait_for_status(&self, text: &str) {
+    pub fn wait_for_status(&self, text: &str) {
         wait_for(text, || self.sh("bob", "portwarden status -o json").contains(text).then_some(()));
     }
 
-    fn spawn(&self, user: &str, line: &str) -> Spawned {
+    pub fn spawn(&self, user: &str, line: &str) -> Spawned {
         Spawned::start(&self.files, line.into(), self.command(user, &format!("exec {line}")))
     }
 
-    fn up(&self, flags: &str) -> Spawned {
+    pub fn up(&self, flags: &str) -> Spawned {
         let up = self.spawn("root", &format!("portwarden up --worker w {flags}"));
         wait_for("the next steps", || up.stdout().contains("To add another").then_some(()));
         up
@@ -319,7 +323,7 @@ fn run_hands_its_gpu_over_only_if_the_driver_shows_no_process() {
     machine.driver.shows(&GPUS.replacen(" 0\n", &format!(" 100 {} 100\n", escaped.pid()), 1));
     drop(input);
     assert_eq!(run.ended(), 0);
-    run.wait_for_stderr(&format!("process {} still uses GPU 0", escaped.pid()));
+    run.wait_for_stderr(&format!("GPU 0 is not free: process {} (", escaped.pid()));
     assert_eq!(machine.try_sh("bob", "portwarden get a -o json").ok()["phase"], "LINGERING");
 
     escaped.kill();

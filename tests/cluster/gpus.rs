@@ -61,7 +61,7 @@ fn gpustack_6044_and_volcano_1818() {
     let library = StandIn::new("gpu GPU-a 24576 0\ngpu GPU-b 24576 0\ngpu GPU-c 24576 0\n");
     let (cluster, _agent) = cluster_with_gpus(&library);
     wait_until(&cluster, &json!([[0, "GPU-a", false], [1, "GPU-b", false], [2, "GPU-c", false]]));
-    library.shows("gpu GPU-a 24576 20000 4000000 20000\nlost\ngpu GPU-c 24576 0\n");
+    library.shows("gpu GPU-a 24576 20004 4000000 20000\nlost\ngpu GPU-c 24576 0\n");
     wait_until(&cluster, &json!([[0, "GPU-a", true], [1, "GPU-b", true], [2, "GPU-c", false]]));
     assert_eq!(allocate(&cluster, "a"), "GPU-c");
     let index = |index| {
@@ -114,13 +114,11 @@ fn replacement_gpu_is_offered_once_the_old_one_is_released() {
 }
 
 #[test]
-fn mig_slices_and_gpus_without_memory_size_are_offered() {
+fn mig_slices_are_granted_only_on_request() {
     let library =
-        StandIn::new("mig GPU-a\nslice MIG-1 4096 0\nslice MIG-2 4096 0\nsizeless GPU-b 0 0\n");
+        StandIn::new("mig GPU-a\nslice MIG-1 4096 0\nslice MIG-2 4096 0\ngpu GPU-b 8192 0\n");
     let (cluster, _agent) = cluster_with_gpus(&library);
     wait_until(&cluster, &json!([[1, "GPU-b", false], [16, "MIG-1", false], [17, "MIG-2", false]]));
-    let shared = ["allocate", "a", "--worker", "w", "--gpu", "1", "--gpu-memory", "1GiB"];
-    cluster.cli(&shared).refused(5, "request it whole (exclusive)");
     assert_eq!(allocate(&cluster, "a"), "GPU-b");
     let any = ["allocate", "b", "--worker", "w", "--gpus", "1"];
     cluster.cli(&any).refused(5, "only if requested by model, size or index");
@@ -134,7 +132,7 @@ fn gpu_is_not_offered_whole_while_its_mig_mode_is_unknown() {
     let (cluster, _agent) = cluster_with_gpus(&library);
     wait_until(&cluster, &json!([[16, "MIG-1", false]]));
     assert_eq!(allocate(&cluster, "a"), "MIG-1");
-    library.shows("migerror GPU-a 8192 0\nslice MIG-1 4096 0\n");
+    library.shows("mig GPU-a\nerror mig_mode 999\nslice MIG-1 4096 0\n");
     wait_until(&cluster, &json!([[16, "MIG-1", true]]));
     assert_eq!(cluster.cli(&["allocate", "b", "--worker", "w", "--gpus", "1"]).code(), 5);
     wait_for_problem(&cluster, "an internal driver error occurred");
@@ -152,6 +150,7 @@ fn deepspeed_5278_and_vllm_20939() {
     for (visible, expected) in [
         (all, "1 1 GPU-b\n"),
         ("lost\ngpu GPU-b 8192 0\ngpu GPU-c 8192 0\n", "GPU-b GPU-b GPU-b\n"),
+        ("gpu GPU-a 8192 0\ngpu GPU-b 8192 0\nlost\n", "1 1 GPU-b\n"),
         ("gpu GPU-b 8192 0\ngpu GPU-c 8192 0\n", "GPU-b GPU-b GPU-b\n"),
     ] {
         of_run.shows(visible);
@@ -166,6 +165,7 @@ fn deepspeed_5278_and_vllm_20939() {
         ]);
         let mut run = Spawned::start(&cluster, "run".into(), command);
         assert_eq!((run.ended(), run.stdout()), (0, expected.into()), "{}", run.stderr());
+        assert_eq!(run.stderr().contains("GPU 0 has a fault"), visible.starts_with("lost"));
     }
 }
 
@@ -278,4 +278,72 @@ fn usage_is_shown_for_each_holder_and_is_unknown_to_a_new_leader() {
         json!([gpu["used_bytes"], gpu["idle"], gpu["granted_bytes"]]),
         json!([null, null, 2_u64 << 30])
     );
+}
+
+/// The procedure of docs/hardware.md, from the fault of a card in use to its next grant.
+#[test]
+#[ignore = "slow"]
+fn sick_gpu_is_withheld_until_it_was_reset_on_a_cordoned_worker() {
+    let healthy = "gpu GPU-a 8192 0\n";
+    let library = StandIn::new(healthy);
+    let (cluster, _agent) = cluster_with_gpus(&library);
+    wait_until(&cluster, &json!([[0, "GPU-a", false]]));
+    let run = |name: &str, program: &str| {
+        let line = format!("run {name} --worker w --gpus 1 -- {program}");
+        Spawned::cli(&cluster, &line.split(' ').collect::<Vec<_>>())
+    };
+    let mut running = run("running", "sleep 1000");
+    running.wait_for_stderr("GPU 0");
+    library.shows("gpu GPU-a 8192 0\nvalue recovery_action 1\n");
+    running.wait_for_stderr(
+        "GPU 0 is quarantined, but the program keeps it: the driver asks for a reset",
+    );
+    wait_for_problem(&cluster, "nvidia-smi -r -i 0");
+    wait_for("the metric", || {
+        (cluster.metric(0, "portwarden_quarantined_gpus") == Some(1.0)).then_some(())
+    });
+    let mut next = run("next", "true");
+    next.wait_for_stderr("waits for GPU 0 of w, which is quarantined: the driver asks for a reset");
+
+    cluster.cli(&["worker", "cordon", "w"]).ok();
+    running.assert_running();
+    assert!(library.is_open());
+    running.terminate();
+    wait_for("the agent to close the driver", || (!library.is_open()).then_some(()));
+    cluster.cli(&["worker", "uncordon", "w"]).ok();
+    wait_for("the agent to open the driver", || library.is_open().then_some(()));
+    wait_for_problem(&cluster, "nvidia-smi -r -i 0");
+    next.assert_running();
+    library.shows(healthy);
+    assert_eq!(next.ended(), 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn upgrade_of_the_driver_withholds_its_gpus_but_no_ports() {
+    let library = StandIn::new("gpu GPU-a 8192 0\n");
+    let (cluster, _agent) = cluster_with_gpus(&library);
+    wait_until(&cluster, &json!([[0, "GPU-a", false]]));
+    library.shows("error init 18\ngpu GPU-a 8192 0\n");
+    library.reinstall();
+    wait_until(&cluster, &json!([[0, "GPU-a", true]]));
+    let mut waiting =
+        Spawned::cli(&cluster, &["run", "--worker", "w", "--gpus", "1", "--", "true"]);
+    waiting.wait_for_stderr("library and kernel module differ");
+    cluster.cli(&["allocate", "web", "--worker", "w", "--ports", "1"]).ok();
+    library.shows("gpu GPU-a 8192 0\n");
+    assert_eq!(waiting.ended(), 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn shutdown_of_the_library_that_hangs_loses_no_worker() {
+    let library = StandIn::new("gpu GPU-a 8192 0\n");
+    let (cluster, _agent) = cluster_with_gpus(&library);
+    wait_until(&cluster, &json!([[0, "GPU-a", false]]));
+    library.shows("shutdown hangs\ngpu GPU-a 8192 0\ngpu GPU-b 8192 0\n");
+    library.reinstall();
+    // The agent counts the GPUs only when it opens the library again.
+    wait_until(&cluster, &json!([[0, "GPU-a", false], [1, "GPU-b", false]]));
+    cluster.cli(&["allocate", "web", "--worker", "w", "--ports", "1"]).ok();
 }

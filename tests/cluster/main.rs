@@ -42,6 +42,7 @@ mod old_data;
 mod outcomes;
 mod pause;
 mod peer_attacks;
+mod profiles;
 mod queue;
 mod refusals;
 mod replacement;

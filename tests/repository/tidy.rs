@@ -82,9 +82,7 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
             "host/cgroups.rs is_populated",
             "run/child.rs scan",
             "host/devices.rs of_amd",
-            "host/devices.rs of_nvidia",
             "host/devices.rs of_slice",
-            "host/gpus.rs seen_one",
             "host/identity.rs host_name",
             "host/processes.rs name",
             "host/processes.rs sees_other_users",
@@ -98,6 +96,7 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
         &[
             "host/cgroups.rs processes",
             "host/processes.rs environment_of",
+            "host/nvidia/mod.rs replaced_libraries",
             "agent/lib.rs find_gpus",
         ],
     ),

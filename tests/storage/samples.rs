@@ -33,7 +33,7 @@ pub fn register(name: &str, gpus: u32) -> Command {
         uuid: format!("GPU-{name}-{index}"),
         model: "RTX4090".into(),
         memory_bytes: 24 << 30,
-        vendor: String::new(),
+        ..GpuSpec::default()
     };
     Command::RegisterWorker {
         name: worker(name),

@@ -198,7 +198,8 @@ fn users(gpu: &Gpu, now_ms: u64) -> impl Iterator<Item = String> {
 
 fn foreign_text(process: &ForeignProcess) -> String {
     let used = process.used_bytes.map(gib);
-    let pid = format!("(pid {}, foreign)", process.pid);
+    let kind = if process.resident { "desktop" } else { "foreign" };
+    let pid = format!("(pid {}, {kind})", process.pid);
     let user = process.user.as_deref().map(short_owner);
     [user, process.program.as_deref(), used.as_deref(), Some(&pid)].into_iter().flatten().join(" ")
 }

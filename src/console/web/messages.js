@@ -61,7 +61,7 @@ export function toUsage(json) {
   const withLists = (gpu) => ({
     ...gpu,
     holders: each(gpu.holders, "usedBytes"),
-    foreign: each(gpu.foreign, "pid").filter(({ graphicsOnly }) => !graphicsOnly),
+    foreign: each(gpu.foreign, "pid").filter(({ graphicsOnly, resident }) => !graphicsOnly && !resident),
   });
   return { ...json, gpus: gpus.map(withLists) };
 }

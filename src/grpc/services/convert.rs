@@ -273,10 +273,14 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
     let gpus = parse_each("gpus", &request.gpus, |gpu| {
         check_count("holders", gpu.holders.len(), HOLDERS_SHOWN_MAX)?;
         check_count("foreign", gpu.foreign.len(), REPORTED_FOREIGN_MAX)?;
+        check_count("vacated", gpu.vacated.len(), REPORTED_HANDLES_MAX)?;
         Ok((gpu.index, gpu_in_use(gpu)?))
     })?;
     let closed = parse_each("closed", &request.closed, |name| InstanceName::parse(name))?;
-    let problems = request.enforcement_problems.iter().take(REPORTED_PROBLEMS_MAX);
+    let problems = |texts: &[String]| {
+        let first = texts.iter().take(REPORTED_PROBLEMS_MAX);
+        first.map(|text| printable(text, UNKNOWN_MAX_BYTES)).collect()
+    };
     Ok(Sample {
         worker: WorkerName::parse(&request.worker)?,
         identity: request.identity.as_ref().ok_or_else(missing)?.into(),
@@ -291,7 +295,9 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         gpus_pending: request.gpus_pending,
         unknown: printable(&request.unknown, UNKNOWN_MAX_BYTES),
         emptied: request.emptied.iter().copied().map(Token).collect(),
-        enforcement_problems: problems.map(|text| printable(text, UNKNOWN_MAX_BYTES)).collect(),
+        enforcement_problems: problems(&request.enforcement_problems),
+        gpu_problems: problems(&request.gpu_problems),
+        missing_gpus: request.missing_gpus,
         drift: drift(&request.drift)?,
         not_listening: (request.drift.iter())
             .filter(|drift| drift.kind() == v1::DriftKind::BoundButClosed)
@@ -321,6 +327,9 @@ fn gpu_in_use(gpu: &v1::GpuInUse) -> Result<GpuUse, Invalid> {
         processes: gpu.processes,
         used_bytes: gpu.used_bytes,
         pid: gpu.pid,
+        vacated: gpu.vacated.iter().copied().map(Token).collect(),
+        resident_bytes: gpu.resident_bytes,
+        hides_processes: gpu.hides_processes,
         // A wrong value from a driver is no reason to refuse the report, which would make the worker `LOST`.
         utilization_percent: gpu.utilization_percent.filter(|percent| *percent <= 100),
         idle_for: Duration::from_millis(gpu.idle_ms),
@@ -392,6 +401,8 @@ fn parse_gpu_spec(gpu: &v1::GpuSpec) -> GpuSpec {
         model: gpu.model.clone(),
         memory_bytes: gpu.memory_bytes,
         vendor: gpu.vendor.clone(),
+        unified_memory: gpu.unified_memory,
+        resident_bytes: gpu.resident_bytes,
     }
 }
 
@@ -674,6 +685,8 @@ fn spec(spec: &WorkerSpec) -> v1::WorkerSpec {
         model: gpu.model.clone(),
         memory_bytes: gpu.memory_bytes,
         vendor: gpu.vendor.clone(),
+        unified_memory: gpu.unified_memory,
+        resident_bytes: gpu.resident_bytes,
     };
     v1::WorkerSpec {
         address: spec.address.clone(),

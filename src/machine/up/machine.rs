@@ -12,8 +12,8 @@ use itertools::Itertools as _;
 use portwarden_agent::{Agent, AgentError, WorkerOptions};
 use portwarden_client::Client;
 use portwarden_grpc::startup::Server;
+use portwarden_host::Driver;
 use portwarden_host::Linux;
-use portwarden_host::gpus::Driver;
 use portwarden_net::host_of;
 use portwarden_net::tls::{ClientTls, MachineCertificates, NodeTls, TlsFiles};
 use portwarden_proto::{ms, v1};
@@ -414,8 +414,7 @@ impl Machine {
 
     /// Creates the agent. An existing worker keeps its settings, except that its address follows `--address`.
     pub fn agent(&self, client: &Client) -> anyhow::Result<Agent> {
-        let (first, last) = RANGE;
-        let ranges = vec![v1::PortRange { name: "service".into(), first, last }];
+        let ranges = default_ranges();
         let spec = v1::WorkerSpec { address: self.host().into(), ranges, ..Default::default() };
         let fields =
             if self.stored.address.is_some() { vec!["address".into()] } else { Vec::new() };
@@ -441,6 +440,12 @@ impl Machine {
         let TlsFiles { ca, cert, key } = self.credentials.of_client();
         ClientConfig { endpoints, ca: Some(ca), cert: Some(cert), key: Some(key), ..local }
     }
+}
+
+/// The ports that the worker of a new machine manages.
+pub fn default_ranges() -> Vec<v1::PortRange> {
+    let (first, last) = RANGE;
+    vec![v1::PortRange { name: "service".into(), first, last }]
 }
 
 /// Checks that the host is an address of this machine which others can use.

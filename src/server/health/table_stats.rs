@@ -8,7 +8,9 @@ use std::time::Duration;
 use metrics::gauge;
 use portwarden_proto::v1;
 use portwarden_runtime::spawn_blocking;
-use portwarden_table::{Gpu, Pool, Quarantine, Revision, State, Usage, WorkerName, WorkerPhase};
+use portwarden_table::{
+    Gpu, Pool, Quarantine, Revision, Source, State, Usage, WorkerName, WorkerPhase,
+};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -34,6 +36,8 @@ pub(crate) struct TableStats {
     gpu_bytes: u64,
     gpu_held_bytes: u64,
     quarantined_gpus: u64,
+    /// The part of `quarantined_gpus` that operators have set.
+    quarantined_by_operators: u64,
     /// Free, but reserved for waiting requests.
     idle: Usage,
     /// An example of a quarantined GPU, with the reason.
@@ -95,15 +99,17 @@ impl TableStats {
                 if stats.load.waiting > 0 {
                     stats.count_if_idle(state, gpu);
                 }
-                if let Some(Quarantine { reason, .. }) = worker.gpu_quarantine(gpu.index) {
+                // The agent of a cordoned worker withholds its GPUs, which is no problem.
+                if worker.phase != WorkerPhase::Ready {
+                    continue;
+                }
+                if let Some(Quarantine { reason, source, .. }) = worker.gpu_quarantine(gpu.index) {
                     stats.quarantined_gpus += 1;
+                    stats.quarantined_by_operators += u64::from(*source == Source::Operator);
                     stats.quarantined_gpu.get_or_insert_with(|| {
                         format!("GPU {} of worker {} ({reason})", gpu.index, worker.name)
                     });
-                } else if gpu.is_idle()
-                    && !worker.has_foreign_use(gpu)
-                    && worker.phase == WorkerPhase::Ready
-                {
+                } else if gpu.is_idle() && !worker.has_foreign_use(gpu) {
                     stats.load.free_gpus += 1;
                 }
             }
@@ -183,6 +189,9 @@ impl TableStats {
             .set(self.idle_held_gpus as f64);
         set("portwarden_ranges", ("state", "full"), self.full.count);
         set("portwarden_ranges", ("state", "nearly_full"), self.nearly_full.count);
+        let observed = self.quarantined_gpus - self.quarantined_by_operators;
+        set("portwarden_quarantined_gpus", ("source", "observed"), observed);
+        set("portwarden_quarantined_gpus", ("source", "operator"), self.quarantined_by_operators);
         set("portwarden_gpu_bytes", ("state", "held"), self.gpu_held_bytes);
         set("portwarden_gpu_bytes", ("state", "free"), self.gpu_bytes - self.gpu_held_bytes);
     }

@@ -110,7 +110,9 @@ impl Node {
             SampleContext { state: &state, worker, sample: &sample, lifecycle, under, now };
         let evaluated = self.inner.leader.sweeper.sweeps().evaluate(context);
         counted(if evaluated.is_ok() { "counted" } else { "ignored" });
-        let mut commands = Vec::new();
+        let ignored = evaluated.as_ref().err().copied();
+        // The evidence comes first, so that a worker that returns does not grant a GPU that has failed meanwhile.
+        let mut commands = evaluated.unwrap_or_default();
         // An agent without samples would miss foreign ports and failed GPUs, so its worker gets no new allocations.
         if !sample.has_failed() {
             let can_be_ready = self.inner.leader.timers.agent_reported(worker);
@@ -120,13 +122,6 @@ impl Node {
                 commands.push(Command::SetWorkerPhase { name, phase, by: Actor::Leader(under) });
             }
         }
-        let ignored = match evaluated {
-            Ok(proven) => {
-                commands.extend(proven);
-                None
-            }
-            Err(why) => Some(why),
-        };
         self.propose_in_background(sample.worker, commands);
         let lost_after = millis(lifecycle.worker_lost_after);
         Ok(ReportAck { ignored, revision: state.revision, lost_after })

@@ -91,7 +91,7 @@ impl State {
                     gpu.holders().filter_map(|(name, share)| Some((staying(name)?, share)));
                 let holders = holders.collect_vec();
                 let taken: u64 = holders.iter().map(|(_, share)| gpu.taken_bytes(*share)).sum();
-                if wanted.exclusive || taken + wanted.memory_bytes > gpu.capacity_bytes {
+                if wanted.exclusive || taken + wanted.memory_bytes > gpu.shareable_bytes() {
                     found.extend(holders.into_iter().map(|(held, _)| held));
                 }
             }

@@ -9,11 +9,11 @@ use super::quota::Excess;
 use super::request::{Rank, Request, Standing};
 use super::search::{QueueSearch, could_serve};
 use crate::allocation::{Allocation, HeldGpu};
-use crate::claim::Claim;
+use crate::claim::{Claim, GpuChoice};
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::name::{InstanceName, Millis, WorkerName};
 use crate::place::{Budget, Order, Place, candidates_for, usable_gpus};
-use crate::shortage::HOLDERS_SHOWN;
+use crate::shortage::{HOLDERS_SHOWN, after_colon};
 use crate::state::State;
 use crate::worker::{Gpu, Worker, WorkerPhase};
 
@@ -36,6 +36,8 @@ pub enum WaitReason {
     /// The workers or GPUs that could serve the request are quarantined, removed or not ready. The value is an example
     /// of a worker that is not ready.
     Unavailable(Option<Arc<Worker>>),
+    /// The request could run on this ready worker, but a quarantine or a desktop withholds the GPU with this index.
+    GpuWithheld(Arc<Worker>, u32),
     /// The request fits, and `Dispatch` has not reached it yet.
     Turn,
 }
@@ -108,13 +110,7 @@ impl State {
             Some(places) => (places, true),
             None => match possible_places(unhindered) {
                 Some(places) => (places, false),
-                None => {
-                    let mut workers =
-                        request.claims.iter().filter_map(|c| self.alternative(c, None));
-                    return WaitReason::Unavailable(
-                        workers.find(|w| w.phase != WorkerPhase::Ready),
-                    );
-                }
+                None => return self.why_unavailable(&request),
             },
         };
         let budget = &mut Budget::default();
@@ -131,6 +127,32 @@ impl State {
             _ if busy.is_empty() => WaitReason::Turn,
             _ => WaitReason::Resources(busy),
         }
+    }
+
+    /// Explains why a request would not fit even if all holders had ended.
+    fn why_unavailable(&self, request: &Request) -> WaitReason {
+        let candidates =
+            request.claims.iter().filter_map(|c| Some((c, self.alternative(c, None)?)));
+        let mut reason = WaitReason::Unavailable(None);
+        for (claim, worker) in candidates {
+            if worker.phase != WorkerPhase::Ready {
+                return WaitReason::Unavailable(Some(worker));
+            }
+            let Some(wanted) = claim.gpus.as_deref().map(|gpus| &gpus.which) else { continue };
+            let is_wanted = |gpu: &&Gpu| match wanted {
+                GpuChoice::Indexes(shares) => shares.contains_key(&gpu.index),
+                GpuChoice::Count(..) => true,
+            };
+            let share_bytes = wanted.largest_share_bytes().unwrap_or(0);
+            let is_withheld = |gpu: &&Gpu| {
+                !worker.offers(gpu)
+                    || (gpu.resident_bytes > 0 && gpu.shareable_bytes() < share_bytes)
+            };
+            if let Some(gpu) = worker.gpus.iter().filter(is_wanted).find(is_withheld) {
+                reason = WaitReason::GpuWithheld(worker.clone(), gpu.index);
+            }
+        }
+        reason
     }
 
     /// Finds a worker that could serve the claim if it were ready and idle. Workers that are not ready come first,
@@ -262,6 +284,13 @@ impl WaitReason {
             WaitReason::Unavailable(Some(worker)) => format!("waits for {}", with_phase(worker)),
             WaitReason::Unavailable(None) => {
                 "waits for a worker: the ports or GPUs that could serve it are quarantined or removed".into()
+            }
+            WaitReason::GpuWithheld(worker, index) => {
+                let why = match worker.gpu_quarantine(*index) {
+                    Some(quarantine) => format!("which is quarantined{}", after_colon(&quarantine.reason)),
+                    None => "on which a desktop uses too much memory for this share".into(),
+                };
+                format!("waits for GPU {index} of {}, {why}", worker.name)
             }
             WaitReason::Turn => "fits, and is about to be granted".into(),
         }

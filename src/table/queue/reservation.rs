@@ -112,7 +112,7 @@ impl Worker {
             && place.gpus.iter().all(|wanted| {
                 self.gpus.iter().zip(&self.spec.gpus).any(|(gpu, spec)| {
                     (gpu.index, &spec.uuid) == (wanted.index, &wanted.uuid)
-                        && gpu.capacity_bytes >= wanted.memory_bytes
+                        && (wanted.exclusive || gpu.shareable_bytes() >= wanted.memory_bytes)
                         && self.offers(gpu)
                 })
             })

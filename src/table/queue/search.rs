@@ -337,7 +337,8 @@ impl<'a> QueueSearch<'a> {
         let mut here = self.claims.iter().zip(places).filter(|(_, at)| at.worker == worker.name);
         here.all(|(claim, place)| {
             budget.add_overhead(holding_steps(&place.ports, &place.gpus));
-            view.to_mut().hold(claim, &place.ports, &place.gpus).is_ok()
+            view.has_free_gpus(&place.gpus)
+                && view.to_mut().hold(claim, &place.ports, &place.gpus).is_ok()
         })
     }
 
@@ -410,11 +411,15 @@ fn holding_steps(ports: &[HeldPort], gpus: &[HeldGpu]) -> u64 {
     HOLDER_STEPS * (1 + gpus.len() as u64) + PORT_STEPS * ports.len() as u64
 }
 
-/// A ready worker with the same spec, and without holders and quarantines.
+/// A ready worker with the same spec, and without holders, residents and quarantines.
 fn emptied(worker: &Worker, budget: &mut Budget) -> Worker {
     let ports: u64 = worker.pools.iter().map(|pool| u64::from(pool.managed_count())).sum();
     budget.spend(COPY_STEPS + ports / 1024 + worker.spec.reserved.len() as u64);
-    Worker::new(worker.name.clone(), worker.spec.clone(), worker.created)
+    let mut empty = Worker::new(worker.name.clone(), worker.spec.clone(), worker.created);
+    for gpu in &mut empty.gpus {
+        gpu.resident_bytes = 0;
+    }
+    empty
 }
 
 /// Whether the claim accepts the worker, and would fit if the worker were ready and idle.

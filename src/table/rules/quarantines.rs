@@ -86,7 +86,7 @@ impl Change<'_> {
         })
     }
 
-    /// Quarantines GPUs. Their current holders keep them.
+    /// Quarantines GPUs. Their current holders keep them. The leader can replace the reason of its own quarantine.
     pub(crate) fn quarantine_gpus(
         &mut self,
         name: &WorkerName,
@@ -105,7 +105,9 @@ impl Change<'_> {
                 (None, _) => return Err(no_gpu(name, *index)),
                 (Some(_), _) => {}
             }
-            if is_kept(worker.gpu_quarantine(*index), source) {
+            let is_outdated =
+                |old: &Quarantine| old.source == Source::Observed && old.reason != *reason;
+            if is_kept(worker.gpu_quarantine(*index).filter(|old| !is_outdated(old)), source) {
                 return Ok(false);
             }
             let quarantine = Quarantine { reason: reason.clone(), source, since };

@@ -60,7 +60,7 @@ pub fn spec(spans: &[(&str, u16, u16)], gpus_gib: &[u64]) -> WorkerSpec {
         uuid: String::new(),
         model: "RTX4090".into(),
         memory_bytes: gib * GIB,
-        vendor: String::new(),
+        ..GpuSpec::default()
     };
     WorkerSpec {
         address: "127.0.0.1".into(),

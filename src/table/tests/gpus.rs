@@ -118,6 +118,19 @@ fn observed_quarantine_ends_when_the_gpu_is_replaced() {
 }
 
 #[test]
+fn leader_replaces_only_the_reason_of_its_own_quarantine() {
+    let mut t = with_gpus();
+    t.ok(observe_gpus("w", &[0], "GPU-0"));
+    t.noop(observe_gpus("w", &[0], "GPU-0"));
+    t.ok(quarantine_gpus("w", &[1]));
+    let lost = |index| SuspectGpu { index, uuid: None, reason: "it is lost".into() };
+    let (gpus, by) = (vec![lost(0), lost(1)], Actor::Leader(LEADER));
+    t.ok(Command::QuarantineGpus { worker: worker("w"), gpus, by });
+    let reasons = [0, 1].map(|index| t.worker("w").gpu_quarantine(index).unwrap().reason.clone());
+    assert_eq!(reasons, ["it is lost", "it is hot"]);
+}
+
+#[test]
 fn outdated_report_does_not_lift_a_gpu_quarantine() {
     let mut t = with_gpus();
     t.ok(observe_gpus("w", &[0], "GPU-0"));

@@ -891,13 +891,15 @@ impl Model {
         let packs = u64::from(policy == Policy::Binpack);
         let by_gpu = good().filter_map(|gpu| {
             let (free, is_idle) = (self.free(name, gpu), !self.is_held(name, gpu));
+            // Idle GPUs are ranked by their size, whatever residents use of it.
+            let size = capacity(&host.spec, gpu);
             let alike = idle().filter(|other| other.memory_bytes == gpu.memory_bytes).count();
             match which.largest_share_bytes() {
                 None if is_idle && alike >= which.count() => Some([0, 0, key(alike as u64), total]),
                 Some(bytes)
-                    if is_idle && (bytes <= free || matches!(which, GpuChoice::Indexes(_))) =>
+                    if is_idle && (bytes <= size || matches!(which, GpuChoice::Indexes(_))) =>
                 {
-                    Some([packs, packs * free, key(alike as u64), total])
+                    Some([packs, packs * size, key(alike as u64), total])
                 }
                 Some(bytes) if bytes <= free => Some([1 - packs, 0, key(free), total]),
                 _ => None,
@@ -1152,7 +1154,8 @@ impl Model {
 
     fn free(&self, worker: &WorkerName, gpu: &GpuSpec) -> u64 {
         let used = self.shared_bytes(worker, gpu);
-        used.map_or(0, |used| capacity(&self.workers[worker].spec, gpu) - used)
+        let capacity = capacity(&self.workers[worker].spec, gpu);
+        used.map_or(0, |used| capacity.saturating_sub(used + gpu.resident_bytes))
     }
 
     fn held_memory(&self, worker: &WorkerName) -> u64 {

@@ -410,6 +410,9 @@ fn any_spec() -> impl Strategy<Value = WorkerSpec> {
                 if let (true, Some(gpu)) = (known, s.gpus.first_mut()) {
                     gpu.uuid = "GPU-0".into();
                 }
+                if let (true, Some(gpu)) = (reserve, s.gpus.first_mut()) {
+                    gpu.resident_bytes = 3 * GIB;
+                }
                 if reverse {
                     s.gpus.reverse();
                 }

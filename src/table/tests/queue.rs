@@ -18,6 +18,32 @@ fn run(state: &mut State, owner: &str, command: Command) -> Result<Outcome, Refu
     outcome
 }
 
+#[test]
+fn desktop_reduces_the_shares_that_fit_but_not_the_whole_gpu() {
+    let mut state = State::default();
+    let set_desktop = |state: &mut State, gib: u64| {
+        let mut spec = spec(&[], &[10]);
+        spec.gpus[0].resident_bytes = gib * GIB;
+        run(state, "admin", register("w", spec)).unwrap();
+    };
+    let is_held = |state: &State, name: &str| state.allocation(&name.parse().unwrap()).is_some();
+    let share = GpuChoice::Count(1, GpuShare::MemoryBytes(9 * GIB));
+    set_desktop(&mut state, 2);
+    let terms = new_lease(&mut state);
+    run(&mut state, "ann", submit(&[claim("share", "w").gpus(share)], terms)).unwrap();
+    let waiting = state.queue_order().remove(0);
+    assert!(matches!(state.wait_reason(&waiting), WaitReason::GpuWithheld(_, 0)));
+    run(&mut state, "bob", allocate(&[claim("whole", "w").gpus_alone(1)])).unwrap();
+    let token = state.allocation(&"whole".parse().unwrap()).unwrap().token;
+    run(&mut state, "bob", release("whole", token)).unwrap();
+    assert!(!is_held(&state, "share"));
+
+    set_desktop(&mut state, 1);
+    assert!(is_held(&state, "share"));
+    set_desktop(&mut state, 5);
+    assert!(is_held(&rebuilt(&state).unwrap(), "share"), "a growing desktop displaces nobody");
+}
+
 /// Workers with one GPU and 2000 ports each. The allocation `held0` has the GPU of `w0`, and so on.
 fn full_fleet(workers: usize) -> (State, Terms) {
     let mut state = State::default();

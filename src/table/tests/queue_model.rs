@@ -320,7 +320,12 @@ impl Run {
         for request in self.state.clone().requests() {
             let reason = self.state.wait_reason(request);
             assert!(
-                matches!(reason, WaitReason::Unavailable(_) | WaitReason::Behind(_)),
+                matches!(
+                    reason,
+                    WaitReason::Unavailable(_)
+                        | WaitReason::GpuWithheld(..)
+                        | WaitReason::Behind(_)
+                ),
                 "{reason:?}"
             );
         }

@@ -21,29 +21,33 @@
 //!
 //! # Rules
 //!
+//! A GPU is *vacant* for an allocation if the agent is certain that this holder does not use it. `src/host/gpu_users.rs`
+//! decides that.
+//!
 //! | the samples show | for | result | proven after |
 //! |---|---|---|---|
 //! | the worker has booted since | an allocation that was confirmed with a handle of an earlier boot | reclaimed | one sample |
-//! | the worker has booted since, the ports are closed, and no process is on the GPUs | an allocation that was confirmed without a handle, or that was already lingering | reclaimed | [`GONE_SAMPLES`] |
+//! | the worker has booted since, the ports are closed, and the GPUs are vacant | an allocation that was confirmed without a handle, or that was already lingering | reclaimed | [`GONE_SAMPLES`] |
 //! | its cgroup is empty, and the GPUs are vacant | an allocation of `run` on an enforced worker | reclaimed | one sample |
 //! | the process or container has ended | an allocation with a liveness handle | reclaimed | [`GONE_SAMPLES`] |
-//! | the ports are closed, no process is on the GPUs, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
+//! | the ports are closed, the GPUs are vacant, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a released allocation without a handle that the agent can see | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a hold with a stop mark; the rules below do not end a hold | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, the GPUs are vacant, and no handle is alive | a preemptible allocation in any phase, after the grace of its stop | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an allocation that was not confirmed by its confirm deadline | reclaimed | [`GONE_SAMPLES`] |
-//! | its `run` has ended, the ports are closed, and no process is on its whole GPUs | an unconfirmed allocation that lingers | reclaimed | [`GONE_SAMPLES`] |
+//! | its `run` has ended, the ports are closed, and its whole GPUs are vacant | an unconfirmed allocation that lingers | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an unconfirmed allocation whose lease expired before its confirm deadline | reclaimed | its whole `confirm_within` |
 //! | a port is in use | an allocation that was confirmed without a handle | marked as seen open | one sample |
 //! | the ports are closed, and one of them was in use before | an allocation that was confirmed without a handle of this boot | reclaimed | `zombie_after` |
-//! | no process is on the GPUs | the same, without ports | reclaimed | `zombie_after` |
+//! | the GPUs are vacant | the same, without ports | reclaimed | `zombie_after` |
 //! | the ports were never in use, and the GPUs are vacant | the same, without a lease; if it was granted as `bound`, its claim must set `confirm_within` | reclaimed | its whole `confirm_within` |
 //! | a process listens on a free port | a port that was never granted, or a sample of the newest revision | quarantined | one sample |
 //! | a free port is in use in another way | any free port | quarantined | [`FOREIGN_SAMPLES`] |
 //! | all ports and GPUs in use belong to allocations, and no handle is gone | a worker that was restored from a backup | verified | one sample |
 //! | a quarantined port is closed | a quarantine that no operator has set | lifted | [`FREE_SAMPLES`] |
+//! | a GPU has a fault | any GPU | quarantined | one sample |
 //! | a GPU has much more memory in use than is allocated, and a foreign process | any GPU | quarantined | one sample |
-//! | a GPU fails, or has much more memory in use than is allocated | any GPU | quarantined | [`UNFIT_GPU_SAMPLES`] |
+//! | a GPU has much more memory in use than is allocated | any GPU | quarantined | [`FULL_GPU_SAMPLES`] |
 //! | a quarantined GPU responds and has free memory | a quarantine that no operator has set | lifted | [`FREE_SAMPLES`] |
 //! | a foreign compute process | any GPU | marked as the last choice | one sample |
 //! | no foreign compute process | a GPU with that mark | the mark is removed | [`UNMARK_SAMPLES`] |
@@ -66,15 +70,16 @@
 //! - A sample leads to at most [`RECLAIMS_MAX`] reclaims for each owner, and [`COMMANDS_MAX`] commands of each other kind.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::v1;
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
-    Actor, Allocation, Cause, ChangeKind, Command, Gpu, GpuShare, GpuSpec, HeldGpu, Holder,
-    InstanceName, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State,
-    SuspectGpu, Token, Worker, WorkerIdentity, WorkerName, WorkerPhase,
+    Actor, Allocation, Cause, ChangeKind, Command, GPU_OVERHEAD_BYTES, Gpu, GpuShare, GpuSpec,
+    HeldGpu, Holder, InstanceName, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source,
+    State, SuspectGpu, Token, Worker, WorkerIdentity, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
@@ -90,15 +95,12 @@ const FOREIGN_SAMPLES: u32 = 2;
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(60);
 /// Consecutive samples that prove that a quarantined port is free, or that a quarantined GPU works again.
 const FREE_SAMPLES: u32 = 3;
-/// Consecutive samples that prove that a GPU is unusable. In a single sample, the memory may still belong to a holder
+/// Consecutive samples that prove that a GPU is too full. In a single sample, the memory may still belong to a holder
 /// that has just released the GPU, unless the agent has found a foreign process.
-const UNFIT_GPU_SAMPLES: u32 = 2;
+const FULL_GPU_SAMPLES: u32 = 2;
 /// Consecutive samples without a foreign process after which a GPU loses its mark. A mark costs little, so it stays
 /// between the jobs of a script, which would otherwise cause two log entries each.
 const UNMARK_SAMPLES: u32 = 12;
-/// Memory that may be in use on a GPU without being allocated: once for each holder, and once more. A CUDA context
-/// takes a few hundred MiB, and so does a desktop.
-pub(super) const GPU_OVERHEAD_BYTES: u64 = 1 << 30;
 /// Minimum time between two samples that count. A state must persist for a while to be proven, so faster samples
 /// are ignored.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -139,6 +141,9 @@ pub struct Sample {
     /// The allocations whose cgroups an enforcing agent had found empty before it looked.
     pub emptied: BTreeSet<Token>,
     pub enforcement_problems: Vec<String>,
+    pub gpu_problems: Vec<String>,
+    /// The number of GPUs that the worker lacks because they have never worked.
+    pub missing_gpus: u32,
     pub drift: Drift,
     /// The allocations with a port that counts in [`Drift::bound_but_closed`].
     pub not_listening: BTreeSet<InstanceName>,
@@ -162,8 +167,15 @@ pub struct InUse {
 /// The use of a GPU that has responded.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct GpuUse {
+    /// The number of processes, without residents such as a display server.
     pub processes: u32,
     pub used_bytes: u64,
+    /// The part of `used_bytes` that residents use.
+    pub resident_bytes: u64,
+    /// The driver cannot list the processes.
+    pub hides_processes: bool,
+    /// The holders that certainly do not use the GPU.
+    pub vacated: BTreeSet<Token>,
     /// A process on the GPU that belongs to no holder; 0 if none is known.
     pub pid: u32,
     pub utilization_percent: Option<u32>,
@@ -176,9 +188,9 @@ pub struct GpuUse {
 }
 
 impl GpuUse {
-    /// The largest foreign process that computes on the GPU.
+    /// The largest foreign process that computes on the GPU, and is no resident.
     pub(super) fn foreign_compute(&self) -> Option<&v1::ForeignProcess> {
-        self.foreign.iter().find(|process| !process.graphics_only)
+        self.foreign.iter().find(|process| process.competes())
     }
 }
 
@@ -243,11 +255,18 @@ pub(super) struct WorkerEvidence {
     unused: BTreeMap<u32, u32>,
 }
 
-/// The number of consecutive samples in which a GPU worked, or did not.
+/// The number of consecutive samples in which a GPU was in the same condition.
 struct GpuStreak {
     uuid: String,
-    is_well: bool,
+    condition: Discriminant<GpuCondition>,
     samples: u32,
+}
+
+/// The state of a GPU in one sample, with the reason why it is unusable.
+enum GpuCondition {
+    Usable,
+    Faulty(String),
+    Full(String),
 }
 
 /// The consecutive samples in which an allocation seemed to be gone.
@@ -309,12 +328,12 @@ fn end_evidence(
     }
     let closed = !held.ports.iter().any(|port| sample.in_use.contains_key(&port.number));
     let closed = closed || planted::is(Bug::SweepWithoutEvidence);
-    let processes = |gpu: &HeldGpu| sample.gpus.get(&gpu.index).map(|seen| seen.processes);
-    let idle = held.gpus.iter().all(|gpu| processes(gpu) == Some(0));
-    let busy = held.gpus.iter().any(|gpu| processes(gpu) > Some(0));
+    let idle = vacant().all(|vacant| vacant == Some(true));
+    let busy = vacant().any(|vacant| vacant == Some(false));
     // A process on a GPU that only this allocation holds must be its instance, even if the ports are closed: a model
     // may load for longer than the confirm deadline.
-    let uses_own_gpu = held.gpus.iter().any(|gpu| gpu.exclusive && processes(gpu) > Some(0));
+    let uses_own_gpu =
+        held.gpus.iter().any(|gpu| gpu.exclusive && is_vacant(held, gpu, sample) == Some(false));
     if held.is_released() && closed && is_unused() {
         let reason = "it was released, and its ports and GPUs are no longer in use";
         return Some((Proof::Samples(GONE_SAMPLES), reason.into()));
@@ -368,9 +387,7 @@ fn end_evidence(
                 format!("its ports were closed for {}", humantime::format_duration(zombie_after));
             Some((Proof::For(zombie_after), reason))
         }
-        (false, true)
-            if closed && must_show_use(held) && vacant().all(|vacant| vacant == Some(true)) =>
-        {
+        (false, true) if closed && must_show_use(held) && idle => {
             let within = Duration::from_millis(held.confirm_within.0);
             let shown = humantime::format_duration(within);
             Some((Proof::For(within), format!("its ports and GPUs were not used within {shown}")))
@@ -415,16 +432,7 @@ fn shows_life(held: &Allocation, sample: &Sample) -> bool {
 
 /// Whether the instance does not use one of its GPUs. `None` if the sample has no data for the GPU.
 fn is_vacant(held: &Allocation, gpu: &HeldGpu, sample: &Sample) -> Option<bool> {
-    let seen = sample.gpus.get(&gpu.index)?;
-    let has_ended = sample.handles.get(held.name()) == Some(&(held.token, false))
-        || sample.emptied.contains(&held.token);
-    Some(match gpu.exclusive {
-        // An agent in a container may see the memory of a process, but not the process.
-        true => seen.processes == 0 && seen.used_bytes <= GPU_OVERHEAD_BYTES,
-        // On a shared GPU, `seen.pid` is a process that matches no holder's handle. If there is none, and this
-        // allocation has no live handle, all processes belong to other holders.
-        false => seen.processes == 0 || ((held.liveness.is_none() || has_ended) && seen.pid == 0),
-    })
+    Some(sample.gpus.get(&gpu.index)?.vacated.contains(&held.token))
 }
 
 /// Whether a confirmed allocation is reclaimed if the agent never sees its ports in use.
@@ -435,17 +443,19 @@ fn must_show_use(held: &Allocation) -> bool {
     held.lease.is_none() && (!held.claim.bound || held.claim.confirm_within.is_some())
 }
 
-/// Returns why a GPU cannot be granted although it responds: much more memory is in use than is allocated.
+/// Returns why a GPU cannot be granted although it responds: much more memory is in use than is allocated. The memory of
+/// residents does not count.
 pub(super) fn excess_memory(gpu: &Gpu, seen: &GpuUse) -> Option<String> {
     let held = gpu.held_bytes();
     let holders = gpu.holders().count() as u64;
     let is_alone = gpu.holders().any(|(_, share)| share == GpuShare::Exclusive);
-    if is_alone || seen.used_bytes <= held + GPU_OVERHEAD_BYTES * (holders + 1) {
+    let used = seen.used_bytes.saturating_sub(seen.resident_bytes);
+    if is_alone || used <= held + GPU_OVERHEAD_BYTES * (holders + 1) {
         return None;
     }
-    let used = seen.used_bytes >> 20;
+    let used = used >> 20;
     let held = held >> 20;
-    let by = match seen.foreign.first() {
+    let by = match seen.foreign.iter().find(|process| !process.resident) {
         Some(process) => format!(", {process} holds none of them"),
         _ if seen.pid != 0 => format!(", process {} holds none of them", seen.pid),
         _ => String::new(),
@@ -564,7 +574,8 @@ impl WorkerEvidence {
         let clear = |gpu: &Gpu| match sample.gpus.get(&gpu.index) {
             _ if !worker.offers(gpu) => true,
             Some(seen) => {
-                (seen.processes == 0 || !gpu.is_idle()) && excess_memory(gpu, seen).is_none()
+                let is_unused = seen.processes == 0 && !seen.hides_processes;
+                (is_unused || !gpu.is_idle()) && excess_memory(gpu, seen).is_none()
             }
             None => false,
         };
@@ -672,25 +683,34 @@ impl WorkerEvidence {
         let before = std::mem::take(&mut self.gpus);
         let (mut unfit, mut well) = (Vec::new(), Vec::new());
         for (gpu, GpuSpec { index, uuid, .. }) in worker.gpus.iter().zip(&worker.spec.gpus) {
-            let trouble = match (sample.gpu_faults.get(index), sample.gpus.get(index)) {
-                (Some(reason), _) => Some(reason.clone()),
-                (None, Some(seen)) => excess_memory(gpu, seen),
+            let seen = sample.gpus.get(index);
+            let current = match (sample.gpu_faults.get(index), seen) {
+                (Some(reason), _) => GpuCondition::Faulty(reason.clone()),
+                (None, Some(seen)) => {
+                    excess_memory(gpu, seen).map_or(GpuCondition::Usable, GpuCondition::Full)
+                }
                 (None, None) => continue,
             };
-            let is_well = trouble.is_none();
+            let condition = discriminant(&current);
             let samples = match before.get(index) {
-                Some(s) if s.is_well == is_well && s.uuid == *uuid => s.samples + 1,
+                Some(s) if s.condition == condition && s.uuid == *uuid => s.samples + 1,
                 _ => 1,
             };
-            self.gpus.insert(*index, GpuStreak { uuid: uuid.clone(), is_well, samples });
-            let has_foreign = sample.gpus.get(index).is_some_and(|seen| !seen.foreign.is_empty());
-            match (trouble, worker.gpu_quarantine(*index)) {
-                (Some(reason), None) if has_foreign || samples >= UNFIT_GPU_SAMPLES => {
-                    unfit.push(SuspectGpu { index: *index, uuid: Some(uuid.clone()), reason });
+            self.gpus.insert(*index, GpuStreak { uuid: uuid.clone(), condition, samples });
+            let has_foreign = seen.is_some_and(|seen| seen.foreign.iter().any(|it| !it.resident));
+            let needed = if has_foreign { 1 } else { FULL_GPU_SAMPLES };
+            let mut suspect = |reason| {
+                unfit.push(SuspectGpu { index: *index, uuid: Some(uuid.clone()), reason });
+            };
+            match (current, worker.gpu_quarantine(*index)) {
+                (_, Some(quarantine)) if quarantine.source == Source::Operator => {}
+                (GpuCondition::Faulty(reason), old) if old.is_none_or(|it| it.reason != reason) => {
+                    suspect(reason);
                 }
-                (None, Some(q)) if q.source != Source::Operator && samples >= FREE_SAMPLES => {
-                    well.push(*index);
-                }
+                (GpuCondition::Full(reason), None) if samples >= needed => suspect(reason),
+                // This reason has the current memory, so it replaces an earlier one only once.
+                (GpuCondition::Full(reason), Some(_)) if samples == FREE_SAMPLES => suspect(reason),
+                (GpuCondition::Usable, Some(_)) if samples >= FREE_SAMPLES => well.push(*index),
                 _ => {}
             }
         }

@@ -29,6 +29,8 @@ pub(crate) struct Sweeps {
     workers: BTreeMap<WorkerName, WorkerSamples>,
     /// The sum over all workers.
     pub(super) drift: Drift,
+    /// The sum over all workers.
+    missing_gpus: u64,
 }
 
 /// The samples of one worker.
@@ -37,6 +39,7 @@ struct WorkerSamples {
     evidence: WorkerEvidence,
     /// The differences that the last sample reported.
     drift: Drift,
+    missing_gpus: u32,
     /// The first `Bound` allocations that do not listen at their address.
     closed: Vec<InstanceName>,
     /// The allocations that no evidence can end.
@@ -58,6 +61,7 @@ impl Sweeper {
         let mut sweeps = self.sweeps();
         *sweeps = Sweeps::default();
         sweeps.show_drift();
+        sweeps.change_missing_gpus(0, 0);
     }
 
     /// Describes the differences between the hosts and the table, for `status`.
@@ -118,7 +122,9 @@ impl Sweeps {
         samples.reported = reported_problems(context);
         let before = std::mem::replace(&mut samples.drift, sample.drift);
         let proposing = samples.proposing;
+        let missing_before = std::mem::replace(&mut samples.missing_gpus, sample.missing_gpus);
         self.change_drift(before, sample.drift);
+        self.change_missing_gpus(missing_before, sample.missing_gpus);
         taken.map(|commands| if proposing { Vec::new() } else { commands })
     }
 
@@ -147,6 +153,11 @@ impl Sweeps {
         self.show_drift();
     }
 
+    fn change_missing_gpus(&mut self, before: u32, after: u32) {
+        self.missing_gpus = self.missing_gpus + u64::from(after) - u64::from(before);
+        gauge!("portwarden_missing_gpus").set(self.missing_gpus as f64);
+    }
+
     fn show_drift(&self) {
         for (kind, count) in self.drift.kinds() {
             gauge!("portwarden_drift", "kind" => kind).set(count as f64);
@@ -162,6 +173,7 @@ impl Sweeps {
     fn remove_worker(&mut self, worker: &WorkerName) {
         if let Some(samples) = self.workers.remove(worker) {
             self.change_drift(samples.drift, Drift::default());
+            self.change_missing_gpus(samples.missing_gpus, 0);
         }
     }
 }
@@ -173,8 +185,8 @@ fn listed<'a>(mut names: impl Iterator<Item = &'a InstanceName>, max: usize) -> 
     (!first.is_empty()).then(|| format!(": {first}{more}"))
 }
 
-/// Describes the problems of a worker that its sample shows: a lasting unknown, foreign processes on granted GPUs, and
-/// gaps in the enforcement.
+/// Describes the problems of a worker that its sample shows: a lasting unknown, foreign processes on granted GPUs, the
+/// agent's own findings about GPUs, and gaps in the enforcement.
 fn reported_problems(context: SampleContext<'_>) -> Vec<String> {
     let SampleContext { worker, sample, .. } = context;
     let unknown = Some(&sample.unknown).filter(|unknown| !unknown.is_empty());
@@ -190,7 +202,9 @@ fn reported_problems(context: SampleContext<'_>) -> Vec<String> {
     });
     let gaps = sample.enforcement_problems.iter();
     let gaps = gaps.map(|what| format!("enforcement on worker {}: {what}", worker.name));
-    unknown.into_iter().chain(foreign).chain(gaps).collect()
+    let of_gpus =
+        sample.gpu_problems.iter().map(|what| format!("on worker {}, {what}", worker.name));
+    unknown.into_iter().chain(foreign).chain(of_gpus).chain(gaps).collect()
 }
 
 impl ApplyObserver for Sweeper {

@@ -17,12 +17,12 @@ use std::sync::{Arc, Mutex};
 use portwarden_proto::v1;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
-    Allocation, Claim, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle, Labels, Leader, LeaseId,
-    Liveness, Origin, Outcome, Phase, Port, PortRequest, Ports, RangeSpec, ReclaimReason,
-    ReleaseReason, State, Token, WorkerSpec, apply,
+    Allocation, Claim, GPU_OVERHEAD_BYTES, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle,
+    Labels, Leader, LeaseId, Liveness, Origin, Outcome, Phase, Port, PortRequest, Ports, RangeSpec,
+    ReclaimReason, ReleaseReason, State, Token, WorkerSpec, apply,
 };
 
-use super::evidence::{COMMANDS_MAX, GPU_OVERHEAD_BYTES, InUse, RECLAIMS_MAX};
+use super::evidence::{COMMANDS_MAX, InUse, RECLAIMS_MAX};
 use super::samples::{Sweeper, Sweeps};
 use super::usage::IDLE_MARK_DELAY;
 use super::*;
@@ -67,6 +67,8 @@ fn sample() -> Sample {
         gpus_pending: false,
         emptied: Default::default(),
         enforcement_problems: Vec::new(),
+        gpu_problems: Vec::new(),
+        missing_gpus: 0,
         unknown: String::new(),
         drift: Drift::default(),
         not_listening: BTreeSet::new(),
@@ -95,7 +97,7 @@ impl Scene {
                 uuid: String::new(),
                 model: String::new(),
                 memory_bytes: 100,
-                vendor: String::new(),
+                ..GpuSpec::default()
             }],
             identity: Some(identity("b")),
             ..WorkerSpec::default()
@@ -217,10 +219,15 @@ impl Scene {
     }
 
     /// After `ms`, the agent sends a sample that is based on the current table. The resulting commands are applied.
+    /// All holders have vacated a GPU without processes.
     async fn report_after(&mut self, ms: u64) {
         tokio::time::advance(Duration::from_millis(ms)).await;
         self.sample.number += 1;
         self.sample.revision = self.state.revision;
+        let worker = self.state.worker(&self.sample.worker).unwrap();
+        for seen in self.sample.gpus.values_mut().filter(|seen| seen.processes == 0) {
+            seen.vacated = self.state.allocations_on(worker, None).map(|held| held.token).collect();
+        }
         for command in self.evaluate().unwrap() {
             self.done.push(command.kind());
             self.ok(command);

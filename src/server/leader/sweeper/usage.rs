@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use portwarden_proto::v1;
 use portwarden_table::{
-    Allocation, Gpu, GpuShare, HeldGpu, InstanceName, Revision, State, Worker, WorkerName,
-    WorkerPhase,
+    Allocation, GPU_OVERHEAD_BYTES, Gpu, GpuShare, HeldGpu, InstanceName, Revision, State, Worker,
+    WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
-use super::evidence::{GPU_OVERHEAD_BYTES, GpuUse, excess_memory};
+use super::evidence::{GpuUse, excess_memory};
 use crate::leader::timer_queue::millis;
 
 /// A held GPU is marked as idle after this time without work. It exceeds the time to download and load most models.
@@ -56,6 +56,8 @@ pub(super) fn of_worker(
     for (index, name) in state.reserved_gpus(&worker.name) {
         usage.reserved_for.entry(index).or_insert_with(|| name.to_string());
     }
+    let quarantines = worker.gpu_quarantines();
+    usage.quarantines = quarantines.map(|(index, it)| (index, it.reason.clone())).collect();
     let unknown = match last.map(|last| (last, last.received.elapsed())) {
         _ if !worker.has_agent() => "the worker has no agent",
         _ if worker.phase == WorkerPhase::Lost => "the agent has stopped reporting",
@@ -79,6 +81,7 @@ fn of_gpu(state: &State, gpu: &Gpu, last: &Measurement) -> Option<v1::GpuUsage> 
         index: gpu.index,
         used_bytes: seen.used_bytes,
         utilization_percent: seen.utilization_percent,
+        hides_processes: seen.hides_processes,
         ..Default::default()
     };
     // After a grant or a release, the sample describes other holders than the table does.

@@ -14,7 +14,7 @@ async fn gpu_filled_by_foreign_process_is_quarantined() {
     let used = |gib: u64| GpuUse { used_bytes: gib << 30, pid: 77, ..gpu_use(1) };
     s.sample.gpus.insert(0, used(1));
     s.report(9).await;
-    assert_eq!(reason(&s), None, "a desktop uses that much");
+    assert_eq!(reason(&s), None, "a CUDA context uses that much");
     s.sample.gpus.insert(0, used(20));
     s.report(1).await;
     assert_eq!(reason(&s), None, "the memory may belong to a holder that has just left");
@@ -67,8 +67,11 @@ async fn foreign_use_is_marked_at_once_and_the_mark_does_not_flap() {
 async fn failed_gpu_is_quarantined_until_it_responds() {
     let mut s = Scene::new();
     s.sample.gpu_faults.insert(0, "it fell off the bus".into());
-    s.report(2).await;
+    s.report(1).await;
     assert_eq!(reason(&s), Some("it fell off the bus"));
+    s.sample.gpu_faults.insert(0, "it needs a reset".into());
+    s.report(5).await;
+    assert_eq!((reason(&s), s.done.len()), (Some("it needs a reset"), 2));
     s.sample.gpu_faults.clear();
     s.report(9).await;
     assert!(reason(&s).is_some(), "the GPU has not responded yet");
@@ -84,4 +87,12 @@ async fn memory_overhead_of_holders_is_tolerated() {
     s.sample.gpus.insert(0, GpuUse { used_bytes: 2 << 30, ..gpu_use(1) });
     s.report(9).await;
     assert_eq!(reason(&s), None, "a CUDA context adds to the allocated memory");
+}
+
+#[tokio::test(start_paused = true)]
+async fn memory_of_a_desktop_leads_to_no_quarantine() {
+    let mut s = Scene::new();
+    s.sample.gpus.insert(0, GpuUse { used_bytes: 3 << 30, resident_bytes: 3 << 30, ..gpu_use(0) });
+    s.report(9).await;
+    assert_eq!(reason(&s), None);
 }

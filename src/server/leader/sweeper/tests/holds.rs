@@ -10,7 +10,7 @@ async fn hold_ends_only_once_it_is_stopped_and_unused() {
     s.report(700).await;
     assert!(s.is_held("a") && s.sweeps.problems().is_empty());
     s.ok(make::stop("a", s.held("a").token, ""));
-    for seen in [None, Some(gpu_use(1)), Some(GpuUse { used_bytes: 8 << 30, ..gpu_use(0) })] {
+    for seen in [None, Some(gpu_use(1))] {
         s.sample.gpus = seen.map(|seen| (0, seen)).into_iter().collect();
         s.report(700).await;
     }
@@ -28,7 +28,7 @@ async fn hold_outlives_its_program_and_a_stop_waits_for_the_next_one() {
     let held = s.held("a").clone();
     s.confirm(&held, process("b"));
     // The process on the GPU belongs to another share.
-    s.sample.gpus.insert(0, gpu_use(1));
+    s.sample.gpus.insert(0, GpuUse { vacated: [held.token].into(), ..gpu_use(1) });
     s.sample.handles.insert(held.name().clone(), (held.token, false));
     s.report(700).await;
     s.ok(make::stop("a", s.held("a").token, ""));

@@ -115,17 +115,15 @@ async fn empty_cgroup_frees_a_gpu_with_the_first_sample_that_shows_it_vacant() {
 
 #[tokio::test(start_paused = true)]
 async fn released_gpu_without_a_handle_is_free_once_it_is_vacant() {
-    let stranger = GpuUse { pid: 9, ..gpu_use(2) };
-    let hidden = GpuUse { used_bytes: 8 << 30, ..gpu_use(0) };
-    for (share, in_use, vacant) in [
-        (GpuShare::Exclusive, gpu_use(1), Some(gpu_use(0))),
-        (GpuShare::Exclusive, hidden, None),
-        (GpuShare::MemoryBytes(10), stranger, Some(gpu_use(1))),
+    for (share, vacant) in [
+        (GpuShare::Exclusive, Some(gpu_use(0))),
+        (GpuShare::Exclusive, None),
+        (GpuShare::MemoryBytes(10), Some(gpu_use(0))),
     ] {
         let mut s = Scene::new();
         s.ok(make::allocate(&[make::claim("a", "w").gpus(GpuChoice::Count(1, share))]));
         s.ok(make::release_may_run("a", s.held("a").token));
-        s.sample.gpus.insert(0, in_use.clone());
+        s.sample.gpus.insert(0, gpu_use(1));
         s.report(700).await;
         (s.sample.gpus, s.sample.gpus_pending) = (BTreeMap::new(), true);
         s.report(10).await;
@@ -133,7 +131,7 @@ async fn released_gpu_without_a_handle_is_free_once_it_is_vacant() {
         s.sample.gpus_pending = false;
         s.sample.gpus = vacant.clone().map(|seen| (0, seen)).into_iter().collect();
         s.report(2).await;
-        assert!(s.is_held("a"), "{in_use:?}");
+        assert!(s.is_held("a"), "{share:?}");
         s.report(1).await;
         assert!(!s.is_held("a"), "{vacant:?}");
     }

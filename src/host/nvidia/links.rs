@@ -8,7 +8,7 @@ use nvml_wrapper::struct_wrappers::device::PciInfo;
 use nvml_wrapper::{Device, Nvml};
 use portwarden_table::Link;
 
-use super::absence::if_supported;
+use crate::absence::if_supported;
 
 /// The library numbers the NVLinks of a GPU from 0 to below this.
 const NVLINKS_PER_GPU: u32 = 18;
