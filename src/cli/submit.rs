@@ -5,6 +5,7 @@ mod slurm;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
 
 use itertools::Itertools as _;
@@ -57,6 +58,9 @@ can leave out your user name there. The jobs of an array are named sweep-1,
 sweep-2 and so on, and have their index in {i} and PORTWARDEN_ARRAY_INDEX. Write
 {{i}} for a literal {i}.
 
+An array avoids a GPU or a machine on which three of its jobs in a row fail at
+once, while others run well. Single jobs try it again later.
+
 Only this machine starts the jobs. After its reboot, waiting jobs continue with
 your next `submit` or `jobs`, or at boot after `loginctl enable-linger`.
 
@@ -72,6 +76,9 @@ pub struct Args {
     /// One job for each index {i}, such as 1-200; also 1,5,9 or 0-90:10, and 1-200%4 runs 4 at a time
     #[arg(long, value_name = "INDEXES")]
     array: Option<Array>,
+    /// Stop the waiting jobs of the array once this many have failed; running jobs continue
+    #[arg(long, value_name = "N", requires = "array", help_heading = "Advanced")]
+    max_fails: Option<NonZero<usize>>,
     /// Start only after these jobs have succeeded; otherwise the job fails without a start
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     after: Vec<String>,
@@ -108,6 +115,7 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     let store = account::store()?;
     let mut spec = Spec { array: args.array, ..to_spec(job, log, &globals)? };
     spec.continuations = args.continuations;
+    spec.max_fails = args.max_fails;
     spec.script = script;
     mention_index_in_script(&spec);
     for name in args.after.iter().map(|name| account::qualify(name)) {

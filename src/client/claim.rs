@@ -46,6 +46,18 @@ impl Claim {
         self
     }
 
+    /// Keeps the instance off these GPUs of a worker, or off the whole worker if there are no indexes.
+    pub fn exclude(
+        mut self,
+        worker: impl Into<String>,
+        gpus: impl IntoIterator<Item = u32>,
+    ) -> Self {
+        self.0
+            .exclude
+            .push(v1::Exclusion { worker: worker.into(), gpus: gpus.into_iter().collect() });
+        self
+    }
+
     /// Adds one port with this name, which [`v1::Allocation::port`] looks up.
     pub fn port(self, name: impl Into<String>) -> Self {
         self.ports(Ports::count(1).named(name))

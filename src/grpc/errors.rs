@@ -332,7 +332,7 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
         add("never_fits", "true".into());
     }
     match lack {
-        Lack::NoRanges => {}
+        Lack::NoRanges | Lack::Excluded => {}
         Lack::NoRange(range) => {
             add("range", range.to_string());
         }
@@ -356,6 +356,7 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
             add("longest", longest.to_string());
         }
         Lack::NoGpu(index)
+        | Lack::GpuExcluded(index)
         | Lack::GpuBusy { index, .. }
         | Lack::GpuQuarantined { index, .. }
         | Lack::GpuUnsuitable { index, .. }

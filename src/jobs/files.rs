@@ -20,6 +20,12 @@ pub fn create(file: &Path, value: &impl Serialize) -> io::Result<()> {
     sync_parent(file)
 }
 
+/// Replaces a private file atomically.
+pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
+    portwarden_runtime::write_file(file, &serde_json::to_string(value)?, 0o600, true)
+        .map_err(at(file))
+}
+
 /// Like [`create`], but stores the value as the target of a symbolic link. Below 60 bytes, that needs no data block.
 pub fn create_link(file: &Path, value: &impl Serialize) -> io::Result<()> {
     std::os::unix::fs::symlink(serde_json::to_string(value)?, file).map_err(at(file))?;

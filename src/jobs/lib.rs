@@ -15,6 +15,7 @@
 
 mod array;
 mod attached;
+mod avoidance;
 mod change;
 mod context;
 mod error;
@@ -38,6 +39,7 @@ mod window;
 
 pub use self::array::{Array, INDEX};
 pub use self::attached::run_attached;
+pub use self::avoidance::FailingPlace;
 pub use self::change::Update;
 pub use self::error::JobError;
 pub use self::execute::execute;

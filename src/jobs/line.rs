@@ -16,6 +16,7 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::claim::Placement;
 use tokio::time::Instant;
 
+use crate::avoidance::FailingPlace;
 use crate::change::{RecentChanges, Terms, Update};
 use crate::error::Result;
 use crate::record::{Record, State};
@@ -35,6 +36,8 @@ pub(crate) struct Line {
     pub submission: Submission,
     /// The placement of the requests. `None`: no job can run now.
     pub placement: Option<Placement>,
+    /// The places that the requests exclude.
+    pub exclude: Vec<v1::Exclusion>,
     /// The requests whose grant or end has not been seen yet, by the index of the job.
     pub queued: BTreeMap<u32, Queued>,
     /// The earliest time of the next request.
@@ -170,7 +173,8 @@ impl Line {
         let v1::Claim { ports, gpus, memory_bytes, .. } = submission.spec.claim();
         let preemptible = submission.spec.job.grant.preemptible;
         for (&(priority, time_ms), group) in &mut groups {
-            let resources = format!("{placement:?} {ports:?} {gpus:?} {memory_bytes}");
+            let resources =
+                format!("{placement:?} {:?} {ports:?} {gpus:?} {memory_bytes}", self.exclude);
             group.shape = Shape { preemptible, priority, time_ms, resources };
         }
         groups.into_values().rev().collect()
@@ -211,6 +215,7 @@ impl Line {
         let mut request = self.submission.spec.request(index);
         (request.priority, request.time_ms) = self.submission.terms(index);
         request.claims[0].placement.clone_from(&self.placement);
+        request.claims[0].exclude.clone_from(&self.exclude);
         request.claims[0].holder = Some(self.submission.holder(index).into());
         request
     }
@@ -262,6 +267,27 @@ impl Line {
             Err(error) => return Err(error.into()),
         }
         Ok(None)
+    }
+
+    /// Takes the first job out of the queue, and has an avoided place granted to it, if that is free. A probe never waits
+    /// for its place, and a job that can start elsewhere is no probe. Returns whether a job has left the queue.
+    pub async fn probe(&mut self, client: &Client, place: &FailingPlace) -> Result<bool> {
+        let Some((&index, queued)) = self.queued.first_key_value() else { return Ok(false) };
+        let mut request = self.request(index);
+        place.pin(&mut request.claims[0]);
+        let mut trial = v1::AllocateRequest { dry_run: true, ..request.clone() };
+        trial.claims[0].name = client.new_uid();
+        match client.submit(trial).await {
+            Err(ClientError::Refused(_)) => return Ok(false),
+            tried => tried?,
+        };
+        client.cancel(std::slice::from_ref(&queued.id)).await?;
+        self.queued.remove(&index);
+        // The next round finds the grant, or else sends an ordinary request again.
+        match client.submit(request).await {
+            Ok(_) | Err(ClientError::Refused(_)) => Ok(true),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Compares the jobs with a listing of the queue, to find the effects of `stop`, `update` and `--wait`. It also removes

@@ -56,6 +56,9 @@ pub struct Record {
     /// How often the job has waited again after its time limit, since it was last submitted.
     #[serde(default)]
     pub continuations: u32,
+    /// The last failure that a retry has replaced: its start, and the Unix time of its end. The array still avoids its place.
+    #[serde(default)]
+    pub earlier_failure: Option<(Start, u64)>,
 }
 
 impl Record {
@@ -81,8 +84,24 @@ impl Record {
 
     /// Returns the next version after `jobs --retry`.
     pub fn retried(&self, generation: u64) -> Record {
-        Record { is_stopping: false, generation, continuations: 0, ..self.clone() }
-            .next(State::Waiting, "")
+        let earlier_failure = self.failures().last().map(|(start, end_ms)| (start.clone(), end_ms));
+        let record = Record {
+            is_stopping: false,
+            generation,
+            continuations: 0,
+            earlier_failure,
+            ..self.clone()
+        };
+        record.next(State::Waiting, "")
+    }
+
+    /// The start and the end of each known failure of the job's program, the earliest first.
+    pub fn failures(&self) -> impl Iterator<Item = (&Start, u64)> {
+        let earlier = self.earlier_failure.as_ref().map(|(start, end_ms)| (start, *end_ms));
+        // A retried job that fails without a start still has the start of its earlier failure.
+        let is_new = |start: &&Start| earlier.is_none_or(|(earlier, _)| earlier != *start);
+        let latest = self.start.as_ref().filter(|_| self.state == State::Failed).filter(is_new);
+        earlier.into_iter().chain(latest.map(|start| (start, self.at_ms)))
     }
 
     /// Whether a claim with this holder was sent since the last retry. The stop of an older one does not stop the job again.

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | waits, and its dependencies have succeeded | none | send its request, unless the [`Window`] holds it back |
 //! | waits | a new grant | send the order to start |
+//! | waits in the queue, and the probe of an [avoided](crate::avoidance) place is due | none | request that place |
 //! | waits or has ended | a grant that it cannot use | give the grant back |
 //! | cannot be read, or cannot record a start | any | withdraw its request, and give an uncollected grant back |
 //! | runs | none, or one that lingers | check its process |
@@ -25,6 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use crate::avoidance::{self, Findings};
 use crate::error::{JobError, Result};
 use crate::files::now_ms;
 use crate::line::Line;
@@ -244,6 +246,7 @@ impl Scheduler {
     /// Acts on one submission. A round with an audit passes its listing of the queue.
     async fn step(&mut self, line: &mut Line, queue: Option<&Queue>) -> Result {
         line.refresh()?;
+        line.submission.stop_after_max_fails()?;
         if let Some(queue) = queue {
             line.audit(&self.client, queue).await?;
             for (index, job) in &line.submission.jobs {
@@ -253,11 +256,19 @@ impl Scheduler {
                 }
             }
         }
-        let spec = &line.submission.spec;
         let waits = !line.submission.in_state(State::Waiting).is_empty();
+        if waits {
+            let outages = self.outages.of(&line.submission.spec);
+            let findings = Findings::of(line.submission.jobs.values(), now_ms());
+            let avoided =
+                findings.into_avoided(&self.client, |it| !outages.contains_key(it)).await?;
+            line.submission.set_avoided(avoided);
+        }
+        let exclude = avoidance::exclusions(&line.submission.avoided);
+        let spec = &line.submission.spec;
         let placement = excluding(spec.claim(), self.outages.of(spec).keys())
             .filter(|_| waits && !self.is_disk_suspect);
-        if placement != line.placement || line.has_lost_lease() {
+        if placement != line.placement || exclude != line.exclude || line.has_lost_lease() {
             // This round's allocations may lack a grant from just before the withdrawal.
             if !line.queued.is_empty() {
                 self.requests_left = 0;
@@ -269,6 +280,7 @@ impl Scheduler {
             }
             line.withdraw(&self.client).await?;
             line.placement = placement;
+            line.exclude = exclude;
         }
         let grants = self.held.values().filter(|held| line.submission.owns(held.job())).cloned();
         let grants = grants.sorted_by_key(|held| held.token).collect_vec();
@@ -291,8 +303,23 @@ impl Scheduler {
             for worker in due.map(|(worker, _)| worker.clone()).collect_vec() {
                 self.send(&line.submission, &worker, Action::Probe).await?;
             }
+            self.probe_avoided(line, &grants).await?;
         } else {
             line.clear_unsent();
+        }
+        Ok(())
+    }
+
+    /// Sends a job to each avoided place whose probe is due, unless one of the array's grants is there already.
+    async fn probe_avoided(&mut self, line: &mut Line, grants: &[v1::Allocation]) -> Result {
+        for place in line.submission.avoided.clone() {
+            let is_due = place.probe_at_ms <= now_ms()
+                && !grants.iter().any(|held| place.contains(&held.worker, &held.gpus))
+                && !self.outages.of(&line.submission.spec).contains_key(&place.worker);
+            if is_due && line.probe(&self.client, &place).await? {
+                // This round's allocations lack the grant.
+                self.requests_left = 0;
+            }
         }
         Ok(())
     }
@@ -320,6 +347,7 @@ impl Scheduler {
         }
         let is_usable = held.phase() == v1::Phase::Reserved
             && !self.is_disk_suspect
+            && avoidance::allows(&submission.avoided, held, now_ms())
             && !self.outages.of(&submission.spec).contains_key(&held.worker);
         if is_usable && held.stop.is_none() && record.state == State::Waiting {
             if !may_start_on(&held.worker, self.held.values()) {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
 
 use portwarden_proto::v1;
@@ -33,6 +34,9 @@ pub struct Spec {
     /// The job is that of a `run`. It has the input and the output of that process, and ends with the connection.
     pub is_attached: bool,
     pub array: Option<Array>,
+    /// The waiting jobs of the array are stopped once this many have failed.
+    #[serde(default)]
+    pub max_fails: Option<NonZero<usize>>,
     pub after: Vec<Dependency>,
     /// How often a job waits again after its time limit.
     #[serde(default)]

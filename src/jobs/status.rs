@@ -11,6 +11,7 @@ use portwarden_client::Client;
 use portwarden_proto::v1;
 use serde::Serialize;
 
+use crate::avoidance::FailingPlace;
 use crate::error::Result;
 use crate::files::now_ms;
 use crate::record::{Record, State};
@@ -49,6 +50,8 @@ pub struct Status {
     pub attempt: u32,
     pub reason: Option<String>,
     pub array: Option<String>,
+    /// The places that its array avoids.
+    avoided: Vec<FailingPlace>,
     pub submitted_on: String,
     pub submitted_at_ms: u64,
     started_at_ms: Option<u64>,
@@ -114,8 +117,11 @@ impl View {
         let unconfirmed = record.unconfirmed(self.held.get(&name));
         let reason = match unconfirmed {
             Some(start) => format!("outcome unknown: no contact with the job on {}", start.worker),
-            None if waits => self.explain_wait(&name, spec, record),
-            None => record.reason.clone(),
+            None if waits => {
+                let avoided = submission.avoided.iter().map(|place| format!("avoids {place}"));
+                avoided.chain([self.explain_wait(&name, spec, record)]).join("; ")
+            }
+            None => explain_failure(submission, record).unwrap_or_else(|| record.reason.clone()),
         };
         let start = record.start.as_ref().filter(|_| !waits);
         // Only the job's own `run` records an exit code, and with it the true time of the end.
@@ -133,6 +139,7 @@ impl View {
             attempt: record.attempt(),
             reason: Some(reason).filter(|reason| !reason.is_empty()),
             array: spec.array.as_ref().map(|_| spec.claim().name.clone()),
+            avoided: submission.avoided.clone(),
             submitted_on: spec.origin.clone(),
             submitted_at_ms: spec.submitted_at_ms,
             started_at_ms: start.map(|start| start.at_ms),
@@ -170,6 +177,14 @@ impl View {
             origin => format!("{why}; after a reboot of {origin}, run `portwarden jobs` there"),
         }
     }
+}
+
+/// Names the avoided place on which a job has failed, unless its record has a reason.
+fn explain_failure(submission: &Submission, record: &Record) -> Option<String> {
+    let is_unexplained = record.state == State::Failed && record.reason.is_empty();
+    let start = record.start.as_ref().filter(|_| is_unexplained)?;
+    let place = submission.avoided.iter().find(|it| it.contains(&start.worker, &start.gpus))?;
+    Some(format!("later jobs avoided {place}"))
 }
 
 #[cfg(test)]

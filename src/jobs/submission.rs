@@ -4,6 +4,7 @@
 //! spec.json       the settings, which never change
 //! context.json    the environment, the umask and the limits
 //! script          the copy of `--script`
+//! avoided.json    the places that the array avoids, for display
 //! records/7.1     job 7 waits again, because ssh has failed
 //! records/7.2     job 7 runs on gpu2
 //! unfinished-UID  the program in the grant with this uid has not finished
@@ -22,6 +23,7 @@ use itertools::Itertools as _;
 use portwarden_proto::v1;
 use tracing::warn;
 
+use crate::avoidance::FailingPlace;
 use crate::change::Terms;
 use crate::context::Context;
 use crate::files;
@@ -30,6 +32,7 @@ use crate::spec::Spec;
 
 const SPEC: &str = "spec.json";
 const CONTEXT: &str = "context.json";
+const AVOIDED: &str = "avoided.json";
 pub(crate) const RECORDS: &str = "records";
 
 #[derive(Default)]
@@ -38,6 +41,8 @@ pub struct Submission {
     pub spec: Spec,
     /// The jobs by index, as of the last [`Submission::refresh`]. It is empty before the first one.
     pub jobs: BTreeMap<u32, Record>,
+    /// The places that the array avoids, or has avoided until its last job started.
+    pub avoided: Vec<FailingPlace>,
 }
 
 impl Submission {
@@ -57,7 +62,19 @@ impl Submission {
         if let Some(script) = &spec.script {
             script.use_copy(dir, &mut spec.job.command);
         }
-        Ok(Submission { dir: dir.into(), spec, jobs: BTreeMap::new() })
+        // Most submissions lack this file, and the scheduler derives its content from the records.
+        let avoided = files::read(&dir.join(AVOIDED)).unwrap_or_default();
+        Ok(Submission { dir: dir.into(), spec, jobs: BTreeMap::new(), avoided })
+    }
+
+    /// Changes the avoided places. Only `portwarden jobs` needs the file, so a failure to write it is only logged.
+    pub(crate) fn set_avoided(&mut self, avoided: Vec<FailingPlace>) {
+        if self.avoided != avoided
+            && let Err(error) = files::replace(&self.dir.join(AVOIDED), &avoided)
+        {
+            warn!("cannot record the places that {} avoids: {error}", self.spec.claim().name);
+        }
+        self.avoided = avoided;
     }
 
     pub fn id(&self) -> String {

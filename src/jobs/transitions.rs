@@ -226,6 +226,24 @@ impl Submission {
         unrecorded
     }
 
+    /// Stops the waiting jobs if `--max-fails` jobs have failed. The count starts again with each retry.
+    pub(crate) fn stop_after_max_fails(&mut self) -> io::Result<()> {
+        let Some(most) = self.spec.max_fails else { return Ok(()) };
+        let latest = self.jobs.values().map(|job| job.generation).max();
+        let counts = |job: &&Record| job.state == State::Failed && Some(job.generation) == latest;
+        if self.jobs.values().filter(counts).count() < most.get() {
+            return Ok(());
+        }
+        let name = &self.spec.claim().name;
+        let why = format!(
+            "not started because of --max-fails {most}; `portwarden jobs {name} --retry=failed,stopped` continues"
+        );
+        for index in self.in_state(State::Waiting) {
+            self.set(index, State::Stopped, &why)?;
+        }
+        Ok(())
+    }
+
     /// Changes the records of these jobs, and returns the indexes of those that still wait.
     ///
     /// It is an error if the user's quota forbids the new values, because the cluster would refuse each later request.

@@ -21,6 +21,7 @@
 //! simulation can run many nodes in one thread.
 
 mod authority;
+mod avoided;
 pub mod backups;
 mod bootstrap;
 mod certificates;

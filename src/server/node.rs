@@ -24,6 +24,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
+use crate::avoided::AvoidedPlaces;
 use crate::certificates::CertificateCache;
 use crate::config::NodeConfig;
 use crate::departures::Departures;
@@ -94,6 +95,7 @@ pub(crate) struct Inner {
     pub readers: ReaderLimits,
     pub hub: watch::Hub,
     pub departures: Departures,
+    pub avoided: Arc<AvoidedPlaces>,
     pub last_change: Arc<LastChange>,
     pub history: Arc<History>,
     pub throttle: Arc<Throttle>,

@@ -21,6 +21,7 @@ use tokio::sync::Semaphore;
 use tonic::transport::server::Connected;
 use tracing::error;
 
+use super::avoided::AvoidedPlaces;
 use super::certificates::CertificateCache;
 use super::config::{ClusterStart, NodeConfig};
 use super::credentials::Credentials;
@@ -122,6 +123,7 @@ impl Node {
         let certificates =
             CertificateCache::new(config.machine.is_some() && credentials.has_certificates());
         let departures = Departures::default();
+        let avoided = Arc::<AvoidedPlaces>::default();
         let backlog = Arc::<dispatcher::Backlog>::default();
         let last_change = Arc::<LastChange>::default();
         let history = Arc::new(History::new(&config));
@@ -136,6 +138,7 @@ impl Node {
             Arc::new(sweeper.clone()),
             Arc::new(certificates.clone()),
             Arc::new(departures.clone()),
+            avoided.clone(),
             backlog.clone(),
             last_change.clone(),
             throttle.clone(),
@@ -213,6 +216,7 @@ impl Node {
                 },
                 hub,
                 departures,
+                avoided,
                 last_change,
                 history: history.clone(),
                 throttle,

@@ -58,6 +58,7 @@ impl Node {
         if voters.len() == 2 {
             notes.push(TWO_VOTERS.into());
         }
+        notes.extend(self.inner.avoided.notes(&table.state, wall_clock()));
         let view = self.membership_view();
         let followed = view.metrics.current_leader.filter(|_| view.has_leader());
         let members: Vec<_> = answers

@@ -3,7 +3,7 @@
 //! The table stores each [`Claim`] in the allocation that was granted for it. So it can recognise a retried request,
 //! and find a replacement for a port later.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
@@ -29,6 +29,7 @@ pub struct Claim {
     /// At most one allocation occupies a slot (see `rules::replicas`). The name begins with it.
     pub slot: Option<InstanceName>,
     pub placement: Placement,
+    pub exclusions: Exclusions,
     pub ports: PortRequests,
     pub gpus: Option<Box<GpuRequest>>,
     /// Host memory; 0 if the claim requests none.
@@ -52,6 +53,9 @@ pub type ClaimList = SmallList<Arc<Claim>>;
 
 /// The port requests of one claim. A single one needs no heap allocation.
 pub type PortRequests = SmallList<PortRequest>;
+
+/// The GPUs that a claim must not get, by worker and index. An empty set stands for the whole worker.
+pub type Exclusions = BTreeMap<WorkerName, BTreeSet<u32>>;
 
 /// The workers on which an instance may run.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
@@ -220,7 +224,21 @@ impl Claim {
         let port_names =
             self.ports.iter().map(|ask| ask.name.as_ref().map_or("", PortName::as_str));
         let ports: usize = port_names.map(|name| ITEM_BYTES + name.len()).sum();
-        names + terms + ports + models + label_bytes(&self.labels) + self.holder.data_bytes()
+        let exclusions = self.exclusions.iter();
+        let exclusions: usize =
+            exclusions.map(|(on, gpus)| ITEM_BYTES + on.as_str().len() + 4 * gpus.len()).sum();
+        let labels = label_bytes(&self.labels);
+        names + terms + ports + models + exclusions + labels + self.holder.data_bytes()
+    }
+
+    pub(super) fn excludes_worker(&self, worker: &Worker) -> bool {
+        self.exclusions.get(&worker.name).is_some_and(BTreeSet::is_empty)
+    }
+
+    /// Whether the claim excludes this GPU, alone or with its worker.
+    pub(super) fn excludes_gpu(&self, worker: &Worker, index: u32) -> bool {
+        let excluded = self.exclusions.get(&worker.name);
+        excluded.is_some_and(|gpus| gpus.is_empty() || gpus.contains(&index))
     }
 
     pub(super) fn has_selector(&self) -> bool {
@@ -245,6 +263,13 @@ impl Claim {
             return Err(Invalid::new("slot", slot, format!("a prefix of the name {}", self.name)));
         }
         check_count("labels", self.labels.len(), LABELS_MAX)?;
+        check_count("exclude", self.exclusions.len(), EXCLUSIONS_MAX)?;
+        for gpus in self.exclusions.values() {
+            check_count("exclude.gpus", gpus.len(), GPUS_PER_WORKER_MAX)?;
+            if let Some(index) = gpus.last().filter(|index| **index > GPU_INDEX_MAX) {
+                return Err(Invalid::new("exclude.gpus", index, format!("0 to {GPU_INDEX_MAX}")));
+            }
+        }
         check_count("ports", self.ports.len(), PORT_REQUESTS_MAX)?;
         let mut total: u32 = 0;
         let mut specific = BTreeSet::new();
@@ -342,7 +367,7 @@ impl Claim {
         [
             ("uid", self.uid != other.uid),
             ("slot", self.slot != other.slot),
-            ("placement", self.placement != other.placement),
+            ("placement", self.placement != other.placement || self.exclusions != other.exclusions),
             ("ports", self.ports != other.ports),
             ("gpus", self.gpus != other.gpus),
             ("memory", self.memory_bytes != other.memory_bytes),

@@ -42,6 +42,8 @@ pub const GPUS_PER_CLAIM_MAX: usize = 64;
 pub const GPU_MODELS_PER_CLAIM_MAX: usize = 16;
 /// Most bytes of all GPU models that one claim names.
 pub const GPU_MODELS_MAX_BYTES: usize = 256;
+/// Most workers that one claim excludes, as a whole or with some of their GPUs.
+pub const EXCLUSIONS_MAX: usize = 16;
 /// Most ranges on one worker.
 pub const RANGES_MAX: usize = 16;
 /// Most reserved ports on one worker.
@@ -165,8 +167,9 @@ pub const WORK_PER_ENTRY_MAX: u64 = 65_536;
 
 // The caps of an ordinary Unix account (decision 32). Its worst case follows from them by multiplication.
 //
-// Memory: a claim has at most 16 KiB of text. Of these, 6 KiB are labels (32 × 191 bytes), 4 KiB are names of ports and
-// ranges (32 × 126 bytes), and the selector and the cgroup have 1 KiB each. So 2 000 claims have at most 32 MiB of text.
+// Memory: a claim has at most 20 KiB of text. Of these, 6 KiB are labels (32 × 191 bytes), 4 KiB are names of ports and
+// ranges (32 × 126 bytes), 4 KiB are excluded workers (16 × 253 bytes), and the selector and the cgroup have 1 KiB each. So
+// 2 000 claims have at most 40 MiB of text.
 //
 // Work: a scan of the queue examines one request of each shape, and these have 64 claims together. Each request needs a
 // few searches: for a free place, for victims and for a reservation. One search for each request covers at most:

@@ -286,6 +286,9 @@ impl<'a> WorkerSearch<'a> {
 /// Checks whether the claim fits on the worker, and returns the missing resource if not.
 fn fits<'a>(worker: &'a Worker, claim: &'a Claim, budget: &mut Budget) -> Result<Match<'a>, Lack> {
     budget.spend(WORKER_STEPS);
+    if claim.excludes_worker(worker) {
+        return Err(Lack::Excluded);
+    }
     check_memory(worker, claim)?;
     let ports = if claim.ports.is_empty() {
         Ok(PortFit::None)

@@ -97,6 +97,10 @@ impl fmt::Display for Inventory {
 /// w1".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Lack {
+    #[error("is excluded by the claim")]
+    Excluded,
+    #[error("cannot grant GPU {0}, which the claim excludes")]
+    GpuExcluded(u32),
     #[error("has no port range")]
     NoRanges,
     #[error("has no port range {0}")]
@@ -203,6 +207,7 @@ pub enum LackKind {
     Memory,
     GpuModel,
     GpuLinks,
+    Excluded,
 }
 
 impl LackKind {
@@ -234,6 +239,7 @@ impl LackKind {
             LackKind::Memory => ("memory", "too little free host memory"),
             LackKind::GpuModel => ("gpu_model", "too few GPUs of an accepted model and size"),
             LackKind::GpuLinks => ("gpu_links", "too few free GPUs with NVLink"),
+            LackKind::Excluded => ("excluded", "the claim excludes the worker or the GPU"),
         }
     }
 }
@@ -247,7 +253,9 @@ impl Lack {
             | Lack::GpuMemory { holders, .. }
             | Lack::GpuBusy { holders, .. }
             | Lack::Gpus { holders, .. } => holders,
-            Lack::NoRanges
+            Lack::Excluded
+            | Lack::GpuExcluded(_)
+            | Lack::NoRanges
             | Lack::NoRange(_)
             | Lack::Port { .. }
             | Lack::Contiguous { .. }
@@ -276,7 +284,9 @@ impl Lack {
     /// Whether the worker would also lack this if it were idle.
     pub fn is_permanent(&self) -> bool {
         match self {
-            Lack::NoRanges
+            Lack::Excluded
+            | Lack::GpuExcluded(_)
+            | Lack::NoRanges
             | Lack::NoRange(_)
             | Lack::NoGpu(_)
             | Lack::GpuSizeUnknown { .. }
@@ -295,6 +305,7 @@ impl Lack {
     pub fn kind(&self) -> LackKind {
         match self {
             _ if self.is_temporary() => LackKind::Closing,
+            Lack::Excluded | Lack::GpuExcluded(_) => LackKind::Excluded,
             Lack::NoRanges | Lack::NoRange(_) => LackKind::NoRange,
             Lack::Port { .. } => LackKind::PortTaken,
             Lack::Ports { .. } => LackKind::Ports,

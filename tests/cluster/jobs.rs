@@ -199,6 +199,34 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().into()
 }
 
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn array_avoids_a_faulty_gpu_while_another_one_works_and_stops_after_max_fails() {
+    let (_switch, [machine]) = Machine::cluster::<1>(&[]);
+    let alice = |line: &str| machine.cli("alice", line);
+    let count = |state: &str| {
+        machine.jobs("alice", "sweep").iter().filter(|job| job["state"] == state).count()
+    };
+    let notes = || machine.cli("root", "status -o json").ok()["notes"].to_string();
+    let program = "sh -c '[ $CUDA_VISIBLE_DEVICES = 0 ] && [ ! -e repaired ] && exit 1
+        until [ -e go ]; do sleep 0.2; done'";
+    alice(&format!("submit sweep --gpus 1 --array 1-100 --max-fails 50 -- {program}")).ok();
+    wait_for("the note", || notes().contains("GPU 0 of worker w1").then_some(()));
+    assert!(alice("jobs").stdout().contains("avoids GPU 0 of w1"));
+    machine.cli("bob", "run --gpu 0 -- false").refused(1, "GPU 0");
+
+    // The faulty GPU is now the last one that fits.
+    machine.cli("root", "worker quarantine w1 --gpu 1").ok();
+    wait_within(Duration::from_secs(180), "--max-fails", || (count("waiting") == 0).then_some(()));
+    assert!(count("failed") >= 50 && count("stopped") > 0 && count("running") == 1);
+    assert!(!notes().contains("GPU 0"));
+    assert!(text(&machine.jobs("alice", "sweep-100")[0]["reason"]).contains("--max-fails 50"));
+
+    machine.sh("alice", "touch repaired go").ok();
+    alice("jobs sweep-100 --retry=stopped").ok();
+    machine.wait_for_states("sweep-100", "succeeded");
+}
+
 /// `PORTWARDEN_TEST_JOBS=200` sets the size of each user's array.
 #[test]
 #[ignore = "needs root, ip and sshd"]

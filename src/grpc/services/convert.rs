@@ -16,10 +16,10 @@ use portwarden_server::Node;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
 use portwarden_server::messages::{held_gpu, labels, stop_message};
 use portwarden_table::{
-    Allocation, Claim, ClaimList, Gpu, GpuChoice, GpuFilter, GpuLinks, GpuRequest, GpuShare,
-    GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId, Liveness,
-    Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports, RangeName,
-    RangeSpec, Revision, Selector, SmallList, Source, Specs, State, Token, Uid, Worker,
+    Allocation, Claim, ClaimList, Exclusions, Gpu, GpuChoice, GpuFilter, GpuLinks, GpuRequest,
+    GpuShare, GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId,
+    Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports,
+    RangeName, RangeSpec, Revision, Selector, SmallList, Source, Specs, State, Token, Uid, Worker,
     WorkerIdentity, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_count, check_text,
     limits,
 };
@@ -99,6 +99,7 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
             .transpose()
             .map_err(|e| with_field("slot", e))?,
         placement: parse_placement(claim.placement.as_ref())?,
+        exclusions: parse_exclusions(&claim.exclude)?,
         ports: parse_each("ports", &claim.ports, parse_port_request)?,
         gpus: claim
             .gpus
@@ -154,6 +155,18 @@ fn parse_placement(placement: Option<&v1::claim::Placement>) -> Result<Placement
         }
         None => Ok(Placement::Select { selector: Selector::default(), policy: Policy::default() }),
     }
+}
+
+fn parse_exclusions(list: &[v1::Exclusion]) -> Result<Exclusions, Invalid> {
+    check_count("exclude", list.len(), limits::EXCLUSIONS_MAX)?;
+    let mut parsed = Exclusions::new();
+    for (i, v1::Exclusion { worker, gpus }) in list.iter().enumerate() {
+        let name = WorkerName::parse(worker).map_err(|e| e.within(format!("exclude[{i}]")))?;
+        if parsed.insert(name, gpus.iter().copied().collect()).is_some() {
+            return Err(Invalid::new(format!("exclude[{i}].worker"), worker, "unique in a claim"));
+        }
+    }
+    Ok(parsed)
 }
 
 fn parse_policy(field: &str, policy: i32) -> Result<Policy, Invalid> {

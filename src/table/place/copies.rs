@@ -12,7 +12,7 @@ use super::candidates::{self, Order};
 use super::gang::{Plan, is_same_request};
 use super::ports::{counted_ports, take_all_ports};
 use super::{Place, fits, gpus};
-use crate::claim::{Claim, GpuChoice, GpuRequest, Placement};
+use crate::claim::{Claim, GpuChoice, Placement};
 use crate::name::WorkerName;
 use crate::refusal::Refusal;
 use crate::shortage::Shortage;
@@ -109,16 +109,19 @@ pub(crate) fn have_ports(worker: &Worker, claims: &[&Claim], budget: &mut Budget
         || take_all_ports(&mut worker.clone(), claims, budget).is_ok()
 }
 
-/// The GPUs of the worker that could serve the request, whether they are free or not.
+/// The GPUs of the worker that could serve the claim, whether they are free or not.
 pub(crate) fn usable_gpus<'a>(
     worker: &'a Worker,
-    request: &'a GpuRequest,
+    claim: &Claim,
     budget: &mut Budget,
-) -> impl Iterator<Item = &'a Gpu> + use<'a> {
+) -> Vec<&'a Gpu> {
+    let Some(request) = claim.gpus.as_deref() else { return Vec::new() };
     budget.spend(worker.gpus.len() as u64);
     let accepted = gpus::accepted(worker, &worker.spec.gpu_kinds().collect_vec(), request, budget);
-    accepted.into_iter().map(|at| &worker.gpus[at]).filter(|gpu| match &request.which {
+    let is_usable = |gpu: &&Gpu| match &request.which {
+        _ if claim.excludes_gpu(worker, gpu.index) => false,
         GpuChoice::Indexes(shares) => shares.contains_key(&gpu.index),
         GpuChoice::Count(_, share) => gpu.taken_bytes(*share) <= gpu.capacity_bytes,
-    })
+    };
+    accepted.into_iter().map(|at| &worker.gpus[at]).filter(is_usable).collect()
 }

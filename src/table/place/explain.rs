@@ -130,6 +130,7 @@ impl Choice<'_> {
         }
         let reasons = [
             self.unsuitable(),
+            self.excluded(),
             self.foreign_use(),
             self.models(),
             self.links(),
@@ -157,6 +158,13 @@ impl Choice<'_> {
             others.iter().map(|at| &kinds[*at]).sorted().dedup().take(KINDS_SHOWN).join(", ");
         (!others.is_empty())
             .then(|| format!("the request does not accept {}: {kinds}", self.name(&others)))
+    }
+
+    fn excluded(&self) -> Option<String> {
+        let gpus = self.worker.gpus.iter();
+        let set =
+            gpus.positions(|gpu| self.claim.excludes_gpu(self.worker, gpu.index)).collect_vec();
+        (!set.is_empty()).then(|| format!("the claim excludes {}", self.name(&set)))
     }
 
     fn foreign_use(&self) -> Option<String> {

@@ -52,6 +52,7 @@ fn names_gpus(claim: &Claim) -> bool {
 pub(super) fn is_same_request(a: &Claim, b: &Claim) -> bool {
     (&a.placement, &a.ports, &a.gpus, a.memory_bytes)
         == (&b.placement, &b.ports, &b.gpus, b.memory_bytes)
+        && a.exclusions == b.exclusions
 }
 
 /// The position of a claim that does not fit, and the reason.
@@ -298,8 +299,11 @@ impl<'a> Backtracking<'a> {
             return true;
         }
         let is_linked = |m: &Member| m.claim.gpus.as_ref().is_some_and(|gpus| gpus.filter.linked);
-        let links_matter = self.members.iter().any(is_linked);
-        let others = offer.alternatives(&best, links_matter, self.budget);
+        let are_distinct = self
+            .members
+            .iter()
+            .any(|m| is_linked(m) || m.claim.exclusions.contains_key(&worker.name));
+        let others = offer.alternatives(&best, are_distinct, self.budget);
         others.into_iter().any(|gpus| self.try_with(at, gpus))
     }
 

@@ -66,10 +66,18 @@ pub(super) fn offer<'a>(
     let Some(request) = claim.gpus.as_deref() else { return Ok(None) };
     budget.spend(worker.gpus.len() as u64);
     let kinds = worker.spec.gpu_kinds().collect_vec();
-    let accepted = accepted(worker, &kinds, request, budget);
+    let mut accepted = accepted(worker, &kinds, request, budget);
     let usable = match &request.which {
-        GpuChoice::Indexes(shares) => with_indexes(worker, shares, &accepted)?,
-        GpuChoice::Count(count, share) => with_room(worker, *count, *share, accepted)?,
+        GpuChoice::Indexes(shares) => {
+            if let Some(index) = shares.keys().find(|index| claim.excludes_gpu(worker, **index)) {
+                return Err(Lack::GpuExcluded(*index));
+            }
+            with_indexes(worker, shares, &accepted)?
+        }
+        GpuChoice::Count(count, share) => {
+            accepted.retain(|at| !claim.excludes_gpu(worker, worker.gpus[*at].index));
+            with_room(worker, *count, *share, accepted)?
+        }
     };
     let mut offer = Offer {
         worker,
@@ -264,17 +272,17 @@ impl Offer<'_> {
     }
 
     /// The sets of GPUs that backtracking tries after `best`, those of one model first. GPUs with the same kind and
-    /// free memory are interchangeable, unless `links_matter`, so sets that differ only in such GPUs appear once. The
+    /// free memory are interchangeable, unless `are_distinct`, so sets that differ only in such GPUs appear once. The
     /// list is empty if the budget is spent.
     pub fn alternatives(
         &self,
         best: &[usize],
-        links_matter: bool,
+        are_distinct: bool,
         budget: &mut Budget,
     ) -> Vec<GpuSet> {
         let class = |at: &usize| {
             let gpu = &self.worker.gpus[*at];
-            (&self.kinds[*at], gpu.free_bytes(), gpu.is_idle(), links_matter.then_some(*at))
+            (&self.kinds[*at], gpu.free_bytes(), gpu.is_idle(), are_distinct.then_some(*at))
         };
         let order = |at: &usize| (class(at), self.has_foreign_use(*at));
         let usable = self.usable.iter().copied().sorted_by_key(order).collect_vec();

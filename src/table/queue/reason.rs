@@ -169,8 +169,7 @@ impl State {
                 && !is_reserved(gpu)
         };
         let is_spare = |gpu: &Gpu| place.gpus.iter().all(|wanted| wanted.index != gpu.index);
-        let usable =
-            claim.gpus.iter().flat_map(|ask| usable_gpus(worker, ask, &mut Budget::default()));
+        let usable = usable_gpus(worker, claim, &mut Budget::default()).into_iter();
         let gpus = usable.filter(|gpu| is_missing(gpu) || is_spare(gpu) && would_do(gpu));
         let numbers = place.ports.iter().map(|port| port.number);
         let ports = numbers.filter(|port| worker.pool_of(*port).is_none_or(|p| !p.is_free(*port)));

@@ -140,8 +140,8 @@ impl State {
                     _ => claim.gpus.is_none() && !place.ports.is_empty(),
                 });
                 let is_in_place = |index| place.gpus.iter().any(|gpu| gpu.index == index);
-                let mut gpus = claim.gpus.iter().flat_map(|ask| usable_gpus(worker, ask, budget));
-                for_ports || gpus.any(|gpu| is_in_place(gpu.index))
+                for_ports
+                    || usable_gpus(worker, claim, budget).iter().any(|gpu| is_in_place(gpu.index))
             })
         })
     }

@@ -147,7 +147,7 @@ impl<'a> QueueSearch<'a> {
     ) -> bool {
         let view = self.view(worker, budget);
         let has_room = match &claim.gpus {
-            Some(request) => usable_gpus(&view, request, budget).any(|gpu| view.has_room_on(gpu)),
+            Some(_) => usable_gpus(&view, claim, budget).iter().any(|gpu| view.has_room_on(gpu)),
             // The last holder of a closing port could take it again.
             None => view.pools.iter().any(|pool| pool.free_count() + pool.closing_count() > 0),
         };

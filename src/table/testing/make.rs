@@ -149,6 +149,7 @@ pub fn claim(name: &str, worker_name: &str) -> Claim {
         name: instance(name),
         uid: Uid::parse("u1").unwrap(),
         placement: Placement::Worker(worker(worker_name)),
+        exclusions: Default::default(),
         ports: Default::default(),
         gpus: None,
         memory_bytes: 0,

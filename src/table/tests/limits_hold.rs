@@ -154,6 +154,14 @@ fn claim_limits_are_enforced() {
         let last = claim("last", "w").count(n as u32 - 16_000);
         allocate(&claims.chain([last]).collect::<Vec<_>>())
     });
+    holds("claims[0].exclude", EXCLUSIONS_MAX, |n| {
+        one_claim(|c| {
+            c.exclusions = (0..n).map(|i| (worker(&format!("x{i}")), [].into())).collect()
+        })
+    });
+    holds("claims[0].exclude.gpus", GPUS_PER_WORKER_MAX, |n| {
+        one_claim(|c| c.exclusions = [(worker("x"), (0..n as u32).collect())].into())
+    });
     holds("claims[0].memory_bytes", MEMORY_MAX_BYTES, |n| one_claim(|c| c.memory_bytes = n as u64));
     holds("claims[0].labels", LABELS_MAX, |n| one_claim(|c| c.labels = many_labels(n)));
     holds("claims[0].gpus.count", GPUS_PER_CLAIM_MAX, |n| {

@@ -110,6 +110,9 @@ enum Line {
         /// The claim is that of a job of the array `sweep`, in this generation.
         #[arg(key)]
         job: Option<u64>,
+        /// A worker such as `w`, or one of its GPUs, as in `"w:1"`.
+        #[arg(key)]
+        exclude: Option<String>,
     },
     Collect(String, #[arg(key = "lease")] u64, #[arg(key = "pid")] u32),
     StopArray(String),
@@ -334,6 +337,7 @@ impl goldenscript::Runner for Runner {
                 time,
                 run,
                 job,
+                exclude,
             } => {
                 let mut asked = match worker {
                     Some(worker) => claim(name, worker),
@@ -346,6 +350,10 @@ impl goldenscript::Runner for Runner {
                 asked = model.iter().fold(asked, |asked, model| asked.filter(models(model)));
                 asked = uid.iter().fold(asked, |asked, uid| asked.uid(uid));
                 asked.slot = slot.as_deref().map(instance);
+                if let Some(place) = exclude {
+                    let (on, gpu) = place.split_once(':').unwrap_or((place, ""));
+                    asked.exclusions.insert(on.parse()?, gpu.parse::<u32>().into_iter().collect());
+                }
                 let run = run.map(|pid| Holder::Run(runner(pid)));
                 let holder = run.or(job.map(job_of_sweep)).unwrap_or_default();
                 self.gang.push(Claim { lease: lease.map(LeaseId), holder, ..asked });

@@ -42,7 +42,7 @@ def flags(**values: object) -> list[str]:
 
 def claim_flags(claim: Claim) -> list[str]:
     """Describes a claim with flags. Raises `ValueError` if the command has none for a field."""
-    for field in ("lease", "bound", "uid", "program", "adopt", "slot"):
+    for field in ("lease", "bound", "uid", "program", "adopt", "slot", "exclude"):
         if getattr(claim, field):
             raise _unsupported(f"Claim.{field}")
     return [

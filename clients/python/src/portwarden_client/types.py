@@ -132,12 +132,16 @@ class Claim:
     slot: str = ""
     """The slot that the instance fills, such as `qwen-3`: see `ensure`. Without `name` and `uid`,
     the client names each start after the slot, such as `qwen-3.9f41c2d7`."""
+    exclude: Mapping[str, Sequence[int]] = field(default_factory=dict)
+    """The indexes of GPUs that the claim must not get, by worker. `{"w1": [2], "w2": []}` excludes
+    GPU 2 of `w1`, and all of `w2`."""
 
     def _message(self, revision: int) -> dict[str, Any]:
         """`revision` is one that the client received before it chose the uid, or 0."""
         if self.worker and (self.selector or self.spread):
             raise ValueError(f"claim {self.name!r} has both a worker and a selector or spread")
         select = {"selector": self.selector, "policy": "SPREAD" if self.spread else "BINPACK"}
+        exclude = [{"worker": name, "gpus": list(gpus)} for name, gpus in self.exclude.items()]
         return {
             "name": self.name,
             "uid": self.uid,
@@ -151,6 +155,7 @@ class Claim:
             "confirmWithinMs": str(round((self.confirm_within or 0) * 1000)),
             "knownRevision": str(revision),
             "program": self.program,
+            **({"exclude": exclude} if exclude else {}),
             **({"slot": self.slot} if self.slot else {}),
             **({"adopt": liveness(self.adopt, None) or {}} if self.adopt else {}),
         }
