@@ -33,6 +33,7 @@ mod error;
 mod findings;
 mod gpu_record;
 mod idle;
+mod memory;
 mod overdue_holds;
 mod register;
 mod sample;
@@ -60,6 +61,7 @@ use tracing::{info, warn};
 
 pub use self::error::AgentError;
 use self::idle::IdlePeriods;
+use self::memory::MemoryMeter;
 use self::overdue_holds::OverdueHolds;
 pub use self::register::WorkerOptions;
 use self::sample::{Plan, SeenOpen};
@@ -103,6 +105,7 @@ pub struct Agent {
     drift: Vec<v1::Drift>,
     seen_open: Arc<Mutex<SeenOpen>>,
     idle_periods: IdlePeriods,
+    memory: MemoryMeter,
     /// The inquiries in the last response, for the next report.
     inquiries: Vec<v1::Inquiry>,
     /// When the worker was last `UNVERIFIED`, which it is after a restore.
@@ -149,6 +152,7 @@ impl Agent {
             drift: Vec::new(),
             seen_open: Arc::default(),
             idle_periods: IdlePeriods::default(),
+            memory: MemoryMeter::default(),
             inquiries: Vec::new(),
             restored_at: None,
             range_warning: None,
@@ -190,6 +194,7 @@ impl Agent {
         {
             return Err(AgentError::OtherMachine { worker: self.worker, machine: other });
         }
+        self.find_capacity();
         self.find_gpus().await;
         register::attempt(&self.client, &self.worker, &self.options, &self.identity).await
     }
@@ -215,6 +220,7 @@ impl Agent {
         for why in self.host.blind_spots() {
             warn!("{why}");
         }
+        self.find_capacity();
         self.find_gpus().await;
         self.register_until_done().await?;
         let (shown, view) = watch::channel(WorkerView::default());
@@ -227,6 +233,14 @@ impl Agent {
         tokio::select! {
             never = follower => match never {},
             ended = self.report_periodically(view) => ended,
+        }
+    }
+
+    /// Adds the CPUs and the memory of the host to the settings, unless the flags name them.
+    fn find_capacity(&mut self) {
+        match self.host.capacity() {
+            Ok(capacity) => self.options.default_to(capacity),
+            Err(error) => warn!(%error, "cannot detect CPUs and memory; set --cpus and --memory"),
         }
     }
 
@@ -365,6 +379,7 @@ impl Agent {
             sample: self.sample_number,
             unknown: self.lasting_unknown(report.unknown),
             findings,
+            memory: self.memory.read(&self.host, view),
             ..report
         });
         drift::log_changes(&self.drift, &report.drift);

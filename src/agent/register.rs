@@ -3,7 +3,7 @@
 //! - If the cluster has no such worker, the agent registers it with the settings from its flags and the identity of
 //!   this host.
 //! - If the worker exists, the agent writes its identity to the record, and changes only the fields that its flags
-//!   name.
+//!   name. It also sets the detected CPUs and host memory if the record has none.
 //!
 //! After a reboot the agent updates the record again, because the boot is a part of the identity. It writes the new
 //! identity first, and the other fields in a second request. The cluster can refuse the second request, for example
@@ -15,6 +15,7 @@
 //! was started with `--take-over`.
 
 use portwarden_client::{Client, ClientError};
+use portwarden_host::Capacity;
 use portwarden_proto::{Precondition, Reason, v1};
 use tonic::Code;
 use tracing::{info, warn};
@@ -33,6 +34,20 @@ pub struct WorkerOptions {
     pub take_over: bool,
 }
 
+impl WorkerOptions {
+    /// Takes the amounts that the flags do not name from the host.
+    pub(super) fn default_to(&mut self, Capacity { cpus, memory_bytes }: Capacity) {
+        if !self.fields.iter().any(|field| field == CPUS) {
+            self.spec.cpus = cpus;
+        }
+        if !self.fields.iter().any(|field| field == MEMORY) {
+            self.spec.memory_bytes = memory_bytes;
+        }
+    }
+}
+
+const CPUS: &str = "cpus";
+const MEMORY: &str = "memory_bytes";
 pub const IDENTITY: &str = "identity";
 pub const GPUS: &str = "gpus";
 pub const GPU_LINKS: &str = "gpu_links";
@@ -63,6 +78,11 @@ pub async fn attempt(
         return Ok(());
     };
     let mut fields = options.fields.clone();
+    for (field, recorded) in [(CPUS, record.cpus.into()), (MEMORY, record.memory_bytes)] {
+        if recorded == 0 && !fields.iter().any(|named| named == field) {
+            fields.push(field.into());
+        }
+    }
     fields.retain(|field| differs(field, &record, &spec));
     info!(worker = name, ?fields, "updating the existing worker");
     match record.identity {
@@ -126,6 +146,8 @@ fn differs(field: &str, record: &v1::WorkerSpec, spec: &v1::WorkerSpec) -> bool 
         "labels" => record.labels != spec.labels,
         "ranges" => record.ranges != spec.ranges,
         "reserved" => record.reserved != spec.reserved,
+        CPUS => record.cpus != spec.cpus,
+        MEMORY => record.memory_bytes != spec.memory_bytes,
         GPUS => record.gpus != spec.gpus,
         _ => true,
     }
@@ -203,6 +225,17 @@ mod tests {
         let spec = worker(&client).await.spec.unwrap();
         assert_eq!((spec.identity, spec.ranges), (Some(me), options.spec.ranges));
         assert_eq!(spec.address, "h");
+    }
+
+    #[tokio::test]
+    async fn detected_amount_does_not_replace_that_of_an_operator() {
+        let (_node, client) = start_node().await;
+        client.worker_register("new", v1::WorkerSpec { cpus: 4, ..record(None) }).await.unwrap();
+        let mut options = options("", &[]);
+        options.default_to(Capacity { cpus: 7, memory_bytes: 9 });
+        attempt(&client, "new", &options, &identity("m", "b")).await.unwrap();
+        let spec = worker(&client).await.spec.unwrap();
+        assert_eq!((spec.cpus, spec.memory_bytes), (4, 9));
     }
 
     /// The allocation `b` holds a port outside the ranges of the options.

@@ -84,7 +84,7 @@ pub(super) struct Source {
 #[derive(Debug, clap::Args)]
 #[command(
     mut_args(parse::with_negative_numbers),
-    group(ArgGroup::new("what").args(["ports", "port", "contiguous", "gpus", "gpu"]).multiple(true)),
+    group(ArgGroup::new("what").args(["ports", "port", "contiguous", "gpus", "gpu", "cpus", "memory"]).multiple(true)),
     group(ArgGroup::new("where").args(["worker", "selector"])),
     group(ArgGroup::new("some-ports").args(["ports", "port", "contiguous"]).multiple(true)),
     group(ArgGroup::new("some-gpus").args(["gpus", "gpu"])),
@@ -158,8 +158,11 @@ pub(super) struct ClaimFlags {
     /// Accept only GPUs that NVLink connects [default: the best connected ones that are free]
     #[arg(long, requires = "some-gpus", help_heading = "Choice of GPUs")]
     gpu_linked: bool,
-    /// Host memory to reserve besides the ports or GPUs, such as 16GiB
-    #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "Advanced")]
+    /// Number of CPUs to reserve; they are counted, and nothing is pinned
+    #[arg(long, value_name = "N", value_parser = parse::up_to(limits::CPUS_MAX as u32), help_heading = "CPUs and memory")]
+    cpus: Option<u32>,
+    /// Host memory to reserve, such as 16GiB; it is counted, and is no hard limit
+    #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "CPUs and memory")]
     memory: Option<u64>,
     /// Reclaim the allocation if it is not confirmed within this time (1s to 24h) [default: 10m, unless `serve`
     /// sets another; with `run`: long enough for the start]
@@ -201,6 +204,7 @@ A file contains a list of claims, either directly or under the key `claims`:
                                # or memory_by_index: {0: 24GiB, 1: 8GiB}
                                # and models: [A100], min_memory: 40GB,
                                # linked: true
+    cpus: 8                    # optional
     memory: 16GiB              # of the host; optional
     lease: 7                   # optional
     confirm_within: 60s        # optional
@@ -330,6 +334,7 @@ impl ClaimFlags {
             placement: placement(self.worker, self.selector, self.policy.unwrap_or_default()),
             ports: ports.map(|port| v1::PortRequest { range: range.clone(), ..port }).collect(),
             gpus,
+            cpus: self.cpus.unwrap_or_default(),
             memory_bytes: self.memory.unwrap_or_default(),
             labels: parse::labels(self.label)?,
             confirm_within_ms: self.confirm_within.map_or(0, parse::ms),
@@ -377,6 +382,8 @@ struct ClaimInFile {
     #[serde(default)]
     ports: Vec<PortsInFile>,
     gpus: Option<GpusInFile>,
+    #[serde(default)]
+    cpus: u32,
     memory: Option<String>,
     #[serde(default)]
     lease: u64,
@@ -470,6 +477,7 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
         placement: placement(claim.worker, claim.selector, claim.policy.unwrap_or_default()),
         ports: parse::each("ports", claim.ports, ports_from_file)?,
         gpus: gpus.map(|gpus| v1::GpuRequest { policy, ..gpus }),
+        cpus: claim.cpus,
         memory_bytes: parse::field("memory", claim.memory, parse::host_memory)?,
         lease: claim.lease,
         bound: claim.bound,

@@ -10,6 +10,7 @@ use portwarden_jobs::{State, Status, Submission};
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error::not_found;
@@ -48,7 +49,7 @@ pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
             found if found.is_empty() => find_of_other_user(&client, &user, &name).await?,
             found => found,
         };
-        return print_public(&found, &globals);
+        return print_public(&client, &found, &globals).await;
     };
     // The files show a job also while the cluster is unavailable.
     let found = found.unwrap_or_else(|error| {
@@ -60,9 +61,10 @@ pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
     // A later `run` of this user hides an ended job with its name, and the allocation of somebody else does not.
     let is_foreign = user.is_unix_user && found.name != name;
     if submission.is_active() || held.is_some() || found.is_empty() || is_foreign {
-        return print_own(&name, submission, held.filter(|held| held.name == name), &globals).await;
+        let details = Details::read(&client, held.filter(|held| held.name == name)).await;
+        return print_own(&name, submission, details, &globals).await;
     }
-    print_public(&found, &globals)
+    print_public(&client, &found, &globals).await
 }
 
 async fn find(client: &Client, user: &User, name: &str) -> anyhow::Result<InCluster> {
@@ -85,13 +87,40 @@ async fn find_of_other_user(client: &Client, user: &User, name: &str) -> anyhow:
     }
 }
 
-fn print_public(
+/// An allocation, and the host memory that it uses.
+#[derive(Serialize)]
+struct Details<'a> {
+    #[serde(flatten)]
+    held: output::Allocation<'a>,
+    /// Absent if the allocation has reserved none, or if the agent has not measured it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    memory_used_bytes: Option<u64>,
+}
+
+impl<'a> Details<'a> {
+    async fn read(client: &Client, held: Option<&'a v1::Allocation>) -> Option<Details<'a>> {
+        let held = held?;
+        let mut details = Details { held: output::Allocation(held), memory_used_bytes: None };
+        let request = v1::ListUsageRequest { worker: held.worker.clone(), ..Default::default() };
+        if held.memory_bytes > 0
+            && let Ok(usage) = client.worker_usage(request).await
+        {
+            let mut all = usage.items.iter().flat_map(|worker| &worker.memory);
+            let own = all.find(|it| it.first_token == held.first_token);
+            details.memory_used_bytes = own.map(|it| it.used_bytes);
+        }
+        Some(details)
+    }
+}
+
+async fn print_public(
+    client: &Client,
     InCluster { name, waiting, held }: &InCluster,
     globals: &Globals,
 ) -> anyhow::Result<()> {
     let format = globals.output;
-    if let Some(held) = held.iter().find(|held| held.name == *name) {
-        return output::print(format, &output::Allocation(held), || text(held, globals));
+    if let Some(details) = Details::read(client, held.iter().find(|it| it.name == *name)).await {
+        return output::print(format, &details, || text(&details, globals));
     }
     if let Some(request) = waiting.iter().find(|request| request.job().is_none()) {
         return Err(not_found(request.to_string()));
@@ -113,7 +142,7 @@ fn print_public(
 async fn print_own(
     name: &str,
     mut submission: Submission,
-    held: Option<&v1::Allocation>,
+    details: Option<Details<'_>>,
     globals: &Globals,
 ) -> anyhow::Result<()> {
     log_to_stderr("warn", LogFormat::Plain)?;
@@ -127,9 +156,7 @@ async fn print_own(
     json["command"] = command.iter().map(|word| word.to_string_lossy()).collect();
     json["directory"] = json!(spec.directory);
     json["next_step"] = json!(next_step);
-    if let (Value::Object(fields), Value::Object(more)) =
-        (&mut json, json!(held.map(output::Allocation)))
-    {
+    if let (Value::Object(fields), Value::Object(more)) = (&mut json, json!(details)) {
         fields.extend(more);
     }
     output::print(globals.output, &json, || {
@@ -141,7 +168,7 @@ async fn print_own(
             .column(Wide, "DIRECTORY", |_| spec.directory.display())
             .column(Wide, "NEXT STEP", |_| &next_step)
             .describe(Format::Wide);
-        [job].into_iter().chain(held.map(|held| text(held, globals))).join("\n\n")
+        [job].into_iter().chain(details.as_ref().map(|it| text(it, globals))).join("\n\n")
     })
 }
 
@@ -161,14 +188,22 @@ fn quoted(word: &OsString) -> String {
 }
 
 /// Shows the columns of `list -o wide` and further details, each on a line.
-fn text(allocation: &v1::Allocation, globals: &Globals) -> String {
+fn text(details: &Details<'_>, globals: &Globals) -> String {
+    let memory = |a: &v1::Allocation| match (a.memory_bytes, details.memory_used_bytes) {
+        (0, _) => String::new(),
+        (granted, None) => format!("{} granted, use unknown", output::bytes(granted)),
+        (granted, Some(used)) => {
+            format!("{} granted, {} used", output::bytes(granted), output::bytes(used))
+        }
+    };
     let has_uid = globals.verbose || globals.output == Format::Wide;
     let deadline = |a: &v1::Allocation| match (a.phase(), a.confirm_within_ms) {
         _ if a.uncollected => String::new(),
         (v1::Phase::Reserved, ms @ 1..) => format!("{} of its last change", output::duration(ms)),
         _ => String::new(),
     };
-    output::allocations([allocation])
+    output::allocations([details.held.0])
+        .column(Wide, "MEMORY", memory)
         .column(Wide, "SLOT", |a| &a.slot)
         .column(Wide, "TIME LIMIT", |a| output::time_limit(a.time_ms))
         .column(Wide, "PRIORITY", |a| a.priority)

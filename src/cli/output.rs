@@ -129,7 +129,7 @@ json_objects! {
         granted_by: non_empty(&a.granted_by),
         changed_at_ms,
         changed_by: non_empty(&a.changed_by),
-        confirm_within_ms, swaps, memory_bytes,
+        confirm_within_ms, swaps, cpus, memory_bytes,
         program: non_empty(&a.program),
         stop: a.stop.as_ref().map(Stop),
         preemptible, priority,
@@ -163,6 +163,8 @@ json_objects! {
         gpu_overcommit_percent: spec(w).gpu_overcommit_percent,
         memory_bytes: spec(w).memory_bytes,
         memory_held_bytes,
+        cpus: spec(w).cpus,
+        cpus_held,
         allocations, created, version,
         identity: spec(w).identity,
     }
@@ -229,6 +231,7 @@ pub fn grants<'a>(
         .column(Endpoint, "ADDRESS", |a| &a.address)
         .column(Endpoint, "PORTS", |a| ports_text(&a.ports))
         .column(Elastic, "GPUS", |a| gpus_text(&a.gpus))
+        .column(Optional, "CPUS", |a| unless_zero(a.cpus.into()))
         .column(Fixed, "PHASE", |a| a.phase().as_str_name())
         .column(Fixed, "TOKEN", |a| unless_zero(a.token))
         .column(Wide, "VERSION", |a| unless_zero(a.version))
@@ -249,6 +252,7 @@ pub fn allocations<'a>(
         .column(Elastic, "WORKER", |a| &a.worker)
         .column(Endpoint, "PORTS", |a| ports_text(&a.ports))
         .column(Elastic, "GPUS", |a| gpus_text(&a.gpus))
+        .column(Optional, "CPUS", |a| unless_zero(a.cpus.into()))
         .column(Fixed, "AGE", |a| since(a.granted_at_ms))
         .column(Optional, "LEFT", |a| a.remaining_ms.map(duration).unwrap_or_default())
         .column(Wide, "PHASE", |a| a.phase().as_str_name())
@@ -305,7 +309,8 @@ pub fn since(ms: u64) -> String {
 
 /// Describes an allocation in one line, for `watch`.
 pub fn allocation_line(a: &v1::Allocation) -> String {
-    let held = [ports_text(&a.ports), gpus_text(&a.gpus)];
+    let held =
+        [ports_text(&a.ports), gpus_text(&a.gpus), amounts(0, 0, a.cpus.into(), a.memory_bytes)];
     let held = held.into_iter().filter(|text| !text.is_empty()).join(" ");
     let lost = if a.worker_lost { " (LOST)" } else { "" };
     format!("{} on {}{lost}: {held}, token {}", a.phase().as_str_name(), a.worker, a.token)
@@ -359,10 +364,12 @@ pub fn gpus_text(gpus: &[v1::Gpu]) -> String {
     spans.map(|(share, span)| format!("#{span}{share}")).join(",")
 }
 
-/// Formats numbers of GPUs and ports as `4 GPUs, 1 port`, without those that are 0.
-pub fn amounts(gpus: u64, ports: u64) -> String {
-    let amounts = [(gpus, "GPU"), (ports, "port")].into_iter().filter(|(count, _)| *count > 0);
-    amounts.map(|(n, unit)| format!("{n} {unit}{}", if n == 1 { "" } else { "s" })).join(", ")
+/// Formats resources as `4 GPUs, 1 port, 8 CPUs, 32 GiB`, without those that are 0.
+pub fn amounts(gpus: u64, ports: u64, cpus: u64, memory_bytes: u64) -> String {
+    let counts =
+        [(gpus, "GPU"), (ports, "port"), (cpus, "CPU")].into_iter().filter(|(n, _)| *n > 0);
+    let counts = counts.map(|(n, unit)| format!("{n} {unit}{}", if n == 1 { "" } else { "s" }));
+    counts.chain((memory_bytes > 0).then(|| bytes(memory_bytes))).join(", ")
 }
 
 /// Formats a size as `8 GiB` or `1.5 GiB`.
@@ -400,6 +407,9 @@ pub fn workers<'a>(workers: impl IntoIterator<Item = &'a v1::Worker>) -> Table<'
         .column(Wide, "FREE GPU MEMORY", |w| {
             w.gpus.iter().map(|g| format!("#{}: {}", g.index, free_memory(g))).join(", ")
         })
+        .column(Wide, "FREE CPUS", |w| {
+            part_of(spec(w).cpus.saturating_sub(w.cpus_held), spec(w).cpus)
+        })
         .column(Wide, "QUARANTINED PORTS", |w| ports(w, |r| r.quarantined_count))
         .column(Wide, "LABELS", |w| labels_text(&spec(w).labels))
         .column(Wide, "VERSION", |w| w.version)
@@ -435,6 +445,9 @@ pub fn worker_text(worker: &v1::Worker, format: Format) -> String {
     });
     if let Some(before) = phase_before(worker) {
         lines.push(format!("{before} again when its agent reports, or when it is verified"));
+    }
+    if let cpus @ 1.. = spec(worker).cpus {
+        lines.push(format!("CPUs: {} of {cpus} free", cpus.saturating_sub(worker.cpus_held)));
     }
     if let size @ 1.. = spec(worker).memory_bytes {
         let free = size.saturating_sub(worker.memory_held_bytes);

@@ -89,7 +89,7 @@ json_objects! {
         position: std::num::NonZero::new(r.position),
         owner, priority,
         reason: output::non_empty(&r.reason),
-        names, uid, ticket, preemptible, lease, queued_at_ms, gpus, ports,
+        names, uid, ticket, preemptible, lease, queued_at_ms, gpus, ports, cpus, memory_bytes,
         time_ms: std::num::NonZero::new(r.time_ms),
         starts_in_ms,
     }
@@ -132,7 +132,9 @@ pub(super) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingReq
         .column(Name, "NAME", name)
         .column(Fixed, "POSITION", |r| r.position)
         .column(Elastic, "OWNER", |r| &r.owner)
-        .column(Fixed, "NEEDS", |r| output::amounts(r.gpus.into(), r.ports.into()))
+        .column(Fixed, "NEEDS", |r| {
+            output::amounts(r.gpus.into(), r.ports.into(), r.cpus.into(), r.memory_bytes)
+        })
         .column(Fixed, "PRIORITY", |r| r.priority)
         .column(Wide, "PREEMPTIBLE", |r| if r.preemptible { "yes" } else { "no" })
         .column(Wide, "TIME LIMIT", |r| output::time_limit(r.time_ms))

@@ -10,7 +10,7 @@ use prost::Message as _;
 use serde::Serialize;
 
 use super::globals::Globals;
-use super::layout::Kind::{Elastic, Fixed, Name, Remark};
+use super::layout::Kind::{Elastic, Fixed, Name, Optional, Remark};
 use super::layout::Table;
 use super::output::{self, Format};
 use super::parse;
@@ -106,6 +106,12 @@ pub struct Limits {
     /// Number of ports
     #[arg(long, value_name = "N")]
     ports: Option<u64>,
+    /// Number of CPUs
+    #[arg(long, value_name = "N")]
+    cpus: Option<u64>,
+    /// Host memory on all workers together, such as 256GiB
+    #[arg(long, value_name = "SIZE", value_parser = parse::host_memory)]
+    memory: Option<u64>,
     /// Highest priority of a request [default: 0 for Unix users who are no operators]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse::priority)]
     max_priority: Option<i32>,
@@ -134,6 +140,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
                 gpus: limits.gpus,
                 gpu_memory_bytes: limits.gpu_memory,
                 ports: limits.ports,
+                cpus: limits.cpus,
+                memory_bytes: limits.memory,
                 max_priority: limits.max_priority,
                 max_waiting: limits.max_waiting,
                 max_time_ms: limits.max_time.map(parse::ms),
@@ -205,6 +213,8 @@ struct Used {
     gpus: u64,
     gpu_memory_bytes: u64,
     ports: u64,
+    cpus: u64,
+    memory_bytes: u64,
     waiting: u64,
     preemptible_gpus: u64,
     preemptible_ports: u64,
@@ -219,6 +229,8 @@ async fn rows(client: &Client, only: Option<&str>) -> anyhow::Result<Vec<Row>> {
             gpus: row.gpus,
             gpu_memory_bytes: row.gpu_memory_bytes,
             ports: row.ports,
+            cpus: row.cpus,
+            memory_bytes: row.memory_bytes,
             waiting: row.waiting,
             preemptible_gpus: row.preemptible_gpus,
             preemptible_ports: row.preemptible_ports,
@@ -245,9 +257,14 @@ fn print(format: Format, rows: &[Row]) -> anyhow::Result<()> {
         used.into_iter().chain(limit).map(text).join(" of ")
     };
     let number = |n: u64| n.to_string();
-    let preemptible = |used: Used| output::amounts(used.preemptible_gpus, used.preemptible_ports);
+    let preemptible =
+        |used: Used| output::amounts(used.preemptible_gpus, used.preemptible_ports, 0, 0);
     let memory = |r: &Row| {
         cell(r.used.map(|it| it.gpu_memory_bytes), r.limits.gpu_memory_bytes, output::bytes)
+    };
+    // These columns appear only if somebody uses or limits the resource.
+    let counted = |r: &Row, of: fn(Used) -> u64, limit: Option<u64>, text| {
+        cell(r.used.map(of).filter(|used| *used > 0 || limit.is_some()), limit, text)
     };
     let waiting = |r: &Row| cell(r.used.map(|it| it.waiting), r.limits.max_waiting, number);
     let table = Table::of(rows)
@@ -255,6 +272,10 @@ fn print(format: Format, rows: &[Row]) -> anyhow::Result<()> {
         .column(Fixed, "GPUS", |r| cell(r.used.map(|it| it.gpus), r.limits.gpus, number))
         .column(Fixed, "GPU MEMORY", memory)
         .column(Fixed, "PORTS", |r| cell(r.used.map(|it| it.ports), r.limits.ports, number))
+        .column(Optional, "CPUS", |r| counted(r, |it| it.cpus, r.limits.cpus, number))
+        .column(Optional, "MEMORY", |r| {
+            counted(r, |it| it.memory_bytes, r.limits.memory_bytes, output::bytes)
+        })
         .column(Elastic, "PREEMPTIBLE", |r| r.used.map(preemptible).unwrap_or_default())
         .column(Fixed, "WAITING", waiting)
         .column(Fixed, "MAX PRIORITY", |r| {

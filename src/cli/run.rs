@@ -40,7 +40,6 @@ const NAME_STEM_BYTES: usize = 32;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    mut_group("what", |group| group.required(true)),
     mut_arg("worker", |arg| arg.help(
         "Worker to run on; another machine is reached with ssh [default: this machine]"
     )),
@@ -51,6 +50,7 @@ const NAME_STEM_BYTES: usize = 32;
   portwarden run --gpus 2 --time 4h --wait 10m -- python train.py
   portwarden run --gpus 4 --preemptible --requeue -- python sweep.py
   portwarden run --anywhere --gpus 1 -- bash
+  portwarden run --cpus 8 --memory 32GiB -- python prepare.py
   portwarden run web --ports 1 -- python3 -m http.server {port}
   portwarden run llm --ports 1 --ready /health -- llama-server --port {port}
   portwarden run api --port http=any --port metrics=any \\
@@ -65,6 +65,11 @@ program have ended.
 
 If the ports or GPUs are busy, `run` waits for its turn, and prints its place
 and the reason. Ctrl-C leaves the queue; `portwarden queue` shows it.
+
+A job that requests nothing gets one CPU. Unless you have set OMP_NUM_THREADS,
+it is --cpus divided by the number of GPUs. A program above its --memory gets a
+warning, and is the first that the kernel kills if the machine runs out of
+memory. portwarden itself kills nothing for memory.
 
 `run` warns shortly before the end of --time, and `portwarden update` extends
 it. If the cluster stops the program (time, idleness, preemption or eviction),
@@ -311,6 +316,9 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
     let flags =
         if args.anywhere { args.claim } else { args.claim.or_worker(|| globals.own_worker())? };
     let mut claim = flags.claim(name)?;
+    if claim.ports.is_empty() && claim.gpus.is_none() && claim.memory_bytes == 0 {
+        claim.cpus = claim.cpus.max(1);
+    }
     claim.program = program_name(&args.command[0]);
     if args.private {
         claim.labels.insert(PRIVATE_LABEL.into(), "true".into());

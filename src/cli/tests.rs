@@ -87,6 +87,10 @@ fn documented_command_lines_parse() {
         "allocate a --ports 1 --bound --confirm-within 9s",
         "adopt a --pid 7 --gpu 0,1",
         "stop a --wait 0s",
+        "submit -- prepare",
+        "run --cpus 8 --memory 32GiB -- prepare",
+        "allocate a --cpus 2",
+        "quota set alice --cpus 16 --memory 64GiB",
         "submit a --gpus 1 --array 1-9%2 --max-fails 3 --after b,c --requeue --anywhere -- train {i}",
         "submit --gpus 1 --time 4:00:00 --continue 1000 --script -",
         "run --gpus 1 --wait 365d --timeout 365d --lease-ttl 1d --stop-delay 1d -- train",
@@ -471,6 +475,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("submit --gpus 1 --array 0-4000 -- train", "at most 4000"),
         ("submit --gpus 1 --continue 1001 -- train", "0..=1000"),
         ("submit --gpus 1", "<CMD>"),
+        ("run --cpus 0 -- prepare", "65536"),
         ("submit --gpus 1 --max-fails 3 -- train", "--array"),
         ("history --limit 0", "0 is not in 1.."),
         ("allocate a --worker w --ports 0", "--ports"),
@@ -732,7 +737,7 @@ fn json_of_an_allocation_has_the_documented_fields() {
         "token": 7, "version": 9, "phase": "BOUND", "lease": null, "labels": {"k": "v"},
         "reason": "shown to people", "liveness": null, "granted_at_ms": 0, "granted_by": "alice",
         "changed_at_ms": 0, "changed_by": null, "confirm_within_ms": 0, "program": null, "stop": null, "preemptible": false, "swaps": 1,
-        "memory_bytes": 0, "priority": 0, "time_ms": null, "remaining_ms": null, "notice": null,
+        "cpus": 0, "memory_bytes": 0, "priority": 0, "time_ms": null, "remaining_ms": null, "notice": null,
         "slot": null, "worker_lost": false,
     });
     assert_eq!(shown, expected);
@@ -769,7 +774,7 @@ fn json_of_a_worker_has_the_documented_fields() {
     let expected = json!({
         "name": "w1", "address": "10.0.0.1", "phase": "LOST", "phase_before": "CORDONED",
         "labels": {}, "advertise_address": null, "gpu_overcommit_percent": 0, "gpu_links": [], "memory_bytes": 0,
-        "memory_held_bytes": 0,
+        "memory_held_bytes": 0, "cpus": 0, "cpus_held": 0,
         "ranges": [{
             "name": "service", "first": 1, "last": 9, "managed": 0, "free": 0, "held": 0,
             "reserved": 0, "quarantined_count": 0, "closing_count": 0, "closing": [],

@@ -175,7 +175,10 @@ pub(super) struct SpecFlags {
         help_heading = "Advanced"
     )]
     pub gpu_overcommit: Option<u32>,
-    /// Host memory that instances can reserve, such as 64GiB
+    /// Number of CPUs that instances can reserve [default: as the agent detects them]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=limits::CPUS_MAX as i64), help_heading = "Advanced")]
+    pub cpus: Option<u32>,
+    /// Host memory that instances can reserve, such as 64GiB [default: as the agent detects it]
     #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "Advanced")]
     pub memory: Option<u64>,
     /// Label of the worker, for selectors; may be repeated
@@ -194,6 +197,7 @@ impl SpecFlags {
             gpus: number_gpus(self.gpu),
             gpu_links: self.gpu_link.concat(),
             gpu_overcommit_percent: self.gpu_overcommit.unwrap_or_default(),
+            cpus: self.cpus.unwrap_or_default(),
             memory_bytes: self.memory.unwrap_or_default(),
             identity: None,
         })
@@ -210,6 +214,7 @@ impl SpecFlags {
             ("gpu_links", !self.gpu_link.is_empty()),
             ("advertise_address", self.advertise.is_some()),
             ("gpu_overcommit_percent", self.gpu_overcommit.is_some()),
+            ("cpus", self.cpus.is_some()),
             ("memory_bytes", self.memory.is_some()),
         ];
         named.into_iter().filter(|(_, given)| *given).map(|(field, _)| field.into()).collect()
@@ -558,6 +563,8 @@ struct WorkerInFile {
     gpus: Vec<GpuInFile>,
     #[serde(default)]
     gpu_links: Vec<String>,
+    #[serde(default)]
+    cpus: u32,
     memory: Option<String>,
     #[serde(default)]
     advertise: String,
@@ -628,6 +635,7 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
         reserved: worker.reserved,
         gpus: number_gpus(parse::each(".gpus", worker.gpus, gpu)?),
         gpu_links: parse::each(".gpu_links", worker.gpu_links, link)?.concat(),
+        cpus: worker.cpus,
         memory_bytes: parse::field(".memory", worker.memory, parse::host_memory)?,
         advertise_address: worker.advertise,
         gpu_overcommit_percent: worker.gpu_overcommit,

@@ -74,6 +74,12 @@ impl Claim {
         self
     }
 
+    /// Reserves CPUs. They are only counted: the instance is not pinned to them.
+    pub fn cpus(mut self, count: u32) -> Self {
+        self.0.cpus = count;
+        self
+    }
+
     /// Reserves host memory.
     pub fn memory_bytes(mut self, bytes: u64) -> Self {
         self.0.memory_bytes = bytes;

@@ -369,10 +369,14 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
             add("free_bytes", free_bytes.to_string());
             add("memory_bytes", memory_bytes.to_string());
         }
-        Lack::Memory { wanted_bytes, free_bytes, memory_bytes } => {
-            add("wanted_bytes", wanted_bytes.to_string());
-            add("free_bytes", free_bytes.to_string());
-            add("memory_bytes", memory_bytes.to_string());
+        Lack::Counted { kind, wanted, free, total } => {
+            let keys = match kind {
+                portwarden_table::Counted::Cpus => ["wanted", "free", "total"],
+                portwarden_table::Counted::Memory => ["wanted_bytes", "free_bytes", "memory_bytes"],
+            };
+            for (key, amount) in keys.into_iter().zip([wanted, free, total]) {
+                add(key, amount.to_string());
+            }
         }
         Lack::GpuModel { wanted, suitable: fitting, .. } | Lack::GpuLinks { wanted, fitting } => {
             add("wanted", wanted.to_string());

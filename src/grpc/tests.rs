@@ -379,6 +379,7 @@ fn each_difference_has_the_name_of_its_enum_value() {
             Difference::Bound => changed.bound = true,
             Difference::Labels => changed.labels = [("k".to_string(), "v".to_string())].into(),
             Difference::Gang => claims.push(claim("b")),
+            Difference::Cpus => changed.cpus = 1,
             Difference::Memory => changed.memory_bytes = 1,
             // The ports of `a` are not specific, so an adoption differs in them first.
             Difference::Adopt => continue,

@@ -16,6 +16,7 @@ mod absence;
 pub mod accounts;
 mod amd;
 mod bounded;
+mod capacity;
 pub mod cgroups;
 mod clock;
 mod devices;
@@ -25,6 +26,7 @@ mod identity;
 mod links;
 mod local_ports;
 pub mod loopback;
+pub mod memory;
 mod netlink;
 mod pinned;
 pub mod probe;
@@ -54,6 +56,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 pub use self::absence::{GONE, absent_if};
 use self::bounded::{by_account, read_each};
+pub use self::capacity::Capacity;
 pub use self::clock::{boot_clock, wall_clock_ms};
 use self::firewall::Firewall;
 use self::gpus::Gpus;
@@ -171,6 +174,14 @@ pub trait Host: Send + Sync + 'static {
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen>;
     /// The name that the user of a process has as a caller. `None` if the process has ended.
     fn user_of(&self, pid: u32) -> Option<String>;
+    /// The CPUs and the memory that claims can reserve. By default there are none.
+    fn capacity(&self) -> io::Result<Capacity> {
+        Ok(Capacity::default())
+    }
+    /// The bytes of host memory that a process and its descendants use. The call can hang ([`memory`]).
+    fn used_memory(&self, _root: v1::Process) -> io::Result<u64> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// The owners of sockets are looked up again after this many samples. The lookup scans the file descriptors of all
@@ -260,6 +271,19 @@ impl Host for Linux {
 
     fn user_of(&self, pid: u32) -> Option<String> {
         processes::user_of(pid)
+    }
+
+    fn capacity(&self) -> io::Result<Capacity> {
+        Capacity::detect()
+    }
+
+    fn used_memory(&self, root: v1::Process) -> io::Result<u64> {
+        if start_ticks(root.pid)? != root.start_ticks {
+            return Err(io::Error::other("the process has ended, or is in another PID namespace"));
+        }
+        let mut pids = memory::descendants(root.pid)?;
+        pids.insert(root.pid);
+        memory::used_bytes(&pids)
     }
 
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen> {

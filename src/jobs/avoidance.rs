@@ -137,7 +137,7 @@ impl<'a> Findings<'a> {
 
     /// Returns the places to avoid. `can_start_on` tells whether the scheduler can reach a worker.
     pub async fn into_avoided(
-        mut self,
+        self,
         client: &Client,
         can_start_on: impl Fn(&str) -> bool,
     ) -> Result<Vec<FailingPlace>> {
@@ -151,8 +151,7 @@ impl<'a> Findings<'a> {
             };
             if survivors.iter().any(|start| can_grant(&worker, start)) {
                 let workers = self.failing.chunk_by(|a, b| a.worker == b.worker);
-                self.failing.truncate(workers.take(EXCLUDED_WORKERS).map(<[_]>::len).sum());
-                return Ok(self.failing);
+                return Ok(workers.take(EXCLUDED_WORKERS).flatten().cloned().collect());
             }
         }
         Ok(Vec::new())

@@ -170,11 +170,13 @@ impl Line {
                 group.unsent.push(index);
             }
         }
-        let v1::Claim { ports, gpus, memory_bytes, .. } = submission.spec.claim();
+        let v1::Claim { ports, gpus, cpus, memory_bytes, .. } = submission.spec.claim();
         let preemptible = submission.spec.job.grant.preemptible;
         for (&(priority, time_ms), group) in &mut groups {
-            let resources =
-                format!("{placement:?} {:?} {ports:?} {gpus:?} {memory_bytes}", self.exclude);
+            let resources = format!(
+                "{placement:?} {:?} {ports:?} {gpus:?} {cpus} {memory_bytes}",
+                self.exclude
+            );
             group.shape = Shape { preemptible, priority, time_ms, resources };
         }
         groups.into_values().rev().collect()

@@ -38,7 +38,7 @@ pub(crate) struct Shape {
     pub preemptible: bool,
     pub priority: i32,
     pub time_ms: u64,
-    /// The placement, ports, GPUs and memory, as a text for comparisons.
+    /// The placement, ports, GPUs, CPUs and memory, as a text for comparisons.
     pub resources: String,
 }
 

@@ -39,6 +39,7 @@ mod freeze;
 mod gpu_names;
 mod health;
 mod machine;
+mod memory;
 mod monitor;
 mod ports;
 mod predecessor;
@@ -191,12 +192,16 @@ pub async fn run_in(
     );
     let may_see_foreign_use = has_agent && !held.gpus.is_empty();
     let foreign_use = foreign::warn_of_processes(client.clone(), held.clone());
+    // The processes of a container do not descend from this one.
+    let has_memory = held.memory_bytes > 0 && job.contained.is_none();
+    let memory = memory::watch(held.memory_bytes);
     let mut tenure = Tenure::new(client, grant, on_lease_lost);
     let mut supervisor = Supervisor::new(host(), job, signals, &tenure);
     let warning = tenure.deadlines.clone().warn_before_end(tenure.held.name.clone());
     let ended = tokio::select! {
         never = warning => match never {},
         ended = supervisor.supervise(&mut tenure) => ended,
+        never = memory, if has_memory => match never {},
         never = foreign_use, if may_see_foreign_use => match never {},
     };
     let Supervisor { processes_left, exit_code, .. } = supervisor;

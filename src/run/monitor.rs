@@ -281,6 +281,7 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
         placement: Some(v1::claim::Placement::Worker(held.worker.clone())),
         ports,
         gpus,
+        cpus: held.cpus,
         memory_bytes: held.memory_bytes,
         labels: held.labels.clone(),
         program: held.program.clone(),

@@ -11,6 +11,7 @@
 //! | `ROCR_VISIBLE_DEVICES` | AMD's GPUs in the same form; empty without such GPUs |
 //! | `HIP_VISIBLE_DEVICES` | the positions of these GPUs in `ROCR_VISIBLE_DEVICES`: `0,1` for two |
 //! | `AMD_VISIBLE_DEVICES` | AMD's GPUs for its container runtime, in the form `0xab12`; `none` without such GPUs |
+//! | `OMP_NUM_THREADS` | the reserved CPUs for each GPU, unless the user has set it ([`threads`]) |
 //! | `PORTWARDEN_NAME`, `_TOKEN`, `_WORKER`, `_ADDRESS` | the fields of the allocation |
 //! | `{address}` | the address that the cluster publishes for the ports |
 //! | `{cidfile}` | the path of a new file; a container engine writes the id of its container there |
@@ -36,6 +37,10 @@ use rustix::io::Errno;
 use super::RunError;
 use super::gpu_names::Indexes;
 use crate::child::Program;
+
+const THREADS_VARIABLE: &str = "OMP_NUM_THREADS";
+/// A copy of the value that `run` has given to `OMP_NUM_THREADS`. A job that this one starts must not take it for the user's.
+const DEFAULT_THREADS_VARIABLE: &str = "PORTWARDEN_THREADS";
 
 /// A placeholder in an argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,7 +149,7 @@ pub fn program(
         path: words.next().unwrap_or_default(),
         args: words.collect(),
         env: environment(held, all_gpus_visible, indexes),
-        unset: inherited_port_variables(),
+        unset: inherited_port_variables().into_iter().chain(inherited_threads()).collect(),
         instance: (held.name.clone(), held.token),
         entry: None,
     }
@@ -161,6 +166,21 @@ pub fn inherited_port_variables() -> Vec<OsString> {
     let inherited = env::vars_os()
         .filter(|(key, value)| !ports.is_empty() && names_port(key) && is_granted(value));
     inherited.map(|(key, _)| key).collect()
+}
+
+/// The variables in which this process has inherited the number of threads of another grant.
+fn inherited_threads() -> Vec<OsString> {
+    match env::var_os(THREADS_VARIABLE) == env::var_os(DEFAULT_THREADS_VARIABLE) {
+        true => vec![THREADS_VARIABLE.into(), DEFAULT_THREADS_VARIABLE.into()],
+        false => Vec::new(),
+    }
+}
+
+/// The default number of threads. It applies to each process, and a launcher starts one process for each GPU.
+fn threads(held: &v1::Allocation) -> Option<usize> {
+    let is_set_by_user = env::var_os(THREADS_VARIABLE).is_some() && inherited_threads().is_empty();
+    let per_gpu = held.cpus as usize / held.gpus.len().max(1);
+    (held.cpus > 0 && !is_set_by_user).then_some(per_gpu.max(1))
 }
 
 /// Explains how to reach a private program from another computer.
@@ -244,6 +264,10 @@ pub fn environment(
         set("HIP_VISIBLE_DEVICES", (0..shown.len()).join(","));
         set("AMD_VISIBLE_DEVICES", amd_container_ids(&shown));
     }
+    if let Some(threads) = threads(held) {
+        set(THREADS_VARIABLE, threads.to_string());
+        set(DEFAULT_THREADS_VARIABLE, threads.to_string());
+    }
     set(NAME_VARIABLE, held.name.clone());
     set(TOKEN_VARIABLE, held.token.to_string());
     set("PORTWARDEN_WORKER", held.worker.clone());
@@ -290,7 +314,9 @@ pub fn summary(held: &v1::Allocation) -> String {
     };
     let ports = list("port", held.ports.iter().map(port).collect());
     let gpus = list("GPU", held.gpus.iter().map(|gpu| gpu.index.to_string()).collect());
-    [Some(format!("{} on {}", held.name, held.address)), ports, gpus]
+    let plural = if held.cpus == 1 { "" } else { "s" };
+    let cpus = (held.cpus > 0).then(|| format!("{} CPU{plural}", held.cpus));
+    [Some(format!("{} on {}", held.name, held.address)), ports, gpus, cpus]
         .into_iter()
         .flatten()
         .join(", ")

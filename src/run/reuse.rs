@@ -44,6 +44,7 @@ pub async fn find_hold(
     if is_elsewhere
         || !has_ports(&held.ports, &claim.ports)
         || !has_gpus(&held.gpus, claim.gpus.as_ref())
+        || held.cpus < claim.cpus
         || held.memory_bytes < claim.memory_bytes
     {
         return Err(RunError::Held(format!(

@@ -32,6 +32,8 @@ pub struct Claim {
     pub exclusions: Exclusions,
     pub ports: PortRequests,
     pub gpus: Option<Box<GpuRequest>>,
+    /// The number of CPUs; 0 if the claim requests none.
+    pub cpus: u32,
     /// Host memory; 0 if the claim requests none.
     pub memory_bytes: u64,
     pub lease: Option<LeaseId>,
@@ -329,12 +331,13 @@ impl Claim {
                 }
             }
         }
+        check_count("cpus", self.cpus as usize, CPUS_MAX)?;
         check_count("memory_bytes", self.memory_bytes as usize, MEMORY_MAX_BYTES)?;
         if let Some(span) = self.confirm_within {
             Millis::span("confirm_within", span.0)?;
         }
-        if self.ports.is_empty() && self.gpus.is_none() {
-            let limit = "at least one, unless GPUs are requested";
+        if self.is_only_counted() && self.counted().next().is_none() {
+            let limit = "at least one, unless GPUs, CPUs or memory are requested";
             return Err(Invalid::new("ports", 0, limit));
         }
         check_text("program", self.program.as_deref().unwrap_or_default(), PROGRAM_MAX_BYTES)?;
@@ -370,6 +373,7 @@ impl Claim {
             ("placement", self.placement != other.placement || self.exclusions != other.exclusions),
             ("ports", self.ports != other.ports),
             ("gpus", self.gpus != other.gpus),
+            ("cpus", self.cpus != other.cpus),
             ("memory", self.memory_bytes != other.memory_bytes),
             ("lease", self.lease != other.lease),
             ("confirm_within", self.confirm_within != other.confirm_within),

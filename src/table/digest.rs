@@ -43,7 +43,7 @@ pub(crate) fn shape(claims: &[Arc<Claim>], terms: Terms) -> Shape {
     hasher.add((terms.priority, terms.preemptible, terms.time));
     for claim in claims {
         hasher.add((&claim.placement, &claim.ports, &claim.gpus, claim.memory_bytes));
-        hasher.add(&claim.exclusions);
+        hasher.add((claim.cpus, &claim.exclusions));
     }
     let hash = hasher.finish();
     Shape(u128::from_be_bytes(std::array::from_fn(|i| hash[i])))

@@ -2,6 +2,7 @@
 
 use smallvec::SmallVec;
 
+use super::counted::Counted;
 use super::gpu_filter::GpuKind;
 use super::worker::{Gpu, Worker, WorkerPhase, WorkerSpec};
 
@@ -10,6 +11,8 @@ use super::worker::{Gpu, Worker, WorkerPhase, WorkerSpec};
 pub(super) enum Resource {
     /// Free ports in all ranges together.
     Ports,
+    /// The amount that is free for a claim without GPUs. Workers that offer none are left out.
+    Counted(Counted),
     /// The free memory in bytes of the GPU that has the most. Workers without GPUs are left out.
     GpuBytes,
     /// GPUs without a holder. Workers without GPUs are left out.
@@ -40,6 +43,8 @@ impl From<u64> for FreeAmount {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Free {
     ports: Option<u64>,
+    /// In the order of [`Counted::ALL`].
+    counted: [Option<u64>; 2],
     /// In the order of `WorkerSpec::gpus`.
     gpus: Vec<FreeGpu>,
 }
@@ -50,7 +55,7 @@ struct FreeGpu {
     is_idle: bool,
 }
 
-pub(super) type Entries = SmallVec<[(Resource, FreeAmount); 1]>;
+pub(super) type Entries = SmallVec<[(Resource, FreeAmount); 3]>;
 
 impl Free {
     pub fn on(worker: &Worker) -> Free {
@@ -61,20 +66,30 @@ impl Free {
             true => FreeGpu { bytes: gpu.free_bytes(), is_idle: gpu.is_idle() },
             false => FreeGpu::default(),
         };
-        Free { ports: Some(worker.free_ports()), gpus: worker.gpus.iter().map(free).collect() }
+        let counted = Counted::ALL.map(|kind| {
+            let total = worker.spec.total(kind);
+            (total > 0).then(|| total.saturating_sub(worker.held_amount(kind)))
+        });
+        Free {
+            ports: Some(worker.free_ports()),
+            counted,
+            gpus: worker.gpus.iter().map(free).collect(),
+        }
     }
 
     pub fn has_same_gpus(&self, other: &Free) -> bool {
         self.gpus == other.gpus
     }
 
-    pub fn port_entries(&self) -> Entries {
-        self.ports.iter().map(|ports| (Resource::Ports, FreeAmount::from(*ports))).collect()
+    pub fn entries_without_gpus(&self) -> Entries {
+        let counted = Counted::ALL.map(Resource::Counted).into_iter().zip(self.counted);
+        let all = [(Resource::Ports, self.ports)].into_iter().chain(counted);
+        all.filter_map(|(resource, free)| Some((resource, free?.into()))).collect()
     }
 
-    /// The entries for ports and GPUs. `spec` is that of the worker.
+    /// The entries for all resources. `spec` is that of the worker.
     pub fn entries(&self, spec: &WorkerSpec) -> Entries {
-        let mut entries = self.port_entries();
+        let mut entries = self.entries_without_gpus();
         let Some(most_bytes) = self.gpus.iter().map(|gpu| gpu.bytes).max() else { return entries };
         let idle = self.gpus.iter().filter(|gpu| gpu.is_idle).count() as u64;
         entries

@@ -1,4 +1,4 @@
-//! Takes and frees the ports, GPUs and host memory of one holder on a worker, when they are already chosen.
+//! Takes and frees the ports, GPUs and counted resources of one holder on a worker, when they are already chosen.
 
 use super::allocation::{Allocation, HeldGpu, HeldPort};
 use super::claim::Claim;
@@ -6,7 +6,7 @@ use super::name::{InstanceName, Revision};
 use super::worker::Worker;
 
 impl Worker {
-    /// Marks these ports and GPUs, and the host memory of the claim, as held. After an error, the worker is partly
+    /// Marks these ports and GPUs, and the counted resources of the claim, as held. After an error, the worker is partly
     /// changed and must be discarded.
     pub(super) fn hold(
         &mut self,
@@ -29,15 +29,15 @@ impl Worker {
                 _ => return Err(format!("GPU {} cannot be held", held.index)),
             }
         }
-        if claim.memory_bytes > self.free_memory_bytes() {
-            return Err(format!("{} bytes of host memory cannot be held", claim.memory_bytes));
+        self.held.add(claim);
+        if let Some(excess) = self.held.describe_excess(&self.spec) {
+            return Err(format!("its worker has {excess}"));
         }
-        self.held_memory_bytes += claim.memory_bytes;
         self.allocations.insert(name.clone(), ());
         Ok(())
     }
 
-    /// Frees the ports, GPUs and host memory of an allocation. With `closing`, its ports are closing from that revision on.
+    /// Frees the ports, GPUs and counted resources of an allocation. With `closing`, its ports are closing from that revision on.
     pub(super) fn free(&mut self, held: &Allocation, closing: Option<Revision>) {
         let name = held.name();
         for port in &held.ports {
@@ -46,7 +46,7 @@ impl Worker {
         for gpu in &mut self.gpus {
             gpu.free(name);
         }
-        self.held_memory_bytes -= held.claim.memory_bytes;
+        self.held.remove(&held.claim);
         self.allocations.remove(name);
     }
 

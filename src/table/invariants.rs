@@ -13,6 +13,7 @@ use super::allocation::{
     Allocation, ChangeKind, HeldGpu, LastChange, Lease, Phase, ReleaseReason, StopCause, Tombstone,
 };
 use super::claim::{GpuChoice, Ports};
+use super::counted::HeldAmounts;
 use super::free::Free;
 use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
@@ -182,7 +183,7 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
     // The allocations and the worker must agree on who holds each port and GPU.
     let mut ports = BTreeSet::new();
     let mut gpus = BTreeSet::new();
-    let mut memory_bytes = 0;
+    let mut amounts = HeldAmounts::default();
     for holder in worker.allocations.keys() {
         let Some(held) = state.allocations.get(holder) else {
             return fail(format!("lists {holder}, which does not exist"));
@@ -190,7 +191,7 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
         if held.worker != *name {
             return fail(format!("lists {holder}, which is on {}", held.worker));
         }
-        memory_bytes += u128::from(held.claim.memory_bytes);
+        amounts.add(&held.claim);
         for port in &held.ports {
             let in_range = worker.pool_of(port.number).is_some_and(|p| p.name == port.range);
             if !in_range || !ports.insert((port.number, holder.clone())) {
@@ -205,13 +206,11 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
             gpus.insert((gpu.index, holder.clone(), gpu.memory_bytes, gpu.exclusive));
         }
     }
-    if memory_bytes != u128::from(worker.held_memory_bytes)
-        || memory_bytes > u128::from(worker.spec.memory_bytes)
-    {
-        return fail(format!(
-            "{memory_bytes} bytes of host memory are held, but the count is {} of {}",
-            worker.held_memory_bytes, worker.spec.memory_bytes
-        ));
+    if amounts != worker.held {
+        return fail(format!("the claims have {amounts:?}, but the count is {:?}", worker.held));
+    }
+    if let Some(excess) = amounts.describe_excess(&worker.spec) {
+        return fail(format!("it has {excess}"));
     }
     if ports != port_holders {
         return fail("its ports and its allocations name different holders".into());

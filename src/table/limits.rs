@@ -64,6 +64,8 @@ pub const GPU_TEXT_MAX_BYTES: usize = 128;
 pub const GPU_VENDOR_MAX_BYTES: usize = 32;
 /// Most memory of a GPU that can be granted, in percent of its size.
 pub const GPU_OVERCOMMIT_MAX_PERCENT: u32 = 1000;
+/// Most CPUs of one worker or one claim.
+pub const CPUS_MAX: usize = 65_536;
 /// Most host memory of one worker or one claim: 1 PiB.
 pub const MEMORY_MAX_BYTES: usize = 1 << 50;
 /// Most ports in one `Quarantine` or `LiftQuarantine` command.

@@ -90,7 +90,7 @@ enum PortFit {
 }
 
 impl Fit {
-    /// Takes the ports, GPUs and host memory of the claim from the worker.
+    /// Takes the ports, GPUs and counted resources of the claim from the worker.
     pub fn take(self, state: &mut State, claim: &Claim) -> Place {
         let name = self.worker.clone();
         let place = state.change_worker(&name, |worker| self.take_from(worker, claim));
@@ -289,7 +289,10 @@ fn fits<'a>(worker: &'a Worker, claim: &'a Claim, budget: &mut Budget) -> Result
     if claim.excludes_worker(worker) {
         return Err(Lack::Excluded);
     }
-    check_memory(worker, claim)?;
+    let counted = match worker.check_counted(claim) {
+        Err(lack) if claim.gpus.is_none() => return Err(lack),
+        counted => counted,
+    };
     let ports = if claim.ports.is_empty() {
         Ok(PortFit::None)
     } else if let Some((at, count)) = counted_ports(worker, claim) {
@@ -303,32 +306,21 @@ fn fits<'a>(worker: &'a Worker, claim: &'a Claim, budget: &mut Budget) -> Result
         Err(lack) if !lack.is_temporary() => return Err(lack),
         ports => ports,
     };
-    // If GPUs are missing too, that is a more useful message than a transient lack of ports.
+    // If GPUs are missing too, that is a more useful message than a lack of CPUs or memory, or a transient one of ports.
     let gpus = gpus::offer(worker, claim, budget)?.map(Box::new);
+    counted?;
     Ok(Match { worker, ports: ports?, gpus })
 }
 
-/// Takes the chosen GPUs and the host memory for a claim that has its ports, and lists it on the worker.
+/// Takes the chosen GPUs and the counted resources for a claim that has its ports, and lists it on the worker.
 fn finish_grant(worker: &mut Worker, claim: &Claim, ports: HeldPorts, gpus: &[usize]) -> Place {
     let gpus = match &claim.gpus {
         Some(request) => take_gpus(worker, &claim.name, &request.which, gpus),
         None => Vec::new(),
     };
-    worker.held_memory_bytes += claim.memory_bytes;
+    worker.held.add(claim);
     worker.allocations.insert(claim.name.clone(), ());
     Place { worker: worker.name.clone(), ports, gpus }
-}
-
-/// Checks that the worker has enough free host memory for the claim.
-fn check_memory(worker: &Worker, claim: &Claim) -> Result<(), Lack> {
-    match claim.memory_bytes > worker.free_memory_bytes() {
-        true => Err(Lack::Memory {
-            wanted_bytes: claim.memory_bytes,
-            free_bytes: worker.free_memory_bytes(),
-            memory_bytes: worker.spec.memory_bytes,
-        }),
-        false => Ok(()),
-    }
 }
 
 /// The first few different names, as a refusal lists them.

@@ -188,7 +188,7 @@ impl Worker {
             booted,
             // These fields are derived from the allocations.
             gpus: _,
-            held_memory_bytes: _,
+            held: _,
             allocations: _,
         } = self;
         WorkerRecord {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use itertools::Itertools as _;
 
+use super::counted::Counted;
 use super::gpu_filter::GpuKind;
 use super::limits::{PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX, PLACEMENT_STEPS_MAX};
 use super::name::{InstanceName, Port, RangeName, WorkerName};
@@ -184,8 +185,8 @@ pub enum Lack {
         "has {fitting} GPUs that can serve this request, but NVLink does not connect {wanted} of them"
     )]
     GpuLinks { wanted: u32, fitting: u32 },
-    #[error("{}; {} requested", describe_memory(*.free_bytes, *.memory_bytes), rounded_size(*.wanted_bytes))]
-    Memory { wanted_bytes: u64, free_bytes: u64, memory_bytes: u64 },
+    #[error("{}; {} requested", describe_counted(*.kind, *.free, *.total), .kind.format(*.wanted))]
+    Counted { kind: Counted, wanted: u64, free: u64, total: u64 },
 }
 
 /// The kind of a [`Lack`], without its details, so that workers can be counted by it.
@@ -208,6 +209,7 @@ pub enum LackKind {
     GpuModel,
     GpuLinks,
     Excluded,
+    Cpus,
 }
 
 impl LackKind {
@@ -236,6 +238,7 @@ impl LackKind {
             LackKind::GpuSizeUnknown => {
                 ("gpu_size_unknown", "the GPU reports no memory size and can only be held whole")
             }
+            LackKind::Cpus => ("cpus", "too few free CPUs"),
             LackKind::Memory => ("memory", "too little free host memory"),
             LackKind::GpuModel => ("gpu_model", "too few GPUs of an accepted model and size"),
             LackKind::GpuLinks => ("gpu_links", "too few free GPUs with NVLink"),
@@ -265,7 +268,7 @@ impl Lack {
             | Lack::GpuModel { .. }
             | Lack::GpuUnsuitable { .. }
             | Lack::GpuLinks { .. }
-            | Lack::Memory { .. } => &[],
+            | Lack::Counted { .. } => &[],
         }
     }
 
@@ -296,8 +299,8 @@ impl Lack {
                 *wanted > free + held + quarantined + closing
             }
             Lack::Gpus { wanted, total, .. } => wanted > total,
-            Lack::GpuMemory { wanted_bytes, memory_bytes, .. }
-            | Lack::Memory { wanted_bytes, memory_bytes, .. } => wanted_bytes > memory_bytes,
+            Lack::Counted { wanted, total, .. } => wanted > total,
+            Lack::GpuMemory { wanted_bytes, memory_bytes, .. } => wanted_bytes > memory_bytes,
             _ => false,
         }
     }
@@ -316,7 +319,8 @@ impl Lack {
             Lack::Gpus { .. } => LackKind::Gpus,
             Lack::GpuQuarantined { .. } => LackKind::GpuQuarantined,
             Lack::GpuSizeUnknown { .. } => LackKind::GpuSizeUnknown,
-            Lack::Memory { .. } => LackKind::Memory,
+            Lack::Counted { kind: Counted::Cpus, .. } => LackKind::Cpus,
+            Lack::Counted { kind: Counted::Memory, .. } => LackKind::Memory,
             Lack::GpuModel { .. } | Lack::GpuUnsuitable { .. } => LackKind::GpuModel,
             Lack::GpuLinks { .. } => LackKind::GpuLinks,
         }
@@ -351,14 +355,14 @@ fn describe_closing(closing: u32) -> String {
     }
 }
 
-fn describe_memory(free_bytes: u64, memory_bytes: u64) -> String {
-    match memory_bytes {
-        0 => "has no host memory to reserve (see --memory of the worker)".into(),
-        _ => format!(
-            "has {} of {} host memory free",
-            rounded_size(free_bytes),
-            rounded_size(memory_bytes)
-        ),
+fn describe_counted(kind: Counted, free: u64, total: u64) -> String {
+    let flag = match kind {
+        Counted::Cpus => "--cpus",
+        Counted::Memory => "--memory",
+    };
+    match total {
+        0 => format!("has no {} to reserve (see {flag} of the worker)", kind.noun()),
+        _ => format!("has {} of {} {} free", kind.format(free), kind.format(total), kind.noun()),
     }
 }
 

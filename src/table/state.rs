@@ -747,11 +747,11 @@ impl Indexes {
     /// Moves a worker within `by_free`. `old` must have the values that the index has now.
     fn move_free(&mut self, old: Option<(&Worker, Free)>, new: Option<(&Worker, Free)>) {
         let is_same_spec = same_spec(old.as_ref().map(|s| s.0), new.as_ref().map(|s| s.0));
-        let only_ports = matches!((&old, &new), (Some((_, old)), Some((_, new)))
+        let has_same_gpus = matches!((&old, &new), (Some((_, old)), Some((_, new)))
             if is_same_spec && old.has_same_gpus(new));
         let entries = |side: &Option<(&Worker, Free)>| match side {
             None => Entries::new(),
-            Some((_, free)) if only_ports => free.port_entries(),
+            Some((_, free)) if has_same_gpus => free.entries_without_gpus(),
             Some((worker, free)) => free.entries(&worker.spec),
         };
         let (before, after) = (entries(&old), entries(&new));

@@ -13,6 +13,7 @@ pub use portwarden_identity::WorkerIdentity;
 use smallvec::SmallVec;
 use strum::{IntoStaticStr, VariantArray};
 
+use super::counted::HeldAmounts;
 use super::limits::*;
 use super::links::{GpuLinks, Link};
 use super::name::{
@@ -74,7 +75,8 @@ pub struct WorkerSpec {
     pub gpu_links: GpuLinks,
     /// The memory of each GPU that can be granted to allocations that share it, in percent of its size. 0 means 100.
     pub gpu_overcommit_percent: u32,
-    /// Host memory that claims can reserve.
+    /// The CPUs and the host memory that claims can reserve.
+    pub cpus: u32,
     pub memory_bytes: u64,
     /// The network namespace in which the agent runs. `None` for a worker without an agent.
     pub identity: Option<WorkerIdentity>,
@@ -108,6 +110,7 @@ impl WorkerSpec {
         }
         check_text("address", &self.address, ADDRESS_MAX_BYTES)?;
         check_text("advertise_address", &self.advertise_address, ADDRESS_MAX_BYTES)?;
+        check_count("cpus", self.cpus as usize, CPUS_MAX)?;
         check_count("memory_bytes", self.memory_bytes as usize, MEMORY_MAX_BYTES)?;
         if !matches!(self.gpu_overcommit_percent, 0 | 100..=GPU_OVERCOMMIT_MAX_PERCENT) {
             let limit = format!("100 to {GPU_OVERCOMMIT_MAX_PERCENT}");
@@ -211,6 +214,7 @@ pub struct WorkerPatch {
     pub gpus: Option<Vec<GpuSpec>>,
     pub gpu_links: Option<GpuLinks>,
     pub gpu_overcommit_percent: Option<u32>,
+    pub cpus: Option<u32>,
     pub memory_bytes: Option<u64>,
     pub identity: Option<WorkerIdentity>,
 }
@@ -242,6 +246,7 @@ impl WorkerPatch {
             gpus: p.gpus.unwrap_or_else(|| spec.gpus.clone()),
             gpu_links: p.gpu_links.unwrap_or_else(|| spec.gpu_links.clone()),
             gpu_overcommit_percent: p.gpu_overcommit_percent.unwrap_or(spec.gpu_overcommit_percent),
+            cpus: p.cpus.unwrap_or(spec.cpus),
             memory_bytes: p.memory_bytes.unwrap_or(spec.memory_bytes),
             identity: p.identity.or_else(|| spec.identity.clone()),
         }
@@ -347,8 +352,8 @@ pub struct Worker {
     pub pools: SmallVec<[Pool; 1]>,
     /// In the order of `spec.gpus`.
     pub gpus: SmallVec<[Gpu; 1]>,
-    /// Host memory that the allocations have reserved, of `spec.memory_bytes`.
-    pub held_memory_bytes: u64,
+    /// The CPUs and the host memory in the claims of the allocations.
+    pub held: HeldAmounts,
     /// The last state of ports that were used before and are now reserved or outside all ranges. A port gets
     /// this state back if a range contains it again.
     pub past: OrdMap<u16, PastPortState>,
@@ -396,7 +401,7 @@ impl Worker {
             phase_before: WorkerPhase::Ready,
             pools,
             gpus,
-            held_memory_bytes: 0,
+            held: HeldAmounts::default(),
             past: OrdMap::new(),
             quarantined_gpus: OrdMap::new(),
             foreign_use: BTreeSet::new(),
@@ -518,11 +523,8 @@ impl Worker {
                 old.machine_id
             ));
         }
-        if spec.memory_bytes < self.held_memory_bytes {
-            return Some(format!(
-                "it would have {} bytes of host memory of which {} are held",
-                spec.memory_bytes, self.held_memory_bytes
-            ));
+        if let Some(excess) = self.held.describe_excess(spec) {
+            return Some(format!("it would have {excess}"));
         }
         for (gpu, old) in self.gpus.iter().zip(&self.spec.gpus) {
             let Some((holder, _)) = gpu.holders().next() else { continue };
@@ -591,10 +593,6 @@ impl Worker {
 
     pub fn pool_of(&self, number: u16) -> Option<&Pool> {
         self.pools.iter().find(|p| p.contains(number))
-    }
-
-    pub fn free_memory_bytes(&self) -> u64 {
-        self.spec.memory_bytes - self.held_memory_bytes
     }
 
     pub fn free_ports(&self) -> u64 {

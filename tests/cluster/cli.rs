@@ -66,7 +66,7 @@ fn allocation() -> Value {
         "program": "string?", "stop": "object?", "preemptible": "bool",
         "priority": "number", "time_ms": "number?", "remaining_ms": "number?", "notice": "string?",
         "slot": "string?", "worker_lost": "bool",
-        "confirm_within_ms": "number", "swaps": "number", "memory_bytes": "number",
+        "confirm_within_ms": "number", "swaps": "number", "cpus": "number", "memory_bytes": "number",
     })
 }
 
@@ -76,7 +76,7 @@ fn worker() -> Value {
         "name": "string", "address": "string", "phase": "string", "phase_before": "string?",
         "labels": "map", "advertise_address": "string?", "gpu_overcommit_percent": "number",
         "gpu_links": [{"a": "number", "b": "number", "link": "string"}],
-        "memory_bytes": "number", "memory_held_bytes": "number",
+        "memory_bytes": "number", "memory_held_bytes": "number", "cpus": "number", "cpus_held": "number",
         "ranges": [{
             "name": "string", "first": "number", "last": "number", "managed": "number",
             "free": "number", "held": "number", "reserved": "number",

@@ -227,6 +227,40 @@ fn array_avoids_a_faulty_gpu_while_another_one_works_and_stops_after_max_fails()
     machine.wait_for_states("sweep-100", "succeeded");
 }
 
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn jobs_without_gpus_wait_for_cpus_and_one_above_its_memory_is_the_first_victim() {
+    let (_switch, [machine]) = Machine::cluster::<1>(&[]);
+    let alice = |line: &str| machine.cli("alice", line);
+    let threads = |flags: &str| alice(&format!("run {flags} -- printenv OMP_NUM_THREADS")).stdout();
+    assert_eq!(threads("--cpus 1 --memory 1MiB"), "1\n", "the agent has detected both");
+    machine.cli("root", "worker apply w1 --cpus 4").ok();
+    assert_eq!(threads("--cpus 3 -- portwarden run"), "1\n");
+    let own = "OMP_NUM_THREADS=9 portwarden run --cpus 2 -- printenv OMP_NUM_THREADS";
+    assert_eq!(machine.sh("alice", own).stdout(), "9\n");
+
+    alice(&format!("submit cpu --array 1-5 -- {JOB}")).ok();
+    machine.wait_for_states("cpu", "running running running running waiting");
+    assert_eq!(threads("--gpus 2 --cpus 4"), "2\n");
+    machine.sh("alice", "touch go").ok();
+    machine.wait_for_states("cpu-5", "succeeded");
+
+    // `tail` keeps its input in memory until the input ends.
+    let score = "until [ $(cat /proc/self/oom_score_adj) $1 1000 ]; do sleep 0.2; done";
+    let script = format!(
+        "score() {{ {score}; }}
+        (head -c 64M /dev/zero; until [ -e seen ]; do sleep 0.2; done) | tail >/dev/null &
+        score -eq; wait; score -ne"
+    );
+    machine.sh("alice", &format!("echo '{script}' >hog")).ok();
+    let mut run = machine.spawn("alice", "run hog --memory 32MiB -- sh hog");
+    run.wait_for_stderr("--memory is 32 MiB");
+    let used = || alice("get hog -o json").ok()["memory_used_bytes"].as_u64();
+    wait_for("the measurement", || used().filter(|bytes| *bytes > 60 << 20));
+    machine.sh("alice", "touch seen").ok();
+    assert_eq!(run.ended(), 0);
+}
+
 /// `PORTWARDEN_TEST_JOBS=200` sets the size of each user's array.
 #[test]
 #[ignore = "needs root, ip and sshd"]

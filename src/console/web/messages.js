@@ -67,7 +67,7 @@ export function toUsage(json) {
 }
 
 export function toRequest(json) {
-  const request = withNumbers(json, "position", "priority", "queuedAtMs", "gpus", "ports", "timeMs");
+  const request = withNumbers(json, "position", "priority", "queuedAtMs", "gpus", "ports", "memoryBytes", "timeMs");
   return { ...request, name: json.names[0], array: json.holder?.job?.array, startsAtMs: fromNow(json.startsInMs) };
 }
 

@@ -70,7 +70,8 @@ export const queue = () => poll("queue", async () => itemsOf(await listPages("Qu
 export function quotas() {
   return poll("quotas", async () => {
     const pages = await listPages("Queue/ListQuotas");
-    const owners = itemsOf(pages, "owners").map((of) => withNumbers(of, "gpus", "gpuMemoryBytes", "ports", "waiting"));
+    const amounts = ["gpus", "gpuMemoryBytes", "ports", "cpus", "memoryBytes", "waiting"];
+    const owners = itemsOf(pages, "owners").map((of) => withNumbers(of, ...amounts));
     return { owners, defaults: pages[0].defaultQuota ?? {} };
   });
 }

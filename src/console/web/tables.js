@@ -2,7 +2,19 @@
 
 import { dequeueButton, stopArrayButton } from "./actions.js";
 import { h } from "./dom.js";
-import { age, atMost, byName, count, exactTime, gpuIndexes, heldFor, portNumbers, spans, timeUntil } from "./format.js";
+import {
+  age,
+  atMost,
+  byName,
+  count,
+  exactTime,
+  gib,
+  gpuIndexes,
+  heldFor,
+  portNumbers,
+  spans,
+  timeUntil,
+} from "./format.js";
 import { ownerLabel, ownerName } from "./owners.js";
 import { href } from "./route.js";
 import { allocationBadge, allocationLink, badge, recordHref, table, workerLink } from "./widgets.js";
@@ -31,8 +43,13 @@ function countdown(items, field) {
   return items.some((item) => item[field]) && ((item) => (item[field] ? timeUntil(item[field]) : "–"));
 }
 
-export function demand({ names, gpus, ports }) {
-  const parts = [gpus > 0 && count(gpus, "GPU"), ports > 0 && count(ports, "port")].filter(Boolean);
+export function demand({ names, gpus, ports, cpus, memoryBytes }) {
+  const parts = [
+    gpus > 0 && count(gpus, "GPU"),
+    ports > 0 && count(ports, "port"),
+    cpus > 0 && count(cpus, "CPU"),
+    memoryBytes > 0 && `${gib(memoryBytes)} GiB`,
+  ].filter(Boolean);
   return parts.join(", ") + (names.length > 1 ? ` for ${names.length} instances` : "");
 }
 

@@ -206,8 +206,8 @@ fn inquiry(claim: &Claim) -> v1::Inquiry {
     v1::Inquiry { handle: claim.adopt.as_deref().map(convert::liveness), ports, gpus }
 }
 
-/// Removes the ports and GPUs that the instance uses from a claim. It also removes host memory, whose use the agent
-/// does not measure.
+/// Removes the ports and GPUs that the instance uses from a claim. It also removes CPUs and host memory, which a
+/// finding does not cover.
 fn without_used(mut claim: Claim, finding: &v1::Finding) -> Claim {
     let ports = claim.ports.iter().flat_map(ports_of);
     let unused: Vec<_> = ports.filter(|port| !finding.ports.contains(&port.get().into())).collect();
@@ -217,7 +217,12 @@ fn without_used(mut claim: Claim, finding: &v1::Finding) -> Claim {
     if let Some(GpuChoice::Indexes(shares)) = claim.gpus.as_mut().map(|gpus| &mut gpus.which) {
         shares.retain(|index, _| !finding.gpus.contains(index));
     }
-    Claim { gpus: claim.gpus.filter(|gpus| gpus.which.count() > 0), memory_bytes: 0, ..claim }
+    Claim {
+        gpus: claim.gpus.filter(|gpus| gpus.which.count() > 0),
+        cpus: 0,
+        memory_bytes: 0,
+        ..claim
+    }
 }
 
 #[cfg(test)]

@@ -16,12 +16,12 @@ use portwarden_server::Node;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
 use portwarden_server::messages::{held_gpu, labels, stop_message};
 use portwarden_table::{
-    Allocation, Claim, ClaimList, Exclusions, Gpu, GpuChoice, GpuFilter, GpuLinks, GpuRequest,
-    GpuShare, GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId,
-    Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports,
-    RangeName, RangeSpec, Revision, Selector, SmallList, Source, Specs, State, Token, Uid, Worker,
-    WorkerIdentity, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_count, check_text,
-    limits,
+    Allocation, Claim, ClaimList, Counted, Exclusions, Gpu, GpuChoice, GpuFilter, GpuLinks,
+    GpuRequest, GpuShare, GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue, Labels,
+    Lease, LeaseId, Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest,
+    Ports, RangeName, RangeSpec, Revision, Selector, SmallList, Source, Specs, State, Token, Uid,
+    Worker, WorkerIdentity, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_count,
+    check_text, limits,
 };
 use tonic::Status;
 
@@ -37,6 +37,8 @@ pub const REPORTED_PORTS_MAX: usize = 65_535;
 pub const REPORTED_HANDLES_MAX: usize = 16_384;
 /// Maximum number of differences between host and table in an agent's report.
 pub const REPORTED_DRIFT_MAX: usize = 1024;
+/// Maximum number of allocations with their used host memory in an agent's report.
+const REPORTED_MEMORY_MAX: usize = 1024;
 /// Maximum number of findings in an agent's report, and of inquiries in the response to it.
 pub const FINDINGS_MAX: usize = 16;
 /// Maximum number of holders of a GPU in a response, and in an agent's report.
@@ -106,6 +108,7 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
             .as_ref()
             .map(|gpus| parse_gpus(gpus).map(Box::new).map_err(|e| e.within("gpus")))
             .transpose()?,
+        cpus: claim.cpus,
         memory_bytes: claim.memory_bytes,
         lease: lease(claim.lease),
         confirm_within: match claim.confirm_within_ms {
@@ -266,6 +269,7 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
     check_count("emptied", request.emptied.len(), REPORTED_HANDLES_MAX)?;
     check_count("gpus", request.gpus.len(), limits::GPUS_PER_WORKER_MAX)?;
     check_count("gpu_faults", request.gpu_faults.len(), limits::GPUS_PER_WORKER_MAX)?;
+    check_count("memory", request.memory.len(), REPORTED_MEMORY_MAX)?;
     check_count("findings", request.findings.len(), FINDINGS_MAX)?;
     check_count("drift", request.drift.len(), REPORTED_DRIFT_MAX)?;
     let missing = || Invalid::new("identity", "", "given: it identifies the machine and its boot");
@@ -304,6 +308,7 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         unknown: printable(&request.unknown, UNKNOWN_MAX_BYTES),
         emptied: request.emptied.iter().copied().map(Token).collect(),
         enforcement_problems: problems.map(|text| printable(text, UNKNOWN_MAX_BYTES)).collect(),
+        memory: request.memory.clone(),
         drift: drift(&request.drift)?,
         not_listening: (request.drift.iter())
             .filter(|drift| drift.kind() == v1::DriftKind::BoundButClosed)
@@ -366,6 +371,7 @@ fn parse_spec(spec: &v1::WorkerSpec) -> Result<WorkerSpec, Invalid> {
         gpus: spec.gpus.iter().map(parse_gpu_spec).collect(),
         gpu_links: parse_gpu_links(&spec.gpu_links)?,
         gpu_overcommit_percent: parse_overcommit(spec.gpu_overcommit_percent),
+        cpus: spec.cpus,
         memory_bytes: spec.memory_bytes,
         identity: spec.identity.as_ref().map(WorkerIdentity::from),
     };
@@ -418,7 +424,7 @@ pub fn worker_patch(
     fields: &[String],
 ) -> Result<WorkerPatch, Status> {
     const FIELDS: &str = "some of address, labels, ranges, reserved, gpus, identity, \
-                          advertise_address, memory_bytes, gpu_overcommit_percent, gpu_links";
+                          advertise_address, cpus, memory_bytes, gpu_overcommit_percent, gpu_links";
     let spec = required_spec(spec)?;
     if fields.is_empty() {
         return Err(errors::invalid(Invalid::new("fields", "", FIELDS)));
@@ -435,6 +441,7 @@ pub fn worker_patch(
                 check_advertise_address(&spec.advertise_address).map_err(within)?;
                 patch.advertise_address = Some(spec.advertise_address.clone());
             }
+            "cpus" => patch.cpus = Some(spec.cpus),
             "memory_bytes" => patch.memory_bytes = Some(spec.memory_bytes),
             "gpu_overcommit_percent" => {
                 patch.gpu_overcommit_percent = Some(parse_overcommit(spec.gpu_overcommit_percent));
@@ -600,6 +607,7 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         changed_at_ms: held.changed_at.0,
         granted_by: held.granted_by.as_deref().unwrap_or_default().into(),
         changed_by: held.changed_by.as_deref().unwrap_or_default().into(),
+        cpus: claim.cpus,
         memory_bytes: claim.memory_bytes,
         program: claim.program.as_deref().unwrap_or_default().into(),
         stop: held.stop.as_deref().map(stop_message),
@@ -660,7 +668,8 @@ pub fn worker(worker: &Worker) -> v1::Worker {
             _ => v1::WorkerPhase::Unspecified.into(),
         },
         booted: worker.booted.0,
-        memory_held_bytes: worker.held_memory_bytes,
+        memory_held_bytes: worker.held_amount(Counted::Memory),
+        cpus_held: worker.held_amount(Counted::Cpus) as u32,
     }
 }
 
@@ -700,6 +709,7 @@ fn spec(spec: &WorkerSpec) -> v1::WorkerSpec {
             .map(|(a, b, link)| v1::GpuLink { a, b, link: link.to_string() })
             .collect(),
         gpu_overcommit_percent: spec.gpu_overcommit_percent.max(100),
+        cpus: spec.cpus,
         memory_bytes: spec.memory_bytes,
         identity: spec.identity.as_ref().map(v1::Identity::from),
     }

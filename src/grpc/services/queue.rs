@@ -74,6 +74,8 @@ pub(crate) fn message(request: &Request) -> v1::WaitingRequest {
         queued_at_ms: request.requested_at.0,
         gpus: gpus.sum::<usize>() as u32,
         ports: ports.sum(),
+        cpus: claims().map(|claim| claim.cpus).sum(),
+        memory_bytes: claims().map(|claim| claim.memory_bytes).sum(),
         time_ms: request.time.unwrap_or_default().0,
         ..Default::default()
     }

@@ -1,4 +1,4 @@
-//! The method `Workers.ListUsage`: the measured usage of GPUs, which only the leader has.
+//! The method `Workers.ListUsage`: the measured usage of GPUs and host memory, which only the leader has.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ impl Listing for List {
         let filter = &query.filter;
         let after = query.after(WorkerName::parse)?;
         let usage = |worker: &Worker| {
-            let is_shown = !worker.gpus.is_empty()
+            let is_shown = (!worker.gpus.is_empty() || filter.worker.is_some())
                 && filter.selector.matches_worker(&worker.name, &worker.spec.labels);
             is_shown.then(|| services.node().usage(view, worker))
         };

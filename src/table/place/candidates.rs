@@ -5,7 +5,7 @@
 //!
 //! | claim | tiers |
 //! |---|---|
-//! | without GPUs | free ports |
+//! | without GPUs | free ports; without ports either, free CPUs or else free host memory |
 //! | `Binpack`, whole GPUs | idle GPUs, one tier for each scarcity of a model, the least scarce first |
 //! | `Binpack`, shares | GPUs that are shared already, likewise; then idle GPUs, by scarcity and then by size |
 //! | `Spread` | idle GPUs; then GPUs that are shared already |
@@ -106,10 +106,14 @@ pub(super) fn all<'a>(
     (count as u64, merged(state, &scopes, &tier, Policy::Spread))
 }
 
-/// Orders the workers by the resource that is most likely scarce: GPU memory, else idle GPUs, else free ports.
+/// Orders the workers by the resource that is most likely scarce: GPU memory, else idle GPUs, else free ports,
+/// else a counted resource.
 fn tier_of_any_kind(claim: &Claim) -> Tier {
     let (resource, least) = match claim.gpus.as_deref().map(|gpus| &gpus.which) {
-        None => (Resource::Ports, claim.port_count()),
+        None => match claim.counted().next().filter(|_| claim.ports.is_empty()) {
+            Some(kind) => (Resource::Counted(kind), claim.amount(kind)),
+            None => (Resource::Ports, claim.port_count()),
+        },
         Some(which) => match which.largest_share_bytes() {
             Some(bytes) => (Resource::GpuBytes, bytes),
             None => (Resource::IdleGpus, which.count() as u64),

@@ -14,8 +14,9 @@ use smallvec::SmallVec;
 use super::budget::{Budget, WORKER_STEPS};
 use super::gpus::{self, GpuSet};
 use super::ports::take_all_ports;
-use super::{Fit, Place, WorkerSearch, candidates, check_memory, finish_grant, on_worker, place};
+use super::{Fit, Place, WorkerSearch, candidates, finish_grant, on_worker, place};
 use crate::claim::{Claim, GpuChoice, Placement, Policy, Ports};
+use crate::counted::Counted;
 use crate::gpu_filter::GpuFilter;
 use crate::name::WorkerName;
 use crate::refusal::Refusal;
@@ -42,7 +43,7 @@ fn constraints(claim: &Claim) -> impl Ord {
         (gpus.filter != GpuFilter::default(), gpus.which.count(), bytes)
     });
     let names = (names_gpus(claim), claim.names_ports(), !claim.has_selector());
-    (names, gpus, contiguous.max(), claim.port_count(), claim.memory_bytes)
+    (names, gpus, contiguous.max(), claim.port_count(), Counted::ALL.map(|kind| claim.amount(kind)))
 }
 
 fn names_gpus(claim: &Claim) -> bool {
@@ -52,7 +53,7 @@ fn names_gpus(claim: &Claim) -> bool {
 pub(super) fn is_same_request(a: &Claim, b: &Claim) -> bool {
     (&a.placement, &a.ports, &a.gpus, a.memory_bytes)
         == (&b.placement, &b.ports, &b.gpus, b.memory_bytes)
-        && a.exclusions == b.exclusions
+        && (a.cpus, &a.exclusions) == (b.cpus, &b.exclusions)
 }
 
 /// The position of a claim that does not fit, and the reason.
@@ -237,7 +238,7 @@ impl<'a> Backtracking<'a> {
     /// without a search.
     fn has_enough_in_total(&self) -> bool {
         let workers = by_name(self.members.iter().flat_map(|m| m.workers.iter().copied()));
-        let has = |wanted: fn(&Claim) -> u64, free: fn(&Worker) -> u64| {
+        let has = |wanted: &dyn Fn(&Claim) -> u64, free: &dyn Fn(&Worker) -> u64| {
             let wanted: u64 = self.members.iter().map(|member| wanted(member.claim)).sum();
             wanted <= workers.values().map(|worker| free(worker)).sum()
         };
@@ -245,9 +246,17 @@ impl<'a> Backtracking<'a> {
             Some(GpuChoice::Count(count, GpuShare::Exclusive)) => u64::from(*count),
             _ => 0,
         };
-        has(whole_gpus, Worker::idle_gpus)
-            && has(Claim::port_count, Worker::free_ports)
-            && has(|claim| claim.memory_bytes, Worker::free_memory_bytes)
+        // Claims with GPUs and claims without them need not compete, so only those like the first one count.
+        let has_counted = |kind| {
+            let first = self.members[0].claim;
+            let is_alike = |claim: &Claim| claim.gpus.is_some() == first.gpus.is_some();
+            has(&|claim| if is_alike(claim) { claim.amount(kind) } else { 0 }, &|worker| {
+                worker.free_for(first, kind)
+            })
+        };
+        has(&whole_gpus, &Worker::idle_gpus)
+            && has(&Claim::port_count, &Worker::free_ports)
+            && Counted::ALL.into_iter().all(has_counted)
     }
 
     fn worker_of(&self, member: usize) -> &'a Worker {
@@ -290,8 +299,8 @@ impl<'a> Backtracking<'a> {
     fn place_rest_from(&mut self, claim: &'a Claim, at: usize, worker: &Worker) -> bool {
         let Some((worker, _)) = self.pack(worker, Some(claim)) else { return false };
         let offer = match gpus::offer(&worker, claim, self.budget) {
-            Ok(Some(offer)) if check_memory(&worker, claim).is_ok() => offer,
-            Ok(None) if check_memory(&worker, claim).is_ok() => return self.try_with(at, vec![]),
+            Ok(Some(offer)) if worker.check_counted(claim).is_ok() => offer,
+            Ok(None) if worker.check_counted(claim).is_ok() => return self.try_with(at, vec![]),
             _ => return false,
         };
         let best = offer.choose(self.state, self.budget);

@@ -77,7 +77,7 @@ impl Change<'_> {
     ) -> Result<(), Refusal> {
         let takes = [
             (ResourceKind::Gpus, claim.gpus.is_some()),
-            (ResourceKind::Ports, !claim.ports.is_empty()),
+            (ResourceKind::Others, !claim.ports.is_empty() || claim.is_only_counted()),
         ];
         let is_promised =
             |(kind, is_taken)| is_taken && self.state.is_promised(worker, kind, to.rank);

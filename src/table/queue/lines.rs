@@ -20,16 +20,17 @@ use crate::worker::Worker;
 /// The worker that a claim names. `None` stands for all claims with selectors.
 pub(super) type NamedWorker = Option<WorkerName>;
 
-/// The resource for which a claim competes. The ports and the host memory of a claim with GPUs are rarely scarce.
+/// The resource for which a claim competes. The other resources of a claim with GPUs are rarely scarce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ResourceKind {
     Gpus,
-    Ports,
+    /// Ports and counted resources.
+    Others,
 }
 
 impl ResourceKind {
     fn of(claim: &Claim) -> ResourceKind {
-        if claim.gpus.is_some() { ResourceKind::Gpus } else { ResourceKind::Ports }
+        if claim.gpus.is_some() { ResourceKind::Gpus } else { ResourceKind::Others }
     }
 }
 

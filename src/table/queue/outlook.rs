@@ -23,6 +23,7 @@ use itertools::Itertools as _;
 use super::request::Request;
 use super::reservation::Resources;
 use crate::allocation::Allocation;
+use crate::counted::Counted;
 use crate::name::{InstanceName, Millis};
 use crate::place::Budget;
 use crate::state::State;
@@ -62,9 +63,9 @@ impl State {
     }
 
     /// Whether the head may reserve resources of this holder. Idle ports cost little, so the holder's age matters only to
-    /// a head that wants GPUs.
+    /// a head that wants GPUs or CPUs.
     pub(super) fn may_wait_for(&self, head: &Request, held: &Allocation) -> bool {
-        let always = !head.wants_gpus() || head.priority > held.priority.min(0);
+        let always = !head.computes() || head.priority > held.priority.min(0);
         !held.overdue && (always || self.is_expected_to_end(held, self.horizon(head)))
     }
 
@@ -78,7 +79,7 @@ impl State {
         let staying =
             |name: &InstanceName| self.allocation(name).map(|h| &**h).filter(|h| stays(h));
         let mut found = Vec::new();
-        // Several claims can want the same GPU or the host memory. Only the largest of them has to be checked.
+        // Several claims can want the same GPU or counted resource. Only the largest of them has to be checked.
         for worker in head.reserved_workers().filter_map(|name| self.worker(name)) {
             let (claims, places): (Vec<_>, Vec<_>) = head.reserved_on(&worker.name).unzip();
             for gpu in &worker.gpus {
@@ -97,12 +98,17 @@ impl State {
             }
             let ports = places.iter().flat_map(|at| &at.ports).map(|port| port.number);
             found.extend(ports.filter_map(|port| staying(worker.pool_of(port)?.holder(port)?)));
-            let wanted_bytes = claims.iter().map(|claim| claim.memory_bytes).max().unwrap_or(0);
-            if wanted_bytes > worker.free_memory_bytes() {
+            for kind in Counted::ALL {
+                let lacking = claims.iter().filter(|claim| worker.lacking(claim).contains(&kind));
+                let Some(claim) = lacking.max_by_key(|claim| worker.need_of(claim, kind)) else {
+                    continue;
+                };
                 let holders = worker.allocations.keys().filter_map(staying);
-                let holders = holders.filter(|held| held.claim.memory_bytes > 0).collect_vec();
-                let taken: u64 = holders.iter().map(|held| held.claim.memory_bytes).sum();
-                if taken + wanted_bytes > worker.spec.memory_bytes {
+                let holders = holders
+                    .filter(|held| worker.competes_for(kind, claim, &held.claim))
+                    .collect_vec();
+                let taken: u64 = holders.iter().map(|held| worker.need_of(&held.claim, kind)).sum();
+                if taken + worker.need_of(claim, kind) > worker.spec.total(kind) {
                     found.extend(holders);
                 }
             }
@@ -114,7 +120,7 @@ impl State {
     pub(super) fn obstacle_steps(&self, head: &Request) -> u64 {
         let workers = head.reserved_workers().filter_map(|name| self.worker(name));
         let holders = workers.map(|worker| worker.allocations.len() as u64);
-        if head.wants_gpus() && !head.has_victims() {
+        if head.computes() && !head.has_victims() {
             EXAMINE_HOLDER_STEPS * holders.sum::<u64>()
         } else {
             0
@@ -128,7 +134,7 @@ impl State {
 
     /// The longest time limit with which a request may use the head's reserved GPUs.
     pub(super) fn backfill_window(&self, head: &Request) -> Millis {
-        if head.has_victims() || !head.wants_gpus() {
+        if head.has_victims() || !head.computes() {
             return Millis(0);
         }
         let counts = |held: &Allocation| {
@@ -142,12 +148,12 @@ impl State {
     pub(super) fn loan_of(&self, head: &Request) -> Loan {
         Loan {
             backfill_window: self.backfill_window(head),
-            binds_only_lower: head.wants_gpus()
+            binds_only_lower: head.computes()
                 && !self.is_expected_to_start(head, self.horizon(head)),
         }
     }
 
-    /// The heads that have reserved a resource of this allocation.
+    /// The heads that have reserved a GPU or a port of this allocation, or lack a counted resource that it holds.
     pub(crate) fn heads_waiting_for<'a>(
         &'a self,
         held: &'a Allocation,
@@ -156,7 +162,14 @@ impl State {
         let heads = heads.map(|rank| &**self.queue.get(rank.arrived));
         let overlaps = LazyCell::new(|| Resources::of(held).overlap_test());
         heads.filter(move |head| {
-            head.reserved_on(&held.worker).any(|at| overlaps(Resources::of_place(at)))
+            head.reserved_on(&held.worker).any(|(claim, place)| {
+                overlaps(Resources::of_place(place))
+                    || self.worker(&held.worker).is_some_and(|worker| {
+                        worker
+                            .lacking(claim)
+                            .any(|kind| worker.competes_for(kind, claim, &held.claim))
+                    })
+            })
         })
     }
 

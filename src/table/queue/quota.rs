@@ -39,6 +39,8 @@ pub struct Quota {
     pub gpus: Option<u64>,
     pub gpu_memory_bytes: Option<u64>,
     pub ports: Option<u64>,
+    pub cpus: Option<u64>,
+    pub memory_bytes: Option<u64>,
     pub max_priority: Option<i32>,
     /// The number of waiting requests. Without a value, it is [`WAITING_DEFAULT_MAX`](crate::limits).
     pub max_waiting: Option<u64>,
@@ -61,6 +63,8 @@ pub enum Limit {
     Gpus,
     GpuMemory,
     Ports,
+    Cpus,
+    Memory,
 }
 
 /// An amount of each resource. A GPU counts once, however many shares of it an owner has.
@@ -69,6 +73,8 @@ pub struct Usage {
     pub gpus: u64,
     pub gpu_memory_bytes: u64,
     pub ports: u64,
+    pub cpus: u64,
+    pub memory_bytes: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -92,7 +98,8 @@ pub struct Excess {
 }
 
 impl Limit {
-    pub const ALL: [Limit; 3] = [Limit::Gpus, Limit::GpuMemory, Limit::Ports];
+    pub const ALL: [Limit; 5] =
+        [Limit::Gpus, Limit::GpuMemory, Limit::Ports, Limit::Cpus, Limit::Memory];
 
     pub fn name(self) -> &'static str {
         self.into()
@@ -101,7 +108,7 @@ impl Limit {
 
 impl Quota {
     fn of(&self, limit: Limit) -> Option<u64> {
-        [self.gpus, self.gpu_memory_bytes, self.ports][limit as usize]
+        [self.gpus, self.gpu_memory_bytes, self.ports, self.cpus, self.memory_bytes][limit as usize]
     }
 
     pub(crate) fn validate(&self) -> Result<(), Invalid> {
@@ -118,7 +125,7 @@ impl Quota {
 
 impl Usage {
     fn of(&self, limit: Limit) -> u64 {
-        [self.gpus, self.gpu_memory_bytes, self.ports][limit as usize]
+        [self.gpus, self.gpu_memory_bytes, self.ports, self.cpus, self.memory_bytes][limit as usize]
     }
 
     /// Adds or subtracts an allocation. The sums wrap, because the limits allow more GPU memory than 64 bits can count.
@@ -128,6 +135,8 @@ impl Usage {
         self.gpus = change(self.gpus, held.gpus.len() as u64);
         self.gpu_memory_bytes = change(self.gpu_memory_bytes, bytes);
         self.ports = change(self.ports, held.ports.len() as u64);
+        self.cpus = change(self.cpus, held.claim.cpus.into());
+        self.memory_bytes = change(self.memory_bytes, held.claim.memory_bytes);
     }
 }
 
@@ -144,6 +153,8 @@ impl fmt::Display for Excess {
             Limit::Gpus => ("GPUs", |count| count.to_string()),
             Limit::GpuMemory => ("GPU memory", rounded_size),
             Limit::Ports => ("ports", |count| count.to_string()),
+            Limit::Cpus => ("CPUs", |count| count.to_string()),
+            Limit::Memory => ("host memory", rounded_size),
         };
         let [allowed, held, wanted] = [self.allowed, self.held, self.wanted].map(show);
         let owner = self.owner.short();
@@ -177,6 +188,8 @@ impl State {
             gpus: own.gpus.or(default.gpus),
             gpu_memory_bytes: own.gpu_memory_bytes.or(default.gpu_memory_bytes),
             ports: own.ports.or(default.ports),
+            cpus: own.cpus.or(default.cpus),
+            memory_bytes: own.memory_bytes.or(default.memory_bytes),
             max_priority: own.max_priority.or(default.max_priority),
             max_waiting: own.max_waiting.or(default.max_waiting),
             max_time: for_users(own.max_time, default.max_time),
@@ -263,7 +276,7 @@ impl State {
     }
 
     /// The reason why the quota does not allow the owner to hold this place in addition. Waiting requests do not count.
-    pub(crate) fn excess_at(&self, owner: &Owner, place: &Place) -> Option<Excess> {
+    pub(crate) fn excess_at(&self, owner: &Owner, claim: &Claim, place: &Place) -> Option<Excess> {
         let (quota, usage) = (self.quota_of(owner), self.usage_of(owner));
         let shares =
             place.gpus.iter().map(|gpu| ((owner.clone(), false), place.worker.clone(), gpu.index));
@@ -271,6 +284,8 @@ impl State {
             gpus: shares.filter(|share| !self.indexes.shares.contains_key(share)).count() as u64,
             gpu_memory_bytes: place.gpus.iter().map(|gpu| gpu.memory_bytes).sum(),
             ports: place.ports.len() as u64,
+            cpus: claim.cpus.into(),
+            memory_bytes: claim.memory_bytes,
         };
         Limit::ALL.into_iter().find_map(|limit| {
             let allowed = quota.of(limit)?;
@@ -292,6 +307,8 @@ impl State {
     fn need(&self, claims: &[Arc<Claim>], limit: Limit) -> u64 {
         let need = |claim: &Arc<Claim>| match (limit, claim.gpus.as_ref().map(|gpus| &gpus.which)) {
             (Limit::Ports, _) => claim.port_count(),
+            (Limit::Cpus, _) => claim.cpus.into(),
+            (Limit::Memory, _) => claim.memory_bytes,
             (_, None) => 0,
             (Limit::Gpus, Some(which)) => which.count() as u64,
             (Limit::GpuMemory, Some(GpuChoice::Count(count, share))) => {

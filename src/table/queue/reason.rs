@@ -10,6 +10,7 @@ use super::request::{Rank, Request, Standing};
 use super::search::{QueueSearch, could_serve};
 use crate::allocation::{Allocation, HeldGpu};
 use crate::claim::Claim;
+use crate::counted::Counted;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::name::{InstanceName, Millis, WorkerName};
 use crate::place::{Budget, Order, Place, candidates_for, usable_gpus};
@@ -40,7 +41,7 @@ pub enum WaitReason {
     Turn,
 }
 
-/// The part of a claim's place that is in use. Without GPUs and ports, this is host memory.
+/// The part of a claim's place that is in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Busy {
     pub worker: WorkerName,
@@ -48,6 +49,8 @@ pub struct Busy {
     pub gpus: Vec<u32>,
     pub missing_gpus: usize,
     pub ports: Vec<u16>,
+    /// The counted resource that is missing, if all GPUs and ports are free.
+    pub counted: Option<Counted>,
     pub holders: Vec<Arc<Allocation>>,
     /// Another worker that could serve the claim.
     pub alternative: Option<Arc<Worker>>,
@@ -174,15 +177,14 @@ impl State {
         let numbers = place.ports.iter().map(|port| port.number);
         let ports = numbers.filter(|port| worker.pool_of(*port).is_none_or(|p| !p.is_free(*port)));
         let (gpus, ports) = (gpus.collect_vec(), ports.collect_vec());
+        let counted = worker.lacking(claim).next().filter(|_| gpus.is_empty() && ports.is_empty());
         let holders: Vec<_> = if !gpus.is_empty() || !ports.is_empty() {
             let of_ports = ports.iter().filter_map(|port| worker.pool_of(*port)?.holder(*port));
             let names = gpus.iter().flat_map(|gpu| gpu.holders.keys()).chain(of_ports);
             names.sorted().dedup().filter_map(|name| self.allocation(name)).cloned().collect()
-        } else if claim.memory_bytes > worker.free_memory_bytes() {
-            let all = self.allocations_on(worker, None);
-            all.filter(|held| held.claim.memory_bytes > 0).cloned().collect()
         } else {
-            return None;
+            let (kind, all) = (counted?, self.allocations_on(worker, None));
+            all.filter(|held| worker.competes_for(kind, claim, &held.claim)).cloned().collect()
         };
         let last_end = |names: &mut dyn Iterator<Item = &InstanceName>| {
             let ends = names.map(|name| self.remaining(self.allocation(name)?));
@@ -200,6 +202,7 @@ impl State {
             gpus,
             missing_gpus,
             ports,
+            counted,
             holders,
             alternative,
             free_in,
@@ -285,9 +288,9 @@ impl Busy {
             some if some < self.gpus.len() => format!("any {some} of {gpus}"),
             _ => gpus,
         });
-        let kinds = [gpus, numbered("port", &self.ports)];
-        let what = kinds.into_iter().flatten().reduce(|gpus, ports| format!("{gpus} and {ports}"));
-        let what = format!("{} of {}", what.as_deref().unwrap_or("host memory"), self.worker);
+        let kinds =
+            [gpus, numbered("port", &self.ports), self.counted.map(|kind| kind.noun().into())];
+        let what = format!("{} of {}", kinds.into_iter().flatten().join(" and "), self.worker);
         if self.holders.is_empty() {
             return format!("{what}, released but not seen closed yet");
         }

@@ -33,7 +33,7 @@ use crate::rules::change::Change;
 use crate::state::State;
 use crate::worker::{GpuShare, Worker, WorkerPhase};
 
-/// The GPUs, ports and host memory that a head gets when their holders have ended, unless it fits elsewhere sooner.
+/// The GPUs, ports and counted resources that a head gets when their holders have ended, unless it fits elsewhere sooner.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Reservation {
     /// In the order of the claims.
@@ -97,7 +97,7 @@ impl Worker {
             };
             gpu.take(&claim.name, share);
         }
-        self.held_memory_bytes += claim.memory_bytes.min(self.free_memory_bytes());
+        self.withhold_counted(claim);
     }
 
     /// Whether all GPUs and ports of a place exist, and are not quarantined.
@@ -121,7 +121,7 @@ impl Worker {
 
 impl State {
     /// Whether the head could use a GPU or port of these places, and so competes for them. A claim with GPUs competes
-    /// only for ports that it requests by number.
+    /// only for ports that it requests by number, and a claim for only counted resources competes for all places without GPUs.
     pub(super) fn can_use(&self, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
         let names_ports = head.claims.iter().any(|claim| claim.names_ports());
         places.iter().any(|place| {
@@ -141,6 +141,7 @@ impl State {
                 });
                 let is_in_place = |index| place.gpus.iter().any(|gpu| gpu.index == index);
                 for_ports
+                    || claim.is_only_counted() && place.gpus.is_empty()
                     || usable_gpus(worker, claim, budget).iter().any(|gpu| is_in_place(gpu.index))
             })
         })
@@ -155,7 +156,7 @@ impl State {
         budget: &mut Budget,
     ) -> bool {
         budget.add_overhead(self.obstacle_steps(head));
-        if head.wants_gpus()
+        if head.computes()
             && !head.has_victims()
             && !self.obstacles(head, |held| !self.may_wait_for(head, held)).is_empty()
         {
@@ -279,32 +280,30 @@ impl Change<'_> {
     }
 }
 
-/// The resources of an allocation or of a place.
+/// The GPUs and ports of an allocation or of a place.
 #[derive(Clone, Copy)]
 pub(super) struct Resources<'a> {
     worker: &'a WorkerName,
     ports: &'a [HeldPort],
     gpus: &'a [HeldGpu],
-    claim: &'a Claim,
 }
 
 impl<'a> Resources<'a> {
     pub fn of(held: &'a Allocation) -> Self {
-        Resources { worker: &held.worker, ports: &held.ports, gpus: &held.gpus, claim: &held.claim }
+        Resources { worker: &held.worker, ports: &held.ports, gpus: &held.gpus }
     }
 
-    pub fn of_place((claim, place): (&'a Arc<Claim>, &'a Place)) -> Self {
-        Resources { worker: &place.worker, ports: &place.ports, gpus: &place.gpus, claim }
+    pub fn of_place(place: &'a Place) -> Self {
+        Resources { worker: &place.worker, ports: &place.ports, gpus: &place.gpus }
     }
 
-    /// Returns a test whether other resources have a GPU, a port or host memory in common with these.
+    /// Returns a test whether other resources have a GPU or a port in common with these.
     pub fn overlap_test(self) -> impl Fn(Resources<'_>) -> bool + use<'a> {
         let ports: BTreeSet<_> = self.ports.iter().map(|port| port.number).collect();
         move |other| {
             let has_gpu = |gpu: &HeldGpu| self.gpus.iter().any(|own| own.index == gpu.index);
             other.worker == self.worker
                 && (other.gpus.iter().any(has_gpu)
-                    || other.claim.memory_bytes > 0 && self.claim.memory_bytes > 0
                     || other.ports.iter().any(|port| ports.contains(&port.number)))
         }
     }
@@ -323,7 +322,7 @@ fn find(
 ) -> Option<(Vec<Place>, Vec<Arc<Request>>)> {
     let search = QueueSearch::of(state, head);
     let rank = head.rank();
-    let soon = Some(state.short_horizon(head)).filter(|h| h.0 > 0 && head.wants_gpus());
+    let soon = Some(state.short_horizon(head)).filter(|h| h.0 > 0 && head.computes());
     let is_moving = head.reservation().is_some();
     if is_moving && soon.is_none_or(|soon| state.is_expected_to_start(head, soon)) {
         return None;

@@ -99,8 +99,8 @@ impl State {
         };
         let for_gpus =
             with_gpus.then(|| self.next_first_of_shape(name, ResourceKind::Gpus, cursor)).flatten();
-        let for_ports = self.next_first_of_shape(name, ResourceKind::Ports, cursor);
-        [for_gpus, for_ports, queue.reserved_on.first_from(name, cursor)]
+        let for_others = self.next_first_of_shape(name, ResourceKind::Others, cursor);
+        [for_gpus, for_others, queue.reserved_on.first_from(name, cursor)]
             .into_iter()
             .flatten()
             .min()

@@ -17,6 +17,7 @@ use super::request::{Rank, Request};
 use super::reservation::Resources;
 use crate::allocation::{Allocation, HeldGpu, HeldPort};
 use crate::claim::{Claim, Ports};
+use crate::counted::Counted;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::name::{InstanceName, Millis, Port, WorkerName};
 use crate::owner::Owner;
@@ -106,15 +107,15 @@ impl<'a> QueueSearch<'a> {
         claim: &Claim,
         budget: &mut Budget,
     ) -> Option<&'a Arc<Request>> {
+        let on = self.state.worker(worker)?;
         let rivals = self.ahead_on(worker, budget).into_iter().filter(|head| {
             head.reserved_on(worker).any(|(other, _)| {
                 claim.gpus.is_some() && other.gpus.is_some()
                     || !claim.ports.is_empty() && !other.ports.is_empty()
-                    || claim.memory_bytes > 0 && other.memory_bytes > 0
+                    || on.competes(claim, other)
             })
         });
-        let gpus = &self.state.worker(worker)?.gpus;
-        let is_idle = |index| gpus.iter().any(|gpu| gpu.index == index && gpu.is_idle());
+        let is_idle = |index| on.gpus.iter().any(|gpu| gpu.index == index && gpu.is_idle());
         rivals.min_by_key(|head| {
             !head.reserved_on(worker).any(|(_, at)| at.gpus.iter().any(|gpu| is_idle(gpu.index)))
         })
@@ -134,11 +135,18 @@ impl<'a> QueueSearch<'a> {
                 view.to_mut().withhold(claim, place);
             }
         }
+        // A head with GPUs never waits for the CPUs of claims without GPUs, so it keeps none from them.
+        if let Cow::Owned(view) = &mut view
+            && self.claims.iter().all(|claim| claim.gpus.is_none())
+        {
+            let cpus = Counted::Cpus as usize;
+            view.held.with_gpus[cpus] = worker.held.with_gpus[cpus];
+        }
         view
     }
 
-    /// Whether the worker has a free and unreserved GPU that the claim accepts, or a port if the claim has no GPUs. The
-    /// whole claim need not fit.
+    /// Whether the worker has a free and unreserved GPU that the claim accepts, or a port if the claim has no GPUs, or
+    /// else some of each counted resource that it requests. The whole claim need not fit.
     pub(super) fn has_something_for(
         self,
         claim: &Claim,
@@ -148,16 +156,22 @@ impl<'a> QueueSearch<'a> {
         let view = self.view(worker, budget);
         let has_room = match &claim.gpus {
             Some(_) => usable_gpus(&view, claim, budget).iter().any(|gpu| view.has_room_on(gpu)),
+            None if claim.is_only_counted() => {
+                claim.counted().all(|kind| view.free_for(claim, kind) > 0)
+            }
             // The last holder of a closing port could take it again.
             None => view.pools.iter().any(|pool| pool.free_count() + pool.closing_count() > 0),
         };
         has_room && worker.phase == WorkerPhase::Ready
     }
 
-    /// Whether a GPU or a port of these places is free, and not reserved by an earlier head.
+    /// Whether a part of these places is free, and not reserved by an earlier head.
     pub(super) fn has_part_of(self, places: &[Place], budget: &mut Budget) -> bool {
-        places.iter().any(|place| {
+        self.claims.iter().zip(places).any(|(claim, place)| {
             let Some(worker) = self.state.worker(&place.worker) else { return false };
+            if claim.is_only_counted() {
+                return self.has_something_for(claim, worker, budget);
+            }
             let view = self.view(worker, budget);
             let is_wanted = |index| place.gpus.iter().any(|gpu| gpu.index == index);
             let is_free = |port| view.pool_of(port).is_some_and(|pool| pool.is_free(port));
@@ -276,14 +290,21 @@ impl<'a> QueueSearch<'a> {
         places: &[Place],
         gangs: impl Iterator<Item = Vec<&'a Arc<Allocation>>>,
     ) -> Vec<&'a Arc<Allocation>> {
-        let places = self.claims.iter().zip(places).map(Resources::of_place);
-        let tests = places.map(Resources::overlap_test).collect_vec();
-        let overlaps = |held: &&Arc<Allocation>| tests.iter().any(|test| test(Resources::of(held)));
+        let tests = places.iter().map(|at| Resources::of_place(at).overlap_test()).collect_vec();
+        let competes = |held: &Allocation| {
+            let mut here =
+                self.claims.iter().zip(places).filter(|(_, at)| at.worker == held.worker);
+            let worker = self.state.worker(&held.worker);
+            worker.is_some_and(|worker| here.any(|(claim, _)| worker.competes(claim, &held.claim)))
+        };
+        let overlaps = |held: &&Arc<Allocation>| {
+            tests.iter().any(|test| test(Resources::of(held))) || competes(held)
+        };
         gangs.filter(|gang| gang.iter().any(overlaps)).flatten().collect()
     }
 
     /// Returns a copy of the worker without the holders that `may_end`, and these holders, oldest first. It removes only
-    /// holders of GPUs and of named ports, unless the worker lacks other ports or host memory.
+    /// holders of GPUs and of named ports, unless the worker lacks other ports or a counted resource.
     fn without_holders(
         self,
         worker: &'a Worker,
@@ -293,17 +314,19 @@ impl<'a> QueueSearch<'a> {
         let claims = self.claims.iter().filter(|claim| claim.placement.accepts(worker));
         let claims = claims.map(|claim| &**claim).collect_vec();
         let view = self.view(worker, budget);
-        let memory_bytes: u64 = claims.iter().map(|claim| claim.memory_bytes).sum();
         let mut copy = worker.clone();
         let wants_gpus = claims.iter().any(|claim| claim.gpus.is_some());
         let gpus = worker.gpus.iter().filter(|_| wants_gpus);
         let mut names: BTreeSet<_> = gpus.flat_map(|gpu| gpu.holders.keys()).collect();
-        let has_memory = memory_bytes <= view.free_memory_bytes();
-        if !has_memory || !have_ports(&view, &claims, budget) {
+        let has_counted = Counted::ALL.into_iter().all(|kind| {
+            let needs: u64 = claims.iter().map(|claim| view.need_of(claim, kind)).sum();
+            claims.iter().all(|claim| needs <= view.free_for(claim, kind))
+        });
+        if !has_counted || !have_ports(&view, &claims, budget) {
             let closing = worker.pools.iter().map(|pool| u64::from(pool.closing_count()));
             budget.add_overhead(PORT_STEPS * closing.sum::<u64>());
             copy.free_closing_ports();
-            if has_memory && has_unnamed_ports(&view, &claims) {
+            if has_counted && has_unnamed_ports(&view, &claims) {
                 names.extend(holders_of_named_ports(worker, &claims));
             } else {
                 names = worker.allocations.keys().collect();
@@ -337,7 +360,8 @@ impl<'a> QueueSearch<'a> {
         let mut here = self.claims.iter().zip(places).filter(|(_, at)| at.worker == worker.name);
         here.all(|(claim, place)| {
             budget.add_overhead(holding_steps(&place.ports, &place.gpus));
-            view.to_mut().hold(claim, &place.ports, &place.gpus).is_ok()
+            view.check_counted(claim).is_ok()
+                && view.to_mut().hold(claim, &place.ports, &place.gpus).is_ok()
         })
     }
 

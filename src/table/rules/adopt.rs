@@ -52,7 +52,7 @@ impl Change<'_> {
         let is_exempt = self.is_by_operator()
             || to.terms.preemptible
             || before.phase == WorkerPhase::Unverified;
-        if !is_exempt && let Some(excess) = self.state.excess_at(&to.owner, &grant) {
+        if !is_exempt && let Some(excess) = self.state.excess_at(&to.owner, claim, &grant) {
             return Err(Refusal::OverQuota(excess));
         }
         let taken = draft.worker(name).expect("the claim was placed on it");

@@ -234,7 +234,7 @@ impl Change<'_> {
     /// Whether the allocation must outlast its release if the instance may still run. Ports do not need that, because
     /// they are closing until the agent has seen them closed.
     fn needs_evidence(&self, held: &Allocation) -> Result<bool, Refusal> {
-        Ok((!held.gpus.is_empty() || held.claim.memory_bytes > 0)
+        Ok((!held.gpus.is_empty() || held.claim.counted().next().is_some())
             && !held.uncollected
             && self.worker(&held.worker)?.has_agent()
             && !planted::is(Bug::ReleaseFreesBusyGpu))

@@ -152,6 +152,7 @@ pub fn claim(name: &str, worker_name: &str) -> Claim {
         exclusions: Default::default(),
         ports: Default::default(),
         gpus: None,
+        cpus: 0,
         memory_bytes: 0,
         lease: None,
         confirm_within: None,

@@ -390,7 +390,8 @@ impl Step<'_> {
         let running =
             running.filter(|held| held.preemptible.is_some() && !held.overdue).collect_vec();
         let gangs: BTreeSet<_> = running.iter().map(|held| held.preemptible).collect();
-        let is_exact = claim.ports.is_empty() && claim.memory_bytes == 0 && gangs.len() <= 6;
+        let is_exact =
+            claim.ports.is_empty() && claim.counted().next().is_none() && gangs.len() <= 6;
         if !is_exact || *self.command != Command::Dispatch {
             return Ok(());
         }
@@ -605,7 +606,7 @@ fn available_to(state: &State, head: &Request) -> State {
                     pool.filter(|pool| pool.taken(*number) != Some(PortUnavailable::Reserved));
                 pool.into_iter().for_each(|pool| pool.quarantine(*number, why.clone()));
             }
-            if claim.memory_bytes > 0 && head.claims.iter().any(|claim| claim.memory_bytes > 0) {
+            if head.claims.iter().any(|own| worker.competes(own, claim)) {
                 worker.phase = WorkerPhase::Cordoned;
             }
             table.put_worker(worker);

@@ -228,5 +228,8 @@ fn host_memory_is_granted_once() {
     assert!(shown.contains("host memory of which"), "{shown}");
     assert_eq!(rebuilt(&t.state).unwrap(), t.state);
     t.ok(release("a", a.token));
-    assert_eq!(t.worker("w").free_memory_bytes(), 8 * GIB);
+    assert_eq!(
+        t.worker("w").spec.memory_bytes - t.worker("w").held_amount(Counted::Memory),
+        8 * GIB
+    );
 }

@@ -95,6 +95,7 @@ fn worker_limits_are_enforced() {
         worker_with(|s| s.gpu_overcommit_percent = n as u32)
     });
     assert!(worker_with(|s| s.gpu_overcommit_percent = 99).validate().is_err());
+    holds("cpus", CPUS_MAX, |n| worker_with(|s| s.cpus = n as u32));
     holds("memory_bytes", MEMORY_MAX_BYTES, |n| worker_with(|s| s.memory_bytes = n as u64));
     let identity = |machine: usize, boot: usize| {
         worker_with(|s| {
@@ -162,6 +163,7 @@ fn claim_limits_are_enforced() {
     holds("claims[0].exclude.gpus", GPUS_PER_WORKER_MAX, |n| {
         one_claim(|c| c.exclusions = [(worker("x"), (0..n as u32).collect())].into())
     });
+    holds("claims[0].cpus", CPUS_MAX, |n| one_claim(|c| c.cpus = n as u32));
     holds("claims[0].memory_bytes", MEMORY_MAX_BYTES, |n| one_claim(|c| c.memory_bytes = n as u64));
     holds("claims[0].labels", LABELS_MAX, |n| one_claim(|c| c.labels = many_labels(n)));
     holds("claims[0].gpus.count", GPUS_PER_CLAIM_MAX, |n| {
@@ -188,7 +190,7 @@ fn empty_and_contradictory_claims_are_refused() {
     };
     for (command, words) in [
         (allocate(&[]), "1 to 64 claims"),
-        (allocate(&[claim("a", "w")]), "at least one, unless GPUs are requested"),
+        (allocate(&[claim("a", "w")]), "at least one, unless GPUs, CPUs or memory are requested"),
         (allocate(&[claim("a", "w").count(1), claim("a", "w").count(1)]), "unique in the request"),
         (one_claim(named), "unique in a claim"),
         (one_claim(|c| *c = c.clone().specific(7).specific(7)), "requested only once in a claim"),

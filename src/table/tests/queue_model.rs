@@ -72,6 +72,7 @@ fn worker_spec(index: usize) -> WorkerSpec {
     WorkerSpec {
         ranges: ranges(&[("service", 40000, 40003)]),
         labels: labels(&[("zone", ["a", "b"][index % 2])]),
+        cpus: 4,
         memory_bytes: 4 * GIB,
         identity: (index == 0).then(|| booted("b1")),
         ..machine(&[gpus])
@@ -86,7 +87,7 @@ fn any_claim() -> impl Strategy<Value = Claim> {
         1 => Just(on("any").select("zone=a", Policy::Spread)),
         2 => select(vec![on("w0"), on("w1")]),
     ];
-    (placed, 0..12, 1..=4_u32).prop_map(|(claim, kind, n)| match kind {
+    (placed, 0..15, 1..=4_u32).prop_map(|(claim, kind, n)| match kind {
         0..=2 => claim.gpus_alone(1),
         3..=4 => claim.gpus_alone(n),
         5 => claim.gpus_alone(n).filter(models("A100")).count(1),
@@ -95,6 +96,9 @@ fn any_claim() -> impl Strategy<Value = Claim> {
         8 => claim.gpus(GpuChoice::indexes([n / 2], GpuShare::Exclusive)).specific(40001),
         9 => claim.count(n),
         10 => claim.contiguous(n),
+        11 => Claim { cpus: n, ..claim },
+        12 => Claim { cpus: 1, ..claim.memory_gib(n.into()) },
+        13 => Claim { cpus: n, ..claim.gpus_alone(1) },
         _ => claim.specific(39999 + n as u16),
     })
 }

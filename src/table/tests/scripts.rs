@@ -40,6 +40,13 @@ enum Line {
         gpus: usize,
         #[arg(key, optional)]
         model: String,
+        #[arg(key, optional)]
+        cpus: u32,
+        #[arg(key, optional)]
+        memory_gib: u64,
+        /// The GPUs have unified memory.
+        #[arg(key, optional)]
+        unified: bool,
     },
     SetWorkerPhase(String, String),
     VerifyWorker(String),
@@ -113,6 +120,10 @@ enum Line {
         /// A worker such as `w`, or one of its GPUs, as in `"w:1"`.
         #[arg(key)]
         exclude: Option<String>,
+        #[arg(key, optional)]
+        cpus: u32,
+        #[arg(key, optional)]
+        memory_gib: u64,
     },
     Collect(String, #[arg(key = "lease")] u64, #[arg(key = "pid")] u32),
     StopArray(String),
@@ -137,6 +148,10 @@ enum Line {
         gpu_gib: Option<u64>,
         #[arg(key)]
         ports: Option<u64>,
+        #[arg(key)]
+        cpus: Option<u64>,
+        #[arg(key)]
+        memory_gib: Option<u64>,
         #[arg(key)]
         max_priority: Option<i32>,
         #[arg(key)]
@@ -264,9 +279,23 @@ impl goldenscript::Runner for Runner {
             Command::Stop { name: instance(name), token, reason: String::new(), kind }
         };
         let command = match line {
-            Line::RegisterWorker { name, ports, gpu_gib, boot, gpus, model } => {
+            Line::RegisterWorker {
+                name,
+                ports,
+                gpu_gib,
+                boot,
+                gpus,
+                model,
+                cpus,
+                memory_gib,
+                unified,
+            } => {
                 let mut spec = spec(&[("service", 40000, 39999 + ports)], gpu_gib.as_slice());
                 spec.gpus.extend(machine(&[(*gpus, model, 80)]).gpus);
+                for gpu in &mut spec.gpus {
+                    gpu.vendor = if *unified { "TEMP" } else { "" }.into();
+                }
+                (spec.cpus, spec.memory_bytes) = (*cpus, memory_gib * GIB);
                 register(name, WorkerSpec { identity: boot.as_deref().map(booted), ..spec })
             }
             Line::SetWorkerPhase(name, phase) => {
@@ -338,6 +367,8 @@ impl goldenscript::Runner for Runner {
                 run,
                 job,
                 exclude,
+                cpus,
+                memory_gib,
             } => {
                 let mut asked = match worker {
                     Some(worker) => claim(name, worker),
@@ -349,6 +380,7 @@ impl goldenscript::Runner for Runner {
                 asked = gpus.iter().fold(asked, |asked, count| asked.gpus_alone(*count));
                 asked = model.iter().fold(asked, |asked, model| asked.filter(models(model)));
                 asked = uid.iter().fold(asked, |asked, uid| asked.uid(uid));
+                (asked.cpus, asked.memory_bytes) = (*cpus, memory_gib * GIB);
                 asked.slot = slot.as_deref().map(instance);
                 if let Some(place) = exclude {
                     let (on, gpu) = place.split_once(':').unwrap_or((place, ""));
@@ -400,6 +432,8 @@ impl goldenscript::Runner for Runner {
                 gpus,
                 gpu_gib,
                 ports,
+                cpus,
+                memory_gib,
                 max_priority,
                 max_waiting,
                 ref max_time,
@@ -415,6 +449,8 @@ impl goldenscript::Runner for Runner {
                         gpus,
                         gpu_memory_bytes,
                         ports,
+                        cpus,
+                        memory_bytes: memory_gib.map(|gib| gib * GIB),
                         max_priority,
                         max_waiting,
                         max_time,

@@ -50,6 +50,7 @@ def claim_flags(claim: Claim) -> list[str]:
             worker=claim.worker,
             selector=claim.selector,
             policy=(claim.spread or (claim.gpus and claim.gpus.spread)) and "spread",
+            cpus=claim.cpus,
             memory=_size(claim.memory),
             confirm_within=claim.confirm_within and duration(claim.confirm_within),
         ),

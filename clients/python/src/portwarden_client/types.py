@@ -135,6 +135,8 @@ class Claim:
     exclude: Mapping[str, Sequence[int]] = field(default_factory=dict)
     """The indexes of GPUs that the claim must not get, by worker. `{"w1": [2], "w2": []}` excludes
     GPU 2 of `w1`, and all of `w2`."""
+    cpus: int = 0
+    """The number of CPUs to reserve. They are counted, and nothing is pinned."""
 
     def _message(self, revision: int) -> dict[str, Any]:
         """`revision` is one that the client received before it chose the uid, or 0."""
@@ -155,6 +157,7 @@ class Claim:
             "confirmWithinMs": str(round((self.confirm_within or 0) * 1000)),
             "knownRevision": str(revision),
             "program": self.program,
+            **({"cpus": self.cpus} if self.cpus else {}),
             **({"exclude": exclude} if exclude else {}),
             **({"slot": self.slot} if self.slot else {}),
             **({"adopt": liveness(self.adopt, None) or {}} if self.adopt else {}),
@@ -253,6 +256,7 @@ class Allocation:
     changed_by: str = ""
     memory_bytes: int = 0
     """The host memory that is reserved for the instance."""
+    cpus: int = 0
     program: str = ""
     stop: Optional[Stop] = None
     """Set once the instance was asked to end. End it, and then release the allocation."""
@@ -344,6 +348,8 @@ class WaitingRequest:
     time_ms: int = 0
     starts_in_ms: Optional[int] = None
     """An estimate of the time until the grant. None: unknown."""
+    cpus: int = 0
+    memory_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -361,6 +367,8 @@ class Quota:
     """The time for which GPUs may be idle before a waiting request can have them. 0: no limit."""
     max_grace_ms: Optional[int] = None
     """The `grace_ms` of a stop by the cluster."""
+    cpus: Optional[int] = None
+    memory_bytes: Optional[int] = None
 
     def _message(self) -> dict[str, Any]:
         return {_camel_case(name): value for name, value in vars(self).items() if value is not None}
@@ -380,6 +388,8 @@ class OwnerQuota:
     waiting: int = 0
     preemptible_gpus: int = 0
     preemptible_ports: int = 0
+    cpus: int = 0
+    memory_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -416,6 +426,7 @@ class WorkerSpec:
     """Host memory that claims can reserve."""
     gpu_overcommit_percent: int = 100
     gpu_links: list[GpuLink] = field(default_factory=list)
+    cpus: int = 0
 
 
 @dataclass(frozen=True)
@@ -456,6 +467,7 @@ class Worker:
     gpus: list[GpuUse] = field(default_factory=list)
     allocations: int = 0
     memory_held_bytes: int = 0
+    cpus_held: int = 0
 
 
 @dataclass(frozen=True)

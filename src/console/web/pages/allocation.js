@@ -134,6 +134,7 @@ function details(of) {
     Worker: workerLink(of.worker),
     GPUs: gpuIndexes(of),
     Ports: spans(portNumbers(of)),
+    CPUs: of.cpus > 0 && String(of.cpus),
     "Host memory": of.memoryBytes > 0 && `${gib(of.memoryBytes)} GiB`,
     "Time limit": of.endsAtMs && `${duration(of.timeMs)}, ${timeUntil(of.endsAtMs)} left`,
     Preemptible: of.preemptible && "yes",

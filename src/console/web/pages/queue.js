@@ -57,6 +57,8 @@ function quotasTable(owners, defaults) {
     GPUs: use("gpus", number),
     "GPU memory": use("gpuMemoryBytes", (bytes) => `${gib(bytes)} GiB`),
     Ports: use("ports", number),
+    CPUs: use("cpus", number),
+    "Host memory": use("memoryBytes", (bytes) => `${gib(bytes)} GiB`),
     Waiting: use("waiting", number, "maxWaiting"),
     "Highest priority": (of) => limitOf(of, "maxPriority") ?? (hasUser(of) ? "0 for ordinary users" : "any"),
     "Max time": time("maxTimeMs"),

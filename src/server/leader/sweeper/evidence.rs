@@ -37,6 +37,7 @@
 //! | a port is in use | an allocation that was confirmed without a handle | marked as seen open | one sample |
 //! | the ports are closed, and one of them was in use before | an allocation that was confirmed without a handle of this boot | reclaimed | `zombie_after` |
 //! | no process is on the GPUs | the same, without ports | reclaimed | `zombie_after` |
+//! | nothing | a lingering allocation without a handle, ports and GPUs | reclaimed | `zombie_after` |
 //! | the ports were never in use, and the GPUs are vacant | the same, without a lease; if it was granted as `bound`, its claim must set `confirm_within` | reclaimed | its whole `confirm_within` |
 //! | a process listens on a free port | a port that was never granted, or a sample of the newest revision | quarantined | one sample |
 //! | a free port is in use in another way | any free port | quarantined | [`FOREIGN_SAMPLES`] |
@@ -139,6 +140,8 @@ pub struct Sample {
     /// The allocations whose cgroups an enforcing agent had found empty before it looked.
     pub emptied: BTreeSet<Token>,
     pub enforcement_problems: Vec<String>,
+    /// The host memory that allocations use, for display.
+    pub memory: Vec<v1::MemoryInUse>,
     pub drift: Drift,
     /// The allocations with a port that counts in [`Drift::bound_but_closed`].
     pub not_listening: BTreeSet<InstanceName>,
@@ -375,6 +378,11 @@ fn end_evidence(
             let shown = humantime::format_duration(within);
             Some((Proof::For(within), format!("its ports and GPUs were not used within {shown}")))
         }
+        // The agent can observe nothing of such an instance, and only a count is at stake.
+        (true, _) if held.gpus.is_empty() => (held.phase == Phase::Lingering).then(|| {
+            let after = humantime::format_duration(zombie_after);
+            (Proof::For(zombie_after), format!("it has no handle, and has lingered for {after}"))
+        }),
         (true, _) if idle && !held.is_released() => {
             let after = humantime::format_duration(zombie_after);
             Some((Proof::For(zombie_after), format!("no process was on its GPUs for {after}")))

@@ -111,8 +111,13 @@ impl Sweeps {
             let revision = sample.revision;
             let gpus = sample.gpus.clone();
             let observed_for = samples.evidence.observed_for;
-            samples.measurement =
-                Some(Arc::new(Measurement { received: now, revision, gpus, observed_for }));
+            samples.measurement = Some(Arc::new(Measurement {
+                received: now,
+                revision,
+                gpus,
+                memory: sample.memory.clone(),
+                observed_for,
+            }));
         }
         samples.closed = sample.not_listening.iter().take(NAMED_MAX + 1).cloned().collect();
         samples.reported = reported_problems(context);

@@ -54,6 +54,7 @@ fn lifecycle() -> Lifecycle {
 
 fn sample() -> Sample {
     Sample {
+        memory: Vec::new(),
         worker: "w".parse().unwrap(),
         identity: identity("b"),
         revision: Revision(0),

@@ -27,6 +27,7 @@ pub(super) struct Measurement {
     /// The revision of the sample.
     pub revision: Revision,
     pub gpus: BTreeMap<u32, GpuUse>,
+    pub memory: Vec<v1::MemoryInUse>,
     /// For how long this leader had received samples of this agent process without a gap.
     pub observed_for: Duration,
 }
@@ -55,6 +56,9 @@ pub(super) fn of_worker(
     let mut usage = v1::WorkerUsage { worker: worker.name.to_string(), ..Default::default() };
     for (index, name) in state.reserved_gpus(&worker.name) {
         usage.reserved_for.entry(index).or_insert_with(|| name.to_string());
+    }
+    if let Some(last) = last.filter(|last| last.received.elapsed() <= lost_after) {
+        usage.memory.clone_from(&last.memory);
     }
     let unknown = match last.map(|last| (last, last.received.elapsed())) {
         _ if !worker.has_agent() => "the worker has no agent",
