@@ -37,6 +37,7 @@ mod findings;
 mod gpu_record;
 mod gpu_report;
 mod idle;
+mod memory;
 mod overdue_holds;
 mod register;
 mod sample;
@@ -65,6 +66,7 @@ use tracing::{info, warn};
 
 pub use self::error::AgentError;
 use self::idle::IdlePeriods;
+use self::memory::MemoryMeter;
 use self::overdue_holds::OverdueHolds;
 pub use self::register::WorkerOptions;
 use self::sample::{Plan, SeenOpen};
@@ -110,6 +112,7 @@ pub struct Agent {
     seen_open: Arc<Mutex<SeenOpen>>,
     slow_gpus: Arc<Mutex<SlowGpus>>,
     idle_periods: IdlePeriods,
+    memory: MemoryMeter,
     /// The inquiries in the last response, for the next report.
     inquiries: Vec<v1::Inquiry>,
     /// When the worker was last `UNVERIFIED`, which it is after a restore.
@@ -157,6 +160,7 @@ impl Agent {
             seen_open: Arc::default(),
             slow_gpus: Arc::default(),
             idle_periods: IdlePeriods::default(),
+            memory: MemoryMeter::default(),
             inquiries: Vec::new(),
             restored_at: None,
             range_warning: None,
@@ -198,6 +202,7 @@ impl Agent {
         {
             return Err(AgentError::OtherMachine { worker: self.worker, machine: other });
         }
+        self.find_capacity();
         self.find_gpus().await;
         register::attempt(&self.client, &self.worker, &self.options, &self.identity).await
     }
@@ -223,6 +228,7 @@ impl Agent {
         for why in self.host.blind_spots() {
             warn!("{why}");
         }
+        self.find_capacity();
         self.find_gpus().await;
         self.register_until_done().await?;
         let (shown, view) = watch::channel(WorkerView::default());
@@ -235,6 +241,14 @@ impl Agent {
         tokio::select! {
             never = follower => match never {},
             ended = self.report_periodically(view) => ended,
+        }
+    }
+
+    /// Adds the CPUs and the memory of the host to the settings, unless the flags name them.
+    fn find_capacity(&mut self) {
+        match self.host.capacity() {
+            Ok(capacity) => self.options.default_to(capacity),
+            Err(error) => warn!(%error, "cannot detect CPUs and memory; set --cpus and --memory"),
         }
     }
 
@@ -376,6 +390,7 @@ impl Agent {
             sample: self.sample_number,
             unknown: self.lasting_unknown(report.unknown),
             findings,
+            memory: self.memory.read(&self.host, view),
             ..report
         });
         drift::log_changes(&self.drift, &report.drift);

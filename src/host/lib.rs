@@ -17,6 +17,7 @@ pub mod accounts;
 mod amd;
 mod bounded;
 mod call;
+mod capacity;
 pub mod cgroups;
 mod clock;
 pub mod devices;
@@ -28,6 +29,7 @@ pub mod gpus;
 mod identity;
 mod local_ports;
 pub mod loopback;
+pub mod memory;
 mod netlink;
 mod nvidia;
 mod pinned;
@@ -58,6 +60,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 pub use self::absence::{GONE, absent_if};
 use self::bounded::{by_account, read_each};
+pub use self::capacity::Capacity;
 pub use self::clock::{boot_clock, wall_clock_ms};
 pub use self::driver::Driver;
 use self::firewall::Firewall;
@@ -201,6 +204,14 @@ pub trait Host: Send + Sync + 'static {
     fn keep_gpu_driver_closed(&self, _is_closed: bool) {}
     /// The name that the user of a process has as a caller. `None` if the process has ended.
     fn user_of(&self, pid: u32) -> Option<String>;
+    /// The CPUs and the memory that claims can reserve. By default there are none.
+    fn capacity(&self) -> io::Result<Capacity> {
+        Ok(Capacity::default())
+    }
+    /// The bytes of host memory that a process and its descendants use. The call can hang ([`memory`]).
+    fn used_memory(&self, _root: v1::Process) -> io::Result<u64> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// The owners of sockets are looked up again after this many samples. The lookup scans the file descriptors of all
@@ -294,6 +305,19 @@ impl Host for Linux {
 
     fn user_of(&self, pid: u32) -> Option<String> {
         processes::user_of(pid)
+    }
+
+    fn capacity(&self) -> io::Result<Capacity> {
+        Capacity::detect()
+    }
+
+    fn used_memory(&self, root: v1::Process) -> io::Result<u64> {
+        if start_ticks(root.pid)? != root.start_ticks {
+            return Err(io::Error::other("the process has ended, or is in another PID namespace"));
+        }
+        let mut pids = memory::descendants(root.pid)?;
+        pids.insert(root.pid);
+        memory::used_bytes(&pids)
     }
 
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen> {

@@ -41,6 +41,7 @@ mod gpu_names;
 mod gpu_warnings;
 mod health;
 mod machine;
+mod memory;
 mod monitor;
 mod ports;
 mod predecessor;
@@ -196,6 +197,9 @@ pub async fn run_in(
     );
     let has_watched_gpus = has_agent && !held.gpus.is_empty();
     let gpu_warnings = gpu_warnings::warn_of_trouble(client.clone(), held.clone());
+    // The processes of a container do not descend from this one.
+    let has_memory = held.memory_bytes > 0 && job.contained.is_none();
+    let memory = memory::watch(held.memory_bytes);
     let mut tenure = Tenure::new(client, grant, on_lease_lost);
     let mut supervisor = Supervisor::new(host(), job, signals, &tenure);
     let warning = tenure.deadlines.clone().warn_before_end(tenure.held.name.clone());
@@ -203,6 +207,7 @@ pub async fn run_in(
         never = warning => match never {},
         ended = supervisor.supervise(&mut tenure) => ended,
         never = gpu_warnings, if has_watched_gpus => match never {},
+        never = memory, if has_memory => match never {},
     };
     let Supervisor { processes_left, exit_code, .. } = supervisor;
     if signals.last_termination().is_none() && !matches!(ended, Err(RunError::Preempted(_))) {

@@ -40,6 +40,13 @@ enum Line {
         gpus: usize,
         #[arg(key, optional)]
         model: String,
+        #[arg(key, optional)]
+        cpus: u32,
+        #[arg(key, optional)]
+        memory_gib: u64,
+        /// The GPUs have unified memory.
+        #[arg(key, optional)]
+        unified: bool,
     },
     SetWorkerPhase(String, String),
     VerifyWorker(String),
@@ -112,6 +119,13 @@ enum Line {
         /// The claim is that of a job of the array `sweep`, in this generation.
         #[arg(key)]
         job: Option<u64>,
+        /// A worker such as `w`, or one of its GPUs, as in `"w:1"`.
+        #[arg(key)]
+        exclude: Option<String>,
+        #[arg(key, optional)]
+        cpus: u32,
+        #[arg(key, optional)]
+        memory_gib: u64,
     },
     Collect(String, #[arg(key = "lease")] u64, #[arg(key = "pid")] u32),
     StopArray(String),
@@ -136,6 +150,10 @@ enum Line {
         gpu_gib: Option<u64>,
         #[arg(key)]
         ports: Option<u64>,
+        #[arg(key)]
+        cpus: Option<u64>,
+        #[arg(key)]
+        memory_gib: Option<u64>,
         #[arg(key)]
         max_priority: Option<i32>,
         #[arg(key)]
@@ -263,9 +281,23 @@ impl goldenscript::Runner for Runner {
             Command::Stop { name: instance(name), token, reason: String::new(), kind }
         };
         let command = match line {
-            Line::RegisterWorker { name, ports, gpu_gib, boot, gpus, model } => {
+            Line::RegisterWorker {
+                name,
+                ports,
+                gpu_gib,
+                boot,
+                gpus,
+                model,
+                cpus,
+                memory_gib,
+                unified,
+            } => {
                 let mut spec = spec(&[("service", 40000, 39999 + ports)], gpu_gib.as_slice());
                 spec.gpus.extend(machine(&[(*gpus, model, 80)]).gpus);
+                for gpu in &mut spec.gpus {
+                    gpu.unified_memory = *unified;
+                }
+                (spec.cpus, spec.memory_bytes) = (*cpus, memory_gib * GIB);
                 register(name, WorkerSpec { identity: boot.as_deref().map(booted), ..spec })
             }
             Line::SetWorkerPhase(name, phase) => {
@@ -337,6 +369,9 @@ impl goldenscript::Runner for Runner {
                 time,
                 run,
                 job,
+                exclude,
+                cpus,
+                memory_gib,
             } => {
                 let mut asked = match worker {
                     Some(worker) => claim(name, worker),
@@ -348,8 +383,13 @@ impl goldenscript::Runner for Runner {
                 asked = gpus.iter().fold(asked, |asked, count| asked.gpus_alone(*count));
                 asked = model.iter().fold(asked, |asked, model| asked.filter(models(model)));
                 asked = uid.iter().fold(asked, |asked, uid| asked.uid(uid));
+                (asked.cpus, asked.memory_bytes) = (*cpus, memory_gib * GIB);
                 asked.slot = slot.as_deref().map(instance);
                 asked.distinct_worker = *distinct;
+                if let Some(place) = exclude {
+                    let (on, gpu) = place.split_once(':').unwrap_or((place, ""));
+                    asked.exclusions.insert(on.parse()?, gpu.parse::<u32>().into_iter().collect());
+                }
                 let run = run.map(|pid| Holder::Run(runner(pid)));
                 let holder = run.or(job.map(job_of_sweep)).unwrap_or_default();
                 self.gang.push(Claim { lease: lease.map(LeaseId), holder, ..asked });
@@ -396,6 +436,8 @@ impl goldenscript::Runner for Runner {
                 gpus,
                 gpu_gib,
                 ports,
+                cpus,
+                memory_gib,
                 max_priority,
                 max_waiting,
                 ref max_time,
@@ -411,6 +453,8 @@ impl goldenscript::Runner for Runner {
                         gpus,
                         gpu_memory_bytes,
                         ports,
+                        cpus,
+                        memory_bytes: memory_gib.map(|gib| gib * GIB),
                         max_priority,
                         max_waiting,
                         max_time,

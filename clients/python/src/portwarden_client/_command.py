@@ -42,7 +42,10 @@ def flags(**values: object) -> list[str]:
 
 def claim_flags(claim: Claim) -> list[str]:
     """Describes a claim with flags. Raises `ValueError` if the command has none for a field."""
-    for field in ("lease", "bound", "uid", "program", "adopt", "slot", "distinct_worker"):
+    unsupported = (
+        "lease", "bound", "uid", "program", "adopt", "slot", "distinct_worker", "exclude"
+    )
+    for field in unsupported:
         if getattr(claim, field):
             raise _unsupported(f"Claim.{field}")
     return [
@@ -50,6 +53,7 @@ def claim_flags(claim: Claim) -> list[str]:
             worker=claim.worker,
             selector=claim.selector,
             policy=(claim.spread or (claim.gpus and claim.gpus.spread)) and "spread",
+            cpus=claim.cpus,
             memory=_size(claim.memory),
             confirm_within=claim.confirm_within and duration(claim.confirm_within),
         ),

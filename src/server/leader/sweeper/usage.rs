@@ -27,6 +27,7 @@ pub(super) struct Measurement {
     /// The revision of the sample.
     pub revision: Revision,
     pub gpus: BTreeMap<u32, GpuUse>,
+    pub memory: Vec<v1::MemoryInUse>,
     /// For how long this leader had received samples of this agent process without a gap.
     pub observed_for: Duration,
 }
@@ -58,6 +59,9 @@ pub(super) fn of_worker(
     }
     let quarantines = worker.gpu_quarantines();
     usage.quarantines = quarantines.map(|(index, it)| (index, it.reason.clone())).collect();
+    if let Some(last) = last.filter(|last| last.received.elapsed() <= lost_after) {
+        usage.memory.clone_from(&last.memory);
+    }
     let unknown = match last.map(|last| (last, last.received.elapsed())) {
         _ if !worker.has_agent() => "the worker has no agent",
         _ if worker.phase == WorkerPhase::Lost => "the agent has stopped reporting",
