@@ -81,6 +81,9 @@ fn find(
     for v1::GpuSpec { index, uuid, .. } in gpus {
         let Some(exclusive) = inquiry.gpus.get(index) else { continue };
         let gpu = seen.gpus.as_ref().and_then(|look| look.find(*index, uuid));
+        if gpu.is_none() && seen.gpus.as_ref().is_some_and(|look| !look.pending.is_empty()) {
+            finding.conflict = format!("the driver has not responded for GPU {index}");
+        }
         let Some(gpu @ GpuSeen { processes, .. }) = gpu else { continue };
         own.extend(processes.keys().copied().filter(belongs));
         if processes.keys().any(belongs) {

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools as _;
+use portwarden_host::answers::NO_SLICES;
 use portwarden_host::gpus::{AMD, DriverError, GpuSeen, Look, NVIDIA, gpu_of_slice};
 use portwarden_host::{GpuUsers, MPS_SERVER, Seen, Use};
 use portwarden_proto::v1;
@@ -39,12 +40,20 @@ impl GpuReport {
         let mut report = GpuReport::default();
         let Some(record) = view.spec().map(|spec| &spec.gpus) else { return report };
         for gpu in record {
-            if let Some(shown) = seen.gpus.as_ref().and_then(|look| look.find(gpu.index, &gpu.uuid))
-            {
-                let holders = view.in_fair_order().filter(|held| held.has_gpu(gpu.index));
-                report.add_use(gpu.index, shown, &holders.collect_vec(), seen, ended);
+            let holders = view.in_fair_order().filter(|held| held.has_gpu(gpu.index)).collect_vec();
+            let shown = seen.gpus.as_ref().and_then(|look| look.find(gpu.index, &gpu.uuid));
+            if let Some(shown) = shown {
+                report.add_use(gpu.index, shown, &holders, seen, ended);
             }
             if let Some(mut reason) = fault(gpu, seen, follows_driver) {
+                for held in holders.iter().filter(|_| shown.is_none()) {
+                    report.problems.extend(describe_doubt(
+                        held,
+                        gpu.index,
+                        &Use::HiddenProcesses,
+                        ended,
+                    ));
+                }
                 // A node refuses a report with a longer reason.
                 reason.truncate(reason.floor_char_boundary(REASON_MAX_BYTES));
                 report.faults.push(v1::GpuFault { index: gpu.index, reason });
@@ -105,6 +114,9 @@ impl GpuReport {
         };
         let faulty = look.gpus.iter().filter(is_new);
         let faulty = faulty.filter_map(|gpu| Some((&gpu.index, gpu.fault.as_ref()?)));
+        let without_slices = look.answers.iter().filter(|(_, gpu)| gpu.lacks_slices());
+        let no_slices = NO_SLICES.to_string();
+        let faulty = faulty.chain(without_slices.map(|(index, _)| (index, &no_slices)));
         let mut by_reason = BTreeMap::<_, Vec<_>>::new();
         for (index, reason) in failed.chain(faulty) {
             by_reason.entry(reason).or_default().push(index);
@@ -198,6 +210,12 @@ fn fault_in(look: &Look, gpu: &v1::GpuSpec) -> Option<String> {
         let hidden = is_hidden.then(|| "it is not in CUDA_VISIBLE_DEVICES of the agent".into());
         return seen.fault.clone().or(hidden);
     }
+    // A fault does not depend on the holders, so any late answer shows it.
+    if let Some(late) =
+        look.late.values().flat_map(|late| &late.gpus).find(|it| it.is(*index, uuid))
+    {
+        return late.fault.clone();
+    }
     if let Some(why) = look.failed.get(&index_in_driver(gpu)) {
         return Some(why.clone());
     }
@@ -222,6 +240,7 @@ fn index_in_driver(gpu: &v1::GpuSpec) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_host::gpus::LateAnswer;
     use portwarden_host::{GpuProgram, Process};
     use portwarden_proto::v1::liveness::Handle;
 
@@ -332,6 +351,8 @@ mod tests {
         let hold = v1::Allocation { holder: Some(v1::Holder::HOLD), ..holder("h", None) };
         let stopped = v1::Allocation { stop: Some(v1::Stop::default()), ..hold.clone() };
         assert_eq!(report(&view([hold]), &busy_gpu()).problems, [""; 0]);
+        let problems = report(&view([stopped.clone()]), &showing(Vec::new())).problems;
+        assert!(problems[0].contains("cannot list its processes"), "the GPU is lost: {problems:?}");
         let problems = report(&view([stopped]), &busy_gpu()).problems;
         assert!(
             problems[0].starts_with("h keeps GPU 0 after its end, because process 51"),
@@ -348,6 +369,10 @@ mod tests {
         };
         let first = || showing(vec![gpu(0, "A")]).gpus.unwrap();
         let sick = GpuSeen { fault: Some("it is sick".into()), ..gpu(1, "B") };
+        let late = LateAnswer {
+            asked_at: tokio::time::Instant::now().into_std(),
+            gpus: vec![sick.clone()],
+        };
         for (seen, expected) in [
             (showing(vec![gpu(0, "B"), gpu(1, "A")]), &[][..]),
             (showing(vec![gpu(0, "A"), sick]), &["it is sick"]),
@@ -357,6 +382,10 @@ mod tests {
             (
                 with(Look { hidden: ["A".into()].into(), pending: [1].into(), ..first() }),
                 &["CUDA_VISIBLE"],
+            ),
+            (
+                with(Look { pending: [1].into(), late: [(1, late)].into(), ..first() }),
+                &["it is sick"],
             ),
             (Seen::default(), &["not loaded"; 2]),
             (broken(NVIDIA), &["it is broken"; 2]),

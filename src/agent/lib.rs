@@ -542,7 +542,7 @@ impl Agent {
     }
 
     /// Updates the GPUs in the worker's record to those that the driver shows, unless the agent's flags list the
-    /// GPUs.
+    /// GPUs. The memory of residents follows the driver in both cases.
     async fn follow_gpus(
         &mut self,
         client: &Client,
@@ -550,10 +550,11 @@ impl Agent {
         look: &Look,
         in_use: &[v1::GpuInUse],
     ) {
-        let Some(record) = view.spec().filter(|_| !self.lists_gpus()) else { return };
+        let Some(record) = view.spec() else { return };
         let held = view.held_gpus();
         let exact = self.options.gpus_of_driver;
-        let followed = gpu_record::follow(&record.gpus, &held, look, exact);
+        let followed =
+            gpu_record::follow(&record.gpus, &held, look, exact).filter(|_| !self.lists_gpus());
         let mut gpus = followed.unwrap_or_else(|| record.gpus.clone());
         gpu_record::follow_residents(&mut gpus, in_use, &held);
         if gpus == record.gpus {

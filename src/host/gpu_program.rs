@@ -6,8 +6,8 @@
 //! | sign | examples |
 //! |---|---|
 //! | its name is in [`DESKTOP_NAMES`] | Xorg, a compositor, Firefox |
-//! | it is the GPU process of Chromium | Chrome, Edge, VS Code, Slack |
-//! | it does not compute, and a desktop session has started it | a terminal, a file manager |
+//! | it is the GPU process of Chromium, and not headless | Chrome, Edge, VS Code, Slack |
+//! | it does not compute, and a desktop session has started it outside of a terminal | a panel, a file manager |
 
 use std::io;
 
@@ -37,6 +37,8 @@ const DESKTOP_NAMES: &[&str] = &[
 pub const MPS_SERVER: &str = "nvidia-cuda-mps";
 /// Desktop sessions set this variable. `DISPLAY` is no such sign, because people set it for headless renderers.
 const DESKTOP_VARIABLE: &str = "XDG_CURRENT_DESKTOP";
+/// A desktop session has no `TERM`, or one of these. Any other value comes from a terminal or from Jupyter.
+const TERMS_OF_DESKTOPS: [&str; 2] = ["linux", "dumb"];
 const GPU_HELPER_FLAG: &str = "--type=gpu-process";
 
 /// A process on a GPU.
@@ -49,9 +51,9 @@ pub struct GpuProgram {
     pub instance: Option<AllocationId>,
     /// The same without the token, which the variables of a hold lack.
     pub allocation: Option<String>,
-    /// A desktop session has started it.
+    /// A desktop session has started it, and not a shell in a terminal.
     pub is_in_desktop: bool,
-    /// It is the GPU process of Chromium, which overwrites its environment.
+    /// It is the GPU process of a Chromium with windows. That process overwrites its environment.
     pub is_gpu_helper: bool,
 }
 
@@ -62,13 +64,15 @@ impl GpuProgram {
         let environment = Environment::of(pid)?;
         let command = absent_if(&[GONE, FORBIDDEN], read_file(pid, "cmdline"))?.unwrap_or_default();
         let command = String::from_utf8_lossy(&command);
+        let is_in_terminal =
+            environment.value("TERM").is_some_and(|term| !TERMS_OF_DESKTOPS.contains(&term));
         Ok(GpuProgram {
             user,
             name,
             instance: environment.instance(),
             allocation: environment.value(NAME_VARIABLE).map(String::from),
-            is_in_desktop: environment.value(DESKTOP_VARIABLE).is_some(),
-            is_gpu_helper: command.split(['\0', ' ']).any(|word| word == GPU_HELPER_FLAG),
+            is_in_desktop: environment.value(DESKTOP_VARIABLE).is_some() && !is_in_terminal,
+            is_gpu_helper: command.contains(GPU_HELPER_FLAG) && !command.contains("headless"),
         })
     }
 
@@ -89,5 +93,29 @@ impl GpuProgram {
         let is_known = self.known_name().is_some() || self.is_gpu_helper;
         (is_known && gpu.graphics.contains(&pid))
             || (self.is_in_desktop && gpu.graphics_only.contains(&pid))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn program_from_a_terminal_and_a_headless_browser_are_no_part_of_a_desktop() {
+        for (term, flags, is_desktop) in [
+            ("linux", "--type=gpu-process", true),
+            ("xterm-color", "--type=gpu-process --ozone-platform=headless", false),
+        ] {
+            let mut command = Command::new("sh");
+            command
+                .args(["-c", "read line", flags])
+                .envs([(DESKTOP_VARIABLE, "KDE"), ("TERM", term)]);
+            let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
+            let program = GpuProgram::read(child.id()).unwrap();
+            assert_eq!((program.is_in_desktop, program.is_gpu_helper), (is_desktop, is_desktop));
+            child.wait().unwrap();
+        }
     }
 }

@@ -94,11 +94,9 @@ impl Look {
 
     /// Treats those late answers as current ones for which `is_valid` returns true.
     pub fn accept_late(&mut self, is_valid: impl Fn(&LateAnswer) -> bool) {
-        for (index, late) in std::mem::take(&mut self.late) {
-            if is_valid(&late) {
-                self.pending.remove(&index);
-                self.gpus.extend(late.gpus);
-            }
+        for (index, late) in self.late.extract_if(.., |_, late| is_valid(late)) {
+            self.pending.remove(&index);
+            self.gpus.extend(late.gpus);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use portwarden_host::answers::Query;
+use portwarden_host::answers::{NO_SLICES, Query};
 use portwarden_host::devices::nvidia_cards;
 use portwarden_host::gpus::{AMD, GpuSeen, Look};
 use portwarden_host::{GpuUsers, Seen};
@@ -32,12 +32,8 @@ pub fn check(seen: &Seen) -> io::Result<Vec<Check>> {
     gpus.extend(
         look.unsupported.iter().map(|(index, why)| (*index, Verdict::Warning, why.clone())),
     );
-    for (index, _) in
-        look.answers.iter().filter(|(_, it)| it.is_in_mig_mode() && it.slices.is_empty())
-    {
-        let text = "it is in MIG mode, and has no slices; create some with `nvidia-smi mig`";
-        gpus.push((*index, broken, text.into()));
-    }
+    let without_slices = look.answers.iter().filter(|(_, gpu)| gpu.lacks_slices());
+    gpus.extend(without_slices.map(|(index, _)| (*index, broken, NO_SLICES.into())));
     gpus.sort_by_key(|(index, ..)| *index);
     checks.extend(
         gpus.into_iter()

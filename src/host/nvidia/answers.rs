@@ -14,6 +14,9 @@ use serde::Serialize;
 use super::process_lists::{self, List};
 
 const MIG_ENABLED: u64 = 1;
+/// The reason why a GPU that [lacks slices](Answers::lacks_slices) is not offered.
+pub const NO_SLICES: &str =
+    "it is in MIG mode, and has no slices; create some with `nvidia-smi mig`";
 
 /// The fields of `nvmlDeviceGetFieldValues`, with their numbers in `nvml.h`.
 const FIELDS: [(Query, u32); 4] = [
@@ -107,6 +110,11 @@ impl Answers {
 
     pub fn is_in_mig_mode(&self) -> bool {
         self.value(Query::MigMode) == Some(MIG_ENABLED)
+    }
+
+    /// Whether the GPU is in MIG mode, and is not divided. A reboot removes the slices, but keeps the mode.
+    pub fn lacks_slices(&self) -> bool {
+        self.is_in_mig_mode() && self.slices.is_empty() && self.error(Query::Slices).is_none()
     }
 
     fn record(&mut self, query: Query, answer: Result<impl Into<u64>, NvmlError>) {

@@ -350,7 +350,12 @@ fn end_evidence(
             true => Some((Proof::For(zombie_after), reason.into())),
         };
     }
-    let gone = held.liveness.is_some() || (closed && !busy);
+    // No process survives a boot, so a GPU whose processes are hidden does not count as busy here.
+    let shows_use = |gpu: &HeldGpu| {
+        let seen = sample.gpus.get(&gpu.index);
+        seen.is_some_and(|seen| !seen.hides_processes && !seen.vacated.contains(&held.token))
+    };
+    let gone = held.liveness.is_some() || (closed && !held.gpus.iter().any(shows_use));
     // The revision by which the instance had started. For a confirmed allocation that is the holder's last change,
     // because the expiry of its lease raises the version without a new start. An unconfirmed instance may start at any
     // time.

@@ -49,3 +49,13 @@ async fn stopped_allocation_of_a_scheduler_may_still_be_starting() {
     s.report(ZOMBIE_AFTER.as_secs() as usize).await;
     assert!(s.is_held("a"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn boot_ends_a_hold_on_a_gpu_whose_processes_are_hidden() {
+    let mut s = Scene::new();
+    s.ok(make::allocate(&[hold("a").gpus_alone(1)]));
+    s.sample.gpus.insert(0, GpuUse { hides_processes: true, ..gpu_use(1) });
+    s.reboot("next");
+    s.report(3).await;
+    assert!(s.reclaim_reason("a").contains("booted"));
+}
