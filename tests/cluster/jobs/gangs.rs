@@ -117,7 +117,7 @@ fn ranks_of_a_run_start_and_end_together() {
     // An outage of the cluster ends nothing, and does not keep a failure from the other rank.
     let mut run = start("--lease-ttl 3s");
     wait_for("the confirmations", || {
-        (first.cli("alice", "list").stdout().matches("BOUND").count() == 2).then_some(())
+        (first.cli("alice", "list -o json").stdout().matches("BOUND").count() == 2).then_some(())
     });
     first.sh("root", "kill -STOP $(cat /tmp/root)").ok();
     wait_for("both leases", || {
