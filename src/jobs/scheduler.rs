@@ -256,7 +256,8 @@ impl Scheduler {
             }
         }
         let waits = !line.submission.in_state(State::Waiting).is_empty();
-        if waits {
+        // The failure of a gang does not show which of its machines is at fault.
+        if waits && line.submission.spec.nodes().is_none() {
             let outages = self.outages.of(&line.submission.spec);
             let findings = Findings::of(line.submission.jobs.values(), now_ms());
             let avoided =
