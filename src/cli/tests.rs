@@ -549,7 +549,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("--timeout 366d status", "1ms to 365d"),
         ("stop a --wait 366d", "0s to 365d"),
         ("run --gpus 1 --stop-delay 25h -- true", "0s to 24h"),
-        ("submit --gpus 1 --nodes 65 -- true", "1 to 64"),
+        ("submit --gpus 1 --nodes 65 -- true", "1..=64"),
         ("certs init --days 0", "1..=36500"),
         ("certs init --days 36501", "1..=36500"),
         ("certs node n1", "HOST"),
