@@ -15,7 +15,7 @@ use std::ops::RangeInclusive;
 use portwarden_host::gpus::DriverError;
 use portwarden_host::loopback::Listeners;
 use portwarden_host::sockets::SocketState;
-use portwarden_host::{LocalPorts, SampleRequest, Seen, is_instance};
+use portwarden_host::{LocalPorts, MASTER_PORT, SampleRequest, Seen, is_instance};
 use portwarden_proto::v1;
 use prost::Message as _;
 
@@ -290,7 +290,10 @@ fn drift_of_held_port(
     };
     let Some(port) = port else {
         // A hold has a lease only while a program of `run` serves in it.
-        if allocation.is_hold() && allocation.lease == 0 {
+        let is_unused_hold = allocation.is_hold() && allocation.lease == 0;
+        let is_rendezvous =
+            |port: &v1::Port| port.name == MASTER_PORT && port.number == u32::from(number);
+        if is_unused_hold || allocation.ports.iter().any(is_rendezvous) {
             return None;
         }
         return closed("the allocation is BOUND, and no socket uses the port".into());

@@ -7,10 +7,9 @@
 //! alice/train.rank1  4 GPUs
 //! ```
 
+pub use portwarden_host::MASTER_PORT;
 use portwarden_proto::v1;
 
-/// The name of the rendezvous port.
-pub const MASTER_PORT: &str = "master";
 /// The label with the number of a rank. A name alone could also be that of an unrelated job.
 const RANK_LABEL: &str = "portwarden/rank";
 const RANK_INFIX: &str = ".rank";
@@ -41,6 +40,10 @@ pub(super) fn claims(job: &v1::Claim, count: u32) -> Vec<v1::Claim> {
         claim.labels.insert(RANK_LABEL.into(), rank.to_string());
         if rank > 0 {
             claim.ports.clear();
+            // A claim cannot be empty.
+            if claim.gpus.is_none() && claim.memory_bytes == 0 {
+                claim.cpus = claim.cpus.max(1);
+            }
         }
         claim
     };
@@ -50,6 +53,12 @@ pub(super) fn claims(job: &v1::Claim, count: u32) -> Vec<v1::Claim> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn later_rank_of_a_job_with_only_ports_gets_a_cpu() {
+        let job = v1::Claim { ports: vec![Default::default()], ..Default::default() };
+        assert_eq!(Vec::from_iter(claims(&job, 2).iter().map(|claim| claim.cpus)), [0, 1]);
+    }
 
     #[test]
     fn only_a_generated_name_is_split() {
