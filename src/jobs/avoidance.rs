@@ -179,8 +179,9 @@ fn trials<'a>(records: impl Iterator<Item = &'a Record> + Clone, now_ms: u64) ->
         record.start.as_ref().filter(|start| match record.state {
             State::Succeeded => true,
             State::Running => run_ms(start, now_ms) >= survival_ms,
-            // The time of a waiting job's record is not that of its end.
-            State::Waiting | State::Failed => false,
+            // The time of a waiting job's record is not that of its end. One that continues has reached its time limit.
+            State::Waiting => record.continuations > 0,
+            State::Failed => false,
             State::Stopped | State::Interrupted => {
                 record.exit_code.is_some() && run_ms(start, record.at_ms) >= survival_ms
             }

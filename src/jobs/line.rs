@@ -275,10 +275,15 @@ impl Line {
         Ok(None)
     }
 
-    /// Takes the first job out of the queue, and has an avoided place granted to it, if that is free. A probe never waits
+    /// Takes a job out of the queue, and has an avoided place granted to it, if that is free. A probe never waits
     /// for its place, and a job that can start elsewhere is no probe. Returns whether a job has left the queue.
     pub async fn probe(&mut self, client: &Client, place: &FailingPlace) -> Result<bool> {
-        let Some((&index, queued)) = self.queued.first_key_value() else { return Ok(false) };
+        // A probe may well fail, so it is never a job that continues earlier work.
+        let jobs = &self.submission.jobs;
+        let fresh = self.queued.iter().filter(|(index, _)| jobs[index].continuations == 0);
+        let Some((&index, queued)) = fresh.min_by_key(|(index, _)| jobs[index].starts) else {
+            return Ok(false);
+        };
         let mut request = self.request(index);
         place.pin(&mut request.claims[0]);
         let mut trial = v1::AllocateRequest { dry_run: true, ..request.clone() };

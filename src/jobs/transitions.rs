@@ -235,8 +235,8 @@ impl Submission {
     /// Stops the waiting jobs if `--max-fails` jobs have failed. The count starts again with each retry.
     pub(crate) fn stop_after_max_fails(&mut self) -> io::Result<()> {
         let Some(most) = self.spec.max_fails else { return Ok(()) };
-        let latest = self.jobs.values().map(|job| job.generation).max();
-        let counts = |job: &&Record| job.state == State::Failed && Some(job.generation) == latest;
+        let last_retry_ms = self.jobs.values().map(|job| job.generation).max().unwrap_or(0);
+        let counts = |job: &&Record| job.state == State::Failed && job.at_ms >= last_retry_ms;
         if self.jobs.values().filter(counts).count() < most.get() {
             return Ok(());
         }
@@ -245,7 +245,10 @@ impl Submission {
             "not started because of --max-fails {most}; `portwarden jobs {name} --retry=failed,stopped` continues"
         );
         for index in self.in_state(State::Waiting) {
-            self.set(index, State::Stopped, &why)?;
+            // A job between two of its time slots has already started, and works.
+            if self.jobs[&index].continuations == 0 {
+                self.set(index, State::Stopped, &why)?;
+            }
         }
         Ok(())
     }
