@@ -1102,7 +1102,8 @@ paths:
   /portwarden.v1.Workers/ListUsage:
     post:
       description: |-
-        Lists the measured usage of the workers that have GPUs, in order of name and in pages, like Allocator.List.
+        Lists the measured usage of the workers that have GPUs, in order of name and in pages, like Allocator.List. A
+        worker without GPUs is listed only if the request names it.
 
         The usage is not replicated: the leader keeps the last report of each agent in memory. So it is unknown for a few
         seconds after a change of the leader. Clients must show missing usage as unknown, and never as idle.
@@ -2085,6 +2086,7 @@ components:
       - workerLost
       - firstToken
       - uncollected
+      - cpus
       properties:
         name:
           type: string
@@ -2236,6 +2238,12 @@ components:
           allOf:
           - $ref: '#/components/schemas/Runner'
           description: The process that has collected the grant.
+        cpus:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of CPUs that are reserved for the instance.
     AttachRequest:
       type: object
       additionalProperties: false
@@ -2483,7 +2491,9 @@ components:
           description: Unix time in milliseconds.
     Claim:
       type: object
-      description: The ports and GPUs that one instance requests, all on one worker. A claim needs a port request or a GPU request.
+      description: |-
+        The resources that one instance requests, all on one worker. A claim needs at least one of `ports`, `gpus`, `cpus` and
+        `memory_bytes`.
       additionalProperties: false
       properties:
         name:
@@ -2588,6 +2598,21 @@ components:
           allOf:
           - $ref: '#/components/schemas/Holder'
           description: Absent for the claims of schedulers. A retry may have another one, which is ignored.
+        exclude:
+          items:
+            $ref: '#/components/schemas/Exclusion'
+          type: array
+          description: |-
+            Workers and GPUs that the claim must not get, for example because its program fails there. At most 16 entries, each
+            for another worker. The workers and GPUs need not exist.
+        cpus:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: |-
+            The number of CPUs to reserve on the worker, at most 65 536. 0: none. The cluster counts them, but does not limit the
+            instance. A claim with GPUs does not wait for the CPUs of allocations without GPUs.
         distinctWorker:
           type: boolean
           description: |-
@@ -2745,6 +2770,21 @@ components:
         - `BOUND_BUT_CLOSED`: An allocation is BOUND, but no process listens on its port, or only at a loopback address that is not published.
         - `OPEN_BUT_UNKNOWN`: A managed port is in use, but no allocation holds it.
         - `HELD_BY_ANOTHER`: A port of an allocation is in use by a process that does not belong to the allocation.
+    Exclusion:
+      type: object
+      description: A worker, or some of its GPUs, that a claim must not get.
+      additionalProperties: false
+      properties:
+        worker:
+          type: string
+        gpus:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: 'The indexes of the GPUs, at most 64. Empty: the whole worker.'
     ExplainRequest:
       type: object
       additionalProperties: false
@@ -2845,7 +2885,10 @@ components:
           type: string
         graphicsOnly:
           type: boolean
-          description: The process only renders, like a display server. It does not make its GPU the last choice, and is no problem.
+          description: The process only renders. It does not make its GPU the last choice, and is no problem.
+        resident:
+          type: boolean
+          description: The process is a display server or a desktop program. It is no problem either, and keeps no allocation alive.
     GetLeaseRequest:
       type: object
       additionalProperties: false
@@ -2954,7 +2997,7 @@ components:
           maximum: 4294967295
           minimum: 0
           type: integer
-          description: The number of processes on the GPU.
+          description: The number of processes on the GPU, without residents such as a display server.
         usedBytes:
           format: uint64
           pattern: ^[0-9]+$
@@ -2965,7 +3008,7 @@ components:
           maximum: 4294967295
           minimum: 0
           type: integer
-          description: 'The process with the most GPU memory among those that belong to no allocation. 0: none is known.'
+          description: 'The process with the most GPU memory among those that are no residents and belong to no allocation. 0: none is known.'
         utilizationPercent:
           format: int64
           maximum: 4294967295
@@ -2989,8 +3032,23 @@ components:
             $ref: '#/components/schemas/ForeignProcess'
           type: array
           description: |-
-            The largest foreign processes, in this order. At most 8. Those that only render are omitted below 128 MiB. The list
-            is empty while an allocation on the GPU has no liveness handle, because any process may be its own.
+            The largest foreign processes, in this order. At most 8. Residents are omitted below 128 MiB. While an allocation on
+            the GPU has no liveness handle, the list has only residents, because any other process may be its own.
+        vacated:
+          items:
+            format: uint64
+            pattern: ^[0-9]+$
+            type: string
+          type: array
+          description: The tokens of the holders that certainly do not use the GPU. At most 16 384.
+        residentBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The part of `used_bytes` that residents use.
+        hidesProcesses:
+          type: boolean
+          description: The driver cannot list the processes of this GPU. A hold of it ends only with a release.
     GpuLink:
       type: object
       description: The connection between two GPUs of a worker. A pair that is given several times gets the nearest of its links.
@@ -3115,6 +3173,16 @@ components:
           description: |-
             `nvidia`, `amd` or another name of at most 32 bytes. It decides which environment variable selects the GPU. Empty if it
             is unknown.
+        unifiedMemory:
+          type: boolean
+          description: The GPU has no memory of its own, like a GB10. `memory_bytes` is that of the host.
+        residentBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The memory that a desktop or the server of MPS uses. Shares can get only the rest, but the GPU can still be granted
+            whole. The agent keeps this up to date.
     GpuUsage:
       type: object
       required:
@@ -3125,6 +3193,7 @@ components:
       - overused
       - holders
       - foreign
+      - hidesProcesses
       properties:
         index:
           format: int64
@@ -3169,6 +3238,9 @@ components:
           items:
             $ref: '#/components/schemas/ForeignProcess'
           type: array
+          description: As in GpuInUse.
+        hidesProcesses:
+          type: boolean
           description: As in GpuInUse.
     GpuUse:
       type: object
@@ -4164,6 +4236,19 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+    MemoryInUse:
+      type: object
+      description: 'The host memory that the processes of an allocation use: their proportional set size, without the pages of files.'
+      properties:
+        firstToken:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: of the allocation
+        usedBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
     OwnerQuota:
       type: object
       description: The quota of an owner, and how much of it is in use. Preemptible allocations do not count.
@@ -4176,6 +4261,8 @@ components:
       - waiting
       - preemptibleGpus
       - preemptiblePorts
+      - cpus
+      - memoryBytes
       properties:
         owner:
           type: string
@@ -4211,6 +4298,14 @@ components:
           type: string
           description: The GPUs and ports of preemptible allocations. The other fields and the quota do not count them.
         preemptiblePorts:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        cpus:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        memoryBytes:
           format: uint64
           pattern: ^[0-9]+$
           type: string
@@ -4495,6 +4590,15 @@ components:
           pattern: ^[0-9]+$
           type: string
           description: The `grace_ms` of a stop by the cluster. The default is 5 min.
+        cpus:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: CPUs and host memory, as the claims request them.
+        memoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
     RangeUse:
       type: object
       description: 'How the ports of one range are used: free + held + quarantined_count + reserved + closing_count = managed.'
@@ -4829,8 +4933,8 @@ components:
             $ref: '#/components/schemas/GpuFault'
           type: array
           description: |-
-            The worker's GPUs that the driver does not list, or that do not respond. The agent has no information about a GPU
-            that is neither here nor in `gpus`.
+            The worker's GPUs that must not be granted: the driver does not list them, they do not respond, or they need a reset.
+            The agent has no information about a GPU that is neither here nor in `gpus`.
         closed:
           items:
             type: string
@@ -4866,6 +4970,24 @@ components:
             type: string
           type: array
           description: The gaps in the enforcement of grants, for `status`. The node keeps 8, with 512 characters each.
+        gpuProblems:
+          items:
+            type: string
+          type: array
+          description: |-
+            Sentences for `status` about GPUs that are missing in the worker's spec, and about processes that keep an ended
+            allocation alive. The node keeps 8, with 512 characters each.
+        missingGpus:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of GPUs that the spec lacks because they have never worked. A driver that fails as a whole counts as one.
+        memory:
+          items:
+            $ref: '#/components/schemas/MemoryInUse'
+          type: array
+          description: The last measurements for the allocations that have reserved host memory. They are for display only. At most 1024.
     ReportResponse:
       type: object
       required:
@@ -5439,7 +5561,7 @@ components:
           type: array
           description: |-
             The fields of the spec to replace, at least one of: address, labels, ranges, reserved, gpus, identity,
-            advertise_address, memory_bytes, gpu_overcommit_percent, gpu_links.
+            advertise_address, cpus, memory_bytes, gpu_overcommit_percent, gpu_links.
     VerifyRequest:
       type: object
       additionalProperties: false
@@ -5465,6 +5587,8 @@ components:
       - timeMs
       - mine
       - foreign
+      - cpus
+      - memoryBytes
       properties:
         names:
           items:
@@ -5538,6 +5662,16 @@ components:
           allOf:
           - $ref: '#/components/schemas/Holder'
           description: As in the first claim.
+        cpus:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The CPUs and the host memory that all claims request together.
+        memoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
     WatchEvent:
       type: object
       required:
@@ -5616,6 +5750,7 @@ components:
       - phaseBefore
       - booted
       - memoryHeldBytes
+      - cpusHeld
       properties:
         name:
           type: string
@@ -5663,7 +5798,13 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: Host memory that allocations have reserved, of `spec.memory_bytes`.
+          description: Host memory that allocations have reserved, of `spec.memory_bytes`. It includes their shares of GPUs with unified memory.
+        cpusHeld:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The CPUs that allocations have reserved. Allocations with GPUs can raise it above `spec.cpus`.
     WorkerPhase:
       enum:
       - WORKER_PHASE_UNSPECIFIED
@@ -5752,6 +5893,12 @@ components:
             $ref: '#/components/schemas/GpuLink'
           type: array
           description: How the GPUs are connected, for at most 2016 pairs. Other pairs have the link SYS.
+        cpus:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'The number of CPUs that claims can reserve, at most 65 536. 0: none.'
     WorkerUsage:
       type: object
       description: The usage of a worker's GPUs in the last report of its agent.
@@ -5760,6 +5907,8 @@ components:
       - unknown
       - gpus
       - reservedFor
+      - memory
+      - quarantines
       properties:
         worker:
           type: string
@@ -5783,6 +5932,16 @@ components:
           description: |-
             The GPUs that the queue keeps for waiting requests: the name of the first such request, by the index of the GPU.
             This is known also with `unknown`.
+        memory:
+          items:
+            $ref: '#/components/schemas/MemoryInUse'
+          type: array
+          description: As in ReportRequest. This can be known also with `unknown`.
+        quarantines:
+          additionalProperties:
+            type: string
+          type: object
+          description: The reason of each quarantine, by the index of the GPU. This is known also with `unknown`.
     WorkerVerdict:
       type: object
       description: Whether one claim fits on one worker.

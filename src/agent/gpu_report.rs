@@ -84,13 +84,14 @@ impl GpuReport {
         }
         vacated.truncate(VACATED_MAX);
         let largest_stranger = users.strangers.iter().max_by_key(|pid| gpu.processes[pid]);
+        let pid = largest_stranger.copied().unwrap_or(0);
         self.in_use.push(v1::GpuInUse {
             index,
             processes: (gpu.processes.len() - users.residents.len()) as u32,
             used_bytes: gpu.used_bytes,
             resident_bytes: users.resident_bytes(),
             hides_processes: gpu.hides_processes,
-            pid: largest_stranger.copied().unwrap_or(0),
+            pid,
             utilization_percent: gpu.utilization_percent,
             idle_ms: 0,
             holders: memory_of_holders(&users, gpu),

@@ -128,6 +128,10 @@ impl Link {
 }
 
 /// Returns a pipe whose content a thread copies, and a channel that closes at its end.
+#[expect(
+    clippy::disallowed_types,
+    reason = "the copy can block for as long as the job runs, which would delay the shutdown of a runtime"
+)]
 fn forward(mut to: impl Write + Send + 'static) -> io::Result<(Stdio, oneshot::Receiver<()>)> {
     let (mut reader, writer) = io::pipe()?;
     let (done, end) = oneshot::channel();

@@ -21,7 +21,7 @@
 
 use super::claim::{Claim, GpuChoice};
 use super::shortage::{Lack, rounded_size};
-use super::worker::{GpuShare, Worker, WorkerSpec};
+use super::worker::{GpuShare, HeldAmounts, Worker, WorkerSpec};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Counted {
@@ -88,13 +88,6 @@ impl WorkerSpec {
     fn shares_with_gpus(&self, kind: Counted) -> bool {
         kind == Counted::Memory && self.gpus.iter().all(|gpu| gpu.unified_memory)
     }
-}
-
-/// The sums of the amounts in the claims on one worker, each in the order of [`Counted::ALL`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct HeldAmounts {
-    pub(super) with_gpus: [u64; 2],
-    without_gpus: [u64; 2],
 }
 
 impl HeldAmounts {
@@ -168,6 +161,11 @@ impl Worker {
             }
             _ => 0,
         };
+        let is_share =
+            claim.gpus.as_ref().is_some_and(|it| it.which.largest_share_bytes().is_some());
+        if is_share && self.spec.shares_with_gpus(kind) {
+            return claim.amount(kind) + gpu_bytes();
+        }
         self.with_unified(kind, claim.amount(kind), gpu_bytes)
     }
 

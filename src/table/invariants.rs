@@ -13,7 +13,6 @@ use super::allocation::{
     Allocation, ChangeKind, HeldGpu, LastChange, Lease, Phase, ReleaseReason, StopCause, Tombstone,
 };
 use super::claim::{GpuChoice, Ports};
-use super::counted::HeldAmounts;
 use super::free::Free;
 use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
@@ -21,6 +20,7 @@ use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, Wo
 use super::ports::{PastPortState, PortUnavailable, Source};
 use super::queue::{Owner, check_queue};
 use super::state::{Indexes, State, advertised_sites, namespace_key, scopes, sites, uuids};
+use super::worker::HeldAmounts;
 use super::worker::{GpuShare, Worker, WorkerPhase};
 
 /// Checks all invariants. The error describes the first violation.

@@ -112,7 +112,7 @@ pub use builder::StateBuilder;
 pub use certificates::{CertificateRecord, Certificates, RecordKey};
 pub use claim::*;
 pub use command::{Command, Growth, Lane, Properties};
-pub use counted::{Counted, HeldAmounts};
+pub use counted::Counted;
 pub use demand::Demand;
 pub use digest::{Digest, digest};
 pub use fence::{Fence, Fingerprint};

@@ -13,7 +13,6 @@ pub use portwarden_identity::WorkerIdentity;
 use smallvec::SmallVec;
 use strum::{IntoStaticStr, VariantArray};
 
-use super::counted::HeldAmounts;
 use super::limits::*;
 use super::links::{GpuLinks, Link};
 use super::name::{
@@ -363,6 +362,13 @@ impl Gpu {
             self.held_bytes -= self.taken_bytes(share);
         }
     }
+}
+
+/// The sums of the amounts in the claims on one worker, each in the order of [`Counted::ALL`](crate::Counted::ALL).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct HeldAmounts {
+    pub(super) with_gpus: [u64; 2],
+    pub(super) without_gpus: [u64; 2],
 }
 
 /// A worker with the state of its ports and GPUs. A clone is cheap, because the large parts are persistent.

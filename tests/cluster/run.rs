@@ -575,7 +575,6 @@ fn invalid_flags_are_refused_without_a_cluster() {
     for (args, message) in [
         (&["--worker", "w", "--ports", "1", "--", "x", "{port:http}"][..], "not requested"),
         (&["--worker", "w", "--ports", "1"][..], "<CMD>"),
-        (&["--worker", "w", "--", "x"][..], "--ports"),
         (&["--worker", "w", "--ports", "1", "--retries", "33", "--", "x"][..], "0..=32"),
         (&["--worker", "w", "--ports", "1", "--lease-ttl", "1ms", "--", "x"][..], "1s to 24h"),
     ] {

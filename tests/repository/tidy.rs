@@ -83,6 +83,7 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
             "run/child.rs scan",
             "host/devices.rs of_amd",
             "host/devices.rs of_slice",
+            "host/gpu_program.rs read",
             "host/identity.rs host_name",
             "host/processes.rs name",
             "host/processes.rs sees_other_users",
@@ -96,7 +97,6 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
         &[
             "host/cgroups.rs processes",
             "host/processes.rs environment_of",
-            "host/nvidia/mod.rs replaced_libraries",
             "agent/lib.rs find_gpus",
         ],
     ),

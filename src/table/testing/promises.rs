@@ -544,10 +544,10 @@ fn lacks_reservation(state: &State, head: &Request) -> bool {
 }
 
 /// GPUs, bytes of GPU memory, and ports.
-type Amounts = [u64; 3];
+type Amounts = [u64; 5];
 
 fn sum(all: impl Iterator<Item = Amounts>) -> Amounts {
-    all.fold([0; 3], |sum, one| std::array::from_fn(|i| sum[i] + one[i]))
+    all.fold([0; 5], |sum, one| std::array::from_fn(|i| sum[i] + one[i]))
 }
 
 fn amounts(held: &Allocation) -> Amounts {
@@ -555,26 +555,28 @@ fn amounts(held: &Allocation) -> Amounts {
         held.gpus.len() as u64,
         held.gpus.iter().map(|g| g.memory_bytes).sum(),
         held.ports.len() as u64,
+        held.claim.cpus.into(),
+        held.claim.memory_bytes,
     ]
 }
 
 fn held_by(state: &State, owner: &Owner) -> Amounts {
     let all = state.allocations_after(None);
     let own = all.filter(|held| held.owner == *owner && held.preemptible.is_none());
-    let [_, bytes, ports] = sum(own.map(|held| amounts(held)));
-    [gpus_of(state, owner, false), bytes, ports]
+    let [_, bytes, ports, cpus, memory_bytes] = sum(own.map(|held| amounts(held)));
+    [gpus_of(state, owner, false), bytes, ports, cpus, memory_bytes]
 }
 
 fn wanted(claims: &[Arc<Claim>], bytes_per_gpu: u64) -> Amounts {
     sum(claims.iter().map(|claim| {
         let gpus = claim.gpus.as_ref().map_or(0, |gpus| gpus.which.count() as u64);
-        [gpus, gpus * bytes_per_gpu, claim.port_count()]
+        [gpus, gpus * bytes_per_gpu, claim.port_count(), claim.cpus.into(), claim.memory_bytes]
     }))
 }
 
 fn limits_of(state: &State, owner: &Owner) -> Amounts {
-    let Quota { gpus, gpu_memory_bytes, ports, .. } = state.quota_of(owner);
-    [gpus, gpu_memory_bytes, ports].map(|limit| limit.unwrap_or(u64::MAX))
+    let Quota { gpus, gpu_memory_bytes, ports, cpus, memory_bytes, .. } = state.quota_of(owner);
+    [gpus, gpu_memory_bytes, ports, cpus, memory_bytes].map(|limit| limit.unwrap_or(u64::MAX))
 }
 
 /// Whether the quota has room for the head and for all earlier heads of its owner.
