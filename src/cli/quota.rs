@@ -109,7 +109,7 @@ pub struct Limits {
     /// Number of CPUs
     #[arg(long, value_name = "N")]
     cpus: Option<u64>,
-    /// Host memory on all workers together, such as 256GiB
+    /// Host memory on all workers together
     #[arg(long, value_name = "SIZE", value_parser = parse::host_memory)]
     memory: Option<u64>,
     /// Highest priority of a request [default: 0 for Unix users who are no operators]

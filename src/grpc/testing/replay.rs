@@ -31,6 +31,7 @@ macro_rules! calls {
 
         /// The response to a request. A listing contains all its pages.
         #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+        #[allow(clippy::large_enum_variant, reason = "only tests store responses")]
         pub enum Response {
             $($write(v1::$response),)*
             $($other(v1::$other_response),)*

@@ -882,6 +882,9 @@ impl Model {
         let host = &self.workers[name];
         let key = |free| sort_key(policy, free);
         let Some(GpuRequest { which, .. }) = claim.gpus.as_deref() else {
+            if claim.ports.is_empty() {
+                return [0, 0, key(host.spec.memory_bytes - self.held_memory(name)), 0];
+            }
             let free = host.ports.values().filter(|port| matches!(port.1, Slot::Free(_)));
             return [0, 0, key(free.count() as u64), 0];
         };

@@ -136,6 +136,12 @@ fn common_job(owner: &'static str) -> Op {
     }
 }
 
+/// A request that does not wait, for a GPU that a [`common_job`] may have reserved.
+fn impatient_job(owner: &'static str) -> Op {
+    let claims = vec![claim("unnamed", "w0").gpus_alone(1)];
+    Op::Submit { owner, claims, terms: Terms { wait: None, ..waiting(LeaseId(0)) } }
+}
+
 fn any_setting() -> impl Strategy<Value = Command> {
     let name = || select(vec!["w0", "w1"]);
     let limit = |most: u64| prop::option::weighted(0.5, 1..most);
@@ -171,6 +177,7 @@ fn any_op() -> impl Strategy<Value = Op> {
     prop_oneof![
         35 => any_submit(),
         15 => select(OWNERS.to_vec()).prop_map(common_job),
+        8 => select(OWNERS.to_vec()).prop_map(impatient_job),
         20 => of(Op::Release),
         2 => of(Op::Abandon),
         2 => of(Op::Confirm),
