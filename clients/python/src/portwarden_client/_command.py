@@ -43,7 +43,14 @@ def flags(**values: object) -> list[str]:
 def claim_flags(claim: Claim) -> list[str]:
     """Describes a claim with flags. Raises `ValueError` if the command has none for a field."""
     unsupported = (
-        "lease", "bound", "uid", "program", "adopt", "slot", "distinct_worker", "exclude"
+        "lease",
+        "bound",
+        "uid",
+        "program",
+        "adopt",
+        "slot",
+        "distinct_worker",
+        "exclude",
     )
     for field in unsupported:
         if getattr(claim, field):
