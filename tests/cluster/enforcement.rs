@@ -343,7 +343,9 @@ fn process_of_root_cannot_enter_the_job_of_its_effective_user() {
 #[test]
 #[ignore = "needs root"]
 fn turning_it_on_takes_nothing_from_running_programs() {
-    let machine = Machine::new("gpu GPU-a 1000 0\ngpu GPU-b 1000 0\ndesktop GPU-c 1000 0\n");
+    let machine = Machine::new(
+        "gpu GPU-a 1000 0\ngpu GPU-b 1000 0\ngpu GPU-c 1000 0\nvalue display_active 1\n",
+    );
     machine.sh("root", "sysctl net.ipv4.ip_local_port_range='23000 60000'");
     let refused = machine.try_sh("root", "portwarden up --worker w --enforce");
     refused.refused(4, "ip_local_reserved_ports=20000-23999");

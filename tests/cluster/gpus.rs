@@ -240,8 +240,8 @@ fn foreign_processes_and_reservations_are_shown() {
 #[test]
 #[ignore = "slow"]
 fn usage_is_shown_for_each_holder_and_is_unknown_to_a_new_leader() {
-    let pid = std::process::id();
     let library = StandIn::new("gpu GPU-a 24576 0\n");
+    let pid = library.spawn(&json!({ "name": "python" }));
     let (mut cluster, mut agent) = with_agent(Cluster::start(3), &library);
     wait_until(&cluster, &json!([[0, "GPU-a", false]]));
     let cli = |cluster: &Cluster, line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>());

@@ -109,12 +109,13 @@ fn oversized_messages_are_refused() {
                 assert_eq!(field, "claims");
                 assert!(text.contains("500000") && text.contains("16777216"), "{text}");
             }
-            let gpus = [field(1, b"h"), field(5, b"").repeat(100_000)].concat();
+            // These GPUs are within the limit of the decoded size, so their number is refused.
+            let gpus = [field(1, b"h"), field(5, b"").repeat(50_000)].concat();
             let gpus = Bytes::from([field(1, b"x"), field(2, &gpus)].concat());
             let (field, text) =
                 violation(send(&client, "/portwarden.v1.Workers/Register", gpus).await);
             assert_eq!(field, "spec.gpus");
-            assert!(text.contains("100000") && text.contains("64"), "{text}");
+            assert!(text.contains("50000") && text.contains("64"), "{text}");
         }
     });
     cluster.assert_serving();
