@@ -224,8 +224,6 @@ commands! {
         Explain: explain,
     }
     Operator "For operators" {
-        /// Check this machine: GPUs, driver, ports and kernel
-        Doctor: doctor,
         /// Run one node of a cluster
         Serve: serve,
         /// Run the agent that reports a worker's ports and GPUs
@@ -252,6 +250,8 @@ commands! {
         Recover: recover,
     }
     Trial "To try it out" {
+        /// Check this machine: GPUs, driver, ports and kernel
+        Doctor: doctor,
         /// Show that concurrent schedulers never get the same port
         Demo: demo,
         /// Run a whole cluster in one process
