@@ -250,14 +250,14 @@ commands! {
         Recover: recover,
     }
     Trial "To try it out" {
-        /// Check this machine: GPUs, driver, ports and kernel
-        Doctor: doctor,
         /// Show that concurrent schedulers never get the same port
         Demo: demo,
         /// Run a whole cluster in one process
         Dev: dev,
         /// Measure the throughput and latency of a cluster
         Bench: bench,
+        /// Check this machine: GPUs, driver, ports and kernel
+        Doctor: doctor,
     }
 }
 
