@@ -14,7 +14,7 @@ import pytest
 from machine import HOMES, PROGRAMS, TIMEOUT, Machine, wait_for
 from pages import blocks, sections
 
-BATCH, SCRIPT, TRAINING, SYSTEM_SERVICE, USER_SERVICE = sections("docs/unattended.md").values()
+BATCH, _, SCRIPT, TRAINING, SYSTEM_SERVICE, USER_SERVICE = sections("docs/unattended.md").values()
 HOME = HOMES / "alice"
 
 
