@@ -18,7 +18,7 @@ const GPU_HOLDERS_MAX: usize = 64;
 const FOREIGN_PROCESSES_MAX: usize = 8;
 /// Maximum number of holders that a report lists as gone from one GPU. A node refuses more.
 const VACATED_MAX: usize = 16_384;
-/// Maximum number of problems in a report. A node keeps no more.
+/// Maximum number of problems in a report. A node discards the rest.
 const PROBLEMS_MAX: usize = 8;
 /// Smaller processes are not reported unless they compete with the holders. A display server has a few MiB on every GPU.
 const HARMLESS_PROCESS_MIN_BYTES: u64 = 128 << 20;

@@ -50,7 +50,7 @@ pub struct FailingPlace {
     pub worker: String,
     /// The indexes of the GPUs. Empty: the whole machine.
     pub gpus: Vec<u32>,
-    /// The number of failures in a row.
+    /// The number of consecutive failures.
     pub failures: usize,
     /// The Unix time from which a single job may try the place again.
     pub probe_at_ms: u64,
