@@ -1,7 +1,7 @@
 """One replica of a scheduler that keeps ten servers running. Start as many replicas as you like.
 
 The replicas are equal: they elect no leader, and portwarden is their only store.
-docs/tutorial.md builds this program step by step.
+docs/tutorials/scheduler.md builds this program step by step.
 """
 
 import errno

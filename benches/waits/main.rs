@@ -1,4 +1,4 @@
-//! Measures how long jobs wait, by running them on the real table in simulated time (docs/queue.md). It prints:
+//! Measures how long jobs wait, by running them on the real table in simulated time (docs/concepts/queue.md). It prints:
 //!
 //! - the mean waits of a production workload under several rules for reservations,
 //! - the wait of a job for a whole machine among an endless stream of small jobs, and

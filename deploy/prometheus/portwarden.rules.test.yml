@@ -487,7 +487,7 @@ tests:
           - exp_labels: {severity: warning, kind: leases}
             exp_annotations:
               summary: The table is at over 90 % of its limit of leases
-              description: At the limit new ones are refused (docs/limits.md).
+              description: At the limit new ones are refused (docs/reference/limits.md).
   - interval: 1m
     input_series:
       # 20 days and 10 days after the start of the test.

@@ -1,4 +1,4 @@
-# Alerts for portwarden. docs/monitoring.md has the meaning of each one, and what to do.
+# Alerts for portwarden. docs/guides/monitoring.md has the meaning of each one, and what to do.
 # `promtool test rules portwarden.rules.test.yml` tests them.
 groups:
   - name: portwarden-cluster
@@ -171,7 +171,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The table is at over 90 % of its limit of {{ $labels.kind }}
-          description: At the limit new ones are refused (docs/limits.md).
+          description: At the limit new ones are refused (docs/reference/limits.md).
       - alert: PortwardenConflictsRise
         expr: sum by (cluster) (increase(portwarden_conflicts_total[10m])) / count by (cluster) (portwarden_is_leader) > 10
         labels: {severity: warning}

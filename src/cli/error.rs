@@ -9,7 +9,7 @@
 //!
 //! A node also sends raw fields for programs, such as `most_free_bytes`. Only `--verbose` prints them, between the two.
 //!
-//! With `-o json`, an error is one line of JSON instead, in the form that nodes use over HTTP (`docs/http.md`).
+//! With `-o json`, an error is one line of JSON instead, in the form that nodes use over HTTP (`docs/guides/http.md`).
 //!
 //! Errors of the cluster arrive as [`ClientError`]. Their exit code follows from the gRPC status code and the
 //! reason in its details ([`Reason`]). All other errors that need a specific exit code are a [`Failure`],

@@ -1,6 +1,6 @@
 //! Passes the requests of the pages on to the cluster.
 //!
-//! Requests, responses and errors have the JSON of `docs/http.md`. The gateway sends each request with the client
+//! Requests, responses and errors have the JSON of `docs/guides/http.md`. The gateway sends each request with the client
 //! library. So it has the identity of the command line, moves to another node after a failure, and retries safely.
 //!
 //! There are two differences:

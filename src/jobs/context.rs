@@ -1,5 +1,5 @@
 //! The properties of the submitting shell that a job takes along: the environment, the umask, the soft limits and the
-//! niceness. docs/users.md lists the variables that stay behind.
+//! niceness. docs/guides/users.md lists the variables that stay behind.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

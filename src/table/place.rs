@@ -1,4 +1,4 @@
-//! Placement: the choice of a worker for a claim, and of the ports and GPUs on it (docs/placement.md).
+//! Placement: the choice of a worker for a claim, and of the ports and GPUs on it (docs/concepts/placement.md).
 //!
 //! # Example
 //!

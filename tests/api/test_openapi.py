@@ -1,4 +1,4 @@
-"""Compares `docs/openapi.yaml` with what a real node accepts and sends."""
+"""Compares `docs/reference/openapi.yaml` with what a real node accepts and sends."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from openapi_schema_validator import OAS30Validator
 from openapi_spec_validator import validate
 from pages import ROOT
 
-DESCRIPTION = yaml.safe_load((ROOT / "docs/openapi.yaml").read_text())
+DESCRIPTION = yaml.safe_load((ROOT / "docs/reference/openapi.yaml").read_text())
 SCHEMAS = DESCRIPTION["components"]["schemas"]
 UNARY = {path: item["post"] for path, item in DESCRIPTION["paths"].items() if "post" in item}
 

@@ -171,7 +171,7 @@ fn grant_of_a_suspended_run_returns_and_the_run_waits_again() {
     assert_eq!((run.ended(), &*run.stdout()), (0, "started\n"), "{}", run.stderr());
 }
 
-/// The steps of "Adopt a running process" in docs/users.md.
+/// The steps of "Adopt a running process" in docs/guides/users.md.
 #[test]
 fn adoption_lifts_the_quarantine_that_the_process_has_caused() {
     let (cluster, agent, first) = cluster_with_agent();

@@ -1,7 +1,7 @@
 //! Public bugs of other allocators, reproduced against a real cluster. Each test has the name of the bug
 //! report. Its comment states the cause of that bug, and the rule that prevents it in portwarden.
 //!
-//! `docs/field-failures.md` lists all of them, also those that other files test.
+//! `docs/internals/field-failures.md` lists all of them, also those that other files test.
 
 use std::collections::BTreeSet;
 

@@ -280,7 +280,7 @@ fn usage_is_shown_for_each_holder_and_is_unknown_to_a_new_leader() {
     );
 }
 
-/// The procedure of docs/hardware.md, from the fault of a card in use to its next grant.
+/// The procedure of docs/guides/hardware.md, from the fault of a card in use to its next grant.
 #[test]
 #[ignore = "slow"]
 fn sick_gpu_is_withheld_until_it_was_reset_on_a_cordoned_worker() {

@@ -467,7 +467,7 @@ fn program_on_another_machine_has_its_environment_pipes_signals_and_exit_code() 
     assert_eq!(ran.stdout(), format!("{port} :: 99 19\n"));
     assert_eq!(first.cli("alice", "get h -o json").ok()["token"], held["token"]);
 
-    // The recipe of docs/users.md needs no other key.
+    // The recipe of docs/guides/users.md needs no other key.
     first.sh("alice", "mv .ssh/id_ed25519 .ssh/portwarden").ok();
     second.cli("alice", "submit --anywhere --gpus 1 -- true").refused(1, "joined as a worker");
     let denied = first.cli("alice", "submit --anywhere --priority 9 --gpus 1 -- true").stderr();

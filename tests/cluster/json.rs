@@ -117,7 +117,7 @@ fn curl_uses_an_access_token_over_tls() {
 #[ignore = "needs curl"]
 fn commands_in_the_documentation_work() {
     let cluster = Cluster::start(1);
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/http.md"));
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/guides/http.md"));
     let page = page.expect("the page");
     let (_, commands) = page.split_once("```sh\n").expect("commands");
     let (commands, _) = commands.split_once("```").expect("the end of the commands");

@@ -12,9 +12,9 @@ use crate::support::{BINARY, Cluster, WAIT_MAX, http_get, wait_for};
 const RULES: &str = include_str!("../../deploy/prometheus/portwarden.rules.yml");
 const RULE_TESTS: &str = include_str!("../../deploy/prometheus/portwarden.rules.test.yml");
 const DASHBOARD: &str = include_str!("../../deploy/grafana/portwarden.json");
-const RUNBOOK: &str = include_str!("../../docs/monitoring.md");
-const OPERATIONS: &str = include_str!("../../docs/operations.md");
-const REFERENCE: &str = include_str!("../../docs/reference.md");
+const RUNBOOK: &str = include_str!("../../docs/guides/monitoring.md");
+const OPERATIONS: &str = include_str!("../../docs/guides/operations.md");
+const REFERENCE: &str = include_str!("../../docs/reference/settings.md");
 
 /// The names of all metrics in a text. The suffixes `_bucket`, `_count` and `_sum` of histograms are
 /// removed.
@@ -152,12 +152,12 @@ fn last_node_reports_that_there_is_no_leader() {
     wait_for("the missing leader to be shown", || shows(&cluster, 0.0, "503 Service Unavailable"));
 }
 
-/// Every alert has an entry in the runbook (`docs/monitoring.md`), and fires in a test of the rules.
+/// Every alert has an entry in the runbook (`docs/guides/monitoring.md`), and fires in a test of the rules.
 #[test]
 fn every_alert_is_documented_and_tested() {
     let names = || RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let missing: Vec<_> = names().filter(|name| !RUNBOOK.contains(*name)).collect();
-    assert!(missing.is_empty(), "docs/monitoring.md lacks the alerts {missing:?}");
+    assert!(missing.is_empty(), "docs/guides/monitoring.md lacks the alerts {missing:?}");
     let fires = |name: &&str| {
         let tests = RULE_TESTS.split("alertname: ").skip(1);
         // The part up to the next `alertname`. It contains `exp_alerts` if the test expects the alert to

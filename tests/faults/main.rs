@@ -14,7 +14,7 @@
 //!    the run go into one HTML file ([`report`]).
 //!
 //! `scripts/faults` starts a run with arguments; `.ci/run full` executes a few short ones, and `cargo test` has
-//! [`leader_crash`]. docs/testing.md explains the faults and the results so far.
+//! [`leader_crash`]. docs/internals/testing.md explains the faults and the results so far.
 
 mod caller;
 mod checker;

@@ -1,4 +1,4 @@
-"""Stand-ins for the programs in docs/recipes.md. They bind the ports of the real programs.
+"""Stand-ins for the programs in docs/guides/recipes.md. They bind the ports of the real programs.
 
 Usage: `programs.py PROGRAM ARGUMENTS…`. A stand-in accepts only the flags that the recipes use. It
 exits with an error if it cannot bind a port. Each port that it binds is a line in the file that

@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/discovery.md with `portwarden up`, nginx and Prometheus."""
+"""Runs the recipes of docs/guides/discovery.md with `portwarden up`, nginx and Prometheus."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 from machine import HOMES, PROGRAMS, TIMEOUT, Machine, wait_for
 from pages import ROOT, blocks, sections
 
-PAGE = sections("docs/discovery.md")
+PAGE = sections("docs/guides/discovery.md")
 TEMPLATE, RESOLVE, RUN = blocks(PAGE["nginx"])
 CREDENTIALS, JOB = blocks(PAGE["Prometheus"])
 # `.ci/run` unpacks the servers here, if they are not installed.

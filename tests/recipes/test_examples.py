@@ -41,7 +41,7 @@ ip netns exec {name} portwarden agent --endpoints {endpoints} --worker {name} --
 
 
 def test_tutorial(machine: Machine) -> None:
-    page = (ROOT / "docs/tutorial.md").read_text()
+    page = (ROOT / "docs/tutorials/scheduler.md").read_text()
     program = "\n\n".join(blocks(page, "python"))
     assert (ROOT / "examples/scheduler.py").read_text().endswith(program)
     (HOMES / "root/scheduler.py").write_text(program)

@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/recipes.md with real nodes, and with stand-ins for the programs."""
+"""Runs the recipes of docs/guides/recipes.md with real nodes, and with stand-ins for the programs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="the agent needs root"
 # The code of each recipe, by its language.
 RECIPES = {
     title: {language: code for language in ("sh", "python") for code in blocks(text, language)}
-    for title, text in sections("docs/recipes.md").items()
+    for title, text in sections("docs/guides/recipes.md").items()
 }
 
 

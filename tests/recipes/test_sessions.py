@@ -53,11 +53,11 @@ def test_readme(machine: Machine) -> None:
 
 def test_page_for_users(machine: Machine) -> None:
     machine.up(gpus=1)
-    machine.replay(sessions("docs/users.md"))
+    machine.replay(sessions("docs/guides/users.md"))
 
 
 def test_two_users_paste_the_recipe_for_vs_code(machine: Machine) -> None:
-    [recipe] = (code for code in blocks((ROOT / "docs/users.md").read_text()) if ">.env" in code)
+    [recipe] = (code for code in blocks((ROOT / "docs/guides/users.md").read_text()) if ">.env" in code)
     machine.up(gpus=2)
     for user in ["alice", "bob"]:
         machine.run(recipe, user)
@@ -65,7 +65,7 @@ def test_two_users_paste_the_recipe_for_vs_code(machine: Machine) -> None:
 
 
 def test_jupyter_kernel_keeps_its_gpu_through_a_restart(machine: Machine) -> None:
-    [kernel] = blocks((ROOT / "docs/users.md").read_text(), "json")
+    [kernel] = blocks((ROOT / "docs/guides/users.md").read_text(), "json")
     start = shlex.join(json.loads(kernel)["argv"]).replace("python3", "kernel")
     machine.stand_in("kernel", 'test "$CUDA_VISIBLE_DEVICES" = 0')
     machine.up(gpus=1)
@@ -78,4 +78,4 @@ def test_jupyter_kernel_keeps_its_gpu_through_a_restart(machine: Machine) -> Non
 
 
 def test_page_for_authors_of_schedulers(machine: Machine) -> None:
-    machine.replay(sessions("docs/schedulers.md"))
+    machine.replay(sessions("docs/guides/schedulers.md"))

@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/unattended.md."""
+"""Runs the recipes of docs/guides/unattended.md."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from machine import HOMES, PROGRAMS, TIMEOUT, Machine, wait_for
 from pages import blocks, sections
 
-BATCH, _, SCRIPT, TRAINING, SYSTEM_SERVICE, USER_SERVICE = sections("docs/unattended.md").values()
+BATCH, _, SCRIPT, TRAINING, SYSTEM_SERVICE, USER_SERVICE = sections("docs/guides/unattended.md").values()
 HOME = HOMES / "alice"
 
 

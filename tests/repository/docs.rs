@@ -25,7 +25,7 @@ const FIRST_HEADING_OF_A_NODE: &str = "### A node's caps for a Unix account";
 #[test]
 fn limits_page_lists_every_table_limit() {
     let source = read("src/table/limits.rs");
-    let page = read("docs/limits.md");
+    let page = read("docs/reference/limits.md");
     let (of_the_table, _) = page.split_once(FIRST_HEADING_OF_A_NODE).unwrap();
     let mut listed = rows(of_the_table).into_iter();
     for line in source.lines().filter_map(|line| line.strip_prefix("pub const ")) {
@@ -61,7 +61,7 @@ fn sources(dir: &Path, from: &Path, found: &mut Vec<String>) {
 
 #[test]
 fn limits_page_lists_every_node_limit() {
-    let page = read("docs/limits.md");
+    let page = read("docs/reference/limits.md");
     let (_, of_a_node) = page.split_once(FIRST_HEADING_OF_A_NODE).unwrap();
     let listed: BTreeMap<(String, String), String> = rows(of_a_node)
         .into_iter()
@@ -102,8 +102,10 @@ fn dependencies_page_lists_every_dependency() {
     let declared = manifest["workspace"]["dependencies"].as_table().unwrap().keys();
     let used: BTreeSet<String> =
         declared.filter(|name| !name.starts_with("portwarden-")).cloned().collect();
-    let listed: BTreeSet<String> =
-        rows(&read("docs/dependencies.md")).into_iter().map(|row| row[0].clone()).collect();
+    let listed: BTreeSet<String> = rows(&read("docs/internals/dependencies.md"))
+        .into_iter()
+        .map(|row| row[0].clone())
+        .collect();
     assert_eq!(used, listed);
 }
 
@@ -111,7 +113,7 @@ fn dependencies_page_lists_every_dependency() {
 #[test]
 fn guarantees_page_lists_every_method() {
     let mut listed = BTreeSet::new();
-    for row in rows(&read("docs/guarantees.md")) {
+    for row in rows(&read("docs/concepts/guarantees.md")) {
         let Some((service, methods)) = row[0].split_once('.') else { continue };
         listed.extend(methods.split("`, `").map(|name| format!("/portwarden.v1.{service}/{name}")));
     }
@@ -119,11 +121,11 @@ fn guarantees_page_lists_every_method() {
     assert_eq!(listed, methods.collect());
 }
 
-/// Checks that each row of `docs/field-failures.md` names existing tests. A cell contains the path of a
+/// Checks that each row of `docs/internals/field-failures.md` names existing tests. A cell contains the path of a
 /// file, then the names of tests in that file, and possibly further files with their tests.
 #[test]
 fn field_failures_page_names_existing_tests() {
-    let listed = rows(&read("docs/field-failures.md"));
+    let listed = rows(&read("docs/internals/field-failures.md"));
     assert!(listed.len() >= 14, "the page lists {} of them", listed.len());
     for row in listed {
         let mut source = None;

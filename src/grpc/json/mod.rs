@@ -11,8 +11,8 @@
 //! 4. [`mod@error_response`] converts an error, which is a gRPC status until then.
 //!
 //! The paths, the errors and the timeout follow <https://connectrpc.com/docs/protocol>. The node does not implement the
-//! binary encoding or the streams of that protocol, because its libraries also speak gRPC. `docs/http.md` and
-//! `docs/openapi.yaml` describe the interface for its users.
+//! binary encoding or the streams of that protocol, because its libraries also speak gRPC. `docs/guides/http.md` and
+//! `docs/reference/openapi.yaml` describe the interface for its users.
 
 mod browsers;
 mod error_response;

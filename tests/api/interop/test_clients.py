@@ -32,7 +32,7 @@ def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @needs("grpcurl")
 def test_grpcurl_commands_of_the_documentation(plain_cluster: Cluster) -> None:
-    [commands] = blocks((ROOT / "docs/grpc.md").read_text(), "sh")
+    [commands] = blocks((ROOT / "docs/guides/grpc.md").read_text(), "sh")
     commands = commands.replace("127.0.0.1:7601", plain_cluster.endpoints[0])
     output = subprocess.check_output(["sh", "-ec", commands], text=True)
     assert "portwarden.v1.Allocator\n" in output and '"index": 0' in output
@@ -80,7 +80,7 @@ def test_event_source_resumes_after_a_restart(plain_cluster: Cluster) -> None:
 def test_client_generated_from_openapi(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flags = [f"--path={ROOT}/docs/openapi.yaml", "--meta=none", "--output-path=generated"]
+    flags = [f"--path={ROOT}/docs/reference/openapi.yaml", "--meta=none", "--output-path=generated"]
     command = ["openapi-python-client", "generate", "--fail-on-warning", *flags]
     subprocess.run(command, cwd=tmp_path, check=True)
     monkeypatch.syspath_prepend(tmp_path)

@@ -7,7 +7,7 @@ use itertools::Itertools as _;
 use super::{Kind, Machine, text};
 use crate::support::{wait_for, wait_within};
 
-const PAGE: &str = include_str!("../../../docs/several-machines.md");
+const PAGE: &str = include_str!("../../../docs/guides/several-machines.md");
 const GANG: &str = "--nodes 2 --gpus 2";
 
 /// Records its start and its SIGTERM, and runs until the file `exit-RANK` has its exit code.

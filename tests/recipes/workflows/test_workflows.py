@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/workflows.md with the real Snakemake, Dask and Hydra.
+"""Runs the recipes of docs/guides/workflows.md with the real Snakemake, Dask and Hydra.
 
 The tools must be in the virtual environment of pytest, which `.ci/run workflows` creates.
 """
@@ -15,7 +15,7 @@ import pytest
 from machine import HOMES, Machine, wait_for
 from pages import blocks, sections
 
-SNAKEMAKE, DASK, HYDRA, CI = map(blocks, sections("docs/workflows.md").values())
+SNAKEMAKE, DASK, HYDRA, CI = map(blocks, sections("docs/guides/workflows.md").values())
 HOME = HOMES / "alice"
 # Snakemake checks its jobs every 10 s, and each job starts Snakemake again.
 WORKFLOW_TIMEOUT = 300

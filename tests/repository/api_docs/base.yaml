@@ -1,11 +1,11 @@
-# The parts of docs/openapi.yaml that proto/ does not define. openapi.rs adds the others.
+# The parts of docs/reference/openapi.yaml that proto/ does not define. openapi.rs adds the others.
 openapi: 3.0.3
 info:
   title: portwarden
   version: v1
   license: {name: Apache-2.0}
   description: |-
-    The API of portwarden as JSON over HTTP. Any node accepts every request. `docs/http.md` has examples.
+    The API of portwarden as JSON over HTTP. Any node accepts every request. `docs/guides/http.md` has examples.
 
     - 64-bit numbers are strings. Requests can use numbers instead.
     - Descriptions have the names of the proto files: `confirm_within_ms` is the property `confirmWithinMs`.
@@ -44,7 +44,7 @@ paths:
       operationId: Prometheus_Targets
       tags: [Allocator]
       description: |-
-        Lists instances for the HTTP service discovery of Prometheus (`docs/discovery.md`).
+        Lists instances for the HTTP service discovery of Prometheus (`docs/guides/discovery.md`).
 
         Role: `reader`.
       parameters:
@@ -85,7 +85,7 @@ components:
   schemas:
     ErrorResponse:
       type: object
-      description: The section "Errors" of `docs/api.md` lists the errors, and what a client should do about each.
+      description: The section "Errors" of `docs/reference/api.md` lists the errors, and what a client should do about each.
       required: [code, message, details]
       properties:
         code: {type: string, description: "The gRPC code in lower case, such as `not_found`."}

@@ -1,4 +1,4 @@
-//! Generates `docs/api.md` and `docs/openapi.yaml`, and checks that the committed files are current.
+//! Generates `docs/reference/api.md` and `docs/reference/openapi.yaml`, and checks that the committed files are current.
 //!
 //! The sources are the files in `proto/` with their comments, and the roles in `src/proto/methods.rs`. After a change
 //! of them, run `UPDATE_GOLDENFILES=1 cargo test --test repository`. `tests/api` compares the description with a node.
@@ -16,12 +16,12 @@ const UPDATE_COMMAND: &str = "UPDATE_GOLDENFILES=1 cargo test --test repository"
 
 #[test]
 fn reference_is_current() {
-    check("docs/api.md", &format!("<!-- {} -->\n\n{}", notice(), reference::page()));
+    check("docs/reference/api.md", &format!("<!-- {} -->\n\n{}", notice(), reference::page()));
 }
 
 #[test]
 fn openapi_description_is_current() {
-    check("docs/openapi.yaml", &format!("# {}\n{}", notice(), openapi::description()));
+    check("docs/reference/openapi.yaml", &format!("# {}\n{}", notice(), openapi::description()));
 }
 
 fn notice() -> String {

@@ -19,9 +19,9 @@ use super::descriptors::{
 const INTRODUCTION: &str = "\
 # API reference
 
-Every node serves these methods with gRPC, as the package [`portwarden.v1`](../proto/portwarden/v1), and as
-[JSON over HTTP](http.md). In JSON, the names of fields are in lowerCamelCase. [Write a scheduler](schedulers.md) shows
-how the methods work together. If the cluster identifies its callers, each method needs a [role](security.md#roles).";
+Every node serves these methods with gRPC, as the package [`portwarden.v1`](../../proto/portwarden/v1), and as
+[JSON over HTTP](../guides/http.md). In JSON, the names of fields are in lowerCamelCase. [Write a scheduler](../guides/schedulers.md) shows
+how the methods work together. If the cluster identifies its callers, each method needs a [role](../guides/security.md#roles).";
 
 /// The path of the statement `package` in the descriptor of a file.
 const PACKAGE_STATEMENT: &[i32] = &[2];
@@ -148,13 +148,13 @@ fn cell(comment: &str) -> String {
     text.replace('|', "\\|").split_whitespace().join(" ")
 }
 
-/// Converts the files that comments name, such as `docs/limits.md`, into links.
+/// Converts the files that comments name, such as `docs/reference/limits.md`, into links.
 fn link_pages(text: &str) -> String {
     let text = text.replace("The file errors.proto", "The section [Errors](#errors)");
     let mut parts = text.split("docs/");
     let start = parts.next().unwrap().to_string();
     parts.fold(start, |linked, part| {
         let (page, rest) = part.split_once(".md").expect("comments name only pages in docs/");
-        format!("{linked}[{page}.md]({page}.md){rest}")
+        format!("{linked}[{page}.md](../{page}.md){rest}")
     })
 }

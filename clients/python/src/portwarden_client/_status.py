@@ -1,6 +1,6 @@
 """Reads responses: decides from an error whether the cluster has made the requested change.
 
-Errors are JSON objects `{"code", "message", "details"}`, as in `docs/http.md`. `errors.proto`
+Errors are JSON objects `{"code", "message", "details"}`, as in `docs/guides/http.md`. `errors.proto`
 describes the details.
 """
 

@@ -52,7 +52,7 @@ const ADVICE = [
     href("fleet"),
   ],
 ];
-const OTHER_ADVICE = "The logs of the nodes have the details, and `docs/monitoring.md` has the procedures.";
+const OTHER_ADVICE = "The logs of the nodes have the details, and `docs/guides/monitoring.md` has the procedures.";
 
 export function clusterPage() {
   const answer = status();

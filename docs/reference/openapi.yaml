@@ -6,7 +6,7 @@ info:
   license:
     name: Apache-2.0
   description: |-
-    The API of portwarden as JSON over HTTP. Any node accepts every request. `docs/http.md` has examples.
+    The API of portwarden as JSON over HTTP. Any node accepts every request. `docs/guides/http.md` has examples.
 
     - 64-bit numbers are strings. Requests can use numbers instead.
     - Descriptions have the names of the proto files: `confirm_within_ms` is the property `confirmWithinMs`.
@@ -43,10 +43,10 @@ tags:
     3. If the response has `waiting`, it calls Await until the state is no longer WAITING.
     4. If it gives up, it calls Cancel.
 
-    docs/queue.md describes the order of the queue. The file errors.proto describes the errors.
+    docs/concepts/queue.md describes the order of the queue. The file errors.proto describes the errors.
 - name: History
   description: |-
-    Shows who held which ports and GPUs in the past (docs/history.md).
+    Shows who held which ports and GPUs in the past (docs/guides/history.md).
 
     Times are Unix times in milliseconds, by the clock of the leader at that moment.
 
@@ -162,7 +162,7 @@ paths:
       tags:
       - Allocator
       description: |-
-        Lists instances for the HTTP service discovery of Prometheus (`docs/discovery.md`).
+        Lists instances for the HTTP service discovery of Prometheus (`docs/guides/discovery.md`).
 
         Role: `reader`.
       parameters:
@@ -1844,7 +1844,7 @@ components:
   schemas:
     ErrorResponse:
       type: object
-      description: The section "Errors" of `docs/api.md` lists the errors, and what a client should do about each.
+      description: The section "Errors" of `docs/reference/api.md` lists the errors, and what a client should do about each.
       required:
       - code
       - message
@@ -3090,7 +3090,7 @@ components:
       type: object
       description: |-
         Requests a share of one or more GPUs of the worker. Either `memory_by_index` is set, or `share` together with `count` or
-        `indexes`. docs/placement.md describes how the GPUs are chosen.
+        `indexes`. docs/concepts/placement.md describes how the GPUs are chosen.
       additionalProperties: false
       properties:
         count:
