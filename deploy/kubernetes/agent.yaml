@@ -20,7 +20,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: agent
-          image: portwarden:0.4.0-dev
+          image: portwarden:0.4.0
           args:
             - agent
             - --worker=$(NODE_NAME)

@@ -67,7 +67,7 @@ spec:
                 matchLabels: {app: portwarden}
       containers:
         - name: portwarden
-          image: portwarden:0.4.0-dev
+          image: portwarden:0.4.0
           args:
             - serve
             - --data-dir=/var/lib/portwarden
