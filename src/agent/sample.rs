@@ -25,7 +25,7 @@ use super::worker_view::WorkerView;
 /// Maximum number of drift entries in one report. More of them have a single cause, such as a wrong range.
 const DRIFT_MAX: usize = 1024;
 /// Maximum number of liveness handles in one report, and its maximum size. Both are within the limits of a node
-/// (docs/reference/limits.md).
+/// (`REPORTED_HANDLES_MAX` and `REQUEST_MAX_BYTES`).
 const HANDLES_MAX: usize = 16_384;
 const REPORT_MAX_BYTES: usize = 1_000_000;
 

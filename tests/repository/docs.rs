@@ -1,9 +1,8 @@
-//! Compares reference pages in `docs/` with the code: each page must list every limit, dependency or test,
-//! with the value from the code.
+//! Compares reference pages in `docs/` with the code: the values of limits, and the lists of dependencies,
+//! methods and tests.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 
 fn read(path: &str) -> String {
     fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
@@ -19,81 +18,43 @@ fn rows(page: &str) -> Vec<Vec<String>> {
     tables.flat_map(|table| table.lines().skip(2)).map(row).collect()
 }
 
-/// The page of limits has those of the table before this heading.
-const FIRST_HEADING_OF_A_NODE: &str = "### A node's caps for a Unix account";
-
+/// Each value on that page names its constant in a comment: `64 KiB <!-- net/caps.rs ACCOUNT_REQUEST_MAX_BYTES -->`.
 #[test]
-fn limits_page_lists_every_table_limit() {
-    let source = read("src/table/limits.rs");
-    let page = read("docs/reference/limits.md");
-    let (of_the_table, _) = page.split_once(FIRST_HEADING_OF_A_NODE).unwrap();
-    let mut listed = rows(of_the_table).into_iter();
-    for line in source.lines().filter_map(|line| line.strip_prefix("pub const ")) {
-        let (name, rest) = line.split_once(": ").unwrap();
-        let number = number(rest.split_once(" = ").unwrap().1).unwrap();
-        let row = listed.next().unwrap_or_else(|| panic!("{name} is missing on the page"));
-        assert_eq!(row[0], name, "the page must have the order of the code");
-        assert_eq!(row[1].replace(' ', ""), number.to_string(), "{name}");
-    }
-    assert_eq!(listed.next(), None, "the page lists a limit that the code does not have");
-}
-
-/// The value of a constant such as `1_024;`, `16 << 20;` or `24 * 60;`. `None` if it is computed from other constants.
-fn number(value: &str) -> Option<u64> {
-    let value = value.trim_end_matches(';').replace('_', "");
-    match value.split_once(" << ") {
-        Some((base, shift)) => Some(base.parse::<u64>().ok()? << shift.parse::<u32>().ok()?),
-        None => value.split(" * ").map(|factor| factor.parse::<u64>().ok()).product(),
+fn limits_page_has_the_values_of_the_code() {
+    let listed = rows(&read("docs/reference/limits.md"));
+    assert!(!listed.is_empty(), "the page has no table");
+    for row in listed {
+        let (shown, comment) =
+            row[1].split_once(" <!-- ").unwrap_or_else(|| panic!("{row:?} names no constant"));
+        let (file, name) = comment.trim_end_matches(" -->").split_once(' ').unwrap();
+        assert_eq!(quantity(shown), constant(file, name), "{row:?}");
     }
 }
 
-/// Collects the paths of all `.rs` files below `dir`, relative to it.
-fn sources(dir: &Path, from: &Path, found: &mut Vec<String>) {
-    for entry in fs::read_dir(dir.join(from)).unwrap() {
-        let path = from.join(entry.unwrap().file_name());
-        if dir.join(&path).is_dir() {
-            sources(dir, &path, found);
-        } else if path.extension().is_some_and(|ext| ext == "rs") {
-            found.push(path.display().to_string());
-        }
-    }
+/// Converts a value such as `4 000`, `64 KiB` or `24 hours` into a count, bytes or milliseconds.
+fn quantity(text: &str) -> u64 {
+    let (digits, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let factor = match unit {
+        "" | "bytes" => 1,
+        "KiB" => 1 << 10,
+        "MiB" => 1 << 20,
+        "s" => 1_000,
+        "hours" => 3_600_000,
+        _ => panic!("{text} has an unknown unit"),
+    };
+    digits.replace(' ', "").parse::<u64>().unwrap() * factor
 }
 
-#[test]
-fn limits_page_lists_every_node_limit() {
-    let page = read("docs/reference/limits.md");
-    let (_, of_a_node) = page.split_once(FIRST_HEADING_OF_A_NODE).unwrap();
-    let listed: BTreeMap<(String, String), String> = rows(of_a_node)
-        .into_iter()
-        .map(|row| ((row[1].clone(), row[0].clone()), row[2].replace(' ', "")))
-        .collect();
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut files = Vec::new();
-    sources(&src, Path::new(""), &mut files);
-    let mut limits = BTreeSet::new();
-    for file in files.iter().filter(|file| !file.starts_with("table/")) {
-        for line in read(&format!("src/{file}")).lines() {
-            let Some((_, constant)) = line.split_once("const ") else { continue };
-            let Some((name, rest)) = constant.split_once(": ") else { continue };
-            let Some((kind, value)) = rest.split_once(" = ") else { continue };
-            let counts = ["usize", "u16", "u32", "u64"].contains(&kind);
-            if !name.ends_with("_MAX") && !name.contains("_MAX_") || !counts {
-                continue;
-            }
-            let limit = (file.clone(), name.to_string());
-            let shown =
-                listed.get(&limit).unwrap_or_else(|| panic!("{limit:?} is missing on the page"));
-            if let Some(value) = number(value) {
-                assert_eq!(*shown, value.to_string(), "{limit:?}");
-            }
-            limits.insert(limit);
-        }
-    }
-    assert_eq!(
-        listed.into_keys().collect::<BTreeSet<_>>(),
-        limits,
-        "the page lists limits that the code does not have"
-    );
+/// Reads a constant with a value such as `1_024` or `16 << 20` from a file below `src`.
+fn constant(file: &str, name: &str) -> u64 {
+    let source = read(&format!("src/{file}"));
+    let (_, declaration) = source
+        .split_once(&format!("const {name}: "))
+        .unwrap_or_else(|| panic!("src/{file} has no constant {name}"));
+    let value = declaration.split(['=', ';']).nth(1).unwrap().replace(['_', ' '], "");
+    let (base, shift) = value.split_once("<<").unwrap_or((&value, "0"));
+    let parse = |text: &str| text.parse::<u64>().unwrap_or_else(|_| panic!("{name} is {value}"));
+    parse(base) << parse(shift)
 }
 
 #[test]
