@@ -217,8 +217,9 @@ impl Etcd {
     /// Creates the callers of a workload.
     pub async fn callers(&self, name: &str, clients: u32) -> anyhow::Result<Vec<Box<dyn Caller>>> {
         let leader = self.leader().await?;
-        let channels: Vec<_> =
-            (0..4).map(|_| self.channel(leader)).collect::<Result<Vec<_>, _>>()?;
+        let nodes = if name == "get-spread" { vec![0, 1, 2] } else { vec![leader; 4] };
+        let channels =
+            nodes.into_iter().map(|at| self.channel(at)).collect::<Result<Vec<_>, _>>()?;
         let key = |i: u32| format!("bench/{i}").into_bytes();
         let hot = b"bench/hot".to_vec();
         let first = |i: u32| (i * ANY_PORTS / clients) as usize;

@@ -2,6 +2,7 @@
 //!
 //! - The *start* is the time from the command to the program, while all GPUs are free.
 //! - The *hand-over* is the time from the end of a program to the start of the next one in the queue.
+//! - The *array* is the time from the submission of many empty jobs until the last one has run.
 //!
 //! `portwarden up` has fixed ports, and Slurm listens at the address of the host name. So `scripts/bench` gives this
 //! process a network and a host name of its own.
@@ -38,12 +39,18 @@ flock --shared gate sleep 0.5
 echo $start $EPOCHREALTIME >>times
 ";
 
+/// A job of the array. It only records when it has run.
+const EMPTY_JOB: &str = "#!/bin/bash
+echo $EPOCHREALTIME >>times
+";
+
 /// The median of each round, for one system.
 #[derive(Debug, Serialize)]
 pub struct Jobs {
     pub system: &'static str,
     pub start_ms: Vec<f64>,
     pub hand_over_ms: Vec<f64>,
+    pub array_ms: Vec<f64>,
 }
 
 /// The command lines of a system. Their words are separated by spaces.
@@ -53,6 +60,8 @@ struct Commands {
     run: &'static str,
     /// Queues the script that follows for one GPU.
     submit: &'static str,
+    /// Returns the commands that submit this many empty jobs for one GPU each. Each job gets a file for its output.
+    array: fn(usize) -> Vec<String>,
     /// Lists the queue. The output contains `waiting` once for each job that waits.
     list: &'static str,
     waiting: &'static str,
@@ -62,6 +71,7 @@ const PORTWARDEN: Commands = Commands {
     name: "portwarden",
     run: "portwarden run --gpus 1 --",
     submit: "portwarden run --gpus 1 --",
+    array: |jobs| vec![format!("portwarden submit --gpus 1 --array 1-{jobs} -- ./empty")],
     list: "portwarden queue -o json",
     waiting: "\"position\"",
 };
@@ -70,6 +80,7 @@ const SLURM: Commands = Commands {
     name: "slurm",
     run: "srun --gres gpu:1",
     submit: "sbatch --gres gpu:1 --output /dev/null",
+    array: |jobs| vec![format!("sbatch --gres gpu:1 --array 1-{jobs} ./empty")],
     list: "squeue --noheader --format %T",
     waiting: "PENDING",
 };
@@ -78,6 +89,7 @@ const TASK_SPOOLER: Commands = Commands {
     name: "task-spooler",
     run: "tsp -f -n",
     submit: "tsp -f -n",
+    array: |jobs| vec!["tsp ./empty".into(); jobs],
     list: "tsp -l",
     waiting: " queued ",
 };
@@ -94,8 +106,10 @@ impl System {
     fn new(commands: Commands, binary: &Path, dir: &Path) -> anyhow::Result<System> {
         let dir = dir.join(commands.name);
         fs::create_dir(&dir)?;
-        fs::write(dir.join("job"), JOB)?;
-        fs::set_permissions(dir.join("job"), fs::Permissions::from_mode(0o755))?;
+        for (name, script) in [("job", JOB), ("empty", EMPTY_JOB)] {
+            fs::write(dir.join(name), script)?;
+            fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o755))?;
+        }
         Ok(System { commands, dir, binary: std::path::absolute(binary)?, servers: Vec::new() })
     }
 
@@ -156,6 +170,8 @@ impl System {
         command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
         command.env("PORTWARDEN_CLIENT_CONFIG", self.dir.join("client.toml"));
         command.env("XDG_CACHE_HOME", self.dir.join("cache"));
+        command.env("XDG_STATE_HOME", self.dir.join("state"));
+        command.env("TMPDIR", &self.dir);
         command.env("SLURM_CONF", self.dir.join("slurm.conf"));
         command.env("TS_SOCKET", self.dir.join("tsp.sock"));
         command
@@ -203,7 +219,6 @@ impl System {
     async fn hand_over_ms(&self, jobs: usize) -> anyhow::Result<f64> {
         let Commands { name, submit, list, waiting, .. } = self.commands;
         fs::write(self.dir.join("times"), "")?;
-        let times = || fs::read_to_string(self.dir.join("times")).unwrap_or_default();
         let gate = File::create(self.dir.join("gate"))?;
         gate.lock()?;
         let submit = |_| self.spawn(&format!("{submit} ./job"));
@@ -212,7 +227,7 @@ impl System {
             || self.output(list).is_ok_and(|all| all.matches(waiting).count() == jobs - GPUS);
         self.wait_until("all jobs are in the queue", all_wait).await?;
         gate.unlock()?;
-        self.wait_until("all jobs have run", || times().lines().count() == jobs).await?;
+        let times = self.wait_for_times(jobs).await?;
         for mut process in submitted {
             let status = process.exit_status(TIMEOUT);
             ensure!(
@@ -221,13 +236,31 @@ impl System {
             );
         }
 
-        let times: Vec<f64> = times().split_whitespace().map(str::parse).try_collect()?;
         let sorted = |column| times.iter().skip(column).step_by(2).sorted_by(|a, b| a.total_cmp(b));
         // After the first jobs, each start needs one more end.
         let pairs = sorted(0).skip(GPUS).zip(sorted(1));
         let hand_overs = pairs.map(|(start, end)| (start - end) * 1e3).collect_vec();
         ensure!(hand_overs.iter().all(|ms| *ms > 0.0), "{name} ran more than {GPUS} jobs at once");
         Ok(median(hand_overs))
+    }
+
+    /// Measures an array of this many jobs.
+    async fn array_ms(&self, jobs: usize) -> anyhow::Result<f64> {
+        fs::write(self.dir.join("times"), "")?;
+        sleep(START_PAUSE).await;
+        let began = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64();
+        for line in (self.commands.array)(jobs) {
+            self.output(&line)?;
+        }
+        let ended = self.wait_for_times(jobs).await?.into_iter().fold(began, f64::max);
+        Ok((ended - began) * 1e3)
+    }
+
+    /// Waits until this many jobs have run, and returns the times that they have recorded, in seconds.
+    async fn wait_for_times(&self, jobs: usize) -> anyhow::Result<Vec<f64>> {
+        let times = || fs::read_to_string(self.dir.join("times")).unwrap_or_default();
+        self.wait_until("all jobs have run", || times().lines().count() == jobs).await?;
+        Ok(times().split_whitespace().map(str::parse).try_collect()?)
     }
 }
 
@@ -257,6 +290,7 @@ pub async fn measure(binary: &Path, dir: &Path, effort: &Effort) -> anyhow::Resu
             system: system.commands.name,
             start_ms: Vec::new(),
             hand_over_ms: Vec::new(),
+            array_ms: Vec::new(),
         });
     }
     for round in 0..effort.rounds {
@@ -266,14 +300,16 @@ pub async fn measure(binary: &Path, dir: &Path, effort: &Effort) -> anyhow::Resu
                 starts.push(system.start_ms().await?);
             }
             let (start, hand_over) = (median(starts), system.hand_over_ms(effort.jobs).await?);
+            let array = system.array_ms(effort.array_jobs).await?;
             eprintln!(
-                "round {}/{} {:>12} start {start:.1} ms, hand-over {hand_over:.1} ms",
+                "round {}/{} {:>12} start {start:.1} ms, hand-over {hand_over:.1} ms, array {array:.0} ms",
                 round + 1,
                 effort.rounds,
                 result.system
             );
             result.start_ms.push(start);
             result.hand_over_ms.push(hand_over);
+            result.array_ms.push(array);
         }
     }
     Ok(results)

@@ -5,7 +5,7 @@
 //!
 //! 1. The rates and latencies of [`WORKLOADS`]. In each round, each workload runs for a few seconds.
 //! 2. The loss of a leader ([`failover`]).
-//! 3. The start of a job, and the hand-over between jobs ([`jobs`]).
+//! 3. The start of a job, the hand-over between jobs, and an array ([`jobs`]).
 //! 4. A cluster with many agents ([`agents`]), and one with a long queue ([`queue`]).
 
 mod agents;
@@ -24,10 +24,11 @@ mod report;
 mod runner;
 #[path = "../../src/cli/runtime.rs"]
 mod runtime;
+mod versions;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -96,7 +97,7 @@ impl Args {
 
     fn wants(&self, name: &str) -> bool {
         match self.only.as_deref() {
-            Some("summary") => name == "jobs" || report::is_in_summary(name),
+            Some("summary") => ["jobs", "failover"].contains(&name) || report::is_in_summary(name),
             only => only.is_none_or(|only| name.contains(only)),
         }
     }
@@ -129,6 +130,8 @@ struct Effort {
     starts: usize,
     /// The jobs that each system gets in a round, all at once.
     jobs: usize,
+    /// The jobs of the array that each system runs in a round.
+    array_jobs: usize,
     agents: u32,
     queue_workers: usize,
 }
@@ -141,13 +144,14 @@ const FULL: Effort = Effort {
     failovers: 15,
     starts: 20,
     jobs: 40,
+    array_jobs: 200,
     agents: 5000,
     queue_workers: 10_000,
 };
 const QUICK: Effort = Effort {
     rounds: 3,
     duration: Some(Duration::from_secs(2)),
-    failovers: 3,
+    failovers: 7,
     starts: 10,
     jobs: 16,
     ..FULL
@@ -161,6 +165,7 @@ const CHECK: Effort = Effort {
     failovers: 2,
     starts: 1,
     jobs: 5,
+    array_jobs: 5,
     agents: 16,
     queue_workers: 32,
 };
@@ -263,9 +268,16 @@ const WORKLOADS: &[Workload] = &[
         64,
         "gangs of 64 claims of 8 ports each, in batches: 8 clients with 8 each",
     ),
-    of("portwarden", "get", 256, "linearizable read of an allocation"),
-    of("portwarden", "get-batch", 256, "the same in batches that 256 clients share"),
+    of("portwarden", "get-batch", 256, "linearizable read of an allocation, in batches"),
+    of("portwarden", "get", 256, "the same as a unary call to the leader"),
     of("etcd", "get", 256, "linearizable range of one key"),
+    of(
+        "portwarden",
+        "get-spread",
+        256,
+        "linearizable read, with the callers spread over the nodes",
+    ),
+    of("etcd", "get-spread", 256, ""),
     of("portwarden", "get-stale", 256, "read from a node's own table"),
     of("etcd", "get-stale", 256, "serializable range of one key"),
 ];
@@ -348,7 +360,7 @@ async fn measure(args: &Args, dir: &Path) -> anyhow::Result<()> {
     }
     let effort = args.effort();
     let mut results = Results::begin(effort.rounds, effort.duration.unwrap_or_default().as_secs());
-    for version in versions()? {
+    for version in versions::of_peers()? {
         results.machine += &format!(", {version}");
     }
     // If a part fails, the results of the earlier ones are still printed.
@@ -425,7 +437,7 @@ async fn compare_servers(args: &Args, dir: &Path, results: &mut Results) -> anyh
         results.failover_ms =
             failover::measure_both(&ours, &mut etcd, failovers, Loss::Killed).await?;
         results.stopped_ms =
-            failover::measure_both(&ours, &mut etcd, failovers.min(3), Loss::Stopped).await?;
+            failover::measure_both(&ours, &mut etcd, failovers, Loss::Stopped).await?;
     }
     Ok(())
 }
@@ -451,14 +463,6 @@ async fn check(name: &str, callers: Vec<Box<dyn Caller>>) -> anyhow::Result<Repo
         drop(calls.acquire_many(wanted).await);
     };
     load::drive(name, callers.into_iter().map(counted).collect(), Duration::ZERO, over).await
-}
-
-/// The versions of etcd, PostgreSQL and Slurm. The kernel's version is part of `machine`.
-fn versions() -> anyhow::Result<[String; 3]> {
-    let etcd = processes::output(Command::new("etcd").arg("--version"))?;
-    // "etcd Version: 3.4.23", and lines about the build.
-    let etcd = etcd.lines().next().unwrap_or_default().replace(" Version:", "");
-    Ok([etcd, postgres::version()?, processes::output(Command::new("slurmd").arg("-V"))?])
 }
 
 /// Returns an error if a call failed, if a round of some workload completed no operation, or if a worker was lost.

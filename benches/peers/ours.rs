@@ -213,7 +213,7 @@ impl Ours {
     ) -> anyhow::Result<(Vec<Box<dyn Caller>>, Leftovers)> {
         let workload = match name {
             "batch" | "hot-batch" | "select" | "gang64" => Workload::Batch,
-            "get" => Workload::Get,
+            "get" | "get-spread" => Workload::Get,
             "get-batch" => Workload::GetBatch,
             "get-stale" => Workload::GetStale,
             _ => Workload::Allocate,
@@ -228,6 +228,7 @@ impl Ours {
             ("gang64", _) => (8, clients / 8),
             _ => (clients, 1),
         };
+        let spread = name == "get-spread";
         let args = Args {
             workload,
             clients: callers,
@@ -238,7 +239,12 @@ impl Ours {
             gang: if name == "gang64" { 64 } else { 1 },
             ports: if name == "gang64" { 8 } else { 1 },
             batch,
-            connections: if workload == Workload::Batch { 2 } else { 4 },
+            connections: match workload {
+                Workload::Batch => 2,
+                _ if spread => 3,
+                _ => 4,
+            },
+            spread,
         };
         let client = self.client()?;
         let run: String = client.new_uid().chars().take(8).collect();

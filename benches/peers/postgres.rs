@@ -37,11 +37,11 @@ impl Drop for Postgres {
 impl Postgres {
     /// Starts the server. If this process runs as root, all users can read `dir` afterwards.
     pub async fn start(dir: &Path) -> anyhow::Result<Postgres> {
-        let bin = newest_bin()?;
+        let bin = bin_dir()?;
         let data = dir.join("postgres");
         std::fs::create_dir_all(&data)?;
         // PostgreSQL refuses to run as root.
-        let user = if geteuid().is_root() { Some(debians_user()?) } else { None };
+        let user = if geteuid().is_root() { Some(unprivileged_user()?) } else { None };
         if let Some((uid, gid)) = user {
             std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o755))?;
             chown(&data, Some(uid), Some(gid))?;
@@ -143,20 +143,21 @@ impl Caller for Ports {
     }
 }
 
-pub fn version() -> anyhow::Result<String> {
-    output(Command::new(newest_bin()?.join("postgres")).arg("--version"))
-}
-
-/// Finds the newest installed version. Debian has one directory for each major version.
-fn newest_bin() -> anyhow::Result<PathBuf> {
+/// Finds the programs of the server in `PATH`. Debian keeps them outside of it, in a directory for each major version.
+pub fn bin_dir() -> anyhow::Result<PathBuf> {
+    let has_server = |bin: &PathBuf| bin.join("initdb").exists();
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    if let Some(bin) = std::env::split_paths(&path).find(has_server) {
+        return Ok(bin);
+    }
     let versions =
         std::fs::read_dir("/usr/lib/postgresql").context("PostgreSQL is not installed")?;
     let bins = versions.filter_map(|version| Some(version.ok()?.path().join("bin")));
-    bins.filter(|bin| bin.join("initdb").exists()).max().context("PostgreSQL is not installed")
+    bins.filter(has_server).max().context("PostgreSQL is not installed")
 }
 
-/// The user and group that Debian's package creates.
-fn debians_user() -> anyhow::Result<(u32, u32)> {
-    let id = |what| anyhow::Ok(output(Command::new("id").args([what, "postgres"]))?.parse()?);
+/// Returns the user id and the group id of `nobody`.
+fn unprivileged_user() -> anyhow::Result<(u32, u32)> {
+    let id = |what| anyhow::Ok(output(Command::new("id").args([what, "nobody"]))?.parse()?);
     Ok((id("-u")?, id("-g")?))
 }

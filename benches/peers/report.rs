@@ -32,6 +32,10 @@ const SUMMARY: &[(&str, Ratio)] = &[
     ("rate of the Rust client's ordinary calls, 256 callers, against etcd's put", ("allocate_stream_vs_etcd_put_256", "portwarden/batch@256", "etcd/put@256")),
     ("rate of batches, 2 048 commands in flight, against etcd's put", ("allocate_stream_vs_etcd_put_2048", "portwarden/batch@2048", "etcd/put@2048")),
     ("rate on one worker, 64 clients, against one unreplicated PostgreSQL", ("allocate_hot_vs_postgres_64", "portwarden/hot@64", "postgres/hot@64")),
+    ("rate of linearizable reads, 256 callers of the leader, against etcd", ("get_vs_etcd_256", "portwarden/get@256", "etcd/get@256")),
+    ("the same with the callers spread over the nodes", ("get_spread_vs_etcd_256", "portwarden/get-spread@256", "etcd/get-spread@256")),
+    ("time without writes if the leader hangs, against etcd", ("stopped_vs_etcd", "portwarden stopped", "etcd stopped")),
+    ("time of one caller, against etcd's put", ("ours_p50_1_vs_etcd", "portwarden/allocate@1 p50", "etcd/put@1 p50")),
     ("time of one caller, against the bare programs", ("ours_p50_1_vs_bare", "portwarden/allocate@1 p50", "bare/call@1 p50")),
     ("time of one call in Python, against Rust", ("python_p50_vs_rust_1", "python/sync@1 p50", "portwarden/allocate@1 p50")),
     ("rate of 64 asyncio callers, against Rust's unary calls", ("asyncio_vs_rust_64", "python/asyncio@64", "portwarden/allocate@64")),
@@ -39,6 +43,8 @@ const SUMMARY: &[(&str, Ratio)] = &[
     ("time from `run` to the program, against task-spooler", ("start_vs_task_spooler", "portwarden start", "task-spooler start")),
     ("time between two queued jobs, against Slurm", ("hand_over_vs_slurm", "portwarden hand-over", "slurm hand-over")),
     ("time between two queued jobs, against task-spooler", ("hand_over_vs_task_spooler", "portwarden hand-over", "task-spooler hand-over")),
+    ("time for an array of empty jobs, against Slurm", ("array_vs_slurm", "portwarden array", "slurm array")),
+    ("time for an array of empty jobs, against task-spooler", ("array_vs_task_spooler", "portwarden array", "task-spooler array")),
 ];
 
 const DETAILS: &[Ratio] = &[
@@ -61,7 +67,6 @@ const DETAILS: &[Ratio] = &[
     ("bare_stream_vs_postgres_hot_64", "bare/batch@64", "postgres/hot@64"),
     ("bare_stream_vs_etcd_txn_64", "bare/batch@64", "etcd/hot@64"),
     ("bare_stream_vs_etcd_put_2048", "bare/batch@2048", "etcd/put@2048"),
-    ("get_vs_etcd_256", "portwarden/get@256", "etcd/get@256"),
     ("get_stream_vs_etcd_256", "portwarden/get-batch@256", "etcd/get@256"),
     ("get_stale_vs_etcd_256", "portwarden/get-stale@256", "etcd/get-stale@256"),
     ("etcd_failover_vs_ours", "etcd killed", "portwarden killed"),
@@ -203,9 +208,10 @@ impl Results {
             self.series.insert(format!("portwarden {loss}"), times.portwarden.clone());
             self.series.insert(format!("etcd {loss}"), times.etcd.clone());
         }
-        for Jobs { system, start_ms, hand_over_ms } in &self.jobs {
+        for Jobs { system, start_ms, hand_over_ms, array_ms } in &self.jobs {
             self.series.insert(format!("{system} start"), start_ms.clone());
             self.series.insert(format!("{system} hand-over"), hand_over_ms.clone());
+            self.series.insert(format!("{system} array"), array_ms.clone());
         }
         let all = SUMMARY.iter().map(|(_, ratio)| ratio).chain(DETAILS);
         let ratios = all.filter_map(|ratio| Some((ratio.0, median(self.by_round(ratio)?))));
@@ -220,8 +226,9 @@ impl Results {
         );
         let row =
             |what: &str, ratio| Some(format!("{what} | {}", spread(&self.by_round(ratio)?, 2)));
-        let jobs = self.jobs.iter().map(|Jobs { system, start_ms, hand_over_ms }| {
-            format!("{system} | {} | {}", spread(start_ms, 1), spread(hand_over_ms, 1))
+        let jobs = self.jobs.iter().map(|Jobs { system, start_ms, hand_over_ms, array_ms }| {
+            let cells = [spread(start_ms, 1), spread(hand_over_ms, 1), spread(array_ms, 0)];
+            format!("{system} | {}", cells.join(" | "))
         });
         let sections = [
             Some(machine),
@@ -230,7 +237,7 @@ impl Results {
                 SUMMARY.iter().filter_map(|(what, ratio)| row(what, ratio)),
             ),
             self.workloads_text(),
-            table("system | ms from the command to the program | ms between two queued jobs", jobs),
+            table("system | start, ms | hand-over, ms | array, ms", jobs),
             table(
                 "ratio | value (min–max)",
                 DETAILS.iter().filter_map(|ratio| row(ratio.0, ratio)),

@@ -51,6 +51,9 @@ pub struct Args {
     /// Number of connections that the clients share
     #[arg(long, default_value_t = 4, value_parser = up_to(64), help_heading = "Advanced")]
     pub connections: u32,
+    /// Whether each connection prefers another node. Only `benches/peers` sets this.
+    #[arg(skip)]
+    pub spread: bool,
 }
 
 /// Parses a number from 1 to `max`. The other subcommands use it too.
@@ -169,7 +172,13 @@ impl Bench {
             if args.by_label { [].into() } else { workers.clone().into() };
         let combines_calls = matches!(args.workload, Workload::Batch | Workload::GetBatch);
         let options = Options { combines_calls, ..self.options.clone() };
-        let connect = |_| Client::connect(self.endpoints.clone(), options.clone());
+        let connect = |i: u32| {
+            let mut endpoints = self.endpoints.clone();
+            if args.spread {
+                endpoints.rotate_left(i as usize % self.endpoints.len());
+            }
+            Client::connect(endpoints, options.clone())
+        };
         let clients: Vec<Client> = (0..args.connections).map(connect).collect::<Result<_, _>>()?;
         let at = |i: u32| i as usize % clients.len();
         let worker = |i: u32| workers[i as usize % workers.len()].as_str();
