@@ -13,7 +13,7 @@
 //!   responds. So a response has no data that is newer than the revocation.
 //!
 //! The table also decides whether a certificate is accepted. A refused one is treated like an unknown token. An accepted
-//! one needs no request to the leader, because the leader checks it again when it runs the call.
+//! one needs no request to the leader, because the node that runs the call checks it again in an up-to-date table.
 //!
 //! Concurrent calls share one request to the leader. Streams check their credential again every [`STREAM_CHECK_INTERVAL`].
 

@@ -30,7 +30,7 @@ use super::api::{Api, Context, Inner};
 use super::authentication::Authenticated;
 use super::bodies::LargeResponse;
 use super::errors;
-use super::handler::Handler;
+use super::handler::{Handler, Route};
 use super::telemetry::{Timer, code_name, record_denial, span};
 
 /// Longest `x-request-id` that a caller may choose.
@@ -88,19 +88,28 @@ impl Api {
             {
                 return Err(Status::permission_denied(format!("{}: {why}", caller.name)));
             }
-            if !parsed.runs_anywhere() {
+            let route = parsed.route();
+            if route != Route::Local {
                 self.check_token(&call.identity, deadline).await?;
             }
             let certificate = call.identity.certificate.clone();
             let context = Context { caller: caller.clone(), certificate, deadline };
             let run_locally = || parsed.run(state, &context);
-            if !parsed.runs_anywhere() {
-                return self.dispatch(method, message, &run_locally, &context).await;
+            match route {
+                Route::Leader => self.dispatch(method, message, &run_locally, &context).await,
+                Route::UpToDate => {
+                    self.dispatch_read(method, message, &run_locally, &context).await
+                }
+                Route::PagesOn(node) if node != self.node().id() => {
+                    Box::pin(self.forward_page(node, method, message, &context)).await
+                }
+                Route::PagesOn(_) | Route::Local => {
+                    let response = run_locally().await?;
+                    // This node may have applied the revocation of the credential while it caught up for the call.
+                    self.check_valid(&call.identity)?;
+                    Ok(response)
+                }
             }
-            let response = run_locally().await?;
-            // This node may have applied the revocation of the credential while it caught up for the call.
-            self.check_valid(&call.identity)?;
-            Ok(response)
         });
         self.admit(method, urgent, call, run).await
     }

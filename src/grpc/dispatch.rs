@@ -1,11 +1,10 @@
-//! Routes every unary request to the leader.
+//! Takes a unary request to the node that its [`Route`](super::handler::Route) names.
 //!
-//! The node that receives a request parses and checks it. If this node leads, it runs the request
-//! itself. Otherwise it forwards the request to the leader, which
-//! never forwards it again. The deadline of the caller, less a small margin for the response,
+//! The node that receives a request parses and checks it. It answers most reads itself. It forwards the other requests
+//! to the leader, which never forwards them again. The deadline of the caller, less a small margin for the response,
 //! limits all of this.
 //!
-//! An attempt may end without a result. The dispatcher then acts as follows:
+//! An attempt at the leader may end without a result. The dispatcher then acts as follows:
 //!
 //! | attempt | write | read |
 //! |---|---|---|
@@ -16,6 +15,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use portwarden_proto::Reason;
 use portwarden_proto::methods::MethodInfo;
@@ -52,6 +52,54 @@ impl Api {
             tokio::task::yield_now().await;
         }
         self.retry(method, context.deadline, || self.attempt(method, &request, run, context)).await
+    }
+
+    /// Runs a linearizable read on this node, or on the leader if this node cannot catch up.
+    pub(super) async fn dispatch_read(
+        &self,
+        method: MethodInfo,
+        request: Bytes,
+        run: &RunLocally<'_>,
+        context: &Context,
+    ) -> Result<Bytes, Status> {
+        match self.run_read(run, context).await {
+            Err(Failure::Call(CallError::NotLeader { .. })) => {
+                let run = || self.run_read(run, context).boxed();
+                Box::pin(self.dispatch(method, request, &run, context)).await
+            }
+            result => Ok(result?),
+        }
+    }
+
+    /// Runs a linearizable read on this node. It checks the certificate of the caller afterwards, because only then has
+    /// this node applied every revocation that was acknowledged before the read.
+    pub(super) async fn run_read(
+        &self,
+        run: &RunLocally<'_>,
+        context: &Context,
+    ) -> Result<Bytes, Failure> {
+        match (run().await, &context.certificate) {
+            (Err(Failure::Call(error)), _) => Err(Failure::Call(error)),
+            (_, Some(certificate)) if !self.inner.node.accepts(certificate) => {
+                Err(Failure::Status(certificate_refused(certificate)))
+            }
+            (result, _) => result,
+        }
+    }
+
+    /// Forwards the request for a later page to the node that has the listing. So a load balancer can send each page to
+    /// another node.
+    pub(super) async fn forward_page(
+        &self,
+        to: NodeId,
+        method: MethodInfo,
+        request: Bytes,
+        context: &Context,
+    ) -> Result<Bytes, Status> {
+        match self.forward(to, method, request, context).await {
+            Attempt::Done(result) => result,
+            Attempt::Retry { .. } => Err(errors::page_expired()),
+        }
     }
 
     /// Retries an attempt until it has a result. The backoff ends early if another node becomes the leader.
@@ -106,18 +154,30 @@ impl Api {
         let node = &self.inner.node;
         match node.route(context.deadline).await {
             Ok(None) => Attempt::local(method, node.id(), self.run_as_leader(run, context).await),
-            Ok(Some(peer)) => {
-                let caller = context.caller.principal();
-                let deadline = context.deadline;
-                let certificate = context.certificate.as_ref();
-                let sent =
-                    node.forward(peer, method.path, request.clone(), caller, certificate, deadline);
-                // The future of a gRPC client is large. The box keeps it out of the future of the calls that are not
-                // forwarded.
-                Attempt::forwarded(method, peer, Box::pin(sent).await)
-            }
+            // The future of a gRPC client is large. The box keeps it out of the future of the calls that are not forwarded.
+            Ok(Some(peer)) => Box::pin(self.forward(peer, method, request.clone(), context)).await,
             Err(error) => Attempt::Done(Err(errors::call(error))),
         }
+    }
+
+    async fn forward(
+        &self,
+        to: NodeId,
+        method: MethodInfo,
+        request: Bytes,
+        context: &Context,
+    ) -> Attempt {
+        let caller = context.caller.principal();
+        let certificate = context.certificate.as_ref();
+        let sent = self.inner.node.forward(
+            to,
+            method.path,
+            request,
+            caller,
+            certificate,
+            context.deadline,
+        );
+        Attempt::forwarded(method, to, sent.await)
     }
 }
 

@@ -7,7 +7,7 @@
 
 use portwarden_identity::Principal;
 use portwarden_proto::methods::MethodInfo;
-use portwarden_server::Deadline;
+use portwarden_server::{Deadline, NodeId};
 use prost::Message;
 use prost::bytes::Bytes;
 use tonic::Status;
@@ -30,12 +30,23 @@ pub(super) struct Handler<S> {
 /// Decodes a request and checks its limits.
 pub(super) type Parse<S> = fn(Bytes) -> Result<Box<dyn ParsedCall<S>>, Status>;
 
+/// The node that runs a request. Only a request for the leader may write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Route {
+    Leader,
+    /// The receiving node if it can catch up with the leader, and otherwise the leader. Linearizable reads use it.
+    UpToDate,
+    /// The node that has built the earlier pages of a listing.
+    PagesOn(NodeId),
+    /// The receiving node, also if there is no leader.
+    Local,
+}
+
 /// A parsed request of any method.
 #[tonic::async_trait]
 pub(super) trait ParsedCall<S>: Send + Sync {
-    /// Returns true if every node may run this request, not only the leader. Such a request must not write.
-    fn runs_anywhere(&self) -> bool {
-        false
+    fn route(&self) -> Route {
+        Route::Leader
     }
 
     /// Returns true if this request may use the capacity for urgent calls, although its method is not urgent.

@@ -26,7 +26,8 @@ impl Api {
             true => self.inner.node.read_urgently(deadline).await?,
             false => self.inner.node.read(deadline).await?,
         };
-        Ok(encode(&peer::RevisionResponse { revision: view.revision.0 }))
+        let read_index = view.applied.map(|applied| applied.index);
+        Ok(encode(&peer::RevisionResponse { revision: view.state.revision.0, read_index }))
     }
 
     /// Asks the leader for the newest revision, and waits until the local view has reached it.

@@ -33,6 +33,7 @@ bugs! {
     ReadWithoutRound = "read-without-round": "a leader answers reads without asking a quorum";
     ReadJoinsRound = "read-joins-round": "a read joins a quorum check that began before it";
     ReadFromFollower = "read-from-follower": "any node answers reads from its own copy";
+    ReadBeforeApply = "read-before-apply": "a follower answers a read before it has applied the read index";
     ReleaseIgnoresToken = "release-ignores-token": "a release ignores the fencing token";
     TakeoverKeepsToken = "takeover-keeps-token": "a takeover leaves the token of the former holder valid";
     ExpiryOutsideLog = "expiry-outside-log": "a leader expires leases outside of the log";

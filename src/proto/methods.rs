@@ -184,7 +184,7 @@ methods! {
     TOKEN_LIST: Read, Normal, Admin, "Tokens/List", ListTokensRequest => ListTokensResponse;
 }
 
-/// The request for the newest revision, which nodes send to the leader for their watches. Clients cannot call it.
+/// The request for the newest revision, which nodes send to the leader for reads and watches. Clients cannot call it.
 pub const NEWEST_REVISION: Method<super::peer::RevisionRequest, super::peer::RevisionResponse> =
     Method {
         info: MethodInfo {

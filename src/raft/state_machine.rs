@@ -80,6 +80,13 @@ pub struct Table {
     pub state: table::State,
 }
 
+impl Table {
+    /// Returns whether the table contains the log entry with this index.
+    pub fn has_applied(&self, index: u64) -> bool {
+        self.applied.is_some_and(|applied| applied.index >= index)
+    }
+}
+
 /// Read access to the current table. All clones show the same table, which changes with each applied entry.
 #[derive(Debug, Clone)]
 pub struct TableView {

@@ -109,13 +109,13 @@ impl Node {
         token: &TokenHash,
         deadline: Deadline,
     ) -> Result<MachineCertificates, CertifyError> {
-        let state = self.read(deadline).await.map_err(NotChanged::Call)?;
+        let state = &self.read(deadline).await.map_err(NotChanged::Call)?.state;
         if let Some((name, request)) = find_recorded(state.certificates(), machine, request) {
             return self.certify(name, &request).await;
         }
         let token = self.token_caller(token).filter(|caller| caller.role == Role::Join);
         let token = token.ok_or(CertifyError::NoToken)?;
-        if self.inner.certificates.lacks_records(&state) {
+        if self.inner.certificates.lacks_records(state) {
             return Err(CertifyError::NoRecords);
         }
         let worker = token.name.starts_with(WORKER_JOIN_TOKENS).then(|| machine.to_string());

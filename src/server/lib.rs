@@ -31,6 +31,7 @@ mod credentials;
 mod critical_task;
 mod departures;
 mod event_weight;
+mod follower_reads;
 pub mod formation;
 mod forward;
 mod health;
@@ -57,7 +58,7 @@ mod wall_clock;
 pub mod watch;
 
 pub use portwarden_history::Retention;
-pub use portwarden_raft::NodeId;
+pub use portwarden_raft::{NodeId, Table};
 
 pub use self::authority::CertifyError;
 pub use self::certificates::why_refused;

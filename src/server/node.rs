@@ -92,6 +92,7 @@ pub(crate) struct Inner {
     pub peer_listener: PeerListener,
     pub proposer: proposer::Proposer,
     pub reads: reads::Reads,
+    pub follower_reads: reads::Reads,
     pub readers: ReaderLimits,
     pub hub: watch::Hub,
     pub departures: Departures,
@@ -340,14 +341,33 @@ impl Node {
 
     /// Returns a copy of the table that contains every change that was acknowledged before this call. Works only on
     /// the leader.
-    pub async fn read(&self, deadline: Deadline) -> Result<State, CallError> {
+    pub async fn read(&self, deadline: Deadline) -> Result<Arc<raft::Table>, CallError> {
         let view = self.inner.reads.read(deadline).await?;
         self.set_recovered();
         Ok(view)
     }
 
+    /// Like [`Node::read`], but also works on a follower or a learner. After [`CallError::NotLeader`], the caller should
+    /// forward its request to the leader.
+    pub async fn read_on_any_node(
+        &self,
+        deadline: Deadline,
+    ) -> Result<Arc<raft::Table>, CallError> {
+        if self.route(deadline).await?.is_none() {
+            return self.read(deadline).await;
+        }
+        let view = self.inner.follower_reads.read(deadline).await.map_err(|error| match error {
+            CallError::Expired => {
+                CallError::NotReady("the leader did not confirm the read within the timeout".into())
+            }
+            other => other,
+        })?;
+        self.set_recovered();
+        Ok(view)
+    }
+
     /// Like [`Node::read`], but can use the capacity that is reserved for keepalives and checks of credentials.
-    pub async fn read_urgently(&self, deadline: Deadline) -> Result<State, CallError> {
+    pub async fn read_urgently(&self, deadline: Deadline) -> Result<Arc<raft::Table>, CallError> {
         self.inner.reads.read_urgently(deadline).await
     }
 
@@ -357,21 +377,21 @@ impl Node {
         &self,
         min_revision: Revision,
         deadline: Deadline,
-    ) -> Result<State, CallError> {
+    ) -> Result<Arc<raft::Table>, CallError> {
         self.check_member()?;
         if !self.has_recovered() {
             return Err(CallError::NotReady("this node is still recovering its table".into()));
         }
         let table = self.inner.view.table();
         if table.state.revision >= min_revision {
-            return Ok(table.state.clone());
+            return Ok(table);
         }
         let Ok(_room) = self.inner.readers.stale.try_acquire() else {
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
         };
         let reached = self.inner.view.wait_for(|t| t.state.revision >= min_revision);
         match timeout_at(deadline, reached).await {
-            Ok(table) => Ok(table.state.clone()),
+            Ok(table) => Ok(table),
             Err(_) => {
                 let have = self.inner.view.table().state.revision;
                 let why = format!("this node is at revision {have}, not yet at {min_revision}");

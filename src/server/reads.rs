@@ -9,13 +9,14 @@
 //! 2. It waits until its table has applied that index.
 //! 3. All readers of the round get the same copy of the table, which costs O(1).
 //!
-//! A reader that arrives during a round waits for the next one.
+//! A reader that arrives during a round waits for the next one. [Followers](crate::follower_reads) have rounds too.
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ReadPolicy;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_raft::{Raft, TableView};
-use portwarden_table::State;
+use portwarden_raft::{Raft, Table, TableView};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -26,31 +27,26 @@ const READERS_MAX: usize = 16_384;
 /// Additional slots that only urgent reads may use: keepalives, and checks of credentials.
 const URGENT_READERS_MAX: usize = 4_096;
 /// Timeout of a round. Without a quorum, readers get an error and can look for another leader.
-const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 
 const OVERLOADED: CallError = CallError::Overloaded { retry_after: RETRY_AFTER };
 
-type Answer = oneshot::Sender<Result<State, CallError>>;
+type Answer = oneshot::Sender<Result<Arc<Table>, CallError>>;
 
-/// The entry point for readers. Clones share the same rounds.
-#[derive(Clone)]
+/// The entry point for readers.
 pub(super) struct Reads {
     waiting: mpsc::Sender<Answer>,
 }
 
 impl Reads {
-    /// Returns the entry point, and the future that runs the rounds until every clone is dropped.
-    pub fn new(raft: Raft, view: TableView) -> (Reads, impl Future<Output = ()> + Send) {
+    /// Returns the entry point, and the rounds for the task that answers its readers.
+    pub fn new() -> (Reads, Rounds) {
         let (waiting, queue) = mpsc::channel(READERS_MAX + URGENT_READERS_MAX);
-        let round = move || {
-            let (raft, view) = (raft.clone(), view.clone());
-            async move { round(&raft, &view).await }
-        };
-        (Reads { waiting }, rounds(round, queue))
+        (Reads { waiting }, Rounds { queue, readers: Vec::new() })
     }
 
     /// Returns a copy of the table that contains every change that was acknowledged before this call.
-    pub async fn read(&self, deadline: Instant) -> Result<State, CallError> {
+    pub async fn read(&self, deadline: Instant) -> Result<Arc<Table>, CallError> {
         match self.waiting.capacity() > URGENT_READERS_MAX {
             true => self.read_urgently(deadline).await,
             false => Err(OVERLOADED),
@@ -58,7 +54,7 @@ impl Reads {
     }
 
     /// Like [`Reads::read`], but may also use the slots that are reserved for urgent reads.
-    pub async fn read_urgently(&self, deadline: Instant) -> Result<State, CallError> {
+    pub async fn read_urgently(&self, deadline: Instant) -> Result<Arc<Table>, CallError> {
         let (answer, answered) = oneshot::channel();
         self.waiting.try_send(answer).map_err(|_| OVERLOADED)?;
         match timeout_at(deadline, answered).await {
@@ -69,22 +65,38 @@ impl Reads {
     }
 }
 
-/// Runs rounds for as long as readers arrive.
-async fn rounds<R>(mut round: impl FnMut() -> R, mut queue: mpsc::Receiver<Answer>)
-where
-    R: Future<Output = Result<State, CallError>>,
-{
-    let mut readers = Vec::new();
-    while queue.recv_many(&mut readers, READERS_MAX + URGENT_READERS_MAX).await > 0 {
-        let started = Instant::now();
-        let result = round().await;
+/// Divides the waiting readers into rounds.
+pub(super) struct Rounds {
+    queue: mpsc::Receiver<Answer>,
+    /// The readers of the current round.
+    readers: Vec<Answer>,
+}
+
+/// A round that has begun. No further reader can join it.
+pub(super) struct Round<'a> {
+    rounds: &'a mut Rounds,
+    started: Instant,
+}
+
+impl Rounds {
+    /// Waits for a reader, and begins a round with all that wait. Returns `None` once [`Reads`] is dropped.
+    pub async fn next(&mut self) -> Option<Round<'_>> {
+        let count = self.queue.recv_many(&mut self.readers, READERS_MAX + URGENT_READERS_MAX).await;
+        (count > 0).then(|| Round { rounds: self, started: Instant::now() })
+    }
+}
+
+impl Round<'_> {
+    /// Sends the result to all readers of the round.
+    pub fn finish(self, result: Result<Arc<Table>, CallError>) {
+        let Rounds { queue, readers } = self.rounds;
         while planted::is(Bug::ReadJoinsRound)
             && let Ok(late) = queue.try_recv()
         {
             readers.push(late);
         }
         metrics::histogram!("portwarden_read_round_seconds")
-            .record(started.elapsed().as_secs_f64());
+            .record(self.started.elapsed().as_secs_f64());
         metrics::histogram!("portwarden_read_round_readers").record(readers.len() as f64);
         for reader in readers.drain(..) {
             let _ = reader.send(result.clone());
@@ -92,17 +104,23 @@ where
     }
 }
 
+/// Runs the rounds of the leader. They fail on any other node.
+pub(super) async fn run(raft: Raft, view: TableView, mut rounds: Rounds) {
+    while let Some(round) = rounds.next().await {
+        round.finish(confirm_leadership(&raft, &view).await);
+    }
+}
+
 /// Confirms that this node leads, and returns a copy of the table with everything that was committed before.
-async fn round(raft: &Raft, view: &TableView) -> Result<State, CallError> {
+async fn confirm_leadership(raft: &Raft, view: &TableView) -> Result<Arc<Table>, CallError> {
     if planted::is(Bug::ReadWithoutRound) {
-        return Ok(view.table().state.clone());
+        return Ok(view.table());
     }
     let confirmed = async {
         let linearizer =
             raft.get_read_linearizer(ReadPolicy::ReadIndex).await.map_err(read_error)?;
         let index = linearizer.read_log_id().index();
-        let table = view.wait_for(|t| t.applied.as_ref().is_some_and(|a| a.index() >= index)).await;
-        Ok(table.state.clone())
+        Ok(view.wait_for(|table| table.has_applied(index)).await)
     };
     match timeout(ROUND_TIMEOUT, confirmed).await {
         Ok(result) => result,
@@ -116,8 +134,8 @@ mod tests {
 
     use super::*;
 
-    fn at(revision: u64) -> State {
-        portwarden_table::make::empty_at(revision)
+    fn at(revision: u64) -> Arc<Table> {
+        Arc::new(Table { state: portwarden_table::make::empty_at(revision), ..Table::default() })
     }
 
     #[tokio::test]
@@ -126,7 +144,7 @@ mod tests {
         let (waiting, mut queue) = mpsc::channel(all);
         let reads = Reads { waiting };
         let deadline = Instant::now() + Duration::from_secs(60);
-        let is_refused = |answer: Option<Result<State, CallError>>| match answer {
+        let is_refused = |answer: Option<Result<Arc<Table>, CallError>>| match answer {
             None => false,
             Some(Err(CallError::Overloaded { .. })) => true,
             Some(other) => panic!("{other:?}"),
@@ -145,29 +163,16 @@ mod tests {
 
     #[tokio::test]
     async fn reader_that_arrives_during_a_round_waits_for_the_next() {
-        let (waiting, queue) = mpsc::channel(READERS_MAX);
-        let reads = Reads { waiting };
-        let (begun, mut rounds_begun) = mpsc::unbounded_channel();
-        let round = move || {
-            let (end, ended) = oneshot::channel();
-            begun.send(end).unwrap();
-            async move { Ok(ended.await.unwrap()) }
-        };
-        tokio::spawn(rounds(round, queue));
+        let (reads, mut rounds) = Reads::new();
         let deadline = Instant::now() + Duration::from_secs(60);
-        let read = || {
-            let reads = reads.clone();
-            tokio::spawn(async move { reads.read(deadline).await.unwrap().revision.0 })
-        };
-        let first = read();
-        let first_round = rounds_begun.recv().await.unwrap();
-        let second = reads.read(deadline);
-        tokio::pin!(second);
-        assert!(second.as_mut().now_or_never().is_none(), "the second reader waits");
-        first_round.send(at(7)).unwrap();
-        let begins = timeout(Duration::from_secs(30), rounds_begun.recv());
-        let second_round = begins.await.expect("a second round").unwrap();
-        second_round.send(at(9)).unwrap();
-        assert_eq!((first.await.unwrap(), second.await.unwrap().revision.0), (7, 9));
+        let read = || Box::pin(async { reads.read(deadline).await.unwrap().state.revision.0 });
+        let (mut first, mut second) = (read(), read());
+        assert_eq!(first.as_mut().now_or_never(), None);
+        let first_round = rounds.next().await.unwrap();
+        assert_eq!(second.as_mut().now_or_never(), None);
+        first_round.finish(Ok(at(7)));
+        assert_eq!(second.as_mut().now_or_never(), None, "the second reader still waits");
+        rounds.next().await.unwrap().finish(Ok(at(9)));
+        assert_eq!((first.await, second.await), (7, 9));
     }
 }

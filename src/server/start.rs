@@ -42,7 +42,10 @@ use super::node::{
 };
 use super::start_error::StartError;
 use super::throttle::Throttle;
-use super::{backups, bootstrap, compaction, moves, observers, proposer, reads, telemetry, watch};
+use super::{
+    backups, bootstrap, compaction, follower_reads, moves, observers, proposer, reads, telemetry,
+    watch,
+};
 
 impl Node {
     /// Opens the data directory, serves peers on `listener`, and starts the background tasks. Call
@@ -186,9 +189,10 @@ impl Node {
         raft.is_initialized().await.map_err(|e| StartError::Raft(e.to_string()))?;
         network.follow(raft.metrics(), view.clone());
         let (proposer, packing) = proposer::Proposer::new(raft.clone());
-        let (reads, rounds) = reads::Reads::new(raft.clone(), view.clone());
+        let (reads, rounds) = reads::Reads::new();
+        let (follower_reads, follower_rounds) = reads::Reads::new();
         spawn_critical("the proposer", packing);
-        spawn_critical("the read rounds", rounds);
+        spawn_critical("the read rounds", reads::run(raft.clone(), view.clone(), rounds));
 
         let upkeep = config.upkeep.clone();
         let backup_plan = config.backups.clone();
@@ -210,6 +214,7 @@ impl Node {
                 },
                 proposer,
                 reads,
+                follower_reads,
                 readers: ReaderLimits {
                     stale: Semaphore::new(STALE_READERS_MAX),
                     backups: Arc::new(Semaphore::new(backups::READ_AT_ONCE_MAX)),
@@ -265,6 +270,7 @@ impl Node {
                 () = network.closed() => {}
             }
         });
+        spawn_critical("the follower reads", follower_reads::run(node.clone(), follower_rounds));
         spawn_critical("the recovery check", watch_recovery(node.clone(), applied));
         spawn_critical("telemetry", telemetry::report(node.clone()));
         spawn_critical("the disk stall check", disk_stall::run(node.clone(), log.clone()));

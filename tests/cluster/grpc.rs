@@ -595,17 +595,25 @@ fn all_pages_of_a_listing_have_one_revision() {
         let now = client.allocator.list(v1::ListRequest::default()).await.unwrap().into_inner();
         assert_eq!(now.allocations.len(), 9, "7 allocations, plus 3, minus 1");
 
-        // A page token is valid only on the node that created it, and only for a revision of an earlier
-        // listing.
+        // Behind a load balancer, each page can arrive at another node.
+        for mut any in NodeClient::all(&cluster) {
+            let page = any.allocator.list(list(&pages[0])).await.unwrap().into_inner();
+            assert_eq!(page.next_page_token, pages[1]);
+        }
+
+        // A stale read is never forwarded. Any other token needs a member that has the revision.
+        let on_leader = leader.allocator.list(list("")).await.unwrap().into_inner();
         let elsewhere = v1::ListRequest {
             read: Some(v1::ReadOptions { stale: true, min_revision: 0 }),
-            ..list(&pages[0])
+            ..list(&on_leader.next_page_token)
         };
-        for request in [elsewhere, list("1.p0"), list("18446744073709551615.p0")] {
+        for request in
+            [elsewhere, list("1.1.p0"), list("1.18446744073709551615.p0"), list("9.1.p0")]
+        {
             let status = refused(Code::Aborted, client.allocator.list(request).await);
             assert_eq!(reason(&status), Some(Reason::PageExpired));
         }
-        for bad in ["x", "1", "-1.p0", "99999999999999999999.p0", &"9".repeat(10_000)] {
+        for bad in ["x", "1", "1.-1.p0", "1.99999999999999999999.p0", &"9".repeat(10_000)] {
             let (field, _) = violation(client.allocator.list(list(bad)).await);
             assert_eq!(field, "page_token", "{bad}");
         }
@@ -622,7 +630,7 @@ fn all_pages_of_a_listing_have_one_revision() {
         assert_eq!((first.workers[0].name.as_str(), second.workers[0].name.as_str()), ("v", "w"));
         assert_eq!((first.revision, second.next_page_token.as_str()), (second.revision, ""));
         assert_eq!(second.workers[0].allocations, 9, "the second page shows the old state");
-        let status = refused(Code::Aborted, client.workers.list(workers("1.v")).await);
+        let status = refused(Code::Aborted, client.workers.list(workers("1.1.v")).await);
         assert_eq!(reason(&status), Some(Reason::PageExpired));
     });
 }

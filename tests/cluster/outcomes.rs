@@ -228,7 +228,7 @@ fn interrupted_removal_of_a_machine_has_unknown_outcome() {
         fail::remove("propose-full");
         assert!(matches!(removed, Err(NotChanged::Call(CallError::Unknown(_)))), "{removed:?}");
         node.remove_machine(&name, false, None, deadline).await.unwrap();
-        assert!(node.read(deadline).await.unwrap().worker(&name).is_none());
+        assert!(node.read(deadline).await.unwrap().state.worker(&name).is_none());
     });
 }
 
@@ -483,4 +483,32 @@ fn discarded_log_entry_is_unknown() {
     assert_eq!(answer.unwrap_err().code(), Code::Unknown);
     let names: Vec<_> = cluster.list().iter().map(|a| a["name"].clone()).collect();
     assert_eq!(names, ["kept"]);
+}
+
+/// A page token begins with the id of the node that has answered.
+#[test]
+fn follower_answers_reads_unless_it_lags() {
+    block_on(async {
+        let nodes = start().await;
+        let at = (nodes.leader_index().await + 1) % 3;
+        let own_prefix = format!("{}.", nodes.servers[at].node.id());
+        let mut leader = nodes.leader().await;
+        let answers_itself = async |written: &v1::Allocation| {
+            let list = v1::ListRequest { page_size: 1, ..Default::default() };
+            let page = nodes.client(at).allocator.list(list).await.unwrap().into_inner();
+            assert!(page.revision >= written.version, "the read is stale");
+            page.next_page_token.starts_with(&own_prefix)
+        };
+        allocate(&mut leader, "a", LONG).await.unwrap();
+        let written = allocate(&mut leader, "b", LONG).await.unwrap();
+
+        fail::cfg("read-index-ahead", "return").unwrap();
+        let forwards = async { while answers_itself(&written).await {} };
+        tokio::time::timeout(LONG, forwards).await.expect("a follower that lags forwards reads");
+
+        fail::remove("read-index-ahead");
+        let written = allocate(&mut leader, "c", LONG).await.unwrap();
+        let answers = async { while !answers_itself(&written).await {} };
+        tokio::time::timeout(LONG, answers).await.expect("the follower has caught up");
+    });
 }

@@ -112,7 +112,7 @@ pub(crate) async fn check(
     if claim.adopt.is_none() || caller.role.allows(Role::Operator) {
         return Ok(());
     }
-    let (view, turn) = Freshness::Linearizable.view_and_turn(api, context.deadline).await?;
+    let (view, turn) = Freshness::OnLeader.view_and_turn(api, context.deadline).await?;
     let confirm_within = api.node().confirm_within();
     let adoption = Adoption { claim: claim.clone(), caller: caller.clone(), confirm_within };
     let inquiries = inquiries.clone();

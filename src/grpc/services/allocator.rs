@@ -27,6 +27,7 @@ use super::state::Services;
 use super::{adoptions, convert, queue};
 use crate::api::Context;
 use crate::errors;
+use crate::handler::Route;
 
 /// Size limit for the workers in an explanation. The other parts of the response are far smaller
 /// than the rest of the maximum response.
@@ -95,7 +96,7 @@ impl Method for Allocate {
         let node = services.node();
         if parsed.dry_run {
             let (mut view, turn) =
-                Freshness::Linearizable.view_and_turn(&services.api, context.deadline).await?;
+                Freshness::OnLeader.view_and_turn(&services.api, context.deadline).await?;
             let revision = view.revision.0;
             let simulation = Simulation::new(parsed, node.confirm_within(), context);
             let (allocations, repeated_request) =
@@ -459,8 +460,8 @@ impl Method for Explain {
         Ok((Freshness::parse(request.read.as_ref())?, claims))
     }
 
-    fn runs_anywhere((freshness, _): &Self::Parsed) -> bool {
-        freshness.is_stale()
+    fn route((freshness, _): &Self::Parsed) -> Route {
+        freshness.route()
     }
 
     async fn run(

@@ -1,15 +1,17 @@
 //! The method `Allocator.Batch`: many commands in one request.
 //!
 //! A batch goes through the dispatcher as one call. The leader proposes its commands together, and the
-//! response has one result for each command.
+//! response has one result for each command. Any node answers a batch that only reads.
+
+use std::sync::Arc;
 
 use futures::future;
 use portwarden_identity::Principal;
 use portwarden_net::caps::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
 use portwarden_proto::batch::Size;
 use portwarden_proto::{methods, v1};
-use portwarden_server::{CallError, Written};
-use portwarden_table::{Command, InstanceName, Invalid, Millis, Outcome, State};
+use portwarden_server::{CallError, Table, Written};
+use portwarden_table::{Command, InstanceName, Invalid, Millis, Outcome};
 use tonic::Status;
 use v1::batch_command::Command as CommandMessage;
 use v1::batch_result::Answer;
@@ -20,6 +22,7 @@ use super::method::{Encoded, Method, Read as _, Reply, Write, denial_of, respond
 use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
+use crate::handler::Route;
 use crate::telemetry::record_denial;
 
 pub(crate) struct Batch;
@@ -59,6 +62,14 @@ impl Method for Batch {
         Ok(ParsedBatch { commands: messages.map(parse).collect(), urgent })
     }
 
+    fn route(batch: &ParsedBatch) -> Route {
+        if batch.commands.iter().all(ParsedCommand::is_read) {
+            Route::UpToDate
+        } else {
+            Route::Leader
+        }
+    }
+
     fn is_urgent(batch: &ParsedBatch) -> bool {
         batch.urgent
     }
@@ -71,21 +82,20 @@ impl Method for Batch {
         })
     }
 
-    async fn run(
-        services: &Services,
-        ParsedBatch { commands, .. }: &ParsedBatch,
-        context: &Context,
-    ) -> Reply<Self> {
+    async fn run(services: &Services, batch: &ParsedBatch, context: &Context) -> Reply<Self> {
+        let commands = &batch.commands;
         let node = services.node();
         let deadline = context.deadline;
         let caller = context.caller.principal();
         let within = node.confirm_within();
         let writes = commands.iter().filter_map(|command| command.write(within)).collect();
-        let has_reads = commands.iter().any(|command| matches!(command, ParsedCommand::Read(_)));
+        let has_reads = commands.iter().any(ParsedCommand::is_read);
         let (applied, read) = future::join(node.propose_all(writes, caller, deadline), async {
-            match has_reads {
-                true => Some(node.read(deadline).await),
-                false => None,
+            match Self::route(batch) {
+                Route::UpToDate => Some(node.read_on_any_node(deadline).await),
+                // On a former leader, the reads must fail like the writes, so that the whole batch is forwarded.
+                _ if has_reads => Some(node.read(deadline).await),
+                _ => None,
             }
         })
         .await;
@@ -106,7 +116,7 @@ impl Method for Batch {
                     None => Err(errors::outcome_unknown("the command got no answer")),
                 },
                 (ParsedCommand::Read(name), Some(Ok(view))) => {
-                    Get::answer(view, name, context).map(Answer::Get)
+                    Get::answer(&view.state, name, context).map(Answer::Get)
                 }
                 (ParsedCommand::Read(_), Some(Err(error))) => Err(errors::call(error.clone())),
                 (ParsedCommand::Read(_), None) => {
@@ -128,6 +138,10 @@ impl Method for Batch {
 }
 
 impl ParsedCommand {
+    fn is_read(&self) -> bool {
+        matches!(self, ParsedCommand::Read(_))
+    }
+
     /// Returns the command to propose, if this is a write. `within` is the leader's default for the
     /// confirm deadline.
     fn write(&self, within: Millis) -> Option<Command> {
@@ -181,7 +195,7 @@ fn parse_command(message: Option<&CommandMessage>) -> Result<ParsedCommand, Stat
 /// the whole batch there.
 fn not_leader_error(
     applied: &[Result<Written, CallError>],
-    read: Option<&Result<State, CallError>>,
+    read: Option<&Result<Arc<Table>, CallError>>,
 ) -> Option<CallError> {
     let writes = applied.iter().map(|applied| applied.as_ref().err());
     let mut all = writes.chain(read.map(|read| read.as_ref().err())).peekable();

@@ -144,7 +144,8 @@ impl Read for List {
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::LIST_CERTIFICATES;
 
     fn query(request: &Self::Request) -> Result<(Freshness, String), Status> {
-        Ok((Freshness::Linearizable, request.after.clone()))
+        // A learner is not trusted to tell an operator which credentials are valid.
+        Ok((Freshness::OnLeader, request.after.clone()))
     }
 
     fn answer(view: &State, after: &String, _: &Context) -> Result<Self::Response, Status> {

@@ -19,6 +19,7 @@ use crate::api::{Api, Context};
 use crate::authentication::Authenticated;
 use crate::call::Call;
 use crate::errors;
+use crate::handler::Route;
 
 /// Returns the state of the cluster as this node sees it.
 pub(crate) struct Status;
@@ -33,8 +34,8 @@ impl Method for Status {
         Ok(())
     }
 
-    fn runs_anywhere((): &()) -> bool {
-        true
+    fn route((): &()) -> Route {
+        Route::Local
     }
 
     async fn run(services: &Services, (): &(), context: &Context) -> Reply<Self> {
@@ -60,8 +61,8 @@ impl Method for ListMembers {
         Ok(request.endpoints_only)
     }
 
-    fn runs_anywhere(endpoints_only: &bool) -> bool {
-        *endpoints_only
+    fn route(endpoints_only: &bool) -> Route {
+        if *endpoints_only { Route::Local } else { Route::Leader }
     }
 
     async fn run(services: &Services, endpoints_only: &bool, context: &Context) -> Reply<Self> {

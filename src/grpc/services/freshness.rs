@@ -1,13 +1,16 @@
 //! Selects the view of the table from which a read is answered.
 
+use std::sync::Arc;
+
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::v1;
-use portwarden_server::{CallError, Deadline, Node};
+use portwarden_server::{CallError, Deadline, Node, Table};
 use portwarden_table::{Invalid, Revision, State};
 use tonic::Status;
 
 use crate::api::Api;
 use crate::errors;
+use crate::handler::Route;
 use crate::large_responses::Turn;
 
 /// The required freshness of a read.
@@ -15,6 +18,8 @@ use crate::large_responses::Turn;
 pub(crate) enum Freshness {
     /// The read sees every change that was acknowledged before it started.
     Linearizable,
+    /// Like `Linearizable`, but only the leader may answer. For example, only the leader has the reports of agents.
+    OnLeader,
     /// Any node may answer, once its view has reached this revision.
     Stale { min: Revision },
 }
@@ -36,14 +41,19 @@ impl Freshness {
         }
     }
 
-    pub fn is_stale(self) -> bool {
-        self != Freshness::Linearizable
+    pub fn route(self) -> Route {
+        match self {
+            Freshness::Linearizable => Route::UpToDate,
+            Freshness::OnLeader => Route::Leader,
+            Freshness::Stale { .. } => Route::Local,
+        }
     }
 
     /// Returns a view of the table that is as fresh as required.
-    pub async fn view(self, node: &Node, deadline: Deadline) -> Result<State, CallError> {
+    pub async fn view(self, node: &Node, deadline: Deadline) -> Result<Arc<Table>, CallError> {
         match self {
-            Freshness::Linearizable => node.read(deadline).await,
+            Freshness::Linearizable => node.read_on_any_node(deadline).await,
+            Freshness::OnLeader => node.read(deadline).await,
             Freshness::Stale { min } => node.read_stale(min, deadline).await,
         }
     }
@@ -54,8 +64,8 @@ impl Freshness {
         api: &Api,
         deadline: Deadline,
     ) -> Result<(State, Turn), CallError> {
-        let required = self.view(api.node(), deadline).await?.revision;
+        let required = self.view(api.node(), deadline).await?.state.revision;
         let turn = api.inner.builders.turn(deadline).await?;
-        Ok((api.node().read_stale(required, deadline).await?, turn))
+        Ok((api.node().read_stale(required, deadline).await?.state.clone(), turn))
     }
 }

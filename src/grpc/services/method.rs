@@ -16,18 +16,18 @@ use std::sync::Arc;
 use portwarden_identity::{Principal, Role};
 use portwarden_proto::methods;
 use portwarden_server::{CallError, Node, Written};
-use portwarden_table::{Command, Outcome, Revision, State};
+use portwarden_table::{Command, Outcome, State};
 use prost::Message;
 use prost::bytes::Bytes;
 use tonic::Status;
 
 use super::convert::{Lookup, NodeLookup};
 use super::freshness::Freshness;
-use super::pagination::{Page, Paged, fill};
+use super::pagination::{Page, PageToken, Paged, fill};
 use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
-use crate::handler::{Handler, Parse, ParsedCall, decode, encode};
+use crate::handler::{Handler, Parse, ParsedCall, Route, decode, encode};
 
 /// A unary method. Implement [`Write`], [`Read`] or [`Listing`] instead if one of them fits.
 pub(crate) trait Method: Send + Sync + 'static {
@@ -43,9 +43,8 @@ pub(crate) trait Method: Send + Sync + 'static {
     /// Parses the request and checks its limits.
     fn parse(request: &Self::Request) -> Result<Self::Parsed, Status>;
 
-    /// See [`ParsedCall::runs_anywhere`].
-    fn runs_anywhere(_: &Self::Parsed) -> bool {
-        false
+    fn route(_: &Self::Parsed) -> Route {
+        Route::Leader
     }
 
     /// See [`ParsedCall::is_urgent`].
@@ -91,8 +90,8 @@ struct MethodCall<M: Method>(M::Parsed);
 
 #[tonic::async_trait]
 impl<M: Method> ParsedCall<Services> for MethodCall<M> {
-    fn runs_anywhere(&self) -> bool {
-        M::runs_anywhere(&self.0)
+    fn route(&self) -> Route {
+        M::route(&self.0)
     }
 
     fn is_urgent(&self) -> bool {
@@ -221,13 +220,13 @@ struct ReadCall<R: Read> {
 
 #[tonic::async_trait]
 impl<R: Read> ParsedCall<Services> for ReadCall<R> {
-    fn runs_anywhere(&self) -> bool {
-        self.freshness.is_stale()
+    fn route(&self) -> Route {
+        self.freshness.route()
     }
 
     async fn run(&self, services: &Services, context: &Context) -> Result<Bytes, Failure> {
         let view = self.freshness.view(services.node(), context.deadline).await?;
-        Ok(encode(&R::answer(&view, &self.query, context)?))
+        Ok(encode(&R::answer(&view.state, &self.query, context)?))
     }
 }
 
@@ -261,14 +260,15 @@ impl<F> PageRequest<'_, F> {
     ) -> (Vec<T>, String) {
         let PageRequest { services, view, query, context } = self;
         let Page { items, after } = fill(source, query.size);
-        (items, services.views.next_page_token(view, query.token.as_ref(), after, context))
+        let node = services.node().id();
+        (items, services.views.next_page_token(node, view, query.token.as_ref(), after, context))
     }
 }
 
 pub(super) const fn listing<L: Listing>() -> Handler<Services> {
     let parse: Parse<Services> = |request| {
         let (freshness, query) = L::query(&decode(L::METHOD.info, request)?)?;
-        let resumed = query.token.as_ref().map(|token| token.revision);
+        let resumed = query.token.clone();
         let build_page: Arc<BuildPage> = Arc::new(move |services, view, context| {
             Ok(encode(&L::answer(PageRequest { services, view, query: &query, context })?))
         });
@@ -281,22 +281,25 @@ type BuildPage = dyn Fn(&Services, &State, &Context) -> Result<Bytes, Status> + 
 
 struct ListingCall {
     freshness: Freshness,
-    /// The revision of the earlier pages. `None` for the first page.
-    resumed: Option<Revision>,
+    /// `None` for the first page.
+    resumed: Option<PageToken>,
     build_page: Arc<BuildPage>,
 }
 
 #[tonic::async_trait]
 impl ParsedCall<Services> for ListingCall {
-    fn runs_anywhere(&self) -> bool {
-        self.freshness.is_stale()
+    fn route(&self) -> Route {
+        match (self.freshness.route(), &self.resumed) {
+            (Route::UpToDate, Some(token)) => Route::PagesOn(token.node),
+            (route, _) => route,
+        }
     }
 
     async fn run(&self, services: &Services, context: &Context) -> Result<Bytes, Failure> {
-        let (view, turn) = match self.resumed {
-            Some(revision) => {
+        let (view, turn) = match &self.resumed {
+            Some(token) => {
                 let turn = services.api.inner.builders.turn(context.deadline).await?;
-                (services.views.resume(revision, context)?, turn)
+                (services.views.resume(token.revision, context)?, turn)
             }
             None => self.freshness.view_and_turn(&services.api, context.deadline).await?,
         };

@@ -42,7 +42,7 @@ use tracing::Instrument as _;
 use self::method::{listing, method, read, write};
 pub(crate) use self::state::Services;
 use crate::api::Context;
-use crate::handler::{Handler, decode};
+use crate::handler::{Handler, Route, decode};
 use crate::telemetry::span;
 
 /// The services for clients. The peer protocol has its own listener.
@@ -143,6 +143,13 @@ impl LocalCalls for Services {
         let span = span(path, request_id, &caller, true);
         let context = Context { caller, certificate, deadline };
         let run_locally = || call.run(self, &context);
-        Ok(self.api.run_as_leader(&run_locally, &context).instrument(span).await?)
+        Ok(match call.route() {
+            Route::UpToDate => self.api.run_read(&run_locally, &context).instrument(span).await?,
+            // The page has the revision of the first one, for which the certificate was checked.
+            Route::PagesOn(_) => run_locally().instrument(span).await?,
+            Route::Leader | Route::Local => {
+                self.api.run_as_leader(&run_locally, &context).instrument(span).await?
+            }
+        })
     }
 }

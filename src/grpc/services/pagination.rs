@@ -22,6 +22,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_net::caps::ACCOUNT_VIEWS_MAX;
 use portwarden_runtime::{BackgroundDrop, guard};
+use portwarden_server::NodeId;
 use portwarden_table::{Invalid, Revision, State};
 use prost::Message;
 use tokio::time::{Instant, sleep};
@@ -61,6 +62,7 @@ impl Views {
     /// expires soon.
     pub fn next_page_token(
         &self,
+        node: NodeId,
         view: &State,
         from: Option<&PageToken>,
         after: Option<String>,
@@ -81,7 +83,7 @@ impl Views {
                 }
             });
         }
-        format!("{}.{after}", view.revision)
+        format!("{node}.{}.{after}", view.revision)
     }
 
     #[cfg(test)]
@@ -191,10 +193,12 @@ impl<F> Paged<F> {
     }
 }
 
-/// The position of the next page. Its text form is `revision.name`, which clients must treat as
+/// The position of the next page. Its text form is `node.revision.name`, which clients must treat as
 /// opaque.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageToken {
+    /// The node that has cached the view.
+    pub node: NodeId,
     pub revision: Revision,
     /// The last name that was examined.
     pub after: String,
@@ -206,8 +210,9 @@ impl PageToken {
         if text.is_empty() {
             return Ok(None);
         }
-        let parsed = text.split_once('.').and_then(|(revision, after)| {
-            Some(PageToken { revision: Revision(revision.parse().ok()?), after: after.into() })
+        let parsed = text.splitn(3, '.').collect_tuple().and_then(|(node, revision, after)| {
+            let revision = Revision(revision.parse().ok()?);
+            Some(PageToken { node: node.parse().ok()?, revision, after: after.into() })
         });
         parsed.map(Some).ok_or_else(|| malformed_token(text))
     }

@@ -31,7 +31,7 @@ async fn set(
     context: &Context,
     resolve: impl FnOnce(&State) -> Result<Command, Invalid>,
 ) -> Result<Encoded<v1::SetQuotaResponse>, Failure> {
-    let command = resolve(&node.read(context.deadline).await?).map_err(errors::invalid)?;
+    let command = resolve(&node.read(context.deadline).await?.state).map_err(errors::invalid)?;
     Ok(Encoded::new(&propose(node, validated(command)?, context, answer).await?))
 }
 

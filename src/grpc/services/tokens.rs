@@ -133,7 +133,8 @@ impl Read for List {
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::TOKEN_LIST;
 
     fn query(_: &v1::ListTokensRequest) -> Result<(Freshness, ()), Status> {
-        Ok((Freshness::Linearizable, ()))
+        // A learner is not trusted to tell an operator which credentials are valid.
+        Ok((Freshness::OnLeader, ()))
     }
 
     fn answer(view: &State, (): &(), _: &Context) -> Result<v1::ListTokensResponse, Status> {

@@ -30,7 +30,7 @@ impl Listing for List {
             worker: worker.map(|name| convert::worker_name("worker", name)).transpose()?,
             selector: convert::selector(&request.selector)?,
         };
-        Ok((Freshness::Linearizable, Paged::parse(filter, request.page_size, &request.page_token)?))
+        Ok((Freshness::OnLeader, Paged::parse(filter, request.page_size, &request.page_token)?))
     }
 
     fn answer(page: PageRequest<Self::Filter>) -> Result<v1::ListUsageResponse, Status> {

@@ -77,7 +77,7 @@ impl Node {
         caller: Caller<'_>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        let state = self.read(deadline).await?;
+        let state = &self.read(deadline).await?.state;
         let certificates = state.certificates();
         let membership_view = self.membership_view();
         let mut members = membership_view.members();

@@ -424,7 +424,7 @@ impl Node {
         id: NodeId,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        let state = self.read(deadline).await?;
+        let state = &self.read(deadline).await?.state;
         let membership_view = self.membership_view();
         let is_other_voter = id != self.id() && membership_view.voters().contains(&id);
         if !is_other_voter {

@@ -87,7 +87,7 @@ impl Node {
         };
         // A linearizable read proves that this node still leads. An agent must not keep reporting to a deposed
         // leader.
-        let state = self.read(deadline).await?;
+        let state = &self.read(deadline).await?.state;
         let Some(worker) = state.worker(&sample.worker) else {
             counted("unknown_worker");
             return Err(ReportError::NoWorker(sample.worker));
@@ -106,8 +106,7 @@ impl Node {
             self.inner.leader.timers.leader().ok_or(CallError::NotLeader { leader: None })?;
         let lifecycle = &self.inner.config.lifecycle;
         let now = Instant::now();
-        let context =
-            SampleContext { state: &state, worker, sample: &sample, lifecycle, under, now };
+        let context = SampleContext { state, worker, sample: &sample, lifecycle, under, now };
         let evaluated = self.inner.leader.sweeper.sweeps().evaluate(context);
         counted(if evaluated.is_ok() { "counted" } else { "ignored" });
         let ignored = evaluated.as_ref().err().copied();
@@ -137,7 +136,7 @@ impl Node {
     ) -> Result<(), CallError> {
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
         self.route(deadline).await?;
-        let state = self.read(deadline).await?;
+        let state = &self.read(deadline).await?.state;
         let identity = state.worker(&worker).and_then(|worker| worker.spec.identity.as_ref());
         if identity.is_some_and(|identity| identity.boot_id != boot_id) {
             let by = Actor::Leader(self.leads().ok_or(CallError::NotLeader { leader: None })?);

@@ -61,7 +61,7 @@ impl Node {
         if matches!(read, Err(CallError::Overloaded { .. })) {
             self.mark_urgent_refused();
         }
-        let state = read?;
+        let state = &read?.state;
         // For the caller, the lease of another caller does not exist.
         let find = |id: &LeaseId| {
             let lease = state.lease(*id);
@@ -164,7 +164,7 @@ async fn begin(node: &Node, timers: &Timers, leader: Leader) {
 /// Proposes the commands of all expired timers, after a quorum has confirmed that this node still leads. For `last` see
 /// [`TimerQueue::take_due`](super::timer_queue::TimerQueue::take_due).
 async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
-    let Ok(state) = node.read(Instant::now() + PROPOSE_TIMEOUT).await else {
+    let Ok(table) = node.read(Instant::now() + PROPOSE_TIMEOUT).await else {
         // Without a quorum, no keepalive could be answered either. Clients retry with backoff, so they get more time.
         let since = std::mem::replace(last, Instant::now()).elapsed();
         timers.timers().pause_clock(since + TICK_TIMEOUT);
@@ -172,8 +172,8 @@ async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
     };
     // `take_due` also stops the clock if the read took long, or if this process was paused around it.
     let mut due = timers.timers().take_due(last);
-    due.retain(|(key, _)| !timers.timers().extend_if_away(key, &state));
-    drop(state);
+    due.retain(|(key, _)| !timers.timers().extend_if_away(key, &table.state));
+    drop(table);
     join_all(due.into_iter().map(|(key, command)| async move {
         if planted::is(Bug::ExpiryOutsideLog) && matches!(key, TimerKey::Lease(_)) {
             return node.apply_outside_log(command).await;

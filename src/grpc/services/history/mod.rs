@@ -29,6 +29,7 @@ use super::pagination::{PAGE_SOFT_BYTES, malformed_token, page_size};
 use super::state::Services;
 use crate::api::{Api, Context};
 use crate::errors::{self, Failure};
+use crate::handler::Route;
 
 /// Maximum number of records that a page examines, including those that its filter excludes.
 const EXAMINED_MAX: usize = 100_000;
@@ -213,9 +214,9 @@ impl HistoryQuery {
         let required = match (&self.cursor, self.freshness) {
             (Some(cursor), _) => cursor.revision,
             (None, Freshness::Stale { min }) => min,
-            (None, Freshness::Linearizable) => api.latest_revision(deadline).await?,
+            (None, _) => api.latest_revision(deadline).await?,
         };
-        let view = node.read_stale(required, deadline).await.map_err(Failure::Call)?;
+        let view = node.read_stale(required, deadline).await.map_err(Failure::Call)?.state.clone();
         let first =
             Cursor { revision: view.revision, position: Position::Existing { after: None } };
         let cursor = self.cursor.clone().unwrap_or(first);
@@ -395,8 +396,8 @@ impl Method for List {
         Ok((search, page_size(request.page_size)?))
     }
 
-    fn runs_anywhere(_: &Self::Parsed) -> bool {
-        true
+    fn route(_: &Self::Parsed) -> Route {
+        Route::Local
     }
 
     async fn run(
@@ -434,8 +435,8 @@ impl Method for Sum {
         Ok((HistoryQuery::parse(filter.as_ref(), read.as_ref(), page_token)?, by))
     }
 
-    fn runs_anywhere(_: &Self::Parsed) -> bool {
-        true
+    fn route(_: &Self::Parsed) -> Route {
+        Route::Local
     }
 
     async fn run(
