@@ -58,7 +58,7 @@ can leave out your user name there. The jobs of an array are named sweep-1,
 sweep-2 and so on, and have their index in {i} and PORTWARDEN_ARRAY_INDEX. Write
 {{i}} for a literal {i}.
 
-An array avoids a GPU or a machine on which three of its jobs in a row fail at
+An array avoids a GPU or a machine on which three consecutive jobs fail at
 once, while others run well. Single jobs try it again later.
 
 Only this machine starts the jobs. After its reboot, waiting jobs continue with
@@ -76,7 +76,7 @@ pub struct Args {
     /// One job for each index {i}, such as 1-200; also 1,5,9 or 0-90:10, and 1-200%4 runs 4 at a time
     #[arg(long, value_name = "INDEXES")]
     array: Option<Array>,
-    /// Stop the waiting jobs of the array once this many have failed; running jobs continue
+    /// Stop the rest of the array once this many jobs have failed; jobs that have started continue
     #[arg(long, value_name = "N", requires = "array", help_heading = "Advanced")]
     max_fails: Option<NonZero<usize>>,
     /// Start only after these jobs have succeeded; otherwise the job fails without a start

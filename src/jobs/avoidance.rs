@@ -18,7 +18,7 @@
 //!
 //! - A job *fails at once* if it fails within [`QUICK_FAILURE_MS`].
 //! - A job *survives* if it succeeds, or runs clearly longer than all of the array's quick failures.
-//! - A GPU is *failing* if its last [`FAILURES_IN_A_ROW`] jobs have failed at once.
+//! - A GPU is *failing* if its last [`CONSECUTIVE_FAILURES`] jobs have failed at once.
 //! - So is a machine, if these jobs have no GPU in common, and the last job on each of its GPUs has failed too.
 //! - The array avoids failing places only while it has a *working* one: a place where a job has survived, which is not
 //!   failing and can still be granted.
@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::Result;
 use crate::record::{Record, Start, State};
 
-const FAILURES_IN_A_ROW: usize = 3;
+const CONSECUTIVE_FAILURES: usize = 3;
 /// A program may load its libraries and data for this long before it first uses the GPU.
 const QUICK_FAILURE_MS: u64 = 120_000;
 /// A survivor runs twice as long as the slowest quick failure, and this much longer.
@@ -83,7 +83,7 @@ impl fmt::Display for FailingPlace {
             [index] => write!(f, "GPU {index} of ")?,
             several => write!(f, "GPUs {} of ", several.iter().join(","))?,
         }
-        write!(f, "{}, where {} jobs in a row failed at once", self.worker, self.failures)
+        write!(f, "{}, where {} consecutive jobs failed at once", self.worker, self.failures)
     }
 }
 
@@ -203,7 +203,7 @@ fn streak<'a>(trials: impl DoubleEndedIterator<Item = &'a Trial<'a>>) -> Vec<Tri
 fn failing_places(trials: &[Trial<'_>]) -> Vec<FailingPlace> {
     let indexes = |trial: &Trial<'_>| trial.start.gpus.iter().map(|gpu| gpu.index).collect_vec();
     let place = |streak: &[Trial<'_>], gpus, probe_gpus| {
-        let doublings = (streak.len() - FAILURES_IN_A_ROW).min(20);
+        let doublings = (streak.len() - CONSECUTIVE_FAILURES).min(20);
         let last_ms = streak.iter().filter_map(|trial| trial.failed_at_ms).max().unwrap_or(0);
         FailingPlace {
             worker: streak[0].start.worker.clone(),
@@ -219,13 +219,14 @@ fn failing_places(trials: &[Trial<'_>]) -> Vec<FailingPlace> {
 
     let on_machine = streak(trials.iter());
     let is_in_all = |index| on_machine.iter().all(|trial| indexes(trial).contains(index));
-    if on_machine.len() >= FAILURES_IN_A_ROW
+    if on_machine.len() >= CONSECUTIVE_FAILURES
         && by_gpu.iter().all(|(index, streak)| !streak.is_empty() && !is_in_all(index))
     {
         return vec![place(&on_machine, Vec::new(), Vec::new())];
     }
     let mut places = Vec::<FailingPlace>::new();
-    for (index, streak) in by_gpu.iter().filter(|(_, streak)| streak.len() >= FAILURES_IN_A_ROW) {
+    for (index, streak) in by_gpu.iter().filter(|(_, streak)| streak.len() >= CONSECUTIVE_FAILURES)
+    {
         let last_gpus = indexes(&streak[0]);
         match places.iter_mut().find(|place| place.probe_gpus == last_gpus) {
             Some(place) => place.gpus.push(*index),

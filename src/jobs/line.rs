@@ -280,7 +280,7 @@ impl Line {
     pub async fn probe(&mut self, client: &Client, place: &FailingPlace) -> Result<bool> {
         // A probe may well fail, so it is never a job that continues earlier work.
         let jobs = &self.submission.jobs;
-        let fresh = self.queued.iter().filter(|(index, _)| jobs[index].continuations == 0);
+        let fresh = self.queued.iter().filter(|(index, _)| !jobs[index].has_started_since_retry());
         let Some((&index, queued)) = fresh.min_by_key(|(index, _)| jobs[index].starts) else {
             return Ok(false);
         };

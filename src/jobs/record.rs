@@ -118,6 +118,11 @@ impl Record {
         self.start.as_ref().filter(|_| self.state == State::Running)
     }
 
+    /// Whether the job has started since the user last submitted it.
+    pub(crate) fn has_started_since_retry(&self) -> bool {
+        self.continuations > 0 || self.start.as_ref().is_some_and(|it| it.at_ms > self.generation)
+    }
+
     pub fn has_started_in(&self, held: &v1::Allocation) -> bool {
         self.start.as_ref().is_some_and(|start| start.uid == held.uid)
     }

@@ -245,8 +245,8 @@ impl Submission {
             "not started because of --max-fails {most}; `portwarden jobs {name} --retry=failed,stopped` continues"
         );
         for index in self.in_state(State::Waiting) {
-            // A job between two of its time slots has already started, and works.
-            if self.jobs[&index].continuations == 0 {
+            // A job that waits again after its time limit or a preemption has not failed, and is partly done.
+            if !self.jobs[&index].has_started_since_retry() {
                 self.set(index, State::Stopped, &why)?;
             }
         }

@@ -275,6 +275,21 @@ fn array_avoids_a_faulty_gpu_while_another_one_works_and_stops_after_max_fails()
 
 #[test]
 #[ignore = "needs root, ip and sshd"]
+fn preempted_job_is_requeued_after_max_fails() {
+    let (_switch, [machine]) = Machine::cluster::<1>(&[]);
+    let program = "sh -c 'case {i}.$PORTWARDEN_ATTEMPT in
+        1.1) touch started; exec sleep 1000;;
+        2.1) until [ -e started ]; do sleep 0.1; done; exit 1;;
+        esac'";
+    let flags = "--gpus 1 --array 1-3%2 --max-fails 1 --preemptible --requeue";
+    machine.cli("alice", &format!("submit sweep {flags} -- {program}")).ok();
+    machine.wait_for_states("sweep", "running failed stopped");
+    machine.cli("bob", "run --gpus 2 -- true").ok();
+    machine.wait_for_states("sweep", "succeeded failed stopped");
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
 fn jobs_without_gpus_wait_for_cpus_and_one_above_its_memory_is_the_first_victim() {
     let (_switch, [machine]) = Machine::cluster::<1>(&[]);
     let alice = |line: &str| machine.cli("alice", line);

@@ -223,6 +223,24 @@ fn submitted_gang_is_one_job_and_is_requeued_as_a_whole() {
     assert_eq!(first.settle(), "saved 0, saved 1, started 0, started 1");
 }
 
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn preemption_of_one_rank_requeues_the_whole_gang() {
+    let (_switch, [first, second]) = Machine::cluster_with(&["worker"], Kind::Watched);
+    first.write("alice", "rank.sh", RANK);
+    let flags = "--preemptible --requeue --timeout 3m";
+    first.cli("alice", &format!("submit t {GANG} {flags} -- sh rank.sh")).ok();
+    first.wait_for_events(2);
+
+    second.cli("bob", "run --gpus 1 -- true").ok();
+    let events = first.wait_for_events(6);
+    let steps = events.chunks(2).map(|pair| pair.iter().sorted().join(", ")).collect_vec();
+    assert_eq!(steps, ["started 0, started 1", "saved 0, saved 1", "started 0, started 1"]);
+    first.sh("alice", "echo 0 | tee exit-0 >exit-1").ok();
+    first.wait_for_states("t", "succeeded");
+    first.settle();
+}
+
 /// Alice runs the recipe, and Bob submits it. Only w1 has room for two ranks.
 fn train_with_two_users(kind: Kind) {
     const LIMIT: Duration = Duration::from_secs(300);
