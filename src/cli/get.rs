@@ -2,8 +2,6 @@
 //!
 //! The command, the directory and the log of a job are only in its owner's files. Others see what the cluster has.
 
-use std::ffi::OsString;
-
 use itertools::Itertools as _;
 use portwarden_client::Client;
 use portwarden_jobs::{State, Status, Submission};
@@ -166,7 +164,7 @@ async fn print_own(
             .column(Wide, "GPUS PER JOB", |_| {
                 output::unless_zero(gpus as u64 * u64::from(spec.nodes().unwrap_or(1)))
             })
-            .column(Wide, "COMMAND", |_| command.iter().map(quoted).join(" "))
+            .column(Wide, "COMMAND", |_| command.iter().map(output::quoted).join(" "))
             .column(Wide, "DIRECTORY", |_| spec.directory.display())
             .column(Wide, "NEXT STEP", |_| &next_step)
             .describe(Format::Wide);
@@ -179,14 +177,6 @@ fn most_urgent(jobs: &[Status]) -> &Status {
     let states =
         [State::Failed, State::Interrupted, State::Running, State::Waiting, State::Stopped];
     states.iter().find_map(|state| jobs.iter().find(|job| job.state == *state)).unwrap_or(&jobs[0])
-}
-
-/// Quotes a word for a shell, if that is necessary.
-fn quoted(word: &OsString) -> String {
-    let word = word.to_string_lossy();
-    let is_plain =
-        !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "-_./:={}".contains(c));
-    if is_plain { word.into() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 /// Shows the columns of `list -o wide` and further details, each on a line.

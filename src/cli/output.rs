@@ -4,6 +4,7 @@
 //! `proto/portwarden/v1` describe the fields. The tables may change at any time.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::num::NonZero;
 use std::sync::LazyLock;
@@ -43,6 +44,14 @@ fn write_to(mut out: impl Write, text: &str) -> anyhow::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
         written => Ok(written.map(|()| true)?),
     }
+}
+
+/// Quotes a word for a shell, if that is necessary.
+pub fn quoted(word: impl AsRef<OsStr>) -> String {
+    let word = word.as_ref().to_string_lossy();
+    let is_plain =
+        !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "-_./:={}".contains(c));
+    if is_plain { word.into() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 /// Prints progress or a warning on stderr, so that stdout has only results.

@@ -1,7 +1,7 @@
 //! `portwarden up`: runs portwarden on one machine, or on several that form a cluster.
 
 use portwarden_machine::Settings;
-use portwarden_machine::up::{self, Event, Ready};
+use portwarden_machine::up::{self, Event, Installed, Ready};
 use serde_json::json;
 
 use super::globals::Globals;
@@ -24,7 +24,7 @@ Examples:
   # Let other machines reach this one, which has the address 10.0.0.1
   portwarden up --address 10.0.0.1
 
-  # Join it from another machine, with a token from `portwarden join-token`
+  # Join it from another machine, with a join token
   portwarden up --address 10.0.0.2 --join 10.0.0.1 --join-token-file join.token
 
   # Run it as a service, now and after each boot; all other flags work too
@@ -90,16 +90,9 @@ fn print(event: Event<'_>, format: Format) -> anyhow::Result<()> {
             note_old_cluster(&created);
             return Ok(());
         }
-        Event::Installed { unit, is_enforced } => {
-            // The rules outlast the service, and would keep every user from the GPUs.
-            let unenforce = if is_enforced { " && portwarden unenforce" } else { "" };
-            let text = format!(
-                "portwarden runs as {unit}, and starts at each boot\n  \
-                 portwarden status\n  \
-                 journalctl -u {unit}\n\n\
-                 `systemctl disable --now {unit}{unenforce}` undoes this, and keeps the data."
-            );
-            (json!({ "unit": unit }), text)
+        Event::Installed(service) => {
+            let program = service.program.display().to_string();
+            (json!({ "unit": service.unit, "program": program }), describe_service(&service))
         }
         Event::Ready(ready) => {
             let Ready { worker, config, data_dir, config_path, .. } = ready;
@@ -111,6 +104,29 @@ fn print(event: Event<'_>, format: Format) -> anyhow::Result<()> {
         }
     };
     output::print(format, &json, || text)
+}
+
+fn describe_service(Installed { unit, is_enforced, program, copied_from }: &Installed) -> String {
+    let upgrade = copied_from.as_ref().map(|original| {
+        format!(
+            "The service runs the copy {program}, because a user could replace the original.\n\
+             After an upgrade of the original, upgrade the service:\n  \
+             sudo install {} {program} && sudo systemctl restart {unit}\n\n",
+            output::quoted(original),
+            program = program.display(),
+        )
+    });
+    // The rules outlast the service, and would keep every user from the GPUs.
+    let unenforce = is_enforced.then(|| format!(" && sudo {} unenforce", output::quoted(program)));
+    format!(
+        "portwarden runs as {unit}, and starts at each boot\n  \
+         portwarden status\n  \
+         journalctl -u {unit}\n\n\
+         {}To undo this, and keep the data:\n  \
+         sudo systemctl disable --now {unit}{}",
+        upgrade.unwrap_or_default(),
+        unenforce.unwrap_or_default(),
+    )
 }
 
 fn next_steps(Ready { worker, host, has_node, data_dir, config, .. }: Ready<'_>) -> String {

@@ -35,6 +35,7 @@ use portwarden_storage::DataDir;
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
+pub use self::install::Installed;
 pub use self::machine::default_ranges;
 use self::machine::{Machine, Started};
 pub use self::options::Options;
@@ -72,11 +73,7 @@ pub enum Event<'a> {
         stale_config: Option<PathBuf>,
     },
     Restored(Created),
-    Installed {
-        unit: &'a str,
-        /// The service runs with `--enforce`.
-        is_enforced: bool,
-    },
+    Installed(Installed),
     Ready(Ready<'a>),
 }
 
@@ -128,9 +125,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
         None => machine.check_earlier_cluster(&config_path)?,
     }
     if options.install {
-        install::run(&machine, options).await?;
-        let is_enforced = options.enforcement.enforce.is_some();
-        return report(Event::Installed { unit: install::NAME, is_enforced });
+        return report(Event::Installed(install::run(&machine, options).await?));
     }
     let started = match machine.start(options).await {
         Ok(Some(started)) => started,

@@ -31,6 +31,10 @@ echo ready
 exec sleep 3600
 "#;
 
+/// Imitates systemd. Alice can replace the program, whoever has built it, so `up --install` copies it.
+const SYSTEMD: &str = "mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl &&
+    mount -t tmpfs -o mode=755 tmpfs /usr/local && mkdir -m 755 /usr/local/bin && chown alice /run/bin";
+
 pub struct Machine {
     pub host: Host,
     namespaces: Spawned,
@@ -362,8 +366,7 @@ fn installed_unit_starts_the_machine_with_its_settings() {
     let install = "up --install --worker w1 --voters 1 --replace-after 0 --data-dir '/var/my data'";
     machine.cli("alice", install).refused(2, "needs root");
     machine.cli("root", install).refused(4, "systemd does not run");
-    let systemd = "mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl";
-    machine.sh("root", systemd).ok();
+    machine.sh("root", SYSTEMD).ok();
     let calls = machine.cli("root", install).stdout();
     machine
         .cli("root", "up --install --voters 3")
@@ -372,7 +375,8 @@ fn installed_unit_starts_the_machine_with_its_settings() {
     assert!(calls.starts_with("daemon-reload\nenable --now portwarden-up.service\n"), "{calls}");
 
     let unit = machine.sh("root", "cat /etc/systemd/system/portwarden-up.service").stdout();
-    let flags = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/run/bin/portwarden up"));
+    let flags =
+        unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/local/bin/portwarden up"));
     let _up = machine.up("root", flags.expect("the command"));
     machine.cli("alice", "allocate a --worker w1 --ports 1").ok();
     let voters = wait_for("the leader to record the size", || {
@@ -383,17 +387,34 @@ fn installed_unit_starts_the_machine_with_its_settings() {
 
 #[test]
 #[ignore = "needs root and ip"]
+fn service_never_runs_a_program_that_a_user_can_replace() {
+    let machine = Machine::new(Host::new(), 2001);
+    let root = |line: &str| machine.sh("root", line);
+    root(SYSTEMD).ok();
+    root("chmod g+w /usr/local && portwarden up --install")
+        .refused(4, "a copy below /usr/local too");
+    root("chmod g-w /usr/local && ln -s /run/bin/portwarden /usr/local/bin").ok();
+
+    let upgrade = "sudo install /run/bin/portwarden /usr/local/bin/portwarden &&";
+    assert!(root("umask 077 && portwarden up --install").stdout().contains(upgrade));
+    assert_eq!(root("stat -c '%U %a' /usr/local/bin/portwarden").stdout(), "root 755\n");
+    let again = root("/usr/local/bin/portwarden up --install").stdout();
+    assert!(again.contains("starts at each boot") && !again.contains("copy"), "{again}");
+}
+
+#[test]
+#[ignore = "needs root and ip"]
 fn installed_unit_has_the_flags_and_the_variables_and_reads_the_file() {
     let machine = Machine::new(Host::new(), 2001);
-    let prepare = r#"mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl &&
-        printf '%s\n' 'data-dir = "data"' 'worker = "w1"' 'confirm-within = "1h"' >/var/up.toml"#;
+    machine.sh("root", SYSTEMD).ok();
+    let prepare = r#"printf '%s\n' 'data-dir = "data"' 'worker = "w1"' 'confirm-within = "1h"' >/var/up.toml"#;
     machine.sh("root", prepare).ok();
     let install = "cd /var && PORTWARDEN_QUARANTINE=1m portwarden up --install --config up.toml --low-space 0";
     machine.sh("root", install).ok();
 
     let unit = machine.sh("root", "cat /etc/systemd/system/portwarden-up.service").stdout();
     let flags = "--data-dir=/var/data --config=/var/up.toml --quarantine=1m --low-space=0";
-    assert!(unit.contains(&format!("ExecStart=/run/bin/portwarden up {flags}\n")), "{unit}");
+    assert!(unit.contains(&format!("ExecStart=/usr/local/bin/portwarden up {flags}\n")), "{unit}");
     machine.sh("root", "sed -i s/1h/1s/ /var/up.toml").ok();
     let _up = machine.up("root", flags);
     machine.cli("alice", "allocate a --worker w1 --ports 1").ok();
@@ -406,13 +427,14 @@ fn installed_unit_has_the_flags_and_the_variables_and_reads_the_file() {
 #[ignore = "needs root and ip"]
 fn installed_unit_has_the_address_and_the_worker_that_override_the_file() {
     let machine = Machine::new(Host::new(), 2001);
-    let prepare = r#"mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl &&
-        printf '%s\n' 'address = "127.0.0.2"' 'worker = "w1"' >/var/up.toml"#;
+    machine.sh("root", SYSTEMD).ok();
+    let prepare = r#"printf '%s\n' 'address = "127.0.0.2"' 'worker = "w1"' >/var/up.toml"#;
     machine.sh("root", prepare).ok();
     machine.cli("root", "up --install --config /var/up.toml --address 127.0.0.1 --worker w2").ok();
 
     let unit = machine.sh("root", "cat /etc/systemd/system/portwarden-up.service").stdout();
-    let flags = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/run/bin/portwarden up"));
+    let flags =
+        unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/local/bin/portwarden up"));
     let _up = machine.up("root", flags.expect("the command"));
     let held = machine.cli("alice", "allocate a --worker w2 --ports 1 -o json").ok();
     assert_eq!(held["address"], "127.0.0.1");

@@ -3,10 +3,14 @@
 //! The command writes `up.toml` and gets the certificates itself, so that the user sees its errors. The unit then
 //! needs no join token. It gets the settings from flags and variables as flags, and reads the file of `--config` at
 //! each start.
+//!
+//! The service runs as root, so a user who can replace its program could become root. That is the case after
+//! `cargo install` or `uv tool install`, which write to a home directory. The unit then runs a copy that root owns.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
@@ -19,12 +23,24 @@ use super::options::Options;
 use crate::error::{conflict, usage};
 use crate::paths;
 
-pub const NAME: &str = "portwarden-up.service";
+const NAME: &str = "portwarden-up.service";
 const UNIT: &str = include_str!("portwarden-up.service");
 /// The command in [`UNIT`].
 const PACKAGED_COMMAND: &str = "/usr/bin/portwarden up";
 const PACKAGED_UNITS: &str = "/lib/systemd/system";
 const LOCAL_UNITS: &str = "/etc/systemd/system";
+/// The directory for a copy of the program. It is in the `PATH` of all users, who need the program too.
+const COPY_DIR: &str = "/usr/local/bin";
+
+/// A service that has started.
+pub struct Installed {
+    pub unit: &'static str,
+    pub is_enforced: bool,
+    /// The file that the service runs.
+    pub program: PathBuf,
+    /// The program of this process, if the service runs a copy of it.
+    pub copied_from: Option<PathBuf>,
+}
 
 /// Fails if this process cannot install a unit, or if the new unit would lack a setting of the installed one.
 pub fn check_possible(options: &Options) -> anyhow::Result<()> {
@@ -35,6 +51,7 @@ pub fn check_possible(options: &Options) -> anyhow::Result<()> {
     if !Path::new("/run/systemd/system").is_dir() {
         return Err(conflict("--install: systemd does not run on this host"));
     }
+    needs_copy(&std::env::current_exe()?)?;
     let local = Path::new(LOCAL_UNITS).join(NAME);
     if !local.exists() {
         return Ok(());
@@ -63,12 +80,24 @@ fn flag_names(command: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Writes the unit, and starts it.
-pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<()> {
+pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Installed> {
     machine.open(options.join_token_file.as_deref()).await?.close().await;
-    let program = std::env::current_exe()?;
-    warn_if_open_to_users(&program, "/usr/local/bin");
-    if let Some(config) = &machine.settings.config {
-        warn_if_open_to_users(&std::path::absolute(config)?, "/etc/portwarden");
+    let own = std::env::current_exe()?;
+    let (program, copied_from) = if needs_copy(&own)? {
+        let copy =
+            copy_program().with_context(|| format!("cannot copy the program to {COPY_DIR}"))?;
+        (copy.clone(), Some(own).filter(|own| *own != copy))
+    } else {
+        (own, None)
+    };
+    if let Some(config) = &machine.settings.config
+        && let Some(open) = open_to_users(&std::path::absolute(config)?)?
+    {
+        let (config, open) = (config.display(), open.display());
+        warn!(
+            "the service reads {config} as root, but another user can change {open}; copy the file to \
+             /etc/portwarden, and repeat this command with the copy"
+        );
     }
     let command = command_line(&program, options)?;
     let local = Path::new(LOCAL_UNITS).join(NAME);
@@ -79,25 +108,52 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<()> {
         write_file(&local, &UNIT.replace(PACKAGED_COMMAND, &command), 0o644, true)
             .with_context(|| format!("cannot write {}", local.display()))?;
     }
-    if options.enforcement.enforce.is_some() {
+    let is_enforced = options.enforcement.enforce.is_some();
+    if is_enforced {
         let drop_ins = local.with_extension("service.d");
         fs::create_dir_all(&drop_ins)?;
         write_file(&drop_ins.join("enforce.conf"), include_str!("enforce.conf"), 0o644, true)?;
     }
     systemctl(&["daemon-reload"]).await?;
-    systemctl(&["enable", "--now", NAME]).await
+    systemctl(&["enable", "--now", NAME]).await?;
+    Ok(Installed { unit: NAME, is_enforced, program, copied_from })
 }
 
-/// Warns if a file, or a directory above it, belongs to another user than root or is writable for all.
-fn warn_if_open_to_users(file: &Path, safe_dir: &str) {
-    let is_open = |entry: fs::Metadata| entry.uid() != 0 || entry.mode() & 0o002 != 0;
-    if let Some(open) = file.ancestors().find(|path| fs::metadata(path).is_ok_and(is_open)) {
-        let (file, open) = (file.display(), open.display());
-        warn!(
-            "the service uses {file} as root, but another user can change {open}; copy the file to {safe_dir}, and \
-             repeat this command with the copy"
-        );
+/// Whether a user can replace the program. Fails if a user could also replace its copy.
+fn needs_copy(program: &Path) -> anyhow::Result<bool> {
+    let Some(open) = open_to_users(program)? else { return Ok(false) };
+    let Some(also_open) = open_to_users(Path::new(COPY_DIR))? else { return Ok(true) };
+    Err(conflict(format!(
+        "--install: the service runs as root, but other users can change {}, and a copy below {} too; copy the \
+         program to a directory that only root can change, and repeat this command with the copy",
+        open.display(),
+        also_open.display()
+    )))
+}
+
+/// Returns the file, or the nearest directory above it, that root does not own or that is writable for a group or for all.
+fn open_to_users(file: &Path) -> anyhow::Result<Option<PathBuf>> {
+    let cannot_check = || format!("cannot check who can change {}", file.display());
+    let target = fs::canonicalize(file).with_context(cannot_check)?;
+    for path in file.ancestors().chain(target.ancestors()) {
+        let entry = fs::metadata(path).with_context(cannot_check)?;
+        // An ACL that lets a user write also sets the bit of the group.
+        if entry.uid() != 0 || entry.mode() & 0o022 != 0 {
+            return Ok(Some(path.into()));
+        }
     }
+    Ok(None)
+}
+
+/// Copies the running program, even if its file was replaced meanwhile. An earlier copy is replaced atomically.
+fn copy_program() -> io::Result<PathBuf> {
+    let mut temp = tempfile::NamedTempFile::new_in(COPY_DIR)?;
+    io::copy(&mut File::open("/proc/self/exe")?, temp.as_file_mut())?;
+    temp.as_file().set_permissions(Permissions::from_mode(0o755))?;
+    temp.as_file().sync_all()?;
+    let copy = Path::new(COPY_DIR).join("portwarden");
+    temp.persist(&copy)?;
+    Ok(copy)
 }
 
 /// Returns the command of the unit.

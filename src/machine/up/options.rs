@@ -17,7 +17,7 @@ pub struct Options {
     /// joined
     #[arg(long, value_name = "HOST", value_parser = host_with_optional_port)]
     pub join: Option<String>,
-    /// File from `portwarden join-token create`
+    /// File with a join token; `portwarden join-token create` writes it
     #[arg(long, value_name = "FILE")]
     pub join_token_file: Option<PathBuf>,
     /// Name of this host's worker [default: the host name]
