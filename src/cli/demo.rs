@@ -43,6 +43,12 @@ const REPLICAS_MAX: u64 = GPU_BYTES / REPLICA_BYTES;
 const SCHEDULERS_MAX: u64 = 64;
 /// Long enough for the election of a new leader during a request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const NEXT_STEPS: &str = "\
+Try next (in a clone, write `cargo run --` for `portwarden`):
+  portwarden dev --sample    # the web console, with an invented GPU fleet
+  portwarden doctor          # check the GPUs and ports of this machine
+  portwarden up              # start portwarden on this machine
+The tutorials are in docs/tutorials.";
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 #[command(after_long_help = "\
@@ -125,7 +131,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
          killed half way\n\n{}\n\n\
          The same without portwarden (schedulers read, pick and write):\n{}\n\n\
          portwarden: {unique} unique ports for {replicas} instances, {conflicts} conflicts, 1 leader killed\n\
-         without portwarden: {naive_conflicts} of {replicas} collide",
+         without portwarden: {naive_conflicts} of {replicas} collide\n\n{NEXT_STEPS}",
         instances.render(Format::Wide),
         naive_ports.render(Format::Wide),
     );

@@ -18,6 +18,8 @@ use super::error::usage;
 use super::output::Format;
 use super::{output, parse};
 
+pub const GLOBAL_HEADING: &str = "Global options";
+pub const TLS_HEADING: &str = "Global options for TLS";
 pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7601";
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,7 +31,7 @@ const UP_ERROR_DELAY: Duration = Duration::from_secs(10);
 /// Flags that every subcommand has. They may stand before or after its name. An option without a flag comes from its
 /// environment variable, then from `client.toml`, and then has its default.
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Global options")]
+#[command(next_help_heading = GLOBAL_HEADING)]
 pub struct Globals {
     /// Client addresses of some nodes, or one DNS name for all, separated by commas. Commands discover the other nodes,
     /// and save their addresses. unix:PATH is the socket of `portwarden up` [default: that socket, or 127.0.0.1:7601]
@@ -67,15 +69,19 @@ pub struct Globals {
     pub timeout: Option<Duration>,
     /// CA certificates with which the nodes are verified; enables TLS
     #[arg(long, global = true, env = "PORTWARDEN_CA", value_name = "FILE")]
+    #[arg(help_heading = TLS_HEADING)]
     pub ca: Option<PathBuf>,
     /// Certificate of this client or node; `portwarden certs` creates it
     #[arg(long, global = true, env = "PORTWARDEN_CERT", value_name = "FILE")]
+    #[arg(help_heading = TLS_HEADING)]
     pub cert: Option<PathBuf>,
     /// Private key of --cert
     #[arg(long, global = true, env = "PORTWARDEN_KEY", value_name = "FILE")]
+    #[arg(help_heading = TLS_HEADING)]
     pub key: Option<PathBuf>,
     /// File with an access token; `portwarden token` creates it. It takes precedence over --cert
     #[arg(long, global = true, env = "PORTWARDEN_TOKEN_FILE", value_name = "FILE")]
+    #[arg(help_heading = TLS_HEADING)]
     pub token_file: Option<PathBuf>,
     /// File with the endpoints, the credentials and the worker to use without flags; `portwarden up` writes it
     /// [default: ~/.config/portwarden/client.toml, then /etc/portwarden/client.toml]

@@ -11,11 +11,15 @@
 
 use std::fmt::Write as _;
 
+use clap::builder::Styles;
 use clap::{Arg, Command};
 use itertools::Itertools as _;
 
-/// The number of commands that the root `-h` describes. The remaining lines of a screen name the others.
-const DESCRIBED: usize = 11;
+use super::globals::{GLOBAL_HEADING, TLS_HEADING};
+
+/// The width of the root `-h`, and that of its left column with the titles of the groups.
+const SCREEN_COLUMNS: usize = 80;
+const TITLE_COLUMNS: usize = 15;
 
 /// The top-level commands for one kind of user. clap cannot group subcommands.
 pub struct Group {
@@ -36,6 +40,34 @@ impl Group {
             .disable_help_subcommand(true)
             .subcommand_help_heading(self.title.to_uppercase())
             .subcommands(self.commands.clone())
+    }
+
+    /// Lists each command with its description. The names are padded to `width`.
+    fn describe(&self, styles: &Styles, width: usize) -> String {
+        let (header, literal) = (styles.get_header(), styles.get_literal());
+        let mut text = format!("{header}{}:{header:#}\n", self.title);
+        for command in &self.commands {
+            let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
+            let _ = writeln!(text, "  {literal}{name:<width$}{literal:#} {about}");
+        }
+        text
+    }
+
+    /// Lists only the names of the commands, beside the title.
+    fn summarize(&self, styles: &Styles) -> String {
+        let (header, literal) = (styles.get_header(), styles.get_literal());
+        let padding = " ".repeat(TITLE_COLUMNS - self.title.len() - 1);
+        let mut text = format!("{header}{}:{header:#}{padding}", self.title);
+        let mut column = TITLE_COLUMNS;
+        for word in self.commands.iter().map(Command::get_name).join(", ").split(' ') {
+            if column + 1 + word.len() > SCREEN_COLUMNS {
+                let _ = write!(text, "\n{:TITLE_COLUMNS$}", "");
+                column = TITLE_COLUMNS;
+            }
+            let _ = write!(text, " {literal}{word}{literal:#}");
+            column += 1 + word.len();
+        }
+        text + "\n"
     }
 }
 
@@ -61,34 +93,29 @@ fn set_pages(command: Command, short: String, long: String) -> Command {
     })
 }
 
-/// Returns `-h` and `--help` of the root command. `-h` describes the first commands, and only names the others.
+/// Returns `-h` and `--help` of the root command. `-h` describes the first group, and only names the other commands.
 fn root_pages(program: &Command, groups: &[Group]) -> (String, String) {
-    let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
-    let list = |group: &Group, described: usize| {
-        let mut text = format!("{header}{}:{header:#}\n", group.title);
-        let (described, named) = group.commands.split_at(described.min(group.commands.len()));
-        for command in described {
-            let name = command.get_name();
-            let about = command.get_about().unwrap_or_default();
-            let _ = writeln!(text, "  {literal}{name:<16}{literal:#} {about}");
-        }
-        if !named.is_empty() {
-            let names = named.iter().map(Command::get_name).join(", ");
-            let _ = writeln!(text, "  {literal}{names}{literal:#}");
-        }
-        text
-    };
-    let render = |rest: String| {
-        let template = format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{rest}");
-        let page = program.clone().help_template(template).mut_args(in_full);
-        page.after_help(explanation(program)).render_help().ansi().to_string()
-    };
-    let described = [DESCRIBED].into_iter().chain(std::iter::repeat(0));
-    let short = groups.iter().zip(described).map(|(group, count)| list(group, count)).join("");
-    let long = groups.iter().map(|group| list(group, usize::MAX)).join("\n");
+    let styles = program.get_styles();
+    let intro = render(program.clone().help_template("{about}\n\n{usage-heading} {usage}"));
+
+    let first = groups[0].describe(styles, TITLE_COLUMNS - 2);
+    let others = groups[1..].iter().map(|group| group.summarize(styles)).join("");
     let more = "`portwarden --help` has all commands, the global options and the exit codes.";
-    let short = render(format!("{short}{more}"));
-    (short, render(format!("{long}\n{header}Global options:{header:#}\n{{options}}{{after-help}}")))
+    let short = format!("{intro}\n{first}\n{others}\n{more}\n");
+
+    let commands = groups.iter().map(|group| group.describe(styles, TITLE_COLUMNS + 1)).join("\n");
+    let options = [GLOBAL_HEADING, TLS_HEADING].map(|it| root_options(program, it)).join("\n");
+    (short, format!("{intro}\n{commands}\n{options}\n{}\n", explanation(program)))
+}
+
+/// Describes the options of the root command that have this heading.
+fn root_options(program: &Command, heading: &str) -> String {
+    let header = program.get_styles().get_header();
+    let page = program.clone().help_template(format!("{header}{heading}:{header:#}\n{{options}}"));
+    render(page.mut_args(|arg| {
+        let is_elsewhere = arg.get_help_heading().unwrap_or(GLOBAL_HEADING) != heading;
+        in_full(arg).hide(is_elsewhere)
+    }))
 }
 
 fn short_page(command: &Command) -> String {

@@ -63,7 +63,7 @@ pub struct Args {
     /// Only allocations with this name
     #[arg(long, value_parser = parse::name::<InstanceName>)]
     name: Option<String>,
-    /// Only allocations of this user, token or @team
+    /// Only allocations of this user, access token or @team
     #[arg(long)]
     owner: Option<String>,
     /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k

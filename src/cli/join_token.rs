@@ -19,7 +19,7 @@ use super::{output, parse};
   portwarden join-token create
   portwarden join-token create --ttl 10m --file join.token")]
 pub enum Args {
-    /// Create a token with which other machines can join
+    /// Create a join token, with which other machines can join
     Create(Create),
 }
 

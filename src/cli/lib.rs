@@ -155,7 +155,7 @@ macro_rules! commands {
     };
 }
 
-// `-h` describes only the first ones, so the most important commands come first.
+// `-h` describes the commands of the first group, and only names the others.
 commands! {
     Everyday "Every day" {
         /// Start portwarden on this machine: a node and an agent
@@ -176,29 +176,24 @@ commands! {
         Gpus: gpus,
         /// List the requests that wait, and why
         Queue: queue,
-        /// Show who held ports and GPUs in the past
-        History: history,
-        /// Print the host and port of instances, or fill a template
-        Resolve: resolve,
         /// Show the health of the cluster and its nodes
         Status: status,
-        /// Serve the web console, and print its link
-        Ui: ui,
-        /// Stop what `up` has started; programs keep running
-        Down: down,
+    }
+    User "For users" {
         /// Hold GPUs without a program, and print their variables
         Hold: hold,
         /// Change the time limit or the priority of a job
         Update: update,
         /// Show one allocation
         Get: get,
-        /// Show and limit what each user can hold
-        #[command(subcommand)]
-        Quota: quota,
+        /// Show who held ports and GPUs in the past
+        History: history,
+        /// Print the host and port of instances, or fill a template
+        Resolve: resolve,
         /// Allocate the ports and GPUs that a running process uses
         Adopt: adopt,
-        /// Remove the rules of --enforce from this machine
-        Unenforce: unenforce,
+        /// Serve the web console, and print its link
+        Ui: ui,
         /// Print the completion script of a shell
         Completion: completion,
         /// Write the man pages to a directory
@@ -224,30 +219,37 @@ commands! {
         Explain: explain,
     }
     Operator "For operators" {
-        /// Run one node of a cluster
-        Serve: serve,
-        /// Run the agent that reports a worker's ports and GPUs
-        Agent: agent,
+        /// Stop what `up` has started; programs keep running
+        Down: down,
         /// Manage workers: the machines that run the instances
         #[command(subcommand)]
         Worker: worker,
+        /// Show and limit what each user can hold
+        #[command(subcommand)]
+        Quota: quota,
         /// Show and change the nodes of the cluster
         #[command(subcommand)]
         Member: member,
         /// Add machines to the cluster that `up` has started
         #[command(subcommand)]
         JoinToken: join_token,
-        /// Create and revoke certificates
-        #[command(subcommand)]
-        Certs: certs,
         /// Manage access tokens, for clients without a certificate
         #[command(subcommand)]
         Token: token,
+        /// Create and revoke certificates
+        #[command(subcommand)]
+        Certs: certs,
         /// Save, inspect and restore backups
         #[command(subcommand)]
         Snapshot: snapshot,
         /// Rebuild a cluster from one node after the quorum is lost
         Recover: recover,
+        /// Run one node of a cluster
+        Serve: serve,
+        /// Run the agent that reports a worker's ports and GPUs
+        Agent: agent,
+        /// Remove the rules of --enforce from this machine
+        Unenforce: unenforce,
     }
     Trial "To try it out" {
         /// Show that concurrent schedulers never get the same port
@@ -335,7 +337,7 @@ fn with_help(error: clap::Error, words: &[OsString]) -> clap::Error {
 async fn run(cli: Cli) -> ExitCode {
     let Cli { globals, command } = cli;
     let (format, verbose) = (globals.output, globals.verbose);
-    if format == Format::Csv && !matches!(command, Command::Everyday(Everyday::History(_))) {
+    if format == Format::Csv && !matches!(command, Command::User(User::History(_))) {
         let error = usage("--output: only `history` prints csv; use table, wide or json");
         return report(&error, format, verbose);
     }

@@ -20,7 +20,7 @@ use super::{output, parse};
   portwarden list --port 40001
   portwarden list --phase LINGERING          # with the reason
   portwarden list --selector model=qwen -o json
-  portwarden list -o wide                    # also tokens, addresses, labels
+  portwarden list -o wide                    # also fencing tokens and labels
   # Read from any replica, after it has reached revision 120
   portwarden list --stale --min-revision 120
 

@@ -24,9 +24,9 @@ const DEFAULT: &str = "(default)";
   portwarden quota set alice --gpus 4 --ports 100
   portwarden quota set --default --max-time 24h --max-idle 2h
 
-An owner is a Unix user (unix:alice), a token or certificate (token:ci), or a
-team (@ml). A name without a prefix is a token or certificate if the cluster has
-one with this name, and else a Unix user.
+An owner is a Unix user (unix:alice), an access token or certificate (token:ci),
+or a team (@ml). A name without a prefix is a token or certificate if the
+cluster has one with this name, and else a Unix user.
 
 A request above the quota waits. Lowering a quota ends nothing. Preemptible
 allocations do not count; the list shows them in a column of their own.")]
@@ -58,7 +58,7 @@ Existing allocations and waiting requests keep their owner.")]
     Team {
         /// Name of the team; it begins with @
         team: String,
-        /// All its users, tokens and certificates
+        /// All its users, access tokens and certificates
         members: Vec<String>,
     },
 }
@@ -66,7 +66,7 @@ Existing allocations and waiting requests keep their owner.")]
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct Target {
-    /// User, token, certificate or team
+    /// User, access token, certificate or team
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     owner: Option<String>,
     /// The default quota, which applies to each owner

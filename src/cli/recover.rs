@@ -33,7 +33,8 @@ moves to the subdirectory replaced-CLUSTER_ID, on which no node can start.
 
 Changes that the survivor had not received yet are lost, even if they were
 acknowledged. Everything else is as after `portwarden snapshot restore`: the
-cluster has a new id, every worker is UNVERIFIED, and old tokens are refused.
+cluster has a new id, every worker is UNVERIFIED, and old fencing tokens are
+refused.
 
 The other nodes must stay off until you have moved their data away. Then let
 them join again. Clients that have used the new cluster refuse the old one, but

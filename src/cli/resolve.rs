@@ -109,7 +109,7 @@ struct Query {
     /// All instances with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector, default_value = "", hide_default_value = true)]
     selector: String,
-    /// Only instances of this owner, exactly as `list -o wide` shows it: unix:alice, @ml, or the name of a token
+    /// Only instances of this owner, exactly as `list -o wide` shows it: unix:alice, @ml, or the name of an access token
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     owner: Option<String>,
     /// Name of the port; instances without it are left out [default: the first port]

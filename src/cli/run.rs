@@ -86,8 +86,8 @@ or `run` has received SIGTERM.
 
 {port}, {ports}, {port:NAME}, {gpus}, {address} and {cidfile} are replaced in
 the arguments, except after a $. The environment has PORT (the first port),
-PORTS, PORT_<NAME>, PORTWARDEN_NAME, PORTWARDEN_TOKEN, PORTWARDEN_WORKER and
-PORTWARDEN_ADDRESS. The granted GPUs are in CUDA_VISIBLE_DEVICES,
+PORTS, PORT_<NAME>, PORTWARDEN_NAME, PORTWARDEN_WORKER, PORTWARDEN_ADDRESS and
+the fencing token PORTWARDEN_TOKEN. The GPUs are in CUDA_VISIBLE_DEVICES,
 NVIDIA_VISIBLE_DEVICES and CUDA_DEVICE_ORDER (NVIDIA), or ROCR_VISIBLE_DEVICES,
 HIP_VISIBLE_DEVICES and AMD_VISIBLE_DEVICES (AMD). Set other variables before
 `portwarden`, and not after `--`. {gpus} and CUDA_VISIBLE_DEVICES have indexes,

@@ -464,9 +464,41 @@ fn first_page_lists_every_command_in_its_group() {
         assert!(short.split([' ', ',', '\n']).any(|word| word == name), "{name}");
         assert!(long.contains(&format!("\n  {name} ")), "{name}");
     }
-    for start in ["Every day:\n  up ", "For schedulers:\n  allocate", "To try it out:\n  demo"] {
-        assert!(short.contains(start) && long.contains(start), "{start}");
+    for title in ["Every day:\n  up ", "For users:", "For schedulers:", "For operators:"] {
+        assert!(short.contains(title) && long.contains(title), "{title}");
     }
+    let everyday = short.split("\n\n").find(|part| part.starts_with("Every day:")).unwrap();
+    assert_eq!(everyday.lines().skip(1).count(), 10, "{everyday}");
+    let (before_tls, _) = long.split_once("Global options for TLS:").unwrap();
+    assert!(!short.contains("--cert") && !before_tls.contains("--cert"));
+}
+
+#[test]
+fn first_token_of_each_help_page_names_its_kind() {
+    let (mut help, mut unclear) = (help_printer(), Vec::new());
+    for path in command_paths(&whole_program()) {
+        for line in [format!("{path} -h"), format!("{path} --help")] {
+            // These are the places where `token` is the name of a command.
+            let commands = ["portwarden token", "\n  token  ", "join-token, token,"];
+            let page = commands.iter().fold(help(&line), |page, name| page.replace(name, " "));
+            let page = page.to_lowercase();
+            let words: Vec<_> = page.split_whitespace().collect();
+            let is_token = |word: &str| word.trim_end_matches(['s', ',', '.', ';', ':']) == "token";
+            if let Some(pair) = words.windows(2).find(|pair| is_token(pair[1]))
+                && !["fencing", "access", "join"].contains(&pair[0])
+            {
+                unclear.push(format!("{line}: {}", pair.join(" ")));
+            }
+        }
+    }
+    assert!(unclear.is_empty(), "{unclear:#?}");
+}
+
+#[test]
+fn demo_suggests_valid_commands() {
+    let lines = super::demo::NEXT_STEPS.lines().filter_map(|it| it.strip_prefix("  portwarden "));
+    let commands: Vec<_> = lines.map(|line| line.split('#').next().unwrap().trim()).collect();
+    assert!(!commands.is_empty() && commands.iter().all(|it| parse(it).is_ok()), "{commands:?}");
 }
 
 #[test]

@@ -45,14 +45,14 @@ token in a file, and the certificate of the CA:
 
 `token bootstrap` creates the first token of a cluster.")]
 pub enum Args {
-    /// Create a token, and print it or write it to a file
+    /// Create an access token, and print it or write it to a file
     Create(Create),
-    /// List all tokens, without their secrets
+    /// List all access tokens, without their secrets
     #[command(after_long_help = "Examples:
   portwarden token list
   portwarden token list -o json")]
     List,
-    /// Revoke a token: within a second, all nodes refuse it
+    /// Revoke an access token: within a second, all nodes refuse it
     #[command(after_long_help = "Examples:
   portwarden token revoke team-a
 
@@ -62,7 +62,7 @@ with the token end, too.")]
         /// Name of the token
         name: String,
     },
-    /// Create the first token of a cluster, on the machine of a node
+    /// Create a cluster's first access token, on the machine of a node
     Bootstrap(Bootstrap),
 }
 
