@@ -65,6 +65,24 @@ def test_keyboard_finds_a_port_and_its_earlier_holder(
     expect(page.get_by_role("row").filter(has_text="first")).to_contain_text("released by force")
 
 
+def test_ranks_of_a_job_are_one_row(page: Page, link: str, cluster: Cluster) -> None:
+    register(cluster, "left")
+    register(cluster, "right")
+    allocate(cluster, "ddp", "left", "--gpus=2", "--ports=1", "--label=portwarden/rank=0")
+    allocate(cluster, "ddp.rank1", "right", "--gpus=2", "--label=portwarden/rank=1")
+    # Without the label, this is an unrelated allocation.
+    allocate(cluster, "ddp.rank2", "right", "--ports=1")
+    visit(page, link, "search?q=ddp")
+    rows = page.get_by_role("row").filter(has_text="ddp")
+    expect(rows).to_contain_text(["ddp (2 machines)", "ddp.rank2"])
+    expect(rows).to_have_count(2)
+    expect(rows.first.get_by_role("link")).to_contain_text(["ddp", "left", "right"])
+
+    page.get_by_role("link", name="ddp", exact=True).click()
+    page.get_by_role("link", name="ddp.rank1").click()
+    expect(page.get_by_role("heading", name="ddp.rank1")).to_be_visible()
+
+
 def test_foreign_process_is_named(page: Page, link: str, cluster: Cluster, tmp_path: Path) -> None:
     library = tmp_path / "nvml.so"
     check_call(["cc", "-shared", "-fPIC", "-o", library, STAND_IN, "-ldl"])

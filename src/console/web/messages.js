@@ -16,9 +16,18 @@ const labels = (map) =>
 /** Converts an optional duration that has just arrived to a Unix time. */
 const fromNow = (ms) => (ms === undefined ? undefined : Date.now() + Number(ms));
 
+/** The ranks of a job with `--nodes` have a label, and the names `train`, `train.rank1` and so on (src/run/ranks.rs). */
+function jobAndRank({ name, labels }) {
+  const rank = Number(labels?.["portwarden/rank"]);
+  const suffix = `.rank${rank}`;
+  if (rank === 0) return { job: name, rank };
+  return rank > 0 && name.endsWith(suffix) ? { job: name.slice(0, -suffix.length), rank } : {};
+}
+
 export function toAllocation(json) {
   return {
     ...withNumbers(json, "grantedAtMs", "changedAtMs", "memoryBytes", "timeMs"),
+    ...jobAndRank(json),
     owner: json.owner ?? "",
     array: json.holder?.job?.array,
     ports: json.ports ?? [],

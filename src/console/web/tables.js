@@ -17,7 +17,7 @@ import {
 } from "./format.js";
 import { ownerLabel, ownerName } from "./owners.js";
 import { href } from "./route.js";
-import { allocationBadge, allocationLink, badge, recordHref, table, workerLink } from "./widgets.js";
+import { allocationLink, allocationState, badge, recordHref, table, workerLink } from "./widgets.js";
 
 const PLACE = {
   Owner: ({ owner }) => ownerLabel(owner),
@@ -26,12 +26,27 @@ const PLACE = {
   Ports: (holder) => spans(portNumbers(holder)) || "–",
 };
 
+/** Merges the ranks of each job with `--nodes` into its lowest one, with all of them as `ranks`. */
+export function mergeRanks(allocations) {
+  const rows = new Map();
+  for (const held of allocations.toSorted((a, b) => (a.rank ?? 0) - (b.rank ?? 0))) {
+    const key = held.job ? `${held.job} ${held.owner}` : held.name;
+    if (!rows.has(key)) rows.set(key, { ...held, ranks: [] });
+    rows.get(key).ranks.push(held);
+  }
+  return [...rows.values()];
+}
+
 export function allocationsTable(allocations) {
-  return table(allocations.toSorted(byName), ({ name }) => name, {
-    Name: allocationLink,
-    Phase: allocationBadge,
-    ...PLACE,
-    Address: ({ address }) => address,
+  const perRank = (cell) => (row) => row.ranks.map((held) => h("div", cell(held)));
+  return table(mergeRanks(allocations).sort(byName), ({ name }) => name, {
+    Name: (row) => [allocationLink(row), row.ranks.length > 1 && ` (${row.ranks.length} machines)`],
+    Phase: ({ ranks }) => [...new Set(ranks.map(allocationState))].map(badge),
+    Owner: PLACE.Owner,
+    Worker: perRank(PLACE.Worker),
+    GPUs: perRank(PLACE.GPUs),
+    Ports: perRank(PLACE.Ports),
+    Address: perRank(({ address }) => address),
     Program: ({ program = "–" }) => program,
     Age: ({ grantedAtMs }) => age(grantedAtMs),
     "Time left": countdown(allocations, "endsAtMs"),

@@ -19,11 +19,12 @@ export function badge(state) {
   return h("span.badge", { class: tone }, state.toLowerCase());
 }
 
-export function allocationBadge({ phase, stop, workerLost }) {
-  if (workerLost) return badge("WORKER LOST");
-  return badge(stop && phase !== "LINGERING" ? "STOPPING" : phase);
+export function allocationState({ phase, stop, workerLost }) {
+  if (workerLost) return "WORKER LOST";
+  return stop && phase !== "LINGERING" ? "STOPPING" : phase;
 }
 
+export const allocationBadge = (allocation) => badge(allocationState(allocation));
 export const workerLink = (name) => h("a", { href: href("worker", { name }) }, name);
 export const allocationLink = ({ name }) => h("a", { href: href("allocation", { name }) }, name);
 /** A name can have several records, which differ in their uid. The time makes the query cheap. */

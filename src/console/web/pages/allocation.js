@@ -8,9 +8,10 @@ import { allocationsByWorker, live } from "../live.js";
 import { ownerLabel, ownerName } from "../owners.js";
 import { queue, records, usage } from "../poll.js";
 import { href } from "../route.js";
-import { demand, ending } from "../tables.js";
+import { demand, ending, mergeRanks } from "../tables.js";
 import {
   allocationBadge,
+  allocationLink,
   badge,
   empty,
   facts,
@@ -91,6 +92,8 @@ function current(held, record) {
     ? gpusOf(worker, allocationsByWorker().get(held.worker), usage(held.worker).get(held.worker))
     : [];
   const own = gpus.filter(({ holders }) => holders.some(({ allocation }) => allocation === held));
+  const { ranks } = mergeRanks([...live.allocations.values()]).find(({ ranks }) => ranks.includes(held));
+  const rankLine = (rank) => h("p", allocationLink(rank), " on ", workerLink(rank.worker), " ", allocationBadge(rank));
   return [
     title(held.name, allocationBadge(held), [stopButton(held), stopArrayButton(held)]),
     held.notice && !held.stop && notice("", held.notice),
@@ -108,6 +111,7 @@ function current(held, record) {
         "div",
         held.ports.length > 0 && section("Addresses", addresses(held)),
         own.length > 0 && section("GPUs", gpuRows(worker, own, held.owner)),
+        ranks.length > 1 && section("Ranks", ranks.map(rankLine)),
         section("Life", life(held, record)),
       ),
       section("Details", details(held)),
