@@ -1,8 +1,8 @@
 """HTTP/1.1 connections: the sockets of the standard library, and the parser of httptools.
 
 Complete HTTP clients need several times the processor time for a request, as
-`docs/internals/dependencies.md` shows. A node sends no redirects, cookies or compressed bodies. Proxies of
-the environment are ignored, because they usually cannot reach the nodes.
+`docs/internals/dependencies.md` shows. A node sends no redirects, cookies or compressed bodies.
+Proxies of the environment are ignored, because they usually cannot reach the nodes.
 """
 
 from __future__ import annotations

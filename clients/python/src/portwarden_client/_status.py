@@ -1,7 +1,7 @@
 """Reads responses: decides from an error whether the cluster has made the requested change.
 
-Errors are JSON objects `{"code", "message", "details"}`, as in `docs/guides/http.md`. `errors.proto`
-describes the details.
+Errors are JSON objects `{"code", "message", "details"}`, as in `docs/guides/http.md`.
+`errors.proto` describes the details.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Returns every change of the cluster once and in order, also across failures of nodes.
 
-A watch reads server-sent events from one node, as `docs/guides/http.md` describes them. If the connection
-breaks, the watch continues at the next endpoint, after the last revision that it has completely.
+A watch reads server-sent events from one node, as `docs/guides/http.md` describes them. If the
+connection breaks, the watch continues at the next endpoint, after the last revision that it has
+completely.
 """
 
 from __future__ import annotations
