@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/guides/recipes.md with real nodes, and with stand-ins for the programs."""
+"""Runs the recipes of docs/guides/recipes.md with real nodes, and stand-ins for the programs."""
 
 from __future__ import annotations
 

@@ -14,7 +14,9 @@ import pytest
 from machine import HOMES, PROGRAMS, TIMEOUT, Machine, wait_for
 from pages import blocks, sections
 
-BATCH, _, SCRIPT, TRAINING, SYSTEM_SERVICE, USER_SERVICE = sections("docs/guides/unattended.md").values()
+BATCH, _, SCRIPT, TRAINING, SYSTEM_SERVICE, USER_SERVICE = sections(
+    "docs/guides/unattended.md"
+).values()
 HOME = HOMES / "alice"
 
 
