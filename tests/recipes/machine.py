@@ -75,7 +75,9 @@ class Terminal:
         with suppress(OSError):
             while chunk := os.read(self._master, 65536):
                 self._received += chunk
-        return re.sub(r"\x1b\[[\d;?]*\w|\r", "", self._received.decode(errors="replace"))
+        # A progress bar erases its line, so the next output begins in the first column.
+        text = self._received.decode(errors="replace").replace("\r\x1b[2K", "\n")
+        return re.sub(r"\x1b\[[\d;?]*\w|\r", "", text)
 
     def type(self, text: str) -> None:
         os.write(self._master, text.encode())
@@ -140,17 +142,21 @@ class Machine(ExitStack):
     def replay(self, session: str, *varying: str) -> None:
         """Runs the commands of a `console` block, and compares their output with the block.
 
-        - The prompt is `alice$`, or `$` for root.
+        - The prompt is `alice$`, or `$` for root. A backslash joins two lines of a command.
         - A command continues if it ends with `&`, or if its comment says that it stays in the
           foreground. Any other one must fail if the block shows an error, and else succeed.
+        - After `COMMAND & node1=$!`, later commands find the id of that process in `$node1`.
         - Each line below a command must appear, as its output or as that of a command which
           continues. `…` matches any text. Text that matches one of the regular expressions in
           `varying` may differ, as long as it still matches.
         """
-        _, *parts = re.split(r"^(\w*)\$ (.*)\n", session, flags=re.MULTILINE)
+        _, *parts = re.split(r"^(\w*)\$ ((?:.*\\\n)*.*)\n", session, flags=re.MULTILINE)
         for user, command, shown in zip(parts[::3], parts[1::3], parts[2::3]):
             if command.startswith("export "):
                 self._exports += command + "\n"
+            elif named := re.fullmatch(r"(.* &) (\w+)=\$!", command, re.DOTALL):
+                self._replay(f"exec {named[1]}", user or "root", shown, varying)
+                self._exports += f"{named[2]}={self._terminals[-1].process.pid}\n"
             else:
                 self._replay(command, user or "root", shown, varying)
 

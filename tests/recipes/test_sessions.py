@@ -1,4 +1,4 @@
-"""Runs the README from its first command to its last, and the sessions of other pages."""
+"""Runs the sessions of the README, of the tutorials, and of other pages."""
 
 from __future__ import annotations
 
@@ -8,18 +8,22 @@ import shlex
 import sys
 
 from machine import HOMES, PROGRAMS, Machine, own_root_cgroup, wait_for
-from pages import ROOT, blocks
+from pages import ROOT, blocks, sections
 
-# The binary of the tests takes the place of the build. The tests of Rust and the demo run anyway.
+# The binary of the tests takes the place of the build. The tests of Rust run anyway.
 CARGO = f"""
 case "$*" in
     test) ;;
-    "run -- demo") {PROGRAMS}/portwarden demo --help >/dev/null ;;
-    "build --quiet --release")
-        mkdir -p target/release && ln -s {PROGRAMS}/portwarden target/release ;;
+    "run -- demo")
+        mkdir -p target/debug && ln -s {PROGRAMS}/portwarden target/debug
+        exec portwarden demo ;;
     *) exit 1 ;;
 esac
 """
+# These parts of the output differ between runs.
+SECONDS = r"\d+ ?s\b *"
+RAFT_STATE = r"(?:leader  |follower)"
+LAG_OR_TOKEN = r"  \d+$"
 
 
 def sessions(page: str) -> str:
@@ -28,27 +32,35 @@ def sessions(page: str) -> str:
     return "".join(found)
 
 
-def test_readme(machine: Machine) -> None:
-    readme = (ROOT / "README.md").read_text()
-    [build], [scheduler] = blocks(readme, "sh"), blocks(readme, "python")
-    machine.enter_context(own_root_cgroup())
+def test_readme_demo_and_shared_machine(machine: Machine) -> None:
+    readme = sections("README.md")
+    commands, output = blocks(readme["Try it"])
+    demo, test = commands.splitlines()
     machine.stand_in("cargo", CARGO)
-    machine.run(build)
-    machine.replay(
-        sessions("README.md"),
-        r"(?:alice/web|bob/notebook) for \d+ s",
-        r"scheduler-\d",
-        r"\d+ of 10",
-    )
+    machine.replay(f"$ {demo}\n{output}$ {test}\n", r"\d+ of 10")
+    machine.replay("".join(blocks(readme["For people who share GPU machines"])), SECONDS)
 
-    assert len([line for line in scheduler.splitlines() if line]) <= 10
-    (HOMES / "root/scheduler.py").write_text(scheduler)
+
+def test_readme_replicas_and_replaced_node(machine: Machine) -> None:
+    readme = sections("README.md")
+    start, program, race = blocks(readme["For authors of schedulers: replicas on three nodes"])
+    [replace] = blocks(readme["For operators: replace a node"])
+    (HOMES / "root/target").mkdir()
+    (HOMES / "root/replica.py").write_text(program)
     python = shlex.join(["env", f"PYTHONPATH={':'.join(sys.path)}", sys.executable])
-    machine.run(f"{python} scheduler.py >jobs")
-    output = (HOMES / "root/jobs").read_text()
-    jobs = re.findall(r"^job-(\d): GPU [01]$", output, re.MULTILINE)
-    assert sorted(jobs) == list("012345"), output
-    machine.run("sudo portwarden down && sudo portwarden unenforce")
+    machine.stand_in("python3", f'out=$({python} "$@"); echo "$out" | tee -a started')
+    with_prompts = re.sub(r"(?m)^(?=\S)", "$ ", start)
+    machine.replay(with_prompts + race + replace, RAFT_STATE, LAG_OR_TOKEN)
+    assert (HOMES / "root/started").read_text().count("start") == 3
+
+
+def test_tutorial_shared_machine(machine: Machine) -> None:
+    machine.enter_context(own_root_cgroup())
+    machine.replay(sessions("docs/tutorials/shared-machine.md"), SECONDS)
+
+
+def test_tutorial_lose_a_node(machine: Machine) -> None:
+    machine.replay(sessions("docs/tutorials/lose-a-node.md"), SECONDS, RAFT_STATE, LAG_OR_TOKEN)
 
 
 def test_page_for_users(machine: Machine) -> None:
@@ -57,7 +69,9 @@ def test_page_for_users(machine: Machine) -> None:
 
 
 def test_two_users_paste_the_recipe_for_vs_code(machine: Machine) -> None:
-    [recipe] = (code for code in blocks((ROOT / "docs/guides/users.md").read_text()) if ">.env" in code)
+    [recipe] = (
+        code for code in blocks((ROOT / "docs/guides/users.md").read_text()) if ">.env" in code
+    )
     machine.up(gpus=2)
     for user in ["alice", "bob"]:
         machine.run(recipe, user)
