@@ -23,7 +23,7 @@ jobs:
         steps:
           - format dependencies lints client docs
           - tests ignored
-          - python console demo
+          - python console site demo
           - api interop
           - gpustack
           - packages

@@ -52,5 +52,6 @@ def test_named_pages_exist() -> None:
 
 
 def test_index_lists_every_page() -> None:
-    index = ROOT / "docs/README.md"
-    assert set(ROOT.glob("docs/*.md")) - {target for target, _ in links(index)} == {index}
+    index, decisions = ROOT / "docs/README.md", ROOT / "docs/decisions/README.md"
+    listed = {target for page in [index, decisions] for target, _ in links(page)}
+    assert not set(ROOT.glob("docs/**/*.md")) - listed - {index, decisions}
