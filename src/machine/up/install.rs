@@ -11,11 +11,13 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
 use portwarden_runtime::write_file;
 use tokio::process::Command;
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::machine::Machine;
@@ -31,6 +33,8 @@ const PACKAGED_UNITS: &str = "/lib/systemd/system";
 const LOCAL_UNITS: &str = "/etc/systemd/system";
 /// The directory for a copy of the program. It is in the `PATH` of all users, who need the program too.
 const COPY_DIR: &str = "/usr/local/bin";
+const RULES_TIMEOUT: Duration = Duration::from_secs(30);
+const RULES_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A service that has started.
 pub struct Installed {
@@ -116,7 +120,21 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Install
     }
     systemctl(&["daemon-reload"]).await?;
     systemctl(&["enable", "--now", NAME]).await?;
+    wait_for_rules(&machine.worker()).await?;
     Ok(Installed { unit: NAME, is_enforced, program, copied_from })
+}
+
+/// Waits until the rules of `--enforce` are in force. The unit is ready earlier, because a boot must not wait for a quorum.
+async fn wait_for_rules(worker: &str) -> io::Result<()> {
+    let deadline = Instant::now() + RULES_TIMEOUT;
+    while portwarden_enforce::is_pending(worker)? {
+        if Instant::now() >= deadline {
+            warn!("the service has started, but enforces nothing yet; see `journalctl -u {NAME}`");
+            break;
+        }
+        sleep(RULES_CHECK_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Whether a user can replace the program. Fails if a user could also replace its copy.
