@@ -593,8 +593,9 @@ paths:
         A page can be short or even empty before the last one: a node looks at no more than 20 000 allocations for one
         page, and ends it at about 2 MiB. The last page has an empty `next_page_token`.
 
-        The node that built the first page keeps that revision for 2 minutes after each page. If it is gone, or another
-        node has become the leader, the call fails with ABORTED (ErrorInfo PAGE_EXPIRED): start the listing again.
+        The node that built the first page keeps that revision for 2 minutes after each page. Other nodes forward the
+        later pages to it, unless the read is stale. If the revision is gone, or that node is unreachable, the call fails
+        with ABORTED (ErrorInfo PAGE_EXPIRED): start the listing again.
 
         Role: `reader`.
       operationId: Allocator_List
