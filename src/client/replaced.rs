@@ -112,6 +112,8 @@ fn read_ids(dir: &Path) -> io::Result<Vec<Uuid>> {
 fn save_id(dir: &Path, id: Uuid) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     File::create(dir.join(id.to_string()))?;
+    // The directory itself may be new.
+    File::open(dir.join(".."))?.sync_all()?;
     File::open(dir)?.sync_all()
 }
 

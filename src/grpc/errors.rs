@@ -480,7 +480,7 @@ pub fn low_space(why: &str, retry_after: Duration) -> Status {
 
 /// `ABORTED` with reason `PAGE_EXPIRED`.
 pub fn page_expired() -> Status {
-    let text = "this node no longer keeps the revision of this listing; start the listing again";
+    let text = "no reachable node has the revision of this listing; start the listing again";
     reasoned(Code::Aborted, text, Reason::PageExpired)
 }
 

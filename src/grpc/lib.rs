@@ -8,7 +8,7 @@
 //! | [`server`] | accepts the connection |
 //! | [`request`] | identifies the caller ([`authentication`]), and counts the request against its budget ([`bodies`]) |
 //! | [`call`] | checks the capacity of the node and the role of the caller, and parses the request |
-//! | [`dispatch`] | runs the request on this node if it leads, or forwards it to the leader |
+//! | [`dispatch`] | runs the request on this node, or forwards it to the leader |
 //! | [`services`] | proposes a command or reads the table, and encodes the response |
 //!
 //! The modules above [`services`] are the path of a request. They are the same for all methods, and share the state in

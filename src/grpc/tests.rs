@@ -1057,3 +1057,26 @@ async fn newest_revision_is_no_method_for_clients() {
         .await
         .unwrap();
 }
+
+/// A follower that lags can forward the calls of a revoked certificate, and their caller can guess a page token.
+#[tokio::test]
+async fn revoked_certificate_gets_no_page_of_a_forwarded_listing() {
+    let services = services().await;
+    for name in ["b", "c"] {
+        call(&services, methods::ALLOCATE, allocate(name)).await.unwrap();
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    let revoke = portwarden_table::Command::RevokeCertificates { name: "old".into() };
+    services.node().propose(revoke, deadline).await.unwrap().applied.outcome.unwrap();
+    let first = call(&services, methods::LIST, list("")).await.unwrap();
+    for token in ["", &first.next_page_token] {
+        let revoked = portwarden_identity::CertificateId {
+            name: "old".into(),
+            fingerprint: Default::default(),
+        };
+        let request = crate::handler::encode(&list(token));
+        let page =
+            services.call(methods::LIST.info.path, request, "id", None, Some(revoked), deadline);
+        assert_eq!(page.await.unwrap_err().code(), Code::Unauthenticated, "{token:?}");
+    }
+}

@@ -414,8 +414,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         drop(BackgroundDrop::from(old));
         let index = meta.last_log_id.map_or(0, |at| at.index);
         tracing::info!(index, "installed a snapshot from the leader");
-        self.changed.send_replace(());
+        // Observers come first, so that a waiting reader is checked against the certificates of the new table.
         self.observer.installed(&self.view.current().table.state);
+        self.changed.send_replace(());
         Ok(())
     }
 

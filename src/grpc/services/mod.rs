@@ -144,9 +144,9 @@ impl LocalCalls for Services {
         let context = Context { caller, certificate, deadline };
         let run_locally = || call.run(self, &context);
         Ok(match call.route() {
-            Route::UpToDate => self.api.run_read(&run_locally, &context).instrument(span).await?,
-            // The page has the revision of the first one, for which the certificate was checked.
-            Route::PagesOn(_) => run_locally().instrument(span).await?,
+            Route::UpToDate | Route::PagesOn(_) => {
+                self.api.run_read(&run_locally, &context).instrument(span).await?
+            }
             Route::Leader | Route::Local => {
                 self.api.run_as_leader(&run_locally, &context).instrument(span).await?
             }
