@@ -20,7 +20,7 @@ use portwarden_table::{Command, Millis, Request, Revision, Specs, State, TokenHa
 use prost::bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
@@ -539,8 +539,12 @@ impl Node {
     /// Returns the reason once this node must stop: Raft has ended because of a storage error or a panic, or the
     /// peers refuse this node because another data directory uses its id.
     pub async fn failed(&self) -> String {
+        // The wait is a task of its own, because each message from the leader wakes it. The caller is the main thread, and
+        // waking that would cost two context switches for each log entry.
+        let node = self.clone();
+        let mut raft_ended = JoinSet::from_iter([async move { node.raft_ended().await }]);
         tokio::select! {
-            why = self.raft_ended() => why,
+            Some(Ok(why)) = raft_ended.join_next() => why,
             why = self.refused() => StartError::Refused { id: self.id(), why }.to_string(),
         }
     }
