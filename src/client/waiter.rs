@@ -67,7 +67,6 @@ pub struct Waiter {
     /// The request has been in the queue. From then on, an unavailable cluster is no error.
     has_waited: bool,
     next_poll: Instant,
-    not_granted_at: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +97,6 @@ impl Keeper {
             stage: Stage::New,
             has_waited: false,
             next_poll: Instant::now(),
-            not_granted_at: self.now(),
         }
     }
 }
@@ -130,12 +128,6 @@ impl Waiter {
                 None => self.next().await?,
             };
         }
-    }
-
-    /// A time of the keeper's clock at which the request was not granted yet. The confirm deadline counts from the
-    /// grant, so a deadline that is computed from this time is never too late.
-    pub fn not_granted_at(&self) -> Duration {
-        self.not_granted_at
     }
 
     /// Returns the grant as soon as there is one. Until then, returns the place in the queue: at once, and then every
@@ -210,13 +202,11 @@ impl Waiter {
             sleep_until(self.next_poll).await;
             self.next_poll = Instant::now() + POLL_INTERVAL_MIN;
         }
-        let sent_at = self.keeper.now();
         let response = self.client.await_request(&self.claim_ids(), wait).await?;
         self.client.record_revision(response.revision);
         match response.state() {
             State::Waiting | State::Unspecified => {
                 self.stage = Stage::Queued(AWAIT_TIMEOUT);
-                self.not_granted_at = sent_at;
                 Ok(response.waiting.map(Progress::Waiting))
             }
             State::Granted => Ok(Some(self.grant(response.allocations))),

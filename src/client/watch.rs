@@ -119,11 +119,6 @@ impl Watch {
         self.seen
     }
 
-    /// The current endpoint, as `host:port`.
-    pub fn endpoint(&self) -> &str {
-        &self.rotation.endpoint().name
-    }
-
     /// Waits for the next update.
     ///
     /// Returns [`ClientError::Unavailable`] if no node accepted the watch within the timeout of the

@@ -491,10 +491,6 @@ impl Incoming {
         self.temp.write_all(data).map_err(StoreError::io(&path, "cannot be written"))
     }
 
-    pub fn length_bytes(&self) -> u64 {
-        self.length_bytes
-    }
-
     /// Completes the transfer. Checks the length, the checksum of the whole file, and all blocks.
     pub fn finish(self, length_bytes: u64, crc32: u32) -> Result<SnapshotFile, StoreError> {
         let path = self.temp.path().to_path_buf();
