@@ -97,7 +97,9 @@ impl NewCluster {
         let revision = state.revision.0;
         let cluster_id =
             restore(state, data_dir, *id, &initial_cluster.0).map_err(|error| match error {
-                RestoreError::NotEmpty(_) => conflict(error.to_string()),
+                RestoreError::NotEmpty(_) | RestoreError::MountPoint(_) => {
+                    conflict(error.to_string())
+                }
                 error => error.into(),
             })?;
         let (workers, allocations) = (before.worker_count(), before.allocation_count());

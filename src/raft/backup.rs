@@ -85,6 +85,8 @@ pub enum RestoreError {
     Unusable { path: PathBuf, what: String },
     #[error("{} is not empty: restore into a new or empty directory", .0.display())]
     NotEmpty(PathBuf),
+    #[error("{} is a mount point: pass a new directory below it as --data-dir", .0.display())]
+    MountPoint(PathBuf),
     #[error("{}: {what}: {source}", .path.display())]
     Io { path: PathBuf, what: &'static str, source: io::Error },
 }
@@ -105,7 +107,10 @@ pub fn restore(
     match fs::read_dir(dir) {
         Ok(mut found) => match found.next() {
             Some(_) => return Err(RestoreError::NotEmpty(dir.to_path_buf())),
-            None => fs::remove_dir(dir).map_err(io(dir, "cannot replace the empty directory"))?,
+            None => fs::remove_dir(dir).map_err(|error| match error.kind() {
+                io::ErrorKind::ResourceBusy => RestoreError::MountPoint(dir.to_path_buf()),
+                _ => io(dir, "cannot replace the empty directory")(error),
+            })?,
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(io(dir, "cannot read the directory")(error)),
