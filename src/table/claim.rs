@@ -265,7 +265,6 @@ impl Claim {
 
     /// Checks all limits that the field types do not enforce themselves.
     pub fn validate(&self) -> Result<(), Invalid> {
-        // The scope of a caller limits its names, and so its slots too.
         if let Some(slot) = &self.slot
             && !self.name.as_str().starts_with(slot.as_str())
         {

@@ -83,6 +83,14 @@ impl Access<'_> {
 
     fn claim(&self, claim: &Claim) -> Result<(), Refusal> {
         self.instance(&claim.name)?;
+        let scope = &self.caller.scope;
+        if let Some(slot) = &claim.slot
+            && !scope.has_name(slot.as_str())
+        {
+            let what =
+                format!("can use only slots that begin with {:?}, and not {slot}", scope.names);
+            return Err(self.denied(what));
+        }
         self.lease(claim.lease)?;
         match &claim.placement {
             Placement::Worker(worker) => self.worker(worker.as_str()),

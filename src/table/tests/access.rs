@@ -308,3 +308,13 @@ fn first_access_token_is_created_once() {
     let restored = t.state.restored(Millis(0));
     assert_eq!(*restored.access_tokens(), AccessTokens::default(), "the new cluster has none");
 }
+
+#[test]
+fn scheduler_cannot_occupy_a_slot_outside_its_scope() {
+    let mut t = Table::with_ports(40009);
+    let in_slot =
+        |slot| allocate(&[with(claim("web-1-x", "w").count(1), |c| c.slot = Some(instance(slot)))]);
+    let text = t.denied(&team("web"), in_slot("web"));
+    assert!(text.contains("can use only slots that begin with \"web-\""), "{text}");
+    t.ok_as(&team("web"), in_slot("web-1"));
+}
