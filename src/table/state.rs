@@ -128,8 +128,8 @@ pub(super) struct Indexes {
     pub repeated_gpus: OrdMap<(Owner, bool), u64>,
     /// The allocations and leases of each Unix account.
     pub accounts: AccountCounts,
-    /// The number of allocations with GPUs.
-    pub gpu_holders: usize,
+    /// The number of allocations with GPUs or CPUs. The queue needs their ages, so the clock runs while one exists.
+    pub compute_holders: usize,
     /// The allocations whose time limit has yet to stop them, by their end on the cluster clock.
     pub ends: OrdSet<(Millis, InstanceName)>,
     /// The names that have a tombstone, oldest first.
@@ -620,7 +620,7 @@ impl Indexes {
         if old.is_some() && new.is_some() {
             return;
         }
-        self.count_gpus(held, new.is_some());
+        self.count_compute(held, new.is_some());
         let amounts = Cap::of_claims(std::slice::from_ref(&held.claim));
         self.accounts.count(held.granted_by.as_ref(), &amounts, new.is_some());
         match (held.preemptible, new) {
@@ -647,10 +647,11 @@ impl Indexes {
         self.accounts.count(lease.owner.as_ref(), &[(Cap::Leases, 1)], is_added);
     }
 
-    /// Adds or subtracts the GPUs of an allocation.
-    fn count_gpus(&mut self, held: &Allocation, is_added: bool) {
-        let one = usize::from(!held.gpus.is_empty());
-        self.gpu_holders = if is_added { self.gpu_holders + one } else { self.gpu_holders - one };
+    /// Adds or subtracts the GPUs and CPUs of an allocation.
+    fn count_compute(&mut self, held: &Allocation, is_added: bool) {
+        let one = usize::from(!held.gpus.is_empty() || held.claim.cpus > 0);
+        self.compute_holders =
+            if is_added { self.compute_holders + one } else { self.compute_holders - one };
         for gpu in held.gpus.iter().filter(|gpu| !gpu.exclusive) {
             let owner = (held.owner.clone(), held.preemptible.is_some());
             let key = (owner.clone(), held.worker.clone(), gpu.index);

@@ -85,7 +85,7 @@ impl State {
         } else if !self.queue.is_empty() {
             Some(QUEUE_TICK_INTERVAL)
         } else {
-            (self.indexes.gpu_holders > 0).then_some(REVIEW_INTERVAL)
+            (self.indexes.compute_holders > 0).then_some(REVIEW_INTERVAL)
         }
     }
 

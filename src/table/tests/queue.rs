@@ -244,3 +244,12 @@ fn damaged_queue_is_rejected() {
         assert!(parts.restore().is_err(), "damage {i}");
     }
 }
+
+#[test]
+fn clock_runs_while_cpus_are_held() {
+    let mut t = Table::with_ports(40009);
+    t.ok(update("w", WorkerPatch { cpus: Some(8), ..WorkerPatch::default() }));
+    assert_eq!(t.state.tick_interval(), None);
+    t.grant(with(claim("service", "w"), |claim| claim.cpus = 4));
+    assert!(t.state.tick_interval().is_some());
+}
