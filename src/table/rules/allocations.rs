@@ -411,7 +411,7 @@ fn no_replacement(lack: &Lack) -> String {
             format!("range {range} has no other free port")
         }
         Lack::Ports { range, wanted, .. } | Lack::Contiguous { range, wanted, .. } => {
-            format!("range {range} has no other {wanted} free ports in a row")
+            format!("range {range} has no other {wanted} contiguous free ports")
         }
         Lack::NoRange(range) => format!("it has no range {range}"),
         // A replacement is requested by count and with a range, so no other kind occurs.

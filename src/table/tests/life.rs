@@ -243,7 +243,7 @@ fn conflict_without_a_replacement_ends_the_allocation() {
 
     let c = t.grant(claim("c", "w").contiguous(3));
     let reason = reclaimed(t.ok(report("c", c.token, 0, 40001)));
-    assert!(reason.contains("range service has no other 3 free ports in a row"), "{reason}");
+    assert!(reason.contains("range service has no other 3 contiguous free ports"), "{reason}");
     assert_eq!(t.worker("w").free_ports(), 2);
     assert_eq!(t.state.allocation_count(), 0);
     let shown = t.refused(report("c", c.token, 0, 40001)).to_string();
