@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::{fs, io};
 
-use portwarden_host::memory::{descendants, pause_after, used_bytes};
+use portwarden_host::memory::{self, descendants, pause_after};
 use portwarden_runtime::spawn_blocking;
 use tokio::time::{Duration, Instant, sleep};
 use tracing::{debug, info, warn};
@@ -45,7 +45,14 @@ pub async fn watch(reserved_bytes: u64) -> Infallible {
 /// Measures the program, adjusts its scores, and returns the used bytes.
 fn check(reserved_bytes: u64, was_above: bool) -> io::Result<u64> {
     let pids = descendants(std::process::id())?;
-    let used_bytes = used_bytes(&pids)?;
+    let mut used_bytes = 0;
+    for &pid in &pids {
+        // The kernel hides the memory of some processes, such as ssh-agent. The others may still exceed the limit.
+        match memory::used_bytes(&[pid].into()) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            measured => used_bytes += measured?,
+        }
+    }
     if used_bytes > reserved_bytes {
         set_scores(&pids, FIRST_VICTIM);
     } else if was_above {
