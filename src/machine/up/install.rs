@@ -103,6 +103,13 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Install
              /etc/portwarden, and repeat this command with the copy"
         );
     }
+    if let Some(open) = open_to_users(&std::path::absolute(&machine.data_dir)?)? {
+        let open = open.display();
+        warn!(
+            "the service runs as root, but another user can replace its data and keys by changing {open}; use a \
+             --data-dir that only root can change"
+        );
+    }
     let command = command_line(&program, options)?;
     let local = Path::new(LOCAL_UNITS).join(NAME);
     // A copy would hide later versions of the package's unit.
