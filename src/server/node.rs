@@ -353,8 +353,12 @@ impl Node {
         &self,
         deadline: Deadline,
     ) -> Result<Arc<raft::Table>, CallError> {
-        if self.route(deadline).await?.is_none() {
-            return self.read(deadline).await;
+        let leader = self.inner.raft.metrics().borrow_watched().current_leader;
+        match leader {
+            // A peer that has forwarded the read may know the new leader, so this node does not wait for one.
+            None => return Err(CallError::NotLeader { leader }),
+            Some(id) if id == self.id() => return self.read(deadline).await,
+            Some(_) => {}
         }
         let view = self.inner.follower_reads.read(deadline).await.map_err(|error| match error {
             CallError::Expired => {
