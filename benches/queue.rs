@@ -1,7 +1,8 @@
-//! Measures what a long queue costs the table: 100 000 requests of 1000 owners wait for 10 000 workers.
+//! Measures what a long queue costs the table: 100 000 requests of 1000 owners wait for 10 000
+//! workers.
 //!
-//! `cargo bench --bench queue` prints the times. They include neither the log nor the network, so a server slows down by
-//! less. `cargo test --bench queue` runs with a hundredth of the size.
+//! `cargo bench --bench queue` prints the times. They include neither the log nor the network, so a
+//! server slows down by less. `cargo test --bench queue` runs with a hundredth of the size.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -107,7 +108,8 @@ impl Fleet {
         self.finish(&granted[0]);
     }
 
-    /// The microseconds for one allocation, with its confirmation and release, in the best of five runs.
+    /// The microseconds for one allocation, with its confirmation and release, in the best of five
+    /// runs.
     fn time(&self, rounds: usize, round: fn(&mut Fleet)) -> f64 {
         let mut fleet = self.clone();
         let run = |_| {

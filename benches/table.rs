@@ -1,5 +1,5 @@
-//! Micro-benchmarks of single commands, in the table, the codec, snapshots and the log. `cargo bench` runs them. They
-//! are not part of the tests, and no limit applies to their results.
+//! Micro-benchmarks of single commands, in the table, the codec, snapshots and the log.
+//! `cargo bench` runs them. They are not part of the tests, and no limit applies to their results.
 
 use std::collections::{HashMap, VecDeque};
 use std::hint::black_box;
@@ -20,8 +20,8 @@ const SPAN: Millis = Millis(600_000);
 /// Allocations that are held at the same time in the group "in turns".
 const IN_FLIGHT: u64 = 2048;
 
-/// The numbers of workers to measure. `cargo test` only checks that each benchmark works, and uses one small table: an
-/// unoptimised build would fill the large ones for minutes.
+/// The numbers of workers to measure. `cargo test` only checks that each benchmark works, and uses
+/// one small table: an unoptimised build would fill the large ones for minutes.
 fn sizes(measured: &[u32]) -> &[u32] {
     if std::env::args().any(|arg| arg == "--bench") { measured } else { &[32] }
 }
@@ -124,9 +124,9 @@ fn fill(mut state: State, workers: u32, held: u32) -> State {
     state
 }
 
-/// Returns the worker for a turn. Each worker has its turn once before any has its second, but neighbours do not
-/// follow each other. Requests of schedulers have no order either, and accessing the workers in memory order would
-/// take only a third of the time.
+/// Returns the worker for a turn. Each worker has its turn once before any has its second, but
+/// neighbours do not follow each other. Requests of schedulers have no order either, and accessing
+/// the workers in memory order would take only a third of the time.
 fn scattered(turn: u64, workers: u32) -> u32 {
     const STRIDE: u64 = 48_271;
     (turn * STRIDE % u64::from(workers)) as u32
@@ -148,9 +148,9 @@ fn allocate_and_release_in_turns(state: &mut State, workers: u32, next: &mut u64
     release(state, held);
 }
 
-/// The simplest table that grants each port only once and stores its holder. It consists of hash maps that share
-/// nothing with other views, and it has no quarantine, labels, leases or revisions. Its speed is the upper limit for
-/// any table.
+/// The simplest table that grants each port only once and stores its holder. It consists of hash
+/// maps that share nothing with other views, and it has no quarantine, labels, leases or revisions.
+/// Its speed is the upper limit for any table.
 struct MinimalTable {
     workers: HashMap<String, MinimalWorker>,
     held: HashMap<String, Box<MinimalAllocation>>,
@@ -321,7 +321,8 @@ fn bench_digest(c: &mut Criterion) {
     c.bench_function("digest of 50 000 allocations", |b| b.iter(|| digest(black_box(&state))));
 }
 
-/// Writes a snapshot to memory, and reads it back as at the start of a node, with a check of all invariants.
+/// Writes a snapshot to memory, and reads it back as at the start of a node, with a check of all
+/// invariants.
 fn bench_snapshots(c: &mut Criterion) {
     let state = half_full();
     let mut bytes = Vec::new();

@@ -1,7 +1,8 @@
-//! One replica of a scheduler that keeps ten servers running: `cargo run --example scheduler -- 127.0.0.1:7601`.
+//! One replica of a scheduler that keeps ten servers running:
+//! `cargo run --example scheduler -- 127.0.0.1:7601`.
 //!
-//! The replicas are equal: they elect no leader, and portwarden is their only store. docs/tutorials/scheduler.md builds the same
-//! program step by step in Python.
+//! The replicas are equal: they elect no leader, and portwarden is their only store.
+//! docs/tutorials/scheduler.md builds the same program step by step in Python.
 
 use std::io::{self, ErrorKind};
 use std::process::Stdio;

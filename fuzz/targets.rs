@@ -1,6 +1,6 @@
 //! The fuzz targets: one function for each, which accepts any bytes. A target must never panic, and
-//! everything that it accepts must be valid. `tests/storage/corpora.rs` also runs the targets on the stored inputs,
-//! without a fuzzer.
+//! everything that it accepts must be valid. `tests/storage/corpora.rs` also runs the targets on
+//! the stored inputs, without a fuzzer.
 
 use portwarden_grpc::replay::Request;
 use portwarden_proto::{peer, v1};
@@ -23,8 +23,8 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("values", values),
 ];
 
-/// Applies client requests to an empty table, one after the other. Each is one byte for its type, two for
-/// its length, and the message. The invariants of the table must hold afterwards.
+/// Applies client requests to an empty table, one after the other. Each is one byte for its type,
+/// two for its length, and the message. The invariants of the table must hold afterwards.
 pub fn requests(mut bytes: &[u8]) {
     let mut state = State::default();
     while let Some((request, rest)) = next_request(bytes) {
@@ -43,8 +43,8 @@ pub fn requests(mut bytes: &[u8]) {
     check_invariants(&state).expect("the invariants");
 }
 
-/// Splits off the next request. The inner value is `None` if the message is not valid protobuf, and the
-/// result is `None` at the end of the input.
+/// Splits off the next request. The inner value is `None` if the message is not valid protobuf, and
+/// the result is `None` at the end of the input.
 fn next_request(bytes: &[u8]) -> Option<(Option<Request>, &[u8])> {
     let (kind, rest) = bytes.split_first()?;
     let (length, rest) = rest.split_first_chunk::<2>()?;
@@ -104,7 +104,8 @@ pub fn log_entries(bytes: &[u8]) {
         assert_eq!(codec::decode_payload(&written).as_ref(), Ok(&payload));
         return;
     };
-    // A new batch, so that the commands are really encoded. The decoded one still has its original bytes.
+    // A new batch, so that the commands are really encoded. The decoded one still has its original
+    // bytes.
     let callers = batch.callers().map(|caller| (1, caller.cloned())).collect();
     let written = codec::Batch::with_callers(batch.at(), batch.commands().to_vec(), callers);
     let read = codec::decode_payload(written.payload());
@@ -117,8 +118,8 @@ pub fn log_entries(bytes: &[u8]) {
     check_invariants(&state).expect("the invariants");
 }
 
-/// Decodes one block of a snapshot. The result must be an error or a valid table, which survives encoding
-/// and decoding.
+/// Decodes one block of a snapshot. The result must be an error or a valid table, which survives
+/// encoding and decoding.
 pub fn snapshot_blocks(bytes: &[u8]) {
     let mut decoder = codec::StateDecoder::default();
     if decoder.block(bytes).is_err() {
@@ -131,8 +132,8 @@ pub fn snapshot_blocks(bytes: &[u8]) {
     assert_eq!(again.finish().as_ref(), Ok(&state), "encoding and decoding must not change it");
 }
 
-/// Loads a snapshot file as a peer sends it. The checksum always fits, so the fuzzer reaches the code
-/// behind it.
+/// Loads a snapshot file as a peer sends it. The checksum always fits, so the fuzzer reaches the
+/// code behind it.
 pub fn snapshot_files(bytes: &[u8]) {
     let dir = tempfile::tempdir().expect("a directory");
     let store = portwarden_storage::SnapshotStore::open(dir.path()).expect("a store");

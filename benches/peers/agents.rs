@@ -1,8 +1,9 @@
 //! Measures what many agents cost a cluster.
 //!
-//! All agents run in this process. Each has a client, and so a connection, of its own. It makes the calls of
-//! `portwarden agent`: it registers its worker, follows it through a watch, and reports at the default interval. Only
-//! its samples are made up. They show eight GPUs, and four running instances with one port and one GPU each.
+//! All agents run in this process. Each has a client, and so a connection, of its own. It makes the
+//! calls of `portwarden agent`: it registers its worker, follows it through a watch, and reports at
+//! the default interval. Only its samples are made up. They show eight GPUs, and four running
+//! instances with one port and one GPU each.
 
 use std::convert::Infallible;
 use std::rc::Rc;

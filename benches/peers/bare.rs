@@ -1,17 +1,18 @@
-//! The *bare* system: three programs that only forward, write and sync requests. It shows the upper limit for any
-//! replicated program that uses gRPC on this machine.
+//! The *bare* system: three programs that only forward, write and sync requests. It shows the upper
+//! limit for any replicated program that uses gRPC on this machine.
 //!
-//! 1. A caller sends a request with one or more commands to the first program. It is a `Batch` request of portwarden.
-//! 2. The first program writes all requests that have arrived since its last write to a file, and syncs the file. At
-//!    the same time it forwards them to the other two programs, over one stream each. Both write and sync them, too,
-//!    and respond.
-//! 3. As soon as two of the three have synced the requests, the first program responds to the callers, and starts the
-//!    next write.
+//! 1. A caller sends a request with one or more commands to the first program. It is a `Batch`
+//!    request of portwarden.
+//! 2. The first program writes all requests that have arrived since its last write to a file, and
+//!    syncs the file. At the same time it forwards them to the other two programs, over one stream
+//!    each. Both write and sync them, too, and respond.
+//! 3. As soon as two of the three have synced the requests, the first program responds to the
+//!    callers, and starts the next write.
 //!
-//! The programs are as similar to portwarden as possible: they use the same libraries (hyper, tonic, tokio and the
-//! allocator), the same runtime, and requests of the same kinds and sizes. Their responses are no larger,
-//! and their syncs bypass the page cache in the same way. They have no Raft, no table and no checks, and only the
-//! first program decodes requests.
+//! The programs are as similar to portwarden as possible: they use the same libraries (hyper,
+//! tonic, tokio and the allocator), the same runtime, and requests of the same kinds and sizes.
+//! Their responses are no larger, and their syncs bypass the page cache in the same way. They have
+//! no Raft, no table and no checks, and only the first program decodes requests.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -72,7 +73,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 const PORT: u32 = 40_000;
 const TOKEN: u64 = 1 << 20;
 
-/// A write that is forwarded to the other two programs. The response is an empty message of the same type.
+/// A write that is forwarded to the other two programs. The response is an empty message of the
+/// same type.
 #[derive(Clone, PartialEq, Message)]
 struct Write {
     #[prost(bytes = "bytes", tag = "1")]
@@ -106,7 +108,8 @@ impl Serve {
             tcp.set_nodelay(true)?;
             let (io, service) =
                 (TokioIo::new(Coalesced::new(tcp)), TowerToHyperService::new(bare.clone()));
-            // This is hyper's server, because that of tonic would add several boxed layers to each request.
+            // This is hyper's server, because that of tonic would add several boxed layers to each
+            // request.
             let mut server = auto::Builder::new(TokioExecutor::new()).http2_only();
             server.http2().max_concurrent_streams(None);
             tokio::spawn(async move { server.serve_connection(io, service).await });
@@ -114,7 +117,8 @@ impl Serve {
     }
 }
 
-/// A queue of writes to a disk or to another program. Each write is acknowledged when it is synced, in order.
+/// A queue of writes to a disk or to another program. Each write is acknowledged when it is synced,
+/// in order.
 type WriteQueue = mpsc::UnboundedSender<(Write, oneshot::Sender<()>)>;
 
 /// Queues a write. The receiver resolves when the write is synced.
@@ -189,8 +193,8 @@ fn follower(address: &str) -> WriteQueue {
     follower
 }
 
-/// Writes to all `queues`, and acknowledges a write when a majority has synced it. Only one write is in flight.
-/// Requests that arrive meanwhile form the next write.
+/// Writes to all `queues`, and acknowledges a write when a majority has synced it. Only one write
+/// is in flight. Requests that arrive meanwhile form the next write.
 fn log(queues: Vec<WriteQueue>) -> WriteQueue {
     let (log, mut asked) = mpsc::unbounded_channel::<(Write, oneshot::Sender<()>)>();
     tokio::spawn(async move {
@@ -233,7 +237,8 @@ impl Bare {
     }
 }
 
-/// The response to a command: like portwarden's, but without the worker and the times of the allocation.
+/// The response to a command: like portwarden's, but without the worker and the times of the
+/// allocation.
 fn answer(command: BatchCommand) -> BatchResult {
     let granted = |name: String, uid: String| v1::Allocation {
         name,
@@ -362,8 +367,8 @@ impl BareCluster {
         anyhow::bail!("the bare programs do not answer: see the logs in {}", dir.display())
     }
 
-    /// Creates the callers of a workload, on as many connections as portwarden's have. With many commands in each
-    /// request, `clients` is the number of commands in flight over all callers.
+    /// Creates the callers of a workload, on as many connections as portwarden's have. With many
+    /// commands in each request, `clients` is the number of commands in flight over all callers.
     pub fn callers(&self, name: &str, clients: u32) -> anyhow::Result<Vec<Box<dyn Caller>>> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.leader))?;
         let (connections, each) = match name {
@@ -387,7 +392,8 @@ fn worker(number: u32) -> String {
     format!("bench-01234567-w{number}")
 }
 
-/// Allocates its claims with one request, and releases them with the next. portwarden's callers send the same commands.
+/// Allocates its claims with one request, and releases them with the next. portwarden's callers
+/// send the same commands.
 struct Calls {
     channel: Channel,
     claims: Vec<v1::Claim>,

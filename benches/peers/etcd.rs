@@ -1,5 +1,5 @@
-//! Runs three nodes of etcd, and calls them over etcd's gRPC API (v3). The messages here have only the fields that
-//! are used, with their numbers from etcd's `rpc.proto`.
+//! Runs three nodes of etcd, and calls them over etcd's gRPC API (v3). The messages here have only
+//! the fields that are used, with their numbers from etcd's `rpc.proto`.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -321,9 +321,9 @@ async fn put_if(channel: &Channel, compare: Compare, put: PutRequest) -> Result<
 /// The number of ports of the worker in [`AnyPort`].
 const ANY_PORTS: u32 = 1000;
 
-/// Allocates any free port of one worker. Each held port is a key: a caller lists the keys and creates the first
-/// missing one, starting at a position of its own. Unlike in portwarden, a port that was just released can be reused
-/// at once.
+/// Allocates any free port of one worker. Each held port is a key: a caller lists the keys and
+/// creates the first missing one, starting at a position of its own. Unlike in portwarden, a port
+/// that was just released can be reused at once.
 struct AnyPort {
     channel: Channel,
     first: usize,

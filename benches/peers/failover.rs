@@ -41,7 +41,8 @@ pub struct LeaderMove {
 pub enum Loss {
     /// The process is killed. The kernel closes its connections, so its peers notice it at once.
     Killed,
-    /// The process is suspended. Its peers notice it only by a timeout, as after a power or network failure.
+    /// The process is suspended. Its peers notice it only by a timeout, as after a power or network
+    /// failure.
     Stopped,
 }
 
@@ -69,8 +70,8 @@ fn millis(since: Instant) -> f64 {
     since.elapsed().as_secs_f64() * 1000.0
 }
 
-/// Measures the time from the loss of the leader to the next successful allocation. The client uses only the
-/// remaining nodes.
+/// Measures the time from the loss of the leader to the next successful allocation. The client uses
+/// only the remaining nodes.
 async fn measure_portwarden(ours: &Ours, loss: Loss) -> anyhow::Result<f64> {
     let leader = ours.leader().await?;
     let mut endpoints = ours.endpoints();
@@ -121,8 +122,8 @@ async fn measure_etcd(etcd: &mut Etcd, loss: Loss) -> anyhow::Result<f64> {
     Ok(took)
 }
 
-/// Measures how leader moves affect callers that write continuously, compared with an equally long period without
-/// moves.
+/// Measures how leader moves affect callers that write continuously, compared with an equally long
+/// period without moves.
 pub async fn move_leader(ours: &Ours, times: u32) -> anyhow::Result<LeaderMove> {
     ours.client()?.worker_register(WORKER, worker()).await?;
     let stays = under_load(ours, async {

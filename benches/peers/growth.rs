@@ -1,5 +1,6 @@
-//! Measures how portwarden behaves under growth: `scripts/bench --growth`. The parts are leases that are kept alive,
-//! watchers, more callers than the cluster can serve, and the size of the table.
+//! Measures how portwarden behaves under growth: `scripts/bench --growth`. The parts are leases
+//! that are kept alive, watchers, more callers than the cluster can serve, and the size of the
+//! table.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,8 +29,8 @@ pub struct Growth {
     pub table: Vec<Size>,
 }
 
-/// The stages of a unary allocate or release, as mean times in milliseconds. All but `client` come from the metrics
-/// of the leader.
+/// The stages of a unary allocate or release, as mean times in milliseconds. All but `client` come
+/// from the metrics of the leader.
 #[derive(Debug, Serialize)]
 pub struct Stages {
     pub clients: u32,
@@ -39,11 +40,11 @@ pub struct Stages {
     pub rpc: f64,
     /// From the arrival at the proposer until the command is part of a log entry.
     pub queue: f64,
-    /// From then until the entry is applied. The entry is written locally, sent to the followers, and synced on a
-    /// majority.
+    /// From then until the entry is applied. The entry is written locally, sent to the followers,
+    /// and synced on a majority.
     pub proposal: f64,
-    /// A part of `proposal`: from sending entries to a follower until they are on its disk. The two followers do that
-    /// at the same time, and only the faster one delays the entry.
+    /// A part of `proposal`: from sending entries to a follower until they are on its disk. The two
+    /// followers do that at the same time, and only the faster one delays the entry.
     pub replicate: f64,
     /// The flush of the leader's own log, at the same time as `replicate`.
     pub flush: f64,
@@ -64,7 +65,8 @@ pub struct Leases {
     pub lost: usize,
 }
 
-/// The throughput of writers without watchers, and with this number of watchers, each of one worker.
+/// The throughput of writers without watchers, and with this number of watchers, each of one
+/// worker.
 #[derive(Debug, Serialize)]
 pub struct Watchers {
     pub watchers: usize,
@@ -84,8 +86,8 @@ pub struct Overload {
     pub leader_resident_mib: f64,
     /// Whether an election took place.
     pub leader_moved: bool,
-    /// Leases that were kept alive during the load, and starts on them that were confirmed during it. `lost` counts
-    /// the failures of both.
+    /// Leases that were kept alive during the load, and starts on them that were confirmed during
+    /// it. `lost` counts the failures of both.
     pub leases: usize,
     pub starts: usize,
     pub lost: usize,
@@ -99,8 +101,8 @@ pub struct Size {
     pub allocations: u64,
     /// Allocations per second while the table was filled.
     pub filled_per_second: f64,
-    /// Pairs of allocate and release in batches. The values from here to `p99_ms` cover only the time in which no
-    /// node wrote a snapshot. This field is the length of that time.
+    /// Pairs of allocate and release in batches. The values from here to `p99_ms` cover only the
+    /// time in which no node wrote a snapshot. This field is the length of that time.
     pub free_seconds: f64,
     /// Time that the leader needs to apply one command.
     pub apply_us: f64,
@@ -126,9 +128,9 @@ pub struct Size {
     pub restart_seconds: f64,
     /// The memory of the follower at that time.
     pub restarted_resident_mib: f64,
-    /// A follower was down under the same load until the leader had purged the log entries that it needed. This is
-    /// the time from its start until it has applied everything that the leader had when the follower became ready.
-    /// `catch_up_snapshots` counts the snapshots that it received.
+    /// A follower was down under the same load until the leader had purged the log entries that it
+    /// needed. This is the time from its start until it has applied everything that the leader had
+    /// when the follower became ready. `catch_up_snapshots` counts the snapshots that it received.
     pub catch_up_seconds: f64,
     pub catch_up_snapshots: f64,
     /// The time for listing all allocations, page by page.
@@ -166,7 +168,8 @@ const STARTS: usize = 200;
 const START_TTL: Duration = Duration::from_secs(5);
 const START_WITHIN_MS: u64 = 8_000;
 const START_EVERY: Duration = Duration::from_millis(20);
-/// How long a follower is down. In that time, the log grows by more than the distance between two snapshots.
+/// How long a follower is down. In that time, the log grows by more than the distance between two
+/// snapshots.
 const FOLLOWER_DOWN: Duration = Duration::from_secs(25);
 /// Pause between two queries of the metrics.
 const METRICS_PAUSE: Duration = Duration::from_millis(25);
@@ -175,8 +178,8 @@ const LOAD_MIN: Duration = Duration::from_secs(15);
 /// Time in which a snapshot that is being written at the end of the load is completed.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(4);
 
-/// Measures all parts for which `wanted` returns true; it receives the names of the fields of [`Growth`]. `steps` has
-/// the numbers of workers and allocations of each table.
+/// Measures all parts for which `wanted` returns true; it receives the names of the fields of
+/// [`Growth`]. `steps` has the numbers of workers and allocations of each table.
 pub async fn measure(
     ours: &Ours,
     leases: usize,
@@ -271,8 +274,8 @@ fn lost(holdings: &[Holding]) -> usize {
     holdings.len() - holdings.iter().filter(held).count()
 }
 
-/// Runs batches with this number of commands in flight until `over` resolves. They use the given workers, or 1 000
-/// new ones if there are none.
+/// Runs batches with this number of commands in flight until `over` resolves. They use the given
+/// workers, or 1 000 new ones if there are none.
 async fn drive_batches(
     ours: &Ours,
     workers: Vec<String>,
@@ -313,8 +316,9 @@ impl Calls {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the sorted durations of the calls that started after the first sample and ended before the last one.
-    /// The first list has the calls during which a snapshot was written, and the second has the others.
+    /// Returns the sorted durations of the calls that started after the first sample and ended
+    /// before the last one. The first list has the calls during which a snapshot was written, and
+    /// the second has the others.
     fn durations(&self, samples: &MetricsLog) -> [Vec<Duration>; 2] {
         let within =
             |call: &&[Instant; 2]| samples.began() <= call[0] && call[1] <= samples.ended();
@@ -331,8 +335,8 @@ fn quantile_ms(sorted: &[Duration], percent: usize) -> f64 {
     sorted.get(sorted.len() * percent / 100).map_or(0.0, Duration::as_secs_f64) * 1e3
 }
 
-/// Samples of the nodes' metrics during a load: the snapshots of all nodes, and the commands that the leader has
-/// applied.
+/// Samples of the nodes' metrics during a load: the snapshots of all nodes, and the commands that
+/// the leader has applied.
 #[derive(Default)]
 struct MetricsLog {
     samples: Vec<MetricsSample>,
@@ -369,8 +373,8 @@ impl MetricsSample {
 }
 
 impl MetricsLog {
-    /// Samples until each node has written another snapshot. This takes at least [`LOAD_MIN`], and at most a minute
-    /// more.
+    /// Samples until each node has written another snapshot. This takes at least [`LOAD_MIN`], and
+    /// at most a minute more.
     async fn under_load(&mut self, ours: &Ours, lead: usize) {
         let began = Instant::now();
         while began.elapsed() < LOAD_MIN + Duration::from_secs(60) {
@@ -465,7 +469,8 @@ async fn measure_watchers(ours: &Ours, count: usize) -> anyhow::Result<Watchers>
     Ok(Watchers { watchers: count, without_per_second, with_per_second, events_heard })
 }
 
-/// The throughput of 64 writers with this number of watchers, and the number of events that the watchers received.
+/// The throughput of 64 writers with this number of watchers, and the number of events that the
+/// watchers received.
 async fn written_under(ours: &Ours, watchers: usize) -> anyhow::Result<(f64, u64)> {
     let received = Arc::new(AtomicU64::new(0));
     let (callers, left) = ours.callers("allocate", 64).await?;
@@ -493,7 +498,8 @@ async fn written_under(ours: &Ours, watchers: usize) -> anyhow::Result<(f64, u64
     Ok((report.operations_per_second, received.load(Ordering::Relaxed)))
 }
 
-/// Leases with one unconfirmed start on each. A load on the cluster must not make any of them expire.
+/// Leases with one unconfirmed start on each. A load on the cluster must not make any of them
+/// expire.
 struct Starts {
     client: Client,
     holdings: Vec<Holding>,
@@ -522,7 +528,8 @@ impl Starts {
         Ok(Starts { client, holdings, reserved })
     }
 
-    /// Confirms the starts one after the other over four seconds, and returns the longest time that one took.
+    /// Confirms the starts one after the other over four seconds, and returns the longest time that
+    /// one took.
     async fn confirm(&self) -> Duration {
         let confirmed = self.reserved.iter().zip(0..).map(|(reserved, i)| async move {
             sleep(START_EVERY * i).await;
@@ -602,8 +609,8 @@ async fn fill(client: &Client, workers: u32, from: u64, to: u64) -> anyhow::Resu
     futures::future::try_join_all(filling).await.map(drop)
 }
 
-/// Starts a follower again. Returns the seconds until it has applied everything that the leader had when the follower
-/// became ready, and the number of snapshots that it received.
+/// Starts a follower again. Returns the seconds until it has applied everything that the leader had
+/// when the follower became ready, and the number of snapshots that it received.
 async fn catch_up(ours: &Ours, lead: usize, follower: usize) -> anyhow::Result<(f64, f64)> {
     let began = Instant::now();
     ours.restart_until_ready(follower).await?;

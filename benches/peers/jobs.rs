@@ -1,11 +1,13 @@
-//! Measures portwarden, Slurm and task-spooler as their users run jobs, on one machine with four made-up GPUs:
+//! Measures portwarden, Slurm and task-spooler as their users run jobs, on one machine with four
+//! made-up GPUs:
 //!
 //! - The *start* is the time from the command to the program, while all GPUs are free.
-//! - The *hand-over* is the time from the end of a program to the start of the next one in the queue.
+//! - The *hand-over* is the time from the end of a program to the start of the next one in the
+//!   queue.
 //! - The *array* is the time from the submission of many empty jobs until the last one has run.
 //!
-//! `portwarden up` has fixed ports, and Slurm listens at the address of the host name. So `scripts/bench` gives this
-//! process a network and a host name of its own.
+//! `portwarden up` has fixed ports, and Slurm listens at the address of the host name. So
+//! `scripts/bench` gives this process a network and a host name of its own.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -32,7 +34,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the jobs may take to end when the run is interrupted.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A queued job. The first ones wait for the lock until all are submitted, so that no hand-over waits for a submission.
+/// A queued job. The first ones wait for the lock until all are submitted, so that no hand-over
+/// waits for a submission.
 const JOB: &str = "#!/bin/bash
 start=$EPOCHREALTIME
 flock --shared gate sleep 0.5
@@ -60,7 +63,8 @@ struct Commands {
     run: &'static str,
     /// Queues the script that follows for one GPU.
     submit: &'static str,
-    /// Returns the commands that submit this many empty jobs for one GPU each. Each job gets a file for its output.
+    /// Returns the commands that submit this many empty jobs for one GPU each. Each job gets a file
+    /// for its output.
     array: fn(usize) -> Vec<String>,
     /// Lists the queue. The output contains `waiting` once for each job that waits.
     list: &'static str,
@@ -144,7 +148,10 @@ impl System {
         fs::write(dir.join("gres.conf"), gres)?;
 
         slurm.output("mungekey --create --keyfile munge.key")?;
-        slurm.serve("munged --foreground --force --socket munge.sock --key-file munge.key --pid-file munge.pid --seed-file munge.seed")?;
+        slurm.serve(
+            "munged --foreground --force --socket munge.sock --key-file munge.key --pid-file \
+             munge.pid --seed-file munge.seed",
+        )?;
         slurm.wait_until("munged listens", || dir.join("munge.sock").exists()).await?;
         slurm.serve("slurmctld -D")?;
         slurm.serve("slurmd -D")?;
@@ -159,7 +166,8 @@ impl System {
         Ok(spooler)
     }
 
-    /// Prepares a command. Its environment leads all three programs to this directory, and to no other installation.
+    /// Prepares a command. Its environment leads all three programs to this directory, and to no
+    /// other installation.
     fn command(&self, line: &str) -> Command {
         let mut words = line.split(' ');
         let mut command = match words.next().unwrap_or_default() {
@@ -256,7 +264,8 @@ impl System {
         Ok((ended - began) * 1e3)
     }
 
-    /// Waits until this many jobs have run, and returns the times that they have recorded, in seconds.
+    /// Waits until this many jobs have run, and returns the times that they have recorded, in
+    /// seconds.
     async fn wait_for_times(&self, jobs: usize) -> anyhow::Result<Vec<f64>> {
         let times = || fs::read_to_string(self.dir.join("times")).unwrap_or_default();
         self.wait_until("all jobs have run", || times().lines().count() == jobs).await?;
@@ -265,7 +274,8 @@ impl System {
 }
 
 impl Drop for System {
-    /// Ends the processes that are not children of this one. Errors mean that the system has not started.
+    /// Ends the processes that are not children of this one. Errors mean that the system has not
+    /// started.
     fn drop(&mut self) {
         if self.commands.name == TASK_SPOOLER.name {
             let _ = self.output("tsp -K");
@@ -302,7 +312,8 @@ pub async fn measure(binary: &Path, dir: &Path, effort: &Effort) -> anyhow::Resu
             let (start, hand_over) = (median(starts), system.hand_over_ms(effort.jobs).await?);
             let array = system.array_ms(effort.array_jobs).await?;
             eprintln!(
-                "round {}/{} {:>12} start {start:.1} ms, hand-over {hand_over:.1} ms, array {array:.0} ms",
+                "round {}/{} {:>12} start {start:.1} ms, hand-over {hand_over:.1} ms, array \
+                 {array:.0} ms",
                 round + 1,
                 effort.rounds,
                 result.system

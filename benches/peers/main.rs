@@ -1,9 +1,11 @@
-//! Compares the performance of portwarden with that of etcd, PostgreSQL, Slurm and task-spooler. `scripts/bench` runs
-//! this program, and docs/performance.md explains the results.
+//! Compares the performance of portwarden with that of etcd, PostgreSQL, Slurm and task-spooler.
+//! `scripts/bench` runs this program, and docs/performance.md explains the results.
 //!
-//! All systems run as processes of this machine, and share one disk. A run has these parts, one after the other:
+//! All systems run as processes of this machine, and share one disk. A run has these parts, one
+//! after the other:
 //!
-//! 1. The rates and latencies of [`WORKLOADS`]. In each round, each workload runs for a few seconds.
+//! 1. The rates and latencies of [`WORKLOADS`]. In each round, each workload runs for a few
+//!    seconds.
 //! 2. The loss of a leader ([`failover`]).
 //! 3. The start of a job, the hand-over between jobs, and an array ([`jobs`]).
 //! 4. A cluster with many agents ([`agents`]), and one with a long queue ([`queue`]).
@@ -67,17 +69,19 @@ struct Args {
     /// The portwarden binary to measure
     #[arg(long, default_value = "target/release/portwarden")]
     binary: PathBuf,
-    /// Parent of the new directory for data and logs, which are then kept [default: /var/tmp, and data and logs are
-    /// removed unless the run fails]
+    /// Parent of the new directory for data and logs, which are then kept [default: /var/tmp, and
+    /// data and logs are removed unless the run fails]
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Write plots to this directory
     #[arg(long)]
     plots: Option<PathBuf>,
-    /// Run only the workloads and parts whose name contains this text; `summary` runs those of the first table
+    /// Run only the workloads and parts whose name contains this text; `summary` runs those of the
+    /// first table
     #[arg(long)]
     only: Option<String>,
-    /// Measure only portwarden instead, with a growing number of leases, watchers, callers and allocations
+    /// Measure only portwarden instead, with a growing number of leases, watchers, callers and
+    /// allocations
     #[arg(long)]
     growth: bool,
     #[command(flatten)]
@@ -209,7 +213,8 @@ impl fmt::Display for Workload {
     }
 }
 
-/// Workloads that the summary compares are neighbours, because the speed of the machine changes over time.
+/// Workloads that the summary compares are neighbours, because the speed of the machine changes
+/// over time.
 const WORKLOADS: &[Workload] = &[
     of("portwarden", "allocate", 1, "unary allocate, then release, 1000 workers"),
     of("portwarden", "batch", 1, "the same with the ordinary calls of the Rust client"),
@@ -291,7 +296,8 @@ const fn of(
     Workload { system, name, clients, what }
 }
 
-/// The same allocator as in the portwarden binary, because the bare programs must use the same libraries.
+/// The same allocator as in the portwarden binary, because the bare programs must use the same
+/// libraries.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -419,7 +425,8 @@ async fn compare_servers(args: &Args, dir: &Path, results: &mut Results) -> anyh
                 _ => effort.drive(name, postgres.callers(name, clients).await?).await?,
             };
             eprintln!(
-                "round {}/{rounds} {system:>10} {name:<9} {clients:>4} clients {:>9.0}/s p50 {:.2} ms p99 {:.2} ms{}",
+                "round {}/{rounds} {system:>10} {name:<9} {clients:>4} clients {:>9.0}/s p50 {:.2} \
+                 ms p99 {:.2} ms{}",
                 round + 1,
                 report.operations_per_second,
                 report.latency["all"].p50_ms,
@@ -465,7 +472,8 @@ async fn check(name: &str, callers: Vec<Box<dyn Caller>>) -> anyhow::Result<Repo
     load::drive(name, callers.into_iter().map(counted).collect(), Duration::ZERO, over).await
 }
 
-/// Returns an error if a call failed, if a round of some workload completed no operation, or if a worker was lost.
+/// Returns an error if a call failed, if a round of some workload completed no operation, or if a
+/// worker was lost.
 fn valid(results: &Results) -> anyhow::Result<()> {
     let idle = results.rows.iter().filter(|row| row.min_per_second == 0.0);
     let idle = idle.map(|row| format!("{}/{}@{}", row.system, row.workload, row.clients));
@@ -483,7 +491,8 @@ fn valid(results: &Results) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Workers and allocations of the tables that --growth measures. Each is ten times as large as the one before.
+/// Workers and allocations of the tables that --growth measures. Each is ten times as large as the
+/// one before.
 const SIZES: [(u32, u64); 3] = [(1_000, 10_000), (10_000, 100_000), (100_000, 1_000_000)];
 const LEASES: usize = 10_000;
 const GROWTH_PARTS: [&str; 5] = ["stages", "leases", "watchers", "overload", "table"];

@@ -268,7 +268,8 @@ impl Ours {
         Ok(report)
     }
 
-    /// Measures the workload `allocate` with the Python client of this tree. `api` is `sync` or `asyncio`.
+    /// Measures the workload `allocate` with the Python client of this tree. `api` is `sync` or
+    /// `asyncio`.
     pub async fn drive_python(
         &self,
         api: &str,

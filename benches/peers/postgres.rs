@@ -143,7 +143,8 @@ impl Caller for Ports {
     }
 }
 
-/// Finds the programs of the server in `PATH`. Debian keeps them outside of it, in a directory for each major version.
+/// Finds the programs of the server in `PATH`. Debian keeps them outside of it, in a directory for
+/// each major version.
 pub fn bin_dir() -> anyhow::Result<PathBuf> {
     let has_server = |bin: &PathBuf| bin.join("initdb").exists();
     let path = std::env::var_os("PATH").unwrap_or_default();

@@ -8,17 +8,19 @@ use std::thread;
 use anyhow::Context as _;
 use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
 
-/// Makes the kernel send `signal` to the server when this process ends, however it ends. Returns the command.
+/// Makes the kernel send `signal` to the server when this process ends, however it ends. Returns
+/// the command.
 ///
 /// # Panics
 ///
-/// Panics on a thread other than the main one, because the kernel would stop the server when that thread ends.
+/// Panics on a thread other than the main one, because the kernel would stop the server when that
+/// thread ends.
 pub fn end_with_parent(command: &mut Command, signal: Signal) -> &mut Command {
     assert_eq!(thread::current().name(), Some("main"));
     let parent = getpid();
     let stop_with_parent = move || {
-        // A shell lets its background jobs ignore some signals. The server would inherit that until it installs
-        // its own handler.
+        // A shell lets its background jobs ignore some signals. The server would inherit that until
+        // it installs its own handler.
         // SAFETY: this is a single system call. For SIGKILL it has no effect.
         unsafe { libc::signal(signal.as_raw(), libc::SIG_DFL) };
         set_parent_process_death_signal(Some(signal))?;

@@ -1,4 +1,5 @@
-//! Measures what a long queue costs a cluster. All requests have one owner, and each job needs one GPU and one port.
+//! Measures what a long queue costs a cluster. All requests have one owner, and each job needs one
+//! GPU and one port.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -66,7 +67,8 @@ impl Caller for Jobs {
     async fn call(&mut self) -> Result<Done, String> {
         let request = self.next_request();
         self.client.submit(request).await.map_err(|e| e.to_string())?;
-        // `Cancel` releases a granted job without its token, so the callers need not follow the grants.
+        // `Cancel` releases a granted job without its token, so the callers need not follow the
+        // grants.
         let oldest = v1::ClaimId::from(&self.claim(self.numbers.start));
         self.client.cancel(&[oldest]).await.map_err(|e| e.to_string())?;
         self.numbers.start += 1;
@@ -114,7 +116,8 @@ impl<'a> Bench<'a> {
         Ok(callers)
     }
 
-    /// Submits `count` jobs. The callers take turns, so the oldest jobs of each one are those that run.
+    /// Submits `count` jobs. The callers take turns, so the oldest jobs of each one are those that
+    /// run.
     async fn submit(&self, callers: &mut [Jobs], count: usize) -> anyhow::Result<()> {
         // Concurrent calls have no order, so each round has one job of each caller.
         for first in (0..count).step_by(CALLERS) {
@@ -126,7 +129,8 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
-    /// Waits until this many jobs run and wait. A grant can follow in a later log entry than the release that allows it.
+    /// Waits until this many jobs run and wait. A grant can follow in a later log entry than the
+    /// release that allows it.
     async fn expect(&self, running: usize, waiting: usize) -> anyhow::Result<()> {
         let (expected, began) = ((running as u64, waiting as u64), Instant::now());
         loop {
@@ -143,7 +147,8 @@ impl<'a> Bench<'a> {
         }
     }
 
-    /// Measures the allocations and releases of ports per second. The names of the allocations begin with `prefix`.
+    /// Measures the allocations and releases of ports per second. The names of the allocations
+    /// begin with `prefix`.
     async fn port_rate(&self, prefix: &str) -> anyhow::Result<f64> {
         let caller = |i: usize| {
             let mut turns = Turns::new(self.workers.clone(), i * self.workers.len() / CALLERS);

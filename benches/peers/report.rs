@@ -18,8 +18,8 @@ use super::failover::LeaderMove;
 use super::jobs::Jobs;
 use super::queue::Queue;
 
-/// The name of a ratio, and the two series that it divides. A series has one value for each round. The name of a workload
-/// alone stands for its rate.
+/// The name of a ratio, and the two series that it divides. A series has one value for each round.
+/// The name of a workload alone stands for its rate.
 type Ratio = (&'static str, &'static str, &'static str);
 
 /// The ratios of the first table, with their descriptions.
@@ -85,12 +85,12 @@ pub struct Results {
     pub machine: String,
     pub rounds: u32,
     pub seconds_a_round: u64,
-    /// Median time of `fdatasync` after an append of 4 KiB, measured before each round on the disk that all systems
-    /// use.
+    /// Median time of `fdatasync` after an append of 4 KiB, measured before each round on the disk
+    /// that all systems use.
     pub fdatasync_ms: f64,
     pub rows: Vec<Summary>,
-    /// Milliseconds from the loss of the leader to the next successful write. The leader's process was killed
-    /// (`failover_ms`) or suspended (`stopped_ms`).
+    /// Milliseconds from the loss of the leader to the next successful write. The leader's process
+    /// was killed (`failover_ms`) or suspended (`stopped_ms`).
     pub failover_ms: Failovers,
     pub stopped_ms: Failovers,
     pub leader_move: LeaderMove,
@@ -273,8 +273,10 @@ impl Results {
         let LeaderMove { moves, requests, failed, longest_stall_ms, longest_without_ms } =
             &self.leader_move;
         Some(format!(
-            "Leader killed, ms until the next successful write: portwarden {}; etcd {}. Leader suspended: portwarden {}; etcd {}.\n\
-             Leader moved {moves} times under {requests} requests: {failed} failed, the longest took {longest_stall_ms:.0} ms ({longest_without_ms:.0} ms without moves).",
+            "Leader killed, ms until the next successful write: portwarden {}; etcd {}. Leader \
+             suspended: portwarden {}; etcd {}.\n\
+             Leader moved {moves} times under {requests} requests: {failed} failed, the longest \
+             took {longest_stall_ms:.0} ms ({longest_without_ms:.0} ms without moves).",
             list(&self.failover_ms.portwarden),
             list(&self.failover_ms.etcd),
             list(&self.stopped_ms.portwarden),
@@ -291,9 +293,11 @@ impl Results {
         let at = |rate: f64| (rate.max(1.0).log10() / most) * WIDTH;
         let height = 40.0 + BAR * self.rows.len() as f64;
         let mut svg = format!(
-            "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{}\" height=\"{}\" font-family=\"sans-serif\" font-size=\"12\">\n\
+            "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{}\" height=\"{}\" \
+             font-family=\"sans-serif\" font-size=\"12\">\n\
              <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n\
-             <text x=\"10\" y=\"18\">operations per second, median and range of {} rounds, logarithmic</text>\n",
+             <text x=\"10\" y=\"18\">operations per second, median and range of {} rounds, \
+             logarithmic</text>\n",
             LEFT + WIDTH + 90.0,
             height + 10.0,
             self.rounds
@@ -340,7 +344,8 @@ fn spread(values: &[f64], digits: usize) -> String {
     format!("{:.digits$} ({min:.digits$}–{max:.digits$})", median(values.iter().copied()))
 }
 
-/// A table in Markdown, or `None` without rows. ` | ` separates the cells of the head and of each row.
+/// A table in Markdown, or `None` without rows. ` | ` separates the cells of the head and of each
+/// row.
 fn table(head: &str, rows: impl IntoIterator<Item = String>) -> Option<String> {
     let rows = rows.into_iter().map(|row| format!("\n| {row} |")).join("");
     let rule = "|---".repeat(head.split(" | ").count());
@@ -358,9 +363,11 @@ fn agents_text(agents: &Agents) -> Option<String> {
         let (cpu, memory) = (each(&nodes.cpu_percent), each(&nodes.resident_mib));
         format!("{agents} | {cpu} | {memory} | {}", loads.format(" | "))
     });
-    let head = "agents | % of a core, leader first | resident MiB | 1 caller: per second, p50 ms, p99 ms | 64 callers";
+    let head = "agents | % of a core, leader first | resident MiB | 1 caller: per second, p50 ms, \
+                p99 ms | 64 callers";
     Some(format!(
-        "{}\n\nThe agents sent {reports} reports in {seconds:.0} s. {failed} of their calls failed, and {lost} workers were lost.",
+        "{}\n\nThe agents sent {reports} reports in {seconds:.0} s. {failed} of their calls \
+         failed, and {lost} workers were lost.",
         table(head, rows)?
     ))
 }

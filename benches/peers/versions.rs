@@ -7,12 +7,14 @@ use anyhow::Context as _;
 use super::postgres;
 use super::processes::output;
 
-/// The oldest release lines with support at the end of 2026, see <https://etcd.io/docs/latest/op-guide/versioning/> and
+/// The oldest release lines with support at the end of 2026, see
+/// <https://etcd.io/docs/latest/op-guide/versioning/> and
 /// <https://www.postgresql.org/support/versioning/>.
 const OLDEST_ETCD: &[u32] = &[3, 5];
 const OLDEST_POSTGRES: &[u32] = &[15];
 
-/// Returns the names and versions of etcd, PostgreSQL and Slurm. Warns if one of the first two is out of support.
+/// Returns the names and versions of etcd, PostgreSQL and Slurm. Warns if one of the first two is
+/// out of support.
 pub fn of_peers() -> anyhow::Result<[String; 3]> {
     let postgres = postgres::bin_dir()?.join("postgres");
     Ok([

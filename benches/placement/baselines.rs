@@ -1,9 +1,10 @@
 //! Two published policies, which compare all workers for each request.
 //!
 //! - **Best fit** takes the worker with the least free capacity, and on it the fullest GPU.
-//! - **FGD**, fragmentation gradient descent, takes the worker and the GPU on which fragmentation grows least (Weng et al.,
-//!   "Beware of Fragmentation", ATC 2023). It is given the true distribution of the requests. The processors of the
-//!   paper are left out, because portwarden does not allocate them.
+//! - **FGD**, fragmentation gradient descent, takes the worker and the GPU on which fragmentation
+//!   grows least (Weng et al., "Beware of Fragmentation", ATC 2023). It is given the true
+//!   distribution of the requests. The processors of the paper are left out, because portwarden
+//!   does not allocate them.
 
 use std::collections::BTreeMap;
 
@@ -80,7 +81,8 @@ impl Baseline {
     }
 }
 
-/// The states that a worker can have after it has granted an amount, the one that uses the fullest GPU first.
+/// The states that a worker can have after it has granted an amount, the one that uses the fullest
+/// GPU first.
 fn granted((model, free): &Worker, amount: u32) -> impl Iterator<Item = Worker> {
     let (count, each) = (amount.div_ceil(GPU) as usize, amount.min(GPU));
     let firsts = (0..(free.len() + 1).saturating_sub(count)).filter(move |at| free[*at] >= each);

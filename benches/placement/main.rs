@@ -1,8 +1,9 @@
-//! Measures how much of a fleet is granted when all of it has been requested (docs/concepts/placement.md). Requests arrive in
-//! random order and never end, as in Weng et al., "Beware of Fragmentation" (ATC 2023).
+//! Measures how much of a fleet is granted when all of it has been requested
+//! (docs/concepts/placement.md). Requests arrive in random order and never end, as in Weng et al.,
+//! "Beware of Fragmentation" (ATC 2023).
 //!
-//! `cargo bench --bench placement [-- FILE.svg]` prints the mean of several runs, and draws the plot. `cargo test --bench
-//! placement` makes one run. Both fail if portwarden misses its goals.
+//! `cargo bench --bench placement [-- FILE.svg]` prints the mean of several runs, and draws the
+//! plot. `cargo test --bench placement` makes one run. Both fail if portwarden misses its goals.
 
 mod baselines;
 mod plot;

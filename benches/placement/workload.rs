@@ -1,5 +1,5 @@
-//! A fleet and requests in the shape of Alibaba's cluster-trace-gpu-v2023, variant gpuspec33. The trace itself may not be
-//! redistributed.
+//! A fleet and requests in the shape of Alibaba's cluster-trace-gpu-v2023, variant gpuspec33. The
+//! trace itself may not be redistributed.
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;

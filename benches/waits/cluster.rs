@@ -1,4 +1,5 @@
-//! Runs jobs on the real table in simulated time. A job starts at its grant, and is released after its run time.
+//! Runs jobs on the real table in simulated time. A job starts at its grant, and is released after
+//! its run time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,8 +69,9 @@ impl Cluster {
 
     /// Advances to the next end of a job or the next review of the queue, but not beyond `limit`.
     ///
-    /// A leader proposes a tick in each minute. Between the arrivals and ends of jobs, a tick can start a job only by
-    /// ending or moving the reservation of another one. So all other ticks are combined.
+    /// A leader proposes a tick in each minute. Between the arrivals and ends of jobs, a tick can
+    /// start a job only by ending or moving the reservation of another one. So all other ticks are
+    /// combined.
     pub fn step(&mut self, limit: u64) {
         let needs_review = self.state.queue_len() > 1
             && self.state.requests().any(|request| request.reservation().is_some());

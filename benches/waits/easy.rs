@@ -1,7 +1,8 @@
-//! A model of EASY backfilling with the true run times (Lifka, "The ANL/IBM SP Scheduling System", JSSPP 1995).
+//! A model of EASY backfilling with the true run times (Lifka, "The ANL/IBM SP Scheduling System",
+//! JSSPP 1995).
 //!
-//! Jobs start in the order of their arrival. The first job that does not fit reserves the machine on which it can start
-//! first. A later job may start if it does not delay that one.
+//! Jobs start in the order of their arrival. The first job that does not fit reserves the machine
+//! on which it can start first. A later job may start if it does not delay that one.
 
 use crate::workload::{Job, MACHINE};
 

@@ -1,11 +1,13 @@
-//! Measures how long jobs wait, by running them on the real table in simulated time (docs/concepts/queue.md). It prints:
+//! Measures how long jobs wait, by running them on the real table in simulated time
+//! (docs/concepts/queue.md). It prints:
 //!
 //! - the mean waits of a production workload under several rules for reservations,
 //! - the wait of a job for a whole machine among an endless stream of small jobs, and
 //! - the shares of two users whose jobs differ in length.
 //!
-//! `cargo bench --bench waits [-- /PATH/FILE.svg]` also draws the plot, and fails if portwarden misses a goal.
-//! `cargo test --bench waits` runs too few jobs to judge the mean waits, so it checks only the other goals.
+//! `cargo bench --bench waits [-- /PATH/FILE.svg]` also draws the plot, and fails if portwarden
+//! misses a goal. `cargo test --bench waits` runs too few jobs to judge the mean waits, so it
+//! checks only the other goals.
 
 #![allow(clippy::disallowed_types, reason = "floats are forbidden only in the table itself")]
 
@@ -110,8 +112,9 @@ fn hours(time: u64) -> f64 {
     time as f64 / HOUR as f64
 }
 
-/// The wait of `owner` for a whole machine, while alice always has jobs for one GPU waiting. Her jobs have the same
-/// length, and their ends are spread evenly. The result is above `limit` if the job does not start in time.
+/// The wait of `owner` for a whole machine, while alice always has jobs for one GPU waiting. Her
+/// jobs have the same length, and their ends are spread evenly. The result is above `limit` if the
+/// job does not start in time.
 fn wait_in_stream(
     machines: u32,
     length: u64,
@@ -135,8 +138,8 @@ fn wait_in_stream(
     cluster.now - arrival
 }
 
-/// The percentage of the GPU time that goes to bob's jobs of 1 s, while alice's take 20 s. Both always have jobs
-/// waiting for one of four GPUs.
+/// The percentage of the GPU time that goes to bob's jobs of 1 s, while alice's take 20 s. Both
+/// always have jobs waiting for one of four GPUs.
 fn share_of_short_jobs(duration: u64) -> f64 {
     let mut cluster = Cluster::new(1, 4);
     while cluster.now < duration {
@@ -176,7 +179,8 @@ fn compare_rules(seeds: u64, jobs: usize) -> (Vec<(Rule, [Waits; 2])>, Vec<Strin
     (results.into(), missed)
 }
 
-/// Prints the longest wait of a large job for each length of the small ones, and returns the missed goals.
+/// Prints the longest wait of a large job for each length of the small ones, and returns the missed
+/// goals.
 fn compare_streams(lengths: &[u64]) -> Vec<String> {
     println!("\n| length of the small jobs | wait for a whole machine | goal |\n|---|---|---|");
     let mut missed = Vec::new();

@@ -38,7 +38,8 @@ pub fn svg(results: &[(Rule, [Waits; 2])]) -> String {
     }
     document(
         "Mean wait of a job, with the run times of a production trace",
-        "Lower is better. Each panel has its own scale. Without reservations, a large job can starve.",
+        "Lower is better. Each panel has its own scale. Without reservations, a large job can \
+         starve.",
         lines,
     )
 }

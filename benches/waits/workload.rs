@@ -1,5 +1,5 @@
-//! Jobs with the run times of the GPU jobs in Alibaba's cluster-trace-gpu-v2023. The trace itself may not be
-//! redistributed. All times are in milliseconds.
+//! Jobs with the run times of the GPU jobs in Alibaba's cluster-trace-gpu-v2023. The trace itself
+//! may not be redistributed. All times are in milliseconds.
 
 use itertools::Itertools as _;
 use rand::rngs::StdRng;
@@ -57,7 +57,8 @@ fn mean_work() -> f64 {
     SIZES.iter().map(|(gpus, fraction)| f64::from(*gpus) * fraction * mean_run_time).sum()
 }
 
-/// An endless sequence of jobs with Poisson arrivals. On average they request the fraction `load` of the machines.
+/// An endless sequence of jobs with Poisson arrivals. On average they request the fraction `load`
+/// of the machines.
 pub fn jobs(machines: u32, load: f64, seed: u64) -> impl Iterator<Item = Job> {
     let mean_gap = mean_work() / (f64::from(machines * MACHINE) * load);
     let (mut rng, mut arrival) = (StdRng::seed_from_u64(seed), 0);
@@ -68,7 +69,8 @@ pub fn jobs(machines: u32, load: f64, seed: u64) -> impl Iterator<Item = Job> {
     })
 }
 
-/// Rounds a run time up by at most a quarter. An owner can wait with at most 256 combinations of size and time limit.
+/// Rounds a run time up by at most a quarter. An owner can wait with at most 256 combinations of
+/// size and time limit.
 pub fn rounded_up(run_time: u64) -> u64 {
     let mut limits = std::iter::successors(Some(20 * SECOND), |limit| Some(limit + limit / 4));
     limits.find(|limit| *limit >= run_time).expect("the limits grow without end")

@@ -1,5 +1,5 @@
-//! Logs drift, the differences between the host and the table: once when a difference appears, and once when it is
-//! gone. A difference may last for days, so it is not logged with every report.
+//! Logs drift, the differences between the host and the table: once when a difference appears, and
+//! once when it is gone. A difference may last for days, so it is not logged with every report.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Connects the agent to its [`Enforcer`], which needs the samples of the host, and adds to the reports.
+//! Connects the agent to its [`Enforcer`], which needs the samples of the host, and adds to the
+//! reports.
 
 use std::convert::Infallible;
 use std::io;
@@ -20,7 +21,8 @@ use crate::gpu_record;
 /// The interval at which the agent checks whether a job needs the grace of its owner.
 const GRACE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Without a scope, this only checks that the agent has left no rules, which would no longer follow the grants.
+/// Without a scope, this only checks that the agent has left no rules, which would no longer follow
+/// the grants.
 pub fn open(
     scope: Option<Scope>,
     worker: String,
@@ -33,13 +35,15 @@ pub fn open(
     match scope {
         Some(scope) => Enforcer::open(scope, owner, user_of_process).map(Some),
         None if Owner::current()? == Some(owner) => Err(io::Error::other(
-            "the rules of the last start are in force; pass this flag again, or run `portwarden unenforce`",
+            "the rules of the last start are in force; pass this flag again, or run `portwarden \
+             unenforce`",
         )),
         None => Ok(None),
     }
 }
 
-/// Runs the enforcer, and reads the quotas when it needs them. They are no part of the worker's watch.
+/// Runs the enforcer, and reads the quotas when it needs them. They are no part of the worker's
+/// watch.
 pub async fn run(enforcer: Arc<Enforcer>, client: Client, host: Arc<dyn Host>) -> Infallible {
     let limit_deadlines = async {
         loop {
@@ -76,8 +80,9 @@ fn check_driver(host: &dyn Host, held: &v1::Allocation) -> io::Result<()> {
     Ok(())
 }
 
-/// The user of the allocation's `run`. A liveness handle cannot tell the user: it may be from another PID namespace, and
-/// any user can start a process with the same pid and start time in this one.
+/// The user of the allocation's `run`. A liveness handle cannot tell the user: it may be from
+/// another PID namespace, and any user can start a process with the same pid and start time in this
+/// one.
 fn user_of_process(held: &v1::Allocation) -> Option<u32> {
     let process = local_process(held.runner.as_ref().or(held.requester())?).ok()??;
     let uid = std::fs::metadata(format!("/proc/{}", process.pid)).ok()?.uid();
@@ -86,12 +91,13 @@ fn user_of_process(held: &v1::Allocation) -> Option<u32> {
 
 /// Selects from a sample of the host what the rules depend on.
 ///
-/// The ports of the machine's `node` count as managed. Otherwise a user could bind one while the node restarts.
-/// The node could then not start, and so could not end the grants of that user.
+/// The ports of the machine's `node` count as managed. Otherwise a user could bind one while the
+/// node restarts. The node could then not start, and so could not end the grants of that user.
 ///
-/// `follows_driver` says that the agent updates the GPUs in `spec` to match the driver. That update comes later, and waits
-/// for the release of held GPUs. The rules anticipate it. So a new GPU or MIG slice is closed before it is offered, and the
-/// grant of a destroyed slice does not open its GPU.
+/// `follows_driver` says that the agent updates the GPUs in `spec` to match the driver. That update
+/// comes later, and waits for the release of held GPUs. The rules anticipate it. So a new GPU or
+/// MIG slice is closed before it is offered, and the grant of a destroyed slice does not open its
+/// GPU.
 pub fn observation(
     spec: &v1::WorkerSpec,
     follows_driver: bool,

@@ -1,7 +1,8 @@
 //! Answers the leader's inquiries about instances that callers want to adopt (decision 22).
 //!
-//! An *inquiry* names a process or container, and the ports and GPUs that it supposedly uses. The *finding* states
-//! whether it is alive, which of them it uses, and which users own it. The leader then decides about the adoption.
+//! An *inquiry* names a process or container, and the ports and GPUs that it supposedly uses. The
+//! *finding* states whether it is alive, which of them it uses, and which users own it. The leader
+//! then decides about the adoption.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,7 +13,8 @@ use portwarden_host::{Host, SampleRequest, Seen};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 
-/// Samples the host once, and answers each inquiry. `gpus` are those in the worker's record. This blocks.
+/// Samples the host once, and answers each inquiry. `gpus` are those in the worker's record. This
+/// blocks.
 pub fn answer(
     host: &dyn Host,
     gpus: &[v1::GpuSpec],
@@ -36,8 +38,9 @@ pub fn answer(
     Ok(inquiries.into_iter().map(answer).collect())
 }
 
-/// Returns the handle if its instance is alive. The pid of a process is translated to the host's PID namespace. In a
-/// namespace of their own, users can choose any pid, and could otherwise name the process group of another user.
+/// Returns the handle if its instance is alive. The pid of a process is translated to the host's
+/// PID namespace. In a namespace of their own, users can choose any pid, and could otherwise name
+/// the process group of another user.
 fn living(handle: &Handle, wanted: &SampleRequest, seen: &Seen) -> Option<Handle> {
     if let Handle::Process(named) = handle {
         let pid = seen.processes.iter().find(|process| !process.dead && process.is(named))?.pid;
@@ -65,8 +68,9 @@ fn find(
         }
         own.extend(pids.iter().copied().filter(belongs));
         let is_listener = socket.state == SocketState::Listening;
-        // The port counts as the instance's if one of its processes has the socket, or if no process is visible: an
-        // agent without privileges cannot see the owners of other users' sockets.
+        // The port counts as the instance's if one of its processes has the socket, or if no
+        // process is visible: an agent without privileges cannot see the owners of other users'
+        // sockets.
         match pids.first().filter(|_| !pids.iter().any(belongs)) {
             None if pids.is_empty() && seen.may_miss_owners && is_listener && socket.inode != 0 => {
                 finding.conflict = format!("an unknown process listens on port {port}");
@@ -89,8 +93,8 @@ fn find(
         if processes.keys().any(belongs) {
             finding.gpus.push(*index);
         }
-        // Only the largest process on a whole GPU must belong to the instance. A smaller one is no conflict, and neither
-        // is a desktop.
+        // Only the largest process on a whole GPU must belong to the instance. A smaller one is no
+        // conflict, and neither is a desktop.
         let rivals =
             processes.iter().filter(|(pid, _)| belongs(pid) || !seen.is_resident(**pid, gpu));
         let largest = rivals.max_by_key(|(pid, bytes)| (**bytes, belongs(pid)));
@@ -99,7 +103,8 @@ fn find(
         }
     }
     let owners = match handle {
-        // Only the user of the process itself counts. Its descendants may run as other users, for example below `sudo`.
+        // Only the user of the process itself counts. Its descendants may run as other users, for
+        // example below `sudo`.
         Handle::Process(process) => [process.pid].into(),
         Handle::Cgroup(_) => own,
         // The user inside a container does not show who has started it, so no user is reported.
@@ -117,7 +122,8 @@ mod tests {
 
     use super::*;
 
-    /// Process 51, a child of 50, has port 1 and most of GPU 0. Process 90 has port 2, and a little of that GPU.
+    /// Process 51, a child of 50, has port 1 and most of GPU 0. Process 90 has port 2, and a little
+    /// of that GPU.
     fn seen() -> Seen {
         let process = |(pid, parent)| Process {
             pid,

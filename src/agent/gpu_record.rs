@@ -1,8 +1,8 @@
 //! Compares the GPUs in a worker's record with those that the driver shows, GPU by GPU.
 //!
-//! GPUs are identified by their UUIDs. A GPU keeps its index in the record for as long as it exists, even if the
-//! driver renumbers the GPUs because another one is gone. Unless its flags list the GPUs, an agent updates the record
-//! to match the driver ([`follow`]):
+//! GPUs are identified by their UUIDs. A GPU keeps its index in the record for as long as it
+//! exists, even if the driver renumbers the GPUs because another one is gone. Unless its flags list
+//! the GPUs, an agent updates the record to match the driver ([`follow`]):
 //!
 //! | the driver shows | effect on the record |
 //! |---|---|
@@ -14,9 +14,9 @@
 //! | other slices of a partitioned GPU | new slices are added; missing ones are removed unless they are held |
 //! | a slice whose memory is now divided with a new one | both change once no allocation holds the old one |
 //!
-//! A GPU without a UUID was described by an operator. An agent does not change a record with such a GPU, unless it
-//! was started with `--gpus-of-driver`. With that flag, the record has exactly the GPUs that the driver shows, and
-//! those that an allocation holds.
+//! A GPU without a UUID was described by an operator. An agent does not change a record with such a
+//! GPU, unless it was started with `--gpus-of-driver`. With that flag, the record has exactly the
+//! GPUs that the driver shows, and those that an allocation holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,11 +25,13 @@ use portwarden_proto::v1;
 use portwarden_table::GpuLinks;
 use portwarden_table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX};
 
-/// The record has the memory of residents in steps of this size, so that a desktop causes few log entries.
+/// The record has the memory of residents in steps of this size, so that a desktop causes few log
+/// entries.
 const RESIDENT_STEP_BYTES: u64 = 256 << 20;
 
-/// Returns the GPUs that the record should have, or `None` if it needs no change. GPUs whose index is in `held` are
-/// allocated and stay as they are. With `exact`, GPUs that the driver does not show are removed.
+/// Returns the GPUs that the record should have, or `None` if it needs no change. GPUs whose index
+/// is in `held` are allocated and stay as they are. With `exact`, GPUs that the driver does not
+/// show are removed.
 pub fn follow(
     record: &[v1::GpuSpec],
     held: &BTreeSet<u32>,
@@ -96,15 +98,16 @@ pub fn follow_residents(
 ) {
     for gpu in record {
         let Some(seen) = reported.iter().find(|seen| seen.index == gpu.index) else { continue };
-        // Without a list of processes, the memory of the holders cannot be told from that of residents.
+        // Without a list of processes, the memory of the holders cannot be told from that of
+        // residents.
         if !(seen.hides_processes && held.contains(&gpu.index)) {
             gpu.resident_bytes = recorded_resident_bytes(gpu.resident_bytes, seen.resident_bytes);
         }
     }
 }
 
-/// The record rises at once, but falls only if it is two steps too high. Less than half a step counts as nothing, because a
-/// display server has a few MiB on every GPU.
+/// The record rises at once, but falls only if it is two steps too high. Less than half a step
+/// counts as nothing, because a display server has a few MiB on every GPU.
 fn recorded_resident_bytes(recorded: u64, measured: u64) -> u64 {
     if measured < RESIDENT_STEP_BYTES / 2 {
         return 0;
@@ -113,8 +116,8 @@ fn recorded_resident_bytes(recorded: u64, measured: u64) -> u64 {
     if is_close { recorded } else { measured.next_multiple_of(RESIDENT_STEP_BYTES) }
 }
 
-/// The links that the driver shows between the GPUs of the record, in the form in which a node returns them. `None` if
-/// they have not been read.
+/// The links that the driver shows between the GPUs of the record, in the form in which a node
+/// returns them. `None` if they have not been read.
 pub fn links(record: &[v1::GpuSpec], look: &Look) -> Option<Vec<v1::GpuLink>> {
     let uuids =
         record.iter().filter_map(|gpu| Some((&look.find(gpu.index, &gpu.uuid)?.uuid, gpu.index)));

@@ -1,4 +1,5 @@
-//! Builds the part of a report that describes the GPUs: their use, their faults, and the problems for `status`.
+//! Builds the part of a report that describes the GPUs: their use, their faults, and the problems
+//! for `status`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +21,8 @@ const FOREIGN_PROCESSES_MAX: usize = 8;
 const VACATED_MAX: usize = 16_384;
 /// Maximum number of problems in a report. A node discards the rest.
 const PROBLEMS_MAX: usize = 8;
-/// Smaller processes are not reported unless they compete with the holders. A display server has a few MiB on every GPU.
+/// Smaller processes are not reported unless they compete with the holders. A display server has a
+/// few MiB on every GPU.
 const HARMLESS_PROCESS_MIN_BYTES: u64 = 128 << 20;
 
 /// A GPU whose state is unknown is neither in `in_use` nor in `faults`.
@@ -34,8 +36,8 @@ pub struct GpuReport {
 }
 
 impl GpuReport {
-    /// `ended` has the tokens of the allocations whose known processes have all ended. `follows_driver` says that the
-    /// record should have exactly the GPUs of the driver.
+    /// `ended` has the tokens of the allocations whose known processes have all ended.
+    /// `follows_driver` says that the record should have exactly the GPUs of the driver.
     pub fn of(view: &WorkerView, seen: &Seen, ended: &BTreeSet<u64>, follows_driver: bool) -> Self {
         let mut report = GpuReport::default();
         let Some(record) = view.spec().map(|spec| &spec.gpus) else { return report };
@@ -131,7 +133,8 @@ impl GpuReport {
     }
 }
 
-/// Explains why an allocation keeps a GPU although it should end. The shutdown of its own program needs no explanation.
+/// Explains why an allocation keeps a GPU although it should end. The shutdown of its own program
+/// needs no explanation.
 fn describe_doubt(
     held: &v1::Allocation,
     index: u32,
@@ -220,8 +223,8 @@ fn fault_in(look: &Look, gpu: &v1::GpuSpec) -> Option<String> {
     if let Some(why) = look.failed.get(&index_in_driver(gpu)) {
         return Some(why.clone());
     }
-    // A missing GPU proves no fault if it may be among the pending ones, or if an operator has described it without a
-    // UUID.
+    // A missing GPU proves no fault if it may be among the pending ones, or if an operator has
+    // described it without a UUID.
     if uuid.is_empty() || !look.pending.is_empty() {
         return None;
     }
@@ -289,8 +292,8 @@ mod tests {
         GpuReport::of(view, seen, &BTreeSet::new(), true)
     }
 
-    /// Process 51 is a child of 50, 90 is a stranger, 91 is not visible, and 92 is a display server. Process 93 is a small
-    /// daemon of the holder, and 94 is the MPS server.
+    /// Process 51 is a child of 50, 90 is a stranger, 91 is not visible, and 92 is a display
+    /// server. Process 93 is a small daemon of the holder, and 94 is the MPS server.
     fn busy_gpu() -> Seen {
         let small = [92, 93, 94].map(|pid| (pid, 4 << 20));
         let processes = [(51, 1 << 30), (90, 3 << 30), (91, 0)].into_iter().chain(small).collect();

@@ -9,13 +9,14 @@ use tokio::time::Instant;
 
 use super::worker_view::WorkerView;
 
-/// The first sample of the current idle period of each GPU, by index: its time, and the revision of the agent's view.
+/// The first sample of the current idle period of each GPU, by index: its time, and the revision of
+/// the agent's view.
 #[derive(Default)]
 pub struct IdlePeriods(BTreeMap<u32, (Instant, u64)>);
 
 impl IdlePeriods {
-    /// Counts a sample, and sets `idle_ms` of its GPUs. A period ends when the GPU is busy, does not report its
-    /// utilization, or gets a new holder.
+    /// Counts a sample, and sets `idle_ms` of its GPUs. A period ends when the GPU is busy, does
+    /// not report its utilization, or gets a new holder.
     pub fn count(&mut self, gpus: &mut [v1::GpuInUse], view: &WorkerView, now: Instant) {
         let mut before = std::mem::take(&mut self.0);
         for gpu in gpus.iter_mut().filter(|gpu| gpu.utilization_percent == Some(0)) {
@@ -37,7 +38,8 @@ mod tests {
     #[tokio::test]
     async fn idle_period_ends_with_work_with_missing_data_and_with_a_new_holder() {
         let (mut periods, start) = (IdlePeriods::default(), Instant::now());
-        // The utilization, the token of the holder, and the expected seconds, for one sample a second.
+        // The utilization, the token of the holder, and the expected seconds, for one sample a
+        // second.
         let samples = [
             (Some(0), 1, 0),
             (Some(0), 1, 1),

@@ -4,31 +4,35 @@
 //!
 //! 1. It registers the worker, or reuses its existing record ([`register`]).
 //! 2. It follows the worker's record and allocations through a watch ([`worker_view`]).
-//! 3. Once an interval it samples the host and reports the sample to the cluster ([`sample`]): ports in use, whether
-//!    the holders of allocations are alive, and the state and usage of the GPUs. It also answers the leader's inquiries
-//!    ([`findings`]), and records the ports that listen only on loopback ([`loopback`]).
+//! 3. Once an interval it samples the host and reports the sample to the cluster ([`sample`]):
+//!    ports in use, whether the holders of allocations are alive, and the state and usage of the
+//!    GPUs. It also answers the leader's inquiries ([`findings`]), and records the ports that
+//!    listen only on loopback ([`loopback`]).
 //!
-//! With `--enforce`, it also lets the kernel enforce the grants ([`enforcement`]), and ends the programs in
-//! [`overdue_holds`].
+//! With `--enforce`, it also lets the kernel enforce the grants ([`enforcement`]), and ends the
+//! programs in [`overdue_holds`].
 //!
-//! While its worker is cordoned and no allocation has a GPU, the agent keeps NVIDIA's driver closed, so that an operator can
-//! reset the GPUs. They are quarantined meanwhile, and so are checked again before their next grant.
+//! While its worker is cordoned and no allocation has a GPU, the agent keeps NVIDIA's driver
+//! closed, so that an operator can reset the GPUs. They are quarantined meanwhile, and so are
+//! checked again before their next grant.
 //!
-//! The agent makes no decisions. The leader collects the reports and decides which ports to free or to quarantine.
-//! The agent keeps these rules, so that the leader can rely on a report:
+//! The agent makes no decisions. The leader collects the reports and decides which ports to free or
+//! to quarantine. The agent keeps these rules, so that the leader can rely on a report:
 //!
-//! - A report carries the revision that the agent had applied before it took the sample. The leader ignores the
-//!   report for anything that changed later.
-//! - At most one report is in flight, and old samples are not queued. An agent that loses the cluster for a day uses
-//!   no more memory, and continues with a new sample.
-//! - The agent reports a process or cgroup as gone only if it would have seen it ([`Host::blind_spots`]).
-//! - If a probe fails, the report proves nothing that depends on it. If that lasts, `status` shows the reason.
-//! - A user's slow processes cannot hold a report back, and its allocations cannot crowd others out of it
-//!   ([`portwarden_host`], [`worker_view`]).
-//! - An agent on another boot or in another network namespace can take a worker over only after the previous agent
-//!   has been silent for `--worker-lost-after`. Until then the new agent waits.
-//! - If the worker is removed, or another agent takes it over, the agent exits with an error. It does not register
-//!   the worker again.
+//! - A report carries the revision that the agent had applied before it took the sample. The leader
+//!   ignores the report for anything that changed later.
+//! - At most one report is in flight, and old samples are not queued. An agent that loses the
+//!   cluster for a day uses no more memory, and continues with a new sample.
+//! - The agent reports a process or cgroup as gone only if it would have seen it
+//!   ([`Host::blind_spots`]).
+//! - If a probe fails, the report proves nothing that depends on it. If that lasts, `status` shows
+//!   the reason.
+//! - A user's slow processes cannot hold a report back, and its allocations cannot crowd others out
+//!   of it ([`portwarden_host`], [`worker_view`]).
+//! - An agent on another boot or in another network namespace can take a worker over only after the
+//!   previous agent has been silent for `--worker-lost-after`. Until then the new agent waits.
+//! - If the worker is removed, or another agent takes it over, the agent exits with an error. It
+//!   does not register the worker again.
 
 mod drift;
 mod enforcement;
@@ -75,25 +79,28 @@ use self::worker_view::WorkerView;
 
 /// Delay between two attempts to register the worker.
 const REGISTER_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Longest timeout of a report. After it, the agent takes a new sample instead of retrying the old one.
+/// Longest timeout of a report. After it, the agent takes a new sample instead of retrying the old
+/// one.
 const REPORT_TIMEOUT_MAX: Duration = Duration::from_secs(10);
-/// The agent sends at least this many reports in the time after which the cluster declares a silent worker lost, so
-/// that one or two of them may fail.
+/// The agent sends at least this many reports in the time after which the cluster declares a silent
+/// worker lost, so that one or two of them may fail.
 const REPORTS_BEFORE_LOST: u32 = 3;
 /// The leader does not count reports that arrive faster than this.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// The pause before an early report is this many times as long as the last report, because users can end jobs at will.
+/// The pause before an early report is this many times as long as the last report, because users
+/// can end jobs at will.
 const EARLY_REPORT_FACTOR: u32 = 10;
-/// The leader needs this many reports to free the GPUs of a released allocation, so all of them are sent early.
+/// The leader needs this many reports to free the GPUs of a released allocation, so all of them are
+/// sent early.
 const REPORTS_AFTER_RELEASE: u32 = 3;
-/// Number of consecutive samples with an unknown after which the agent reports and logs it. A single one is normal: a
-/// process that is just exiting can be unreadable for a moment.
+/// Number of consecutive samples with an unknown after which the agent reports and logs it. A
+/// single one is normal: a process that is just exiting can be unreadable for a moment.
 const UNKNOWN_SAMPLES_MAX: u32 = 3;
 /// For this long after a restore from a backup, ordinary users can adopt GPUs that are enforced.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Watches one worker host and reports it to the cluster. [`Agent::run`] drives it until it is stopped or has no
-/// worker any more.
+/// Watches one worker host and reports it to the cluster. [`Agent::run`] drives it until it is
+/// stopped or has no worker any more.
 pub struct Agent {
     client: Client,
     host: Arc<dyn Host>,
@@ -102,8 +109,8 @@ pub struct Agent {
     interval: Duration,
     options: WorkerOptions,
     identity: v1::Identity,
-    /// Random id of this run of the agent. With it, the leader distinguishes reports of a restarted agent from old
-    /// ones.
+    /// Random id of this run of the agent. With it, the leader distinguishes reports of a restarted
+    /// agent from old ones.
     run_id: String,
     /// Number of the last report. It starts again at 1 with each run.
     sample_number: u64,
@@ -191,9 +198,9 @@ impl Agent {
 
     /// Registers the worker in one attempt, without reporting.
     ///
-    /// Fails with [`AgentError::OtherMachine`] if the worker belongs to another machine, or if another agent reports for
-    /// it at the moment. In the second case, two hosts share a machine id: one is a clone of the other, or a container on
-    /// it.
+    /// Fails with [`AgentError::OtherMachine`] if the worker belongs to another machine, or if
+    /// another agent reports for it at the moment. In the second case, two hosts share a machine
+    /// id: one is a clone of the other, or a container on it.
     pub async fn register(mut self) -> Result<(), AgentError> {
         let worker = register::find(&self.client, &self.worker).await?.unwrap_or_default();
         let is_in_use = worker.phase() == v1::WorkerPhase::Ready;
@@ -252,8 +259,8 @@ impl Agent {
         }
     }
 
-    /// Adds the GPUs of the driver to the settings, so that a new worker has them from its registration on. An existing
-    /// record follows the driver with each report.
+    /// Adds the GPUs of the driver to the settings, so that a new worker has them from its
+    /// registration on. An existing record follows the driver with each report.
     async fn find_gpus(&mut self) {
         if !self.options.spec.gpus.is_empty() || self.lists_gpus() {
             return;
@@ -277,7 +284,8 @@ impl Agent {
         fields.iter().any(|field| field == register::GPUS) && !gpus_of_driver
     }
 
-    /// Sends one report each interval. The first one follows as soon as the worker's state has been loaded.
+    /// Sends one report each interval. The first one follows as soon as the worker's state has been
+    /// loaded.
     async fn report_periodically(
         &mut self,
         mut view: watch::Receiver<WorkerView>,
@@ -304,14 +312,16 @@ impl Agent {
                     _ = join(released.map(drop), sleep(pause)) => {}
                     Some(_) = OptionFuture::from(job_ended) => {}
                 },
-                // A caller's adoption waits for the findings, so the next report follows as soon as possible.
+                // A caller's adoption waits for the findings, so the next report follows as soon as
+                // possible.
                 false => sleep(REPORT_INTERVAL_MIN).await,
             }
         }
     }
 
-    /// Shortens the interval if it is too long for `lost_after`, the silence after which the cluster declares a
-    /// worker lost. Otherwise the worker would be lost repeatedly, and the leader would ignore its reports.
+    /// Shortens the interval if it is too long for `lost_after`, the silence after which the
+    /// cluster declares a worker lost. Otherwise the worker would be lost repeatedly, and the
+    /// leader would ignore its reports.
     fn limit_interval(&mut self, lost_after: Duration) {
         let longest = (lost_after / REPORTS_BEFORE_LOST).max(REPORT_INTERVAL_MIN);
         if self.interval > longest {
@@ -325,8 +335,8 @@ impl Agent {
         }
     }
 
-    /// Retries until the worker is registered under this agent's identity. Returns the first error that is not
-    /// transient.
+    /// Retries until the worker is registered under this agent's identity. Returns the first error
+    /// that is not transient.
     async fn register_until_done(&mut self) -> Result<(), AgentError> {
         let began = Instant::now();
         loop {
@@ -358,8 +368,8 @@ impl Agent {
         }
     }
 
-    /// Waits until the cluster declares the previous agent of this worker lost. Returns after a minute in any case,
-    /// so that the caller tries again.
+    /// Waits until the cluster declares the previous agent of this worker lost. Returns after a
+    /// minute in any case, so that the caller tries again.
     async fn wait_until_lost(&self) {
         let began = Instant::now();
         while began.elapsed() < REPEAT_WARNING_AFTER {
@@ -371,10 +381,11 @@ impl Agent {
         }
     }
 
-    /// Takes one sample of the host and reports it. A transient error is logged, and the next interval
-    /// retries.
+    /// Takes one sample of the host and reports it. A transient error is logged, and the next
+    /// interval retries.
     ///
-    /// The snapshot is dropped afterwards. Until then, it keeps the old version of each allocation that has changed.
+    /// The snapshot is dropped afterwards. Until then, it keeps the old version of each allocation
+    /// that has changed.
     async fn report_once(&mut self, snapshot: Arc<WorkerView>) -> Result<(), AgentError> {
         let view = &snapshot;
         if view.worker.is_none() {
@@ -428,7 +439,8 @@ impl Agent {
         }
     }
 
-    /// Samples the host. Returns the report without its header, and the sample unless it has failed.
+    /// Samples the host. Returns the report without its header, and the sample unless it has
+    /// failed.
     async fn take_sample(
         &mut self,
         view: &Arc<WorkerView>,
@@ -441,7 +453,8 @@ impl Agent {
         let seen_open = self.seen_open.clone();
         let slow_gpus = self.slow_gpus.clone();
         let follows_driver = !self.lists_gpus();
-        // The cost of the report grows with the allocations, so it is built outside the async runtime, too.
+        // The cost of the report grows with the allocations, so it is built outside the async
+        // runtime, too.
         let sampled = spawn_blocking(move || {
             let mut plan = Plan::of(&known, &boot_id);
             (plan.ended_jobs, plan.follows_driver) = (ended_jobs, follows_driver);
@@ -479,7 +492,8 @@ impl Agent {
         Ok((report, Some(seen)))
     }
 
-    /// Returns and logs the unknown of a sample if the previous samples had one, too. Else the text is empty.
+    /// Returns and logs the unknown of a sample if the previous samples had one, too. Else the text
+    /// is empty.
     fn lasting_unknown(&mut self, unknown: String) -> String {
         self.unknown_samples = if unknown.is_empty() { 0 } else { self.unknown_samples + 1 };
         if self.unknown_samples < UNKNOWN_SAMPLES_MAX {
@@ -490,8 +504,8 @@ impl Agent {
         unknown
     }
 
-    /// Answers the inquiries of the last response. If the host cannot be sampled, there are no findings, and the leader
-    /// repeats its inquiries.
+    /// Answers the inquiries of the last response. If the host cannot be sampled, there are no
+    /// findings, and the leader repeats its inquiries.
     async fn answer_inquiries(&mut self, view: &WorkerView) -> Vec<v1::Finding> {
         if view.worker.as_ref().is_some_and(|it| it.phase() == v1::WorkerPhase::Unverified) {
             self.restored_at = Some(Instant::now());
@@ -504,9 +518,10 @@ impl Agent {
         let gpus = view.spec().map(|spec| spec.gpus.clone()).unwrap_or_default();
         let found = spawn_blocking(move || findings::answer(&*host, &gpus, inquiries)).await;
         let mut found = found.ok().and_then(Result::ok).unwrap_or_default();
-        // A process can keep a GPU open after its grant has ended. Its adoption would be a new grant that passes the
-        // queue, and so defeat time limits and stops. But programs that are missing in a restored backup must adopt their
-        // GPUs. That can happen after the worker is `READY` again, because it becomes so once these GPUs are quarantined.
+        // A process can keep a GPU open after its grant has ended. Its adoption would be a new
+        // grant that passes the queue, and so defeat time limits and stops. But programs that are
+        // missing in a restored backup must adopt their GPUs. That can happen after the worker is
+        // `READY` again, because it becomes so once these GPUs are quarantined.
         let is_allowed = self.restored_at.is_some_and(|at| at.elapsed() < ADOPTION_TIMEOUT);
         if !is_allowed && self.enforcer.as_ref().is_some_and(|it| it.scope().has_gpus()) {
             for finding in found.iter_mut().filter(|finding| !finding.gpus.is_empty()) {
@@ -517,8 +532,9 @@ impl Agent {
         found
     }
 
-    /// Writes the links that the driver shows to the worker's record, if the driver's links have changed or the record
-    /// has none. So links that an operator has declared stay as long as the driver's do not change.
+    /// Writes the links that the driver shows to the worker's record, if the driver's links have
+    /// changed or the record has none. So links that an operator has declared stay as long as the
+    /// driver's do not change.
     async fn follow_links(&mut self, client: &Client, view: &WorkerView, look: &Look) {
         let Some(record) = view.spec() else { return };
         let Some(links) = gpu_record::links(&record.gpus, look) else { return };
@@ -541,8 +557,8 @@ impl Agent {
         self.recorded_links = links;
     }
 
-    /// Updates the GPUs in the worker's record to those that the driver shows, unless the agent's flags list the
-    /// GPUs. The memory of residents follows the driver in both cases.
+    /// Updates the GPUs in the worker's record to those that the driver shows, unless the agent's
+    /// flags list the GPUs. The memory of residents follows the driver in both cases.
     async fn follow_gpus(
         &mut self,
         client: &Client,
@@ -575,7 +591,8 @@ impl Agent {
         }
     }
 
-    /// Handles a report that the cluster refused. Returns an error if the worker no longer belongs to this agent.
+    /// Handles a report that the cluster refused. Returns an error if the worker no longer belongs
+    /// to this agent.
     async fn handle_refusal(&mut self, error: ClientError) -> Result<(), AgentError> {
         match error.code() {
             Some(Code::NotFound) => Err(AgentError::Removed { worker: self.worker.clone() }),
@@ -593,8 +610,8 @@ impl Agent {
     /// Handles a report that was refused because the worker's record has a different identity:
     ///
     /// - If another agent took the worker over, this agent exits.
-    /// - If the record has no identity, an operator registered the worker again, and this agent writes its identity to
-    ///   it.
+    /// - If the record has no identity, an operator registered the worker again, and this agent
+    ///   writes its identity to it.
     async fn handle_identity_change(&mut self, refused: ClientError) -> Result<(), AgentError> {
         let record = match self.client.worker_get(&self.worker, None).await {
             Ok(answer) => answer.worker.unwrap_or_default(),
@@ -609,8 +626,8 @@ impl Agent {
         }
     }
 
-    /// Logs a warning when the kernel may use managed ports for outgoing connections, and a message when that is
-    /// solved.
+    /// Logs a warning when the kernel may use managed ports for outgoing connections, and a message
+    /// when that is solved.
     fn warn_of_exposed_ranges(&mut self, view: &WorkerView, kernel: &LocalPorts) {
         let warning = view.spec().and_then(|spec| kernel.warning(&spec.ranges));
         if warning != self.range_warning {

@@ -1,7 +1,7 @@
 //! Measures the host memory of the allocations that have reserved some, for `portwarden get`.
 //!
-//! A measurement can take long or hang, so it runs in the background, and a report has the last results. Each owner has its
-//! own task, so its processes cannot delay the figures of others.
+//! A measurement can take long or hang, so it runs in the background, and a report has the last
+//! results. Each owner has its own task, so its processes cannot delay the figures of others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,7 +84,8 @@ async fn measure(host: Arc<dyn Host>, roots: Vec<Root>) -> (Vec<v1::MemoryInUse>
     (results.unwrap_or_default(), Instant::now() + pause_after(began.elapsed()))
 }
 
-/// The `run` of an allocation also has the orphans of its program as children. The processes of a container are unknown.
+/// The `run` of an allocation also has the orphans of its program as children. The processes of a
+/// container are unknown.
 fn root_of(held: &v1::Allocation) -> Option<v1::Process> {
     let Handle::Process(program) = held.handle()? else { return None };
     Some(held.runner.as_ref().and_then(|runner| runner.process).unwrap_or(*program))

@@ -1,8 +1,9 @@
-//! Ends the programs that keep the GPUs of a hold beyond its grace, on an enforced machine (decision 33).
+//! Ends the programs that keep the GPUs of a hold beyond its grace, on an enforced machine
+//! (decision 33).
 //!
-//! These programs are in no cgroup of the agent, so it has to choose single processes. It signals one only if the driver
-//! shows it computing on the GPU, it belongs to the account of the hold, and [`reason_to_spare`] finds nothing. `status`
-//! names the other processes.
+//! These programs are in no cgroup of the agent, so it has to choose single processes. It signals
+//! one only if the driver shows it computing on the GPU, it belongs to the account of the hold, and
+//! [`reason_to_spare`] finds nothing. `status` names the other processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,8 +29,8 @@ const KILL_DELAY: Duration = Duration::from_secs(10);
 /// The next report waits for the requests of a review.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The holds that were asked to end, by their first tokens and names. A restart of the agent starts their graces again, and
-/// a takeover does not.
+/// The holds that were asked to end, by their first tokens and names. A restart of the agent starts
+/// their graces again, and a takeover does not.
 #[derive(Default)]
 pub struct OverdueHolds(BTreeMap<(u64, String), Ending>);
 
@@ -71,8 +72,9 @@ impl OverdueHolds {
             ));
         }
 
-        // The driver is read again after the processes are pinned, so that no pid can have been reused. The allocations
-        // are read last, so that they include each grant under which one of these processes has started.
+        // The driver is read again after the processes are pinned, so that no pid can have been
+        // reused. The allocations are read last, so that they include each grant under which one of
+        // these processes has started.
         let host = host.clone();
         let (processes, seen) = spawn_blocking(move || {
             let pinned = pids.into_iter().filter_map(|pid| PinnedProcess::open(pid).transpose());
@@ -126,7 +128,10 @@ impl OverdueHolds {
                         format!("the signal has failed (a service needs CAP_KILL): {error}")
                     }
                 };
-                problems.push(format!("process {pid} stays on GPU {index} after the end of the hold {name}, because {why}"));
+                problems.push(format!(
+                    "process {pid} stays on GPU {index} after the end of the hold {name}, because \
+                     {why}"
+                ));
             }
         }
         Ok(problems)
@@ -167,7 +172,8 @@ impl OverdueHolds {
         held.is_hold() && self.0.get(&key(held)).is_some_and(|it| it.grace_ends <= Instant::now())
     }
 
-    /// Many programs abort their shutdown at a second SIGTERM, so there is no signal during [`KILL_DELAY`].
+    /// Many programs abort their shutdown at a second SIGTERM, so there is no signal during
+    /// [`KILL_DELAY`].
     fn next_signal(&self, held: &v1::Allocation) -> Option<Signal> {
         match self.0.get(&key(held))?.terminated_at {
             None => Some(Signal::TERM),
@@ -186,8 +192,8 @@ fn key(held: &v1::Allocation) -> (u64, String) {
     (held.first_token, held.name.clone())
 }
 
-/// The processes on the GPUs of an allocation, without the residents. Each appears once, with the index and the sample of
-/// a GPU.
+/// The processes on the GPUs of an allocation, without the residents. Each appears once, with the
+/// index and the sample of a GPU.
 fn processes_on<'a>(held: &v1::Allocation, seen: &'a Seen) -> Vec<(u32, &'a GpuSeen, u32)> {
     let gpus = held
         .gpus
@@ -206,8 +212,8 @@ struct Suspect<'a> {
     name: &'a str,
 }
 
-/// Explains why a process on the GPU of an overdue hold must stay. `account` is that of the hold, and `rivals` has those of
-/// the other grants of the GPU.
+/// Explains why a process on the GPU of an overdue hold must stay. `account` is that of the hold,
+/// and `rivals` has those of the other grants of the GPU.
 fn reason_to_spare(
     process: &Suspect,
     gpu: &GpuSeen,

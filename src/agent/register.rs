@@ -1,18 +1,18 @@
 //! Registers the worker of an agent, or reuses its existing record.
 //!
-//! - If the cluster has no such worker, the agent registers it with the settings from its flags and the identity of
-//!   this host.
-//! - If the worker exists, the agent writes its identity to the record, and changes only the fields that its flags
-//!   name. It also sets the detected CPUs and host memory if the record has none.
+//! - If the cluster has no such worker, the agent registers it with the settings from its flags and
+//!   the identity of this host.
+//! - If the worker exists, the agent writes its identity to the record, and changes only the fields
+//!   that its flags name. It also sets the detected CPUs and host memory if the record has none.
 //!
-//! After a reboot the agent updates the record again, because the boot is a part of the identity. It writes the new
-//! identity first, and the other fields in a second request. The cluster can refuse the second request, for example
-//! because an allocation holds a port outside the new ranges. The agent then continues nevertheless, since its reports
-//! are needed to free that port.
+//! After a reboot the agent updates the record again, because the boot is a part of the identity.
+//! It writes the new identity first, and the other fields in a second request. The cluster can
+//! refuse the second request, for example because an allocation holds a port outside the new
+//! ranges. The agent then continues nevertheless, since its reports are needed to free that port.
 //!
-//! Two agents must not alternate on one record. While the agent of another boot or network namespace reports, the
-//! cluster refuses a new identity, and this agent waits. It does not touch the record of another machine, unless it
-//! was started with `--take-over`.
+//! Two agents must not alternate on one record. While the agent of another boot or network
+//! namespace reports, the cluster refuses a new identity, and this agent waits. It does not touch
+//! the record of another machine, unless it was started with `--take-over`.
 
 use portwarden_client::{Client, ClientError};
 use portwarden_host::Capacity;
@@ -28,7 +28,8 @@ pub struct WorkerOptions {
     pub spec: v1::WorkerSpec,
     /// The fields of `spec` that the flags name. An existing record keeps its other fields.
     pub fields: Vec<String>,
-    /// Replace the GPUs in the record by those that the driver shows, also those that an operator described.
+    /// Replace the GPUs in the record by those that the driver shows, also those that an operator
+    /// described.
     pub gpus_of_driver: bool,
     /// Take the worker over although its record belongs to another machine.
     pub take_over: bool,
@@ -119,7 +120,8 @@ pub async fn attempt(
 
 /// Whether the agent can continue without the refused change. It can in these cases:
 ///
-/// - The change would take a port or GPU from an allocation. The reports of this agent are needed to free it.
+/// - The change would take a port or GPU from an allocation. The reports of this agent are needed
+///   to free it.
 /// - The cluster is low on disk space.
 /// - The change needs an operator, such as that of a label which an operator has set.
 fn can_work_without(error: &ClientError) -> bool {
@@ -128,9 +130,9 @@ fn can_work_without(error: &ClientError) -> bool {
         || matches!(error, ClientError::Refused(why) if why.is_for(Precondition::WouldLose))
 }
 
-/// Returns the identity in the record if another agent took the worker over from `me`, and `None` if the record has
-/// no identity or that of `me`. After a restore from a backup, the record may have an earlier boot of this machine;
-/// that is not another agent.
+/// Returns the identity in the record if another agent took the worker over from `me`, and `None`
+/// if the record has no identity or that of `me`. After a restore from a backup, the record may
+/// have an earlier boot of this machine; that is not another agent.
 pub fn taken_by(record: v1::Worker, me: &v1::Identity) -> Option<v1::Identity> {
     let restored = record.phase() == v1::WorkerPhase::Unverified;
     let was_me = |by: &v1::Identity| by.machine_id == me.machine_id && by.boot_id != me.boot_id;

@@ -1,12 +1,13 @@
-//! Builds the report of one sample: pure functions over the worker's state in the table and the observations of the
-//! host.
+//! Builds the report of one sample: pure functions over the worker's state in the table and the
+//! observations of the host.
 //!
-//! A report lists facts and draws no conclusions. It says, for example, that a port is in use and that a process has
-//! ended; the leader decides what follows. The report carries the revision that the agent had applied before it
-//! sampled the host. So the leader never applies an observation to an allocation that is newer than the sample.
+//! A report lists facts and draws no conclusions. It says, for example, that a port is in use and
+//! that a process has ended; the leader decides what follows. The report carries the revision that
+//! the agent had applied before it sampled the host. So the leader never applies an observation to
+//! an allocation that is newer than the sample.
 //!
-//! Missing information is safe: the leader frees nothing because a report omits something. Therefore a report that is
-//! too large is truncated ([`trimmed`]).
+//! Missing information is safe: the leader frees nothing because a report omits something.
+//! Therefore a report that is too large is truncated ([`trimmed`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,30 +23,33 @@ use prost::Message as _;
 use super::gpu_report::GpuReport;
 use super::worker_view::WorkerView;
 
-/// Maximum number of drift entries in one report. More of them have a single cause, such as a wrong range.
+/// Maximum number of drift entries in one report. More of them have a single cause, such as a wrong
+/// range.
 const DRIFT_MAX: usize = 1024;
-/// Maximum number of liveness handles in one report, and its maximum size. Both are within the limits of a node
-/// (`REPORTED_HANDLES_MAX` and `REQUEST_MAX_BYTES`).
+/// Maximum number of liveness handles in one report, and its maximum size. Both are within the
+/// limits of a node (`REPORTED_HANDLES_MAX` and `REQUEST_MAX_BYTES`).
 const HANDLES_MAX: usize = 16_384;
 const REPORT_MAX_BYTES: usize = 1_000_000;
 
 /// The way out if the agent cannot read the host.
 const RESTART_ADVICE: &str = "check the limits and privileges of the agent, and restart it";
 
-/// The ports and handles to look at in one sample. `names` has the allocation of each handle, in the same order.
+/// The ports and handles to look at in one sample. `names` has the allocation of each handle, in
+/// the same order.
 pub struct Plan {
     pub wanted: SampleRequest,
     names: Vec<String>,
-    /// The tokens of the jobs that an enforcer had found ended before the sample, each with whether it has a container.
+    /// The tokens of the jobs that an enforcer had found ended before the sample, each with whether
+    /// it has a container.
     pub ended_jobs: Vec<(u64, bool)>,
     /// The agent updates the GPUs of the worker to match the driver.
     pub follows_driver: bool,
 }
 
 impl Plan {
-    /// Plans a sample of all managed ports and of the handles that were made on this boot (`boot_id`). Handles of
-    /// earlier boots cannot be found on this host; the new identity of the worker already tells the leader that their
-    /// processes are gone.
+    /// Plans a sample of all managed ports and of the handles that were made on this boot
+    /// (`boot_id`). Handles of earlier boots cannot be found on this host; the new identity of the
+    /// worker already tells the leader that their processes are gone.
     pub fn of(view: &WorkerView, boot_id: &str) -> Self {
         let handle = |a: &v1::Allocation| {
             let of_run = || runner_handle(a).filter(|_| a.phase() == v1::Phase::Lingering);
@@ -84,19 +88,20 @@ fn managed_ranges(view: &WorkerView) -> Vec<RangeInclusive<u16>> {
 struct PortUse {
     /// The processes that have one of its sockets open.
     pids: BTreeSet<u32>,
-    /// The processes of each listening socket. With SO_REUSEPORT, several sockets listen on one port.
+    /// The processes of each listening socket. With SO_REUSEPORT, several sockets listen on one
+    /// port.
     listeners: Vec<BTreeSet<u32>>,
 }
 
-/// The ports of allocations that this agent has seen in use, with the tokens of the allocations. A closed port is
-/// evidence that the holder has ended only if it was open before: a program that is still starting has closed ports,
-/// too.
+/// The ports of allocations that this agent has seen in use, with the tokens of the allocations. A
+/// closed port is evidence that the holder has ended only if it was open before: a program that is
+/// still starting has closed ports, too.
 #[derive(Default)]
 pub struct SeenOpen(BTreeSet<(u64, u16)>);
 
 impl SeenOpen {
-    /// Adds the ports that are in use now. Returns the names of the allocations that had a port in use before, and
-    /// have none now.
+    /// Adds the ports that are in use now. Returns the names of the allocations that had a port in
+    /// use before, and have none now.
     fn newly_closed(&mut self, view: &WorkerView, in_use: &BTreeMap<u16, PortUse>) -> Vec<String> {
         let ports = |allocation: &v1::Allocation| -> Vec<(u64, u16)> {
             allocation
@@ -118,8 +123,8 @@ impl SeenOpen {
     }
 }
 
-/// Groups the sockets by port. A UDP socket on an ephemeral port does not count as listening: most such sockets wait
-/// for the response to a single request.
+/// Groups the sockets by port. A UDP socket on an ephemeral port does not count as listening: most
+/// such sockets wait for the response to a single request.
 fn in_use(seen: &Seen, kernel: &LocalPorts) -> BTreeMap<u16, PortUse> {
     let mut ports: BTreeMap<u16, PortUse> = BTreeMap::new();
     for (socket, pids) in &seen.sockets {
@@ -133,15 +138,15 @@ fn in_use(seen: &Seen, kernel: &LocalPorts) -> BTreeMap<u16, PortUse> {
     ports
 }
 
-/// The report of a sample that has failed. It lists no ports, so it must not count as evidence. Revision 0 ensures
-/// that, because every allocation and quarantine is newer.
+/// The report of a sample that has failed. It lists no ports, so it must not count as evidence.
+/// Revision 0 ensures that, because every allocation and quarantine is newer.
 pub fn failed(error: &io::Error) -> v1::ReportRequest {
     let unknown = format!("cannot sample the host: {error}; {RESTART_ADVICE}");
     v1::ReportRequest { revision: 0, unknown, ..Default::default() }
 }
 
-/// Builds the report, without the fields that identify the agent and the sample. `seen` is the result of the
-/// sample that `plan` describes.
+/// Builds the report, without the fields that identify the agent and the sample. `seen` is the
+/// result of the sample that `plan` describes.
 pub fn report(
     kernel: &LocalPorts,
     view: &WorkerView,
@@ -202,10 +207,11 @@ fn unknown(plan: &Plan, seen: &Seen) -> Option<String> {
     ))
 }
 
-/// Whether processes that the process of a handle may have started are still running. `None` if that is unknown.
+/// Whether processes that the process of a handle may have started are still running. `None` if
+/// that is unknown.
 fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<bool> {
-    // While the worker is unverified after a restore, a process on the allocation's GPUs may belong to a later
-    // allocation that the backup lacks. So it does not count as an orphan.
+    // While the worker is unverified after a restore, a process on the allocation's GPUs may belong
+    // to a later allocation that the backup lacks. So it does not count as an orphan.
     let is_verified =
         view.worker.as_ref().is_some_and(|it| it.phase() != v1::WorkerPhase::Unverified);
     let mut named = seen.instances.range((held.name.clone(), 0)..=(held.name.clone(), u64::MAX));
@@ -224,8 +230,9 @@ fn emptied(ended_jobs: &[(u64, bool)], handles: &[v1::HandleState]) -> Vec<u64> 
     ended_jobs.iter().copied().filter_map(if_empty).take(HANDLES_MAX).collect()
 }
 
-/// Truncates a report that is too large. It first removes the details, which are for people, and then halves the lists
-/// of handles, closed ports and vacated GPUs until the report fits. The leader frees nothing because of a missing entry.
+/// Truncates a report that is too large. It first removes the details, which are for people, and
+/// then halves the lists of handles, closed ports and vacated GPUs until the report fits. The
+/// leader frees nothing because of a missing entry.
 pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
     if report.encoded_len() > REPORT_MAX_BYTES {
         report.drift.clear();
@@ -252,7 +259,8 @@ pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
 
 /// Lists the differences between the table and the host, for operators:
 ///
-/// - a port of a `BOUND` allocation that is closed, or open only at a loopback address without being private,
+/// - a port of a `BOUND` allocation that is closed, or open only at a loopback address without
+///   being private,
 /// - a port of an allocation that a foreign process uses,
 /// - a port in use that no allocation holds.
 fn drift(view: &WorkerView, ports: &BTreeMap<u16, PortUse>, seen: &Seen) -> Vec<v1::Drift> {
@@ -314,13 +322,14 @@ fn foreign_use(allocation: &v1::Allocation, port: &PortUse, seen: &Seen) -> Opti
         let mut living = pids.iter().filter(|pid| seen.processes.lives(**pid)).peekable();
         living.peek().is_some() && living.all(|pid| !seen.processes.belongs(*pid, handle))
     };
-    // A foreign listener is reported even if the holder listens, too: with SO_REUSEPORT, the kernel distributes the
-    // connections over all listening sockets.
+    // A foreign listener is reported even if the holder listens, too: with SO_REUSEPORT, the kernel
+    // distributes the connections over all listening sockets.
     let foreign = port.listeners.iter().chain([&port.pids]).find(is_foreign)?;
     Some(format!("{}, not by {handle}", describe_users(foreign)))
 }
 
-/// Quarantined and reserved ports. The cluster does not allocate them, so their use is no difference.
+/// Quarantined and reserved ports. The cluster does not allocate them, so their use is no
+/// difference.
 fn unallocatable_ports(view: &WorkerView) -> BTreeSet<u16> {
     let Some(worker) = &view.worker else { return BTreeSet::new() };
     let quarantined = worker.ranges.iter().flat_map(|r| &r.quarantined).map(|q| q.number);
@@ -577,8 +586,9 @@ mod tests {
         );
     }
 
-    /// Field failure llama.cpp-20963: with SO_REUSEPORT, a second server shared a port and answered the clients of
-    /// the first. A foreign listener is reported even though the holder listens, too.
+    /// Field failure llama.cpp-20963: with SO_REUSEPORT, a second server shared a port and answered
+    /// the clients of the first. A foreign listener is reported even though the holder listens,
+    /// too.
     #[test]
     fn a_second_listener_on_a_held_port_is_reported() {
         let view = view([held("a", v1::Phase::Bound, &[20001], 50)]);
@@ -598,7 +608,8 @@ mod tests {
         let report = report_of(&view, &seen(shared));
         assert_eq!(kinds(&report), [(v1::DriftKind::HeldByAnother, "a", 20001)]);
         assert!(report.drift[0].detail.contains("process 90"), "{:?}", report.drift);
-        // A connection that the holder has accepted, and passed on to another process, is no listener.
+        // A connection that the holder has accepted, and passed on to another process, is no
+        // listener.
         let passed_on = [own(), vec![tcp(20001, SocketState::Other, &[90])]].concat();
         assert_eq!(kinds(&report_of(&view, &seen(passed_on))), []);
     }

@@ -1,7 +1,7 @@
 //! Lets reports use the answers of GPUs that are slower than a sample.
 //!
-//! Such an answer describes the past. It is valid if the holders of the GPU have not changed since its query began. For
-//! example, each query of a GPU takes 40 s:
+//! Such an answer describes the past. It is valid if the holders of the GPU have not changed since
+//! its query began. For example, each query of a GPU takes 40 s:
 //!
 //! ```text
 //! 12:00:00  a query begins
@@ -26,7 +26,8 @@ type Holders = Vec<(u64, bool)>;
 pub struct SlowGpus(BTreeMap<u32, (Holders, Instant)>);
 
 impl SlowGpus {
-    /// Counts a sample, and accepts its valid late answers. `ended` has the tokens of the holders whose programs have ended.
+    /// Counts a sample, and accepts its valid late answers. `ended` has the tokens of the holders
+    /// whose programs have ended.
     pub fn accept_answers(&mut self, look: &mut Look, view: &WorkerView, ended: &BTreeSet<u64>) {
         let record = view.spec().map_or(&[][..], |spec| &spec.gpus);
         let mut before = std::mem::take(&mut self.0);
@@ -64,7 +65,8 @@ mod tests {
             ..Default::default()
         };
         let (mut slow, start) = (SlowGpus::default(), Instant::now());
-        // One sample a second: the second of the query, whether the program has ended, and the expected result.
+        // One sample a second: the second of the query, whether the program has ended, and the
+        // expected result.
         for (asked, has_ended, is_accepted) in [
             (0, false, false),
             (1, false, true),

@@ -1,12 +1,13 @@
 //! A local copy of one worker's record and allocations, kept up to date through a watch.
 //!
-//! The copy starts with a listing, and then applies each event of the watch. If the nodes no longer keep the events
-//! that are missing, for example after a long interruption, the copy starts again with a new listing. It may lag
-//! behind the cluster. [`WorkerView::revision`] is the last revision that it contains completely, and each report of the
-//! agent carries that revision.
+//! The copy starts with a listing, and then applies each event of the watch. If the nodes no longer
+//! keep the events that are missing, for example after a long interruption, the copy starts again
+//! with a new listing. It may lag behind the cluster. [`WorkerView::revision`] is the last revision
+//! that it contains completely, and each report of the agent carries that revision.
 //!
-//! An event changes one entry in place. Each sample takes a [`WorkerView::snapshot`], which shares the allocations. The
-//! copy omits the labels that the agent does not use, because they are most of the size that a user can choose.
+//! An event changes one entry in place. Each sample takes a [`WorkerView::snapshot`], which shares
+//! the allocations. The copy omits the labels that the agent does not use, because they are most of
+//! the size that a user can choose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -35,7 +36,8 @@ pub struct WorkerView {
     pub worker: Option<v1::Worker>,
     /// The allocations on the worker, by name.
     pub allocations: BTreeMap<String, Arc<v1::Allocation>>,
-    /// The revision of the last release in the watch after which an allocation lingers; 0 if there was none.
+    /// The revision of the last release in the watch after which an allocation lingers; 0 if there
+    /// was none.
     pub last_release: u64,
 }
 
@@ -49,12 +51,14 @@ impl WorkerView {
         self.held().filter(move |held| held.has_gpu(index))
     }
 
-    /// The indexes of the GPUs that have a holder. The record's own count is only as recent as its last change.
+    /// The indexes of the GPUs that have a holder. The record's own count is only as recent as its
+    /// last change.
     pub fn held_gpus(&self) -> BTreeSet<u32> {
         self.held().flat_map(|held| &held.gpus).map(|gpu| gpu.index).collect()
     }
 
-    /// Whether an operator has taken the worker out of service, and no allocation has one of its GPUs.
+    /// Whether an operator has taken the worker out of service, and no allocation has one of its
+    /// GPUs.
     pub fn is_ready_for_maintenance(&self) -> bool {
         use v1::WorkerPhase::{Cordoned, Draining};
         let phase = self.worker.as_ref().map(v1::Worker::phase);
@@ -65,8 +69,8 @@ impl WorkerView {
         self.allocations.values().map(Arc::as_ref)
     }
 
-    /// The allocations in round-robin order of their callers. So a list that is cut off loses only entries of the callers
-    /// that have the most.
+    /// The allocations in round-robin order of their callers. So a list that is cut off loses only
+    /// entries of the callers that have the most.
     pub fn in_fair_order(&self) -> impl Iterator<Item = &v1::Allocation> {
         let mut counts = BTreeMap::<&str, u32>::new();
         let ranked = self.held().map(|held| {
@@ -139,7 +143,8 @@ async fn follow_from_listing(
 ) -> Result<Infallible, ClientError> {
     let request = v1::ListRequest { worker: name.into(), ..Default::default() };
     let Listing { items, revision } = client.list_map(request, entry).await?;
-    // The record is fetched after the allocations have been listed, so it is at least as recent as the listing.
+    // The record is fetched after the allocations have been listed, so it is at least as recent as
+    // the listing.
     let worker = super::register::find(client, name).await?;
     info!(revision, held = items.len(), "listed the worker's allocations");
     if let Some(enforcer) = enforcer {
@@ -150,13 +155,13 @@ async fn follow_from_listing(
     let from_revision = revision + 1;
     let worker = name.into();
     let request = v1::WatchRequest { from_revision, worker, ..Default::default() };
-    // A revision can have an event for every allocation, which would take much memory at once. The watch may then repeat
-    // events. That does no harm, because each one replaces a whole entry.
+    // A revision can have an event for every allocation, which would take much memory at once. The
+    // watch may then repeat events. That does no harm, because each one replaces a whole entry.
     let mut watch = client.watch(request).in_parts();
     let mut watch_failure = RepeatedWarning::default();
     loop {
-        // This takes all updates that have arrived, and keeps only the last state of each allocation. So the work of the
-        // enforcer does not grow with a flood of changes.
+        // This takes all updates that have arrived, and keeps only the last state of each
+        // allocation. So the work of the enforcer does not grow with a flood of changes.
         let mut changes = BTreeMap::new();
         let mut next = Some(watch.next().await);
         while let Some(Ok(update)) = next {
@@ -172,8 +177,8 @@ async fn follow_from_listing(
             enforcer.update(changes.into_values().collect()).await;
         }
         match next.and_then(Result::err) {
-            // The view keeps its revision during the interruption. So the leader does not apply the agent's reports
-            // to newer changes.
+            // The view keeps its revision during the interruption. So the leader does not apply the
+            // agent's reports to newer changes.
             Some(error @ ClientError::Unavailable { .. }) => {
                 watch_failure.warn(&format!("cannot receive changes of the worker: {error}"));
             }
@@ -185,7 +190,8 @@ async fn follow_from_listing(
 
 /// Applies an event to the record of the worker.
 ///
-/// The record may have been fetched after this event happened; then the event is older than the record.
+/// The record may have been fetched after this event happened; then the event is older than the
+/// record.
 fn apply_event(worker: &mut Option<v1::Worker>, event: v1::WatchEvent) {
     let Some(changed) = event.worker else { return };
     if event.r#type == "worker_removed" {

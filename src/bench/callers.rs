@@ -1,6 +1,7 @@
 //! The clients of the benchmark: one type for each workload.
 //!
-//! The callers for allocations alternate between two requests: one that allocates, and one that releases.
+//! The callers for allocations alternate between two requests: one that allocates, and one that
+//! releases.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use portwarden_client::{Client, v1};
 
 use super::load::{Caller, Done};
 
-/// Prepares claims for their next use, after they were granted. Each claim gets a new uid and the next worker in
-/// turn. Without workers, the placement stays the same.
+/// Prepares claims for their next use, after they were granted. Each claim gets a new uid and the
+/// next worker in turn. Without workers, the placement stays the same.
 #[derive(Clone)]
 pub struct Turns {
     workers: Arc<[String]>,
@@ -34,7 +35,8 @@ impl Turns {
     }
 }
 
-/// Allocates one instance or a gang with one request, and then releases each allocation with a request of its own.
+/// Allocates one instance or a gang with one request, and then releases each allocation with a
+/// request of its own.
 pub struct Pairs {
     pub client: Client,
     pub claims: Vec<v1::Claim>,

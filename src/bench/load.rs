@@ -1,7 +1,8 @@
 //! Drives concurrent callers, and measures their calls.
 //!
-//! This is a closed loop: each caller makes its next call when the previous one has returned. So a slower cluster
-//! gets fewer requests, and the number of calls in flight never exceeds the number of callers.
+//! This is a closed loop: each caller makes its next call when the previous one has returned. So a
+//! slower cluster gets fewer requests, and the number of calls in flight never exceeds the number
+//! of callers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -13,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// A client that makes one call after the other. Other systems than portwarden can implement it too.
+/// A client that makes one call after the other. Other systems than portwarden can implement it
+/// too.
 #[tonic::async_trait]
 pub trait Caller: Send + 'static {
     /// Makes the next call. An error is counted, and the caller continues with its next call.
@@ -73,15 +75,16 @@ struct Measured {
     example_error: Option<String>,
 }
 
-/// Creates a histogram in microseconds, with three significant digits. It grows with its largest value.
+/// Creates a histogram in microseconds, with three significant digits. It grows with its largest
+/// value.
 fn histogram() -> Histogram<u64> {
     Histogram::new(3).expect("the precision is valid")
 }
 
 /// Runs the callers for `warm_up`, and then measures until `over` resolves.
 ///
-/// A call counts if it returns during the measurement. The function waits for the calls that are still in flight at
-/// the end, but does not count them.
+/// A call counts if it returns during the measurement. The function waits for the calls that are
+/// still in flight at the end, but does not count them.
 pub async fn drive(
     workload: impl Into<String>,
     callers: Vec<Box<dyn Caller>>,
@@ -89,7 +92,8 @@ pub async fn drive(
     over: impl Future<Output = ()>,
 ) -> anyhow::Result<Report> {
     let clients = callers.len() as u32;
-    // All callers share one `Measured`. Creating the large histograms for each caller would take CPU time from them.
+    // All callers share one `Measured`. Creating the large histograms for each caller would take
+    // CPU time from them.
     let measured = Arc::new(Mutex::new(Some(Measured::default())));
     let mut running = JoinSet::new();
     for caller in callers {

@@ -95,7 +95,8 @@ const AT_ONCE: usize = 64;
 /// Number of allocations that the read workloads read.
 const READ_INSTANCES: u32 = 64;
 
-/// Puts the endpoint of the leader first, if there is a leader. Requests to it need not be forwarded.
+/// Puts the endpoint of the leader first, if there is a leader. Requests to it need not be
+/// forwarded.
 pub async fn leader_first(
     client: &Client,
     endpoints: &[String],
@@ -109,8 +110,8 @@ pub async fn leader_first(
     Ok(first.iter().chain(others).cloned().collect())
 }
 
-/// A run of the benchmark. The names of all its workers and allocations begin with `prefix`, so that it can remove
-/// them, and several runs do not disturb each other.
+/// A run of the benchmark. The names of all its workers and allocations begin with `prefix`, so
+/// that it can remove them, and several runs do not disturb each other.
 pub struct Bench {
     pub prefix: String,
     /// The leader first.
@@ -153,7 +154,8 @@ impl Bench {
         Ok(())
     }
 
-    /// Places claim `number` on `worker`. With `--by-label`, the cluster chooses among the workers with one label.
+    /// Places claim `number` on `worker`. With `--by-label`, the cluster chooses among the workers
+    /// with one label.
     fn placement(&self, args: &Args, worker: &str, number: u32) -> v1::claim::Placement {
         if !args.by_label {
             return v1::claim::Placement::Worker(worker.into());
@@ -162,7 +164,8 @@ impl Bench {
         v1::claim::Placement::Select(v1::Selection { selector, ..Default::default() })
     }
 
-    /// Creates one caller for each of `--clients`. For the read workloads, it also makes the allocations to read.
+    /// Creates one caller for each of `--clients`. For the read workloads, it also makes the
+    /// allocations to read.
     pub async fn callers(&self, args: &Args) -> anyhow::Result<Vec<Box<dyn Caller>>> {
         let workers: Vec<String> = match self.on.is_empty() {
             true => self.workers(args).collect(),
@@ -252,8 +255,8 @@ pub async fn register(
     Ok(stream::iter(names).map(register).buffer_unordered(AT_ONCE).try_collect().await?)
 }
 
-/// Creates a claim for `count` ports. Its uid is random, because the table refuses the uid of an allocation that has
-/// ended.
+/// Creates a claim for `count` ports. Its uid is random, because the table refuses the uid of an
+/// allocation that has ended.
 pub fn claim(name: &str, worker: &str, count: u32) -> v1::Claim {
     let ports = v1::port_request::Ports::Count(count);
     v1::Claim {

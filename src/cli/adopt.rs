@@ -1,7 +1,8 @@
 //! `portwarden adopt`: records the ports and GPUs of a process that already runs on this machine.
 //!
-//! The command checks on this host that the user owns the process, and that no other process listens on the ports. The
-//! leader checks the same for ordinary users, but trusts operators. So only this check catches an operator's typo.
+//! The command checks on this host that the user owns the process, and that no other process
+//! listens on the ports. The leader checks the same for ordinary users, but trusts operators. So
+//! only this check catches an operator's typo.
 
 use std::os::unix::fs::MetadataExt as _;
 
@@ -102,8 +103,8 @@ fn check_owner(pid: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Refuses a port on which another process listens. That process has caused the quarantine of the port, and the
-/// adoption would lift it.
+/// Refuses a port on which another process listens. That process has caused the quarantine of the
+/// port, and the adoption would lift it.
 fn check_listeners(ports: &[u16], pid: u32, handle: &Handle) -> anyhow::Result<()> {
     let ports = ports.iter().map(|port| *port..=*port).collect();
     let wanted = SampleRequest { ports, handles: vec![handle.clone()] };

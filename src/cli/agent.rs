@@ -72,7 +72,8 @@ pub struct Args {
     /// Offer no GPUs
     #[arg(long, conflicts_with_all = ["gpu", "gpus_of_driver"], help_heading = "Advanced")]
     no_gpus: bool,
-    /// Path of the NVIDIA management library, if the loader does not find it [default: libnvidia-ml.so.1]
+    /// Path of the NVIDIA management library, if the loader does not find it [default:
+    /// libnvidia-ml.so.1]
     #[arg(long, value_name = "FILE", help_heading = "Advanced")]
     nvidia_library: Option<PathBuf>,
     /// Take over a worker that belongs to another machine; refused while the worker has allocations

@@ -2,8 +2,9 @@
 //!
 //! A file can contain several claims. They are a gang: the cluster grants all of them or none.
 //!
-//! Each request has a uid. If its outcome is unknown, the error names the uid, and the user retries the command with
-//! it. The cluster then returns the existing allocation, or makes it now. It never makes a second one.
+//! Each request has a uid. If its outcome is unknown, the error names the uid, and the user retries
+//! the command with it. The cluster then returns the existing allocation, or makes it now. It never
+//! makes a second one.
 //!
 //! `explain` uses the same flags and files ([`Source`]), and `run` the same flags ([`ClaimFlags`]).
 
@@ -65,8 +66,8 @@ pub(super) struct Source {
     name: Option<String>,
     #[command(flatten)]
     flags: ClaimFlags,
-    /// Grant the allocation as BOUND, so that it needs no confirmation; with --confirm-within, it is reclaimed if
-    /// its ports and GPUs stay unused for that long
+    /// Grant the allocation as BOUND, so that it needs no confirmation; with --confirm-within, it
+    /// is reclaimed if its ports and GPUs stay unused for that long
     #[arg(long, conflicts_with = "file", help_heading = "Advanced")]
     bound: bool,
     /// Idempotency key: a retry with the same uid grants nothing twice [default: a new one]
@@ -96,7 +97,8 @@ pub(super) struct ClaimFlags {
     /// Choose a worker by its labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
-    /// Choose the fullest worker and GPUs that fit (binpack), or the emptiest (spread) [default: binpack]
+    /// Choose the fullest worker and GPUs that fit (binpack), or the emptiest (spread) [default:
+    /// binpack]
     #[arg(long, value_enum, help_heading = "Advanced")]
     policy: Option<Policy>,
     /// Number of ports; the cluster chooses them
@@ -164,8 +166,8 @@ pub(super) struct ClaimFlags {
     /// Host memory to reserve, such as 16GiB; it is counted, and is no hard limit
     #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "CPUs and memory")]
     memory: Option<u64>,
-    /// Reclaim the allocation if it is not confirmed within this time (1s to 24h) [default: 10m, unless `serve`
-    /// sets another; with `run`: long enough for the start]
+    /// Reclaim the allocation if it is not confirmed within this time (1s to 24h) [default: 10m,
+    /// unless `serve` sets another; with `run`: long enough for the start]
     #[arg(
         long,
         value_name = "DURATION",
@@ -244,13 +246,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         }
     }
     let mut request = v1::AllocateRequest { dry_run: args.dry_run, ..args.rank.request(claims) };
-    // The first attempt does not join the queue. If the user retries a command that was granted, this attempt returns
-    // its allocations. A waiting request would release them if it were interrupted.
+    // The first attempt does not join the queue. If the user retries a command that was granted,
+    // this attempt returns its allocations. A waiting request would release them if it were
+    // interrupted.
     let granted = match client.submit(request.clone()).await {
         Ok(response) => response.allocations,
         Err(error) if !args.wait.is_zero() && can_wait_after(&error) => {
-            // Remove the uids that this command has generated. The client then chooses them, and so it can choose new
-            // ones if a restore from a backup has dropped the request.
+            // Remove the uids that this command has generated. The client then chooses them, and so
+            // it can choose new ones if a restore from a backup has dropped the request.
             let chosen = request.claims.iter_mut().filter(|claim| !has_own_uid && claim.uid == uid);
             for claim in chosen {
                 claim.uid.clear();
@@ -280,7 +283,8 @@ fn can_wait_after(error: &ClientError) -> bool {
 }
 
 impl Source {
-    /// Returns the claims. Each claim without a uid gets that of `--uid`, or an empty one if the flag is not given.
+    /// Returns the claims. Each claim without a uid gets that of `--uid`, or an empty one if the
+    /// flag is not given.
     pub fn claims(self) -> anyhow::Result<Vec<v1::Claim>> {
         let uid = self.uid.unwrap_or_default();
         let mut claims = match &self.file {
@@ -349,8 +353,9 @@ pub(super) fn gpu_share(memory_bytes: Option<u64>) -> Share {
     memory_bytes.map_or(Share::Exclusive(true), Share::MemoryBytes)
 }
 
-/// Returns the policy for choosing GPUs on a given worker. With a selector, the policy is part of the placement, and
-/// applies to the workers and to their GPUs. It is an error if the policy would have no effect.
+/// Returns the policy for choosing GPUs on a given worker. With a selector, the policy is part of
+/// the placement, and applies to the workers and to their GPUs. It is an error if the policy would
+/// have no effect.
 fn gpu_policy(is_placed: bool, policy: Option<Policy>, gpus: bool) -> Result<Option<i32>, String> {
     match policy.filter(|_| is_placed) {
         Some(_) if !gpus => {
@@ -451,7 +456,8 @@ pub(super) fn parse_claims(text: &str) -> Result<Vec<v1::Claim>, String> {
     parse::each("claims", claims, |claim| claim_from_file(claim).map_err(|why| format!(".{why}")))
 }
 
-/// Parses a YAML or JSON list that is the whole document, or stands under `key`. Errors name the line and column.
+/// Parses a YAML or JSON list that is the whole document, or stands under `key`. Errors name the
+/// line and column.
 pub(super) fn list_or_key<T: DeserializeOwned>(text: &str, key: &str) -> Result<Vec<T>, String> {
     match yaml_or_json(text)? {
         serde_norway::Value::Sequence(_) => yaml_or_json(text),
@@ -461,7 +467,8 @@ pub(super) fn list_or_key<T: DeserializeOwned>(text: &str, key: &str) -> Result<
     }
 }
 
-/// The YAML parser reads most JSON, but refuses a leading tab and the escapes of a surrogate pair, for example.
+/// The YAML parser reads most JSON, but refuses a leading tab and the escapes of a surrogate pair,
+/// for example.
 fn yaml_or_json<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_norway::from_str(text)
         .or_else(|error| serde_json::from_str(text).map_err(|_| error.to_string()))
@@ -539,7 +546,8 @@ mod tests {
 
     #[test]
     fn claims_file_is_a_list_or_has_the_key_claims() {
-        let list = "- {name: a, worker: w, ports: [{count: 2}]}\n- name: b\n  selector: zone=a\n  gpus: {count: 1, memory: 8GiB}\n";
+        let list = "- {name: a, worker: w, ports: [{count: 2}]}\n- name: b\n  selector: zone=a\n  \
+                    gpus: {count: 1, memory: 8GiB}\n";
         let keyed = r#"{"claims": [{"name": "a", "worker": "w", "ports": [{"count": 2}]},
             {"name": "b", "selector": "zone=a", "gpus": {"count": 1, "memory_bytes": 8589934592}}]}"#;
         let claims = parse_claims(list).unwrap();

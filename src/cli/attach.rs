@@ -1,4 +1,5 @@
-//! `portwarden attach`: puts an allocation on a lease, takes it over from another one, or detaches it.
+//! `portwarden attach`: puts an allocation on a lease, takes it over from another one, or detaches
+//! it.
 
 use clap::ArgGroup;
 use portwarden_proto::v1;

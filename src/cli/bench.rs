@@ -56,7 +56,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     exit_with((report.operations == 0).into())
 }
 
-/// Waits until the time is over, or until `stopped` resolves. Shows a progress bar if stderr is a terminal.
+/// Waits until the time is over, or until `stopped` resolves. Shows a progress bar if stderr is a
+/// terminal.
 async fn wait(seconds: u64, stopped: impl Future<Output = ()>) {
     let mut stopped = std::pin::pin!(stopped);
     let bar = output::progress_bar("measuring {bar:40} {pos}/{len} s", seconds);
@@ -81,7 +82,8 @@ fn text(report: &Report) -> String {
         .column(Fixed, "MAX MS", |(_, of)| ms(of.max_ms));
     let Report { workload, clients, seconds, operations, errors, .. } = report;
     let mut text = format!(
-        "{workload}: {clients} clients, {seconds:.1} s\n{operations} operations, {:.0}/s, {:.0} ports/s granted, {errors} errors\n\n{}",
+        "{workload}: {clients} clients, {seconds:.1} s\n{operations} operations, {:.0}/s, {:.0} \
+         ports/s granted, {errors} errors\n\n{}",
         report.operations_per_second,
         report.ports_per_second,
         calls.render(output::Format::Wide)

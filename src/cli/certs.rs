@@ -1,9 +1,11 @@
 //! `portwarden certs`: creates and revokes the certificates of a cluster.
 //!
-//! `init` creates a certificate authority (CA). With its key, `node` and `client` then create a certificate for each
-//! node and each client. The key of the CA stays on the machine where these commands run.
+//! `init` creates a certificate authority (CA). With its key, `node` and `client` then create a
+//! certificate for each node and each client. The key of the CA stays on the machine where these
+//! commands run.
 //!
-//! A cluster can also use certificates from elsewhere. `src/net/tls/principal.rs` describes their fields.
+//! A cluster can also use certificates from elsewhere. `src/net/tls/principal.rs` describes their
+//! fields.
 
 use std::fs;
 use std::path::PathBuf;
@@ -176,7 +178,8 @@ async fn revoke(name: &str, globals: &Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let revoked = client.revoke_certificates(name).await.map_err(repeatable)?;
     if !revoked {
-        // The name of a machine differs from that of its certificates, which must not seem to be revoked.
+        // The name of a machine differs from that of its certificates, which must not seem to be
+        // revoked.
         let certificates = client.certificates().await?;
         if let Some(found) = certificates.iter().find(|found| found.machine == name) {
             return Err(conflict(format!(
@@ -253,8 +256,8 @@ fn issue(principal: &Principal, hosts: Vec<String>, files: &Files) -> anyhow::Re
     })
 }
 
-/// Writes the certificate and the key that `create` returns. It gets the Unix time and the lifetime, which is `lifetime`
-/// unless there is a flag.
+/// Writes the certificate and the key that `create` returns. It gets the Unix time and the
+/// lifetime, which is `lifetime` unless there is a flag.
 fn write_pair(
     name: &str,
     files: &Files,

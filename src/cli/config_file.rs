@@ -1,10 +1,10 @@
 //! The TOML file of `--config`, for every subcommand that has this flag.
 //!
-//! Each key is the name of a flag, and an array repeats the flag. The file is translated into additional command line
-//! arguments, so clap parses and checks all settings in the same way.
+//! Each key is the name of a flag, and an array repeats the flag. The file is translated into
+//! additional command line arguments, so clap parses and checks all settings in the same way.
 //!
-//! A flag overrides its environment variable, and both override the file. They replace an array as a whole, and also
-//! override keys with which they conflict.
+//! A flag overrides its environment variable, and both override the file. They replace an array as
+//! a whole, and also override keys with which they conflict.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
@@ -22,7 +22,8 @@ use super::error::usage;
 /// The flags that are not settings.
 const NOT_KEYS: [&str; 5] = ["config", "help", "install", "restore", "replace"];
 
-/// Returns the arguments that the file adds to a parsed command line. Without `--config`, there are none.
+/// Returns the arguments that the file adds to a parsed command line. Without `--config`, there are
+/// none.
 pub fn arguments(mut program: Command, given: &ArgMatches) -> anyhow::Result<Vec<String>> {
     let Some((name, given)) = given.subcommand() else { return Ok(Vec::new()) };
     let Ok(Some(path)) = given.try_get_one::<PathBuf>("config") else { return Ok(Vec::new()) };
@@ -47,7 +48,8 @@ pub fn arguments(mut program: Command, given: &ArgMatches) -> anyhow::Result<Vec
     Ok(kept.map(|(_, argument)| argument).collect())
 }
 
-/// Checks the text of a file, and returns its settings as arguments of `command`, each with its flag.
+/// Checks the text of a file, and returns its settings as arguments of `command`, each with its
+/// flag.
 pub fn parse<'a>(command: &'a Command, text: &str) -> Result<Vec<(&'a Arg, String)>, String> {
     let file: BTreeMap<Spanned<String>, Value> = toml::from_str(text).map_err(|e| e.to_string())?;
     let flags = command.get_arguments().filter_map(|arg| Some((arg.get_long()?, arg)));

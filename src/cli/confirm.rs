@@ -1,7 +1,8 @@
-//! `portwarden confirm`: confirms that an instance runs. Its allocation changes from `RESERVED` to `BOUND`.
+//! `portwarden confirm`: confirms that an instance runs. Its allocation changes from `RESERVED` to
+//! `BOUND`.
 //!
-//! A confirmation can contain a liveness handle: a process, a cgroup or a container. The agent of the worker then
-//! detects the end of the instance by this handle, and not by its ports.
+//! A confirmation can contain a liveness handle: a process, a cgroup or a container. The agent of
+//! the worker then detects the end of the instance by this handle, and not by its ports.
 
 use clap::ArgGroup;
 use portwarden_host as host;
@@ -39,8 +40,8 @@ pub struct Args {
     /// Start time of the process: field 22 of /proc/PID/stat [default: read from there]
     #[arg(long, value_name = "TICKS", requires = "pid", help_heading = "Advanced")]
     start_ticks: Option<u64>,
-    /// Cgroup of the instance; a path below the root of the cgroup file system. The instance ends with its last
-    /// process
+    /// Cgroup of the instance; a path below the root of the cgroup file system. The instance ends
+    /// with its last process
     #[arg(long, value_name = "PATH")]
     cgroup: Option<String>,
     /// Container of the instance; its id has 12 to 64 hexadecimal digits in lower case
@@ -69,7 +70,8 @@ pub(super) fn start_ticks(pid: u32) -> anyhow::Result<u64> {
 }
 
 impl Args {
-    /// Builds the liveness handle. For `--pid` it also contains the start time, because the system reuses pids.
+    /// Builds the liveness handle. For `--pid` it also contains the start time, because the system
+    /// reuses pids.
     fn liveness(&self) -> anyhow::Result<Option<v1::Liveness>> {
         let handle = match (self.pid, &self.cgroup, &self.container) {
             (Some(pid), ..) => {

@@ -1,13 +1,17 @@
-//! `portwarden demo`: shows the kind of bug that portwarden prevents: a port looks free after it was chosen.
+//! `portwarden demo`: shows the kind of bug that portwarden prevents: a port looks free after it
+//! was chosen.
 //!
-//! Four schedulers place ten replicas of a model on one worker at the same time. The demo does this twice:
+//! Four schedulers place ten replicas of a model on one worker at the same time. The demo does this
+//! twice:
 //!
-//! - Without portwarden (`naive`): each scheduler reads the list of used ports, picks a free one and writes it
-//!   back. Others do the same in between, so several replicas get the same port.
-//! - With portwarden (`place`): the schedulers allocate from a cluster of three nodes in this process, which use gRPC
-//!   and write logs to disk. The demo kills the leader half way through. All ports are unique.
+//! - Without portwarden (`naive`): each scheduler reads the list of used ports, picks a free one
+//!   and writes it back. Others do the same in between, so several replicas get the same port.
+//! - With portwarden (`place`): the schedulers allocate from a cluster of three nodes in this
+//!   process, which use gRPC and write logs to disk. The demo kills the leader half way through.
+//!   All ports are unique.
 //!
-//! The result is compared with the state of the cluster. The exit code is 1 if any port was granted twice.
+//! The result is compared with the state of the cluster. The exit code is 1 if any port was granted
+//! twice.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -89,7 +93,8 @@ struct Outcome {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    // The demo causes elections and broken connections on purpose: logs about them would only confuse.
+    // The demo causes elections and broken connections on purpose: logs about them would only
+    // confuse.
     log_to_stderr("off", LogFormat::Text)?;
     let Args { replicas, schedulers } = args;
     let naive = naive(&args).await;
@@ -127,11 +132,19 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         .column(Fixed, "GIVEN BY", |(_, by)| by.iter().map(scheduler_name).join(", "))
         .column(Fixed, "", |(_, by)| if by.len() > 1 { "COLLISION" } else { "" });
     let text = format!(
-        "{replicas} replicas of {MODEL}, {schedulers} schedulers, {NODES} nodes; the leader (node {killed}) was \
-         killed half way\n\n{}\n\n\
-         The same without portwarden (schedulers read, pick and write):\n{}\n\n\
-         portwarden: {unique} unique ports for {replicas} instances, {conflicts} conflicts, 1 leader killed\n\
-         without portwarden: {naive_conflicts} of {replicas} collide\n\n{NEXT_STEPS}",
+        "{replicas} replicas of {MODEL}, {schedulers} schedulers, {NODES} nodes; the leader (node \
+         {killed}) was killed half way\n\
+         \n\
+         {}\n\
+         \n\
+         The same without portwarden (schedulers read, pick and write):\n\
+         {}\n\
+         \n\
+         portwarden: {unique} unique ports for {replicas} instances, {conflicts} conflicts, 1 \
+         leader killed\n\
+         without portwarden: {naive_conflicts} of {replicas} collide\n\
+         \n\
+         {NEXT_STEPS}",
         instances.render(Format::Wide),
         naive_ports.render(Format::Wide),
     );
@@ -143,7 +156,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts the cluster and the schedulers, and kills the leader after half of the instances are placed.
+/// Starts the cluster and the schedulers, and kills the leader after half of the instances are
+/// placed.
 async fn place(args: &Args) -> anyhow::Result<Outcome> {
     let mut cluster = Cluster::start_temporary(Settings::default(), NODES).await?;
     let nodes = cluster.endpoints().into_iter().zip(1..).collect();
@@ -170,7 +184,8 @@ async fn place(args: &Args) -> anyhow::Result<Outcome> {
     Ok(Outcome { placed, table, killed, nodes })
 }
 
-/// Lets all schedulers place their share of these instances at the same time. Each scheduler has one client.
+/// Lets all schedulers place their share of these instances at the same time. Each scheduler has
+/// one client.
 async fn schedule(clients: &[Client], instances: Range<usize>) -> anyhow::Result<Vec<Placed>> {
     let run_scheduler = async |(scheduler, client): (usize, &Client)| {
         let mut placed = Vec::new();
@@ -201,9 +216,9 @@ fn claim(instance: usize) -> v1::Claim {
     v1::Claim { gpus, labels, bound: false, ..workload::claim(&name, WORKER, 1) }
 }
 
-/// Places the instances without portwarden. Each scheduler reads the list of used ports, picks the first free port
-/// and adds it to the list. Other schedulers do the same between these steps. Returns the schedulers that have granted
-/// each port.
+/// Places the instances without portwarden. Each scheduler reads the list of used ports, picks the
+/// first free port and adds it to the list. Other schedulers do the same between these steps.
+/// Returns the schedulers that have granted each port.
 async fn naive(args: &Args) -> Vec<(u32, Vec<usize>)> {
     let in_use = RefCell::new(BTreeMap::<u32, Vec<usize>>::new());
     let run_scheduler = async |scheduler: usize| {

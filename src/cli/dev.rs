@@ -34,8 +34,8 @@ pub struct Args {
     /// Number of nodes
     #[arg(long, default_value = "3", value_parser = parse::choice(["1", "3", "5"], [1_u16, 3, 5]))]
     nodes: u16,
-    /// Serve the web console of a busy, invented fleet; uses free ports, and a temporary directory in place of
-    /// --data-dir
+    /// Serve the web console of a busy, invented fleet; uses free ports, and a temporary directory
+    /// in place of --data-dir
     #[arg(long)]
     sample: bool,
     #[command(flatten)]
@@ -43,7 +43,8 @@ pub struct Args {
 }
 
 pub async fn run(Args { nodes, sample, mut settings }: Args, _: Globals) -> anyhow::Result<()> {
-    // The nodes stop one at a time, and openraft logs errors for each. If Raft fails, the command still ends with an error.
+    // The nodes stop one at a time, and openraft logs errors for each. If Raft fails, the command
+    // still ends with an error.
     settings.logging.start("warn,openraft=off")?;
     let cluster = if sample {
         sample::prepare(&mut settings);

@@ -1,4 +1,5 @@
-//! `portwarden doctor`: checks what the first start on this machine needs. It uses no cluster, and changes nothing.
+//! `portwarden doctor`: checks what the first start on this machine needs. It uses no cluster, and
+//! changes nothing.
 
 mod gpus;
 mod profile;
@@ -87,7 +88,8 @@ fn ports(kernel: &LocalPorts) -> Check {
     }
 }
 
-/// `release` is the version of the kernel, such as `6.8.0-45-generic`. Its end can name a company, and is not shown.
+/// `release` is the version of the kernel, such as `6.8.0-45-generic`. Its end can name a company,
+/// and is not shown.
 fn enforcement(release: &str) -> Check {
     let mut numbers = release.split(['.', '-']).map(|number| number.parse().unwrap_or(0));
     let version @ (major, minor) = numbers.next_tuple().unwrap_or((0, 0));
@@ -120,7 +122,8 @@ fn lingering() -> anyhow::Result<Check> {
         (
             Verdict::Warning,
             format!(
-                "after a reboot, your waiting jobs resume only at your next login or command; {remedy}"
+                "after a reboot, your waiting jobs resume only at your next login or command; \
+                 {remedy}"
             ),
         )
     };

@@ -33,8 +33,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         && let Some(socket) = paths::find_socket()
     {
         return Err(conflict(format!(
-            "portwarden is still running, with the socket {}, for another user or with another --data-dir; \
-             if root has started it, use `sudo portwarden down`",
+            "portwarden is still running, with the socket {}, for another user or with another \
+             --data-dir; if root has started it, use `sudo portwarden down`",
             socket.display()
         )));
     }

@@ -7,13 +7,15 @@
 //! hint: `portwarden worker list` shows all workers
 //! ```
 //!
-//! A node also sends raw fields for programs, such as `most_free_bytes`. Only `--verbose` prints them, between the two.
+//! A node also sends raw fields for programs, such as `most_free_bytes`. Only `--verbose` prints
+//! them, between the two.
 //!
-//! With `-o json`, an error is one line of JSON instead, in the form that nodes use over HTTP (`docs/guides/http.md`).
+//! With `-o json`, an error is one line of JSON instead, in the form that nodes use over HTTP
+//! (`docs/guides/http.md`).
 //!
-//! Errors of the cluster arrive as [`ClientError`]. Their exit code follows from the gRPC status code and the
-//! reason in its details ([`Reason`]). All other errors that need a specific exit code are a [`Failure`],
-//! a [`JobError`] or a [`MachineError`].
+//! Errors of the cluster arrive as [`ClientError`]. Their exit code follows from the gRPC status
+//! code and the reason in its details ([`Reason`]). All other errors that need a specific exit code
+//! are a [`Failure`], a [`JobError`] or a [`MachineError`].
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -44,7 +46,8 @@ struct Failure {
 #[error("{0}")]
 struct Repeatable(ClientError, String);
 
-/// The next step after a [`Failure`]. It is the source of that error, so the message in JSON ends with it.
+/// The next step after a [`Failure`]. It is the source of that error, so the message in JSON ends
+/// with it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Hint(&'static str);
@@ -78,7 +81,8 @@ pub fn repeatable(error: ClientError) -> anyhow::Error {
     repeat_with(error, "the same arguments".into())
 }
 
-/// Converts the error of a request. If its outcome is unknown, the hint tells the user to retry the command with `flags`.
+/// Converts the error of a request. If its outcome is unknown, the hint tells the user to retry the
+/// command with `flags`.
 pub fn repeat_with(error: ClientError, flags: String) -> anyhow::Error {
     Repeatable(error, flags).into()
 }
@@ -131,7 +135,8 @@ pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode 
     ExitCode::from(exit_code(error))
 }
 
-/// Returns the failed request behind an error, and the flags with which the command can be retried safely.
+/// Returns the failed request behind an error, and the flags with which the command can be retried
+/// safely.
 fn failed_call(error: &anyhow::Error) -> Option<(&ClientError, Option<&str>)> {
     match (error.downcast_ref(), error.downcast_ref()) {
         (Some(Repeatable(error, flags)), _) => Some((error, Some(flags))),
@@ -172,8 +177,9 @@ pub(super) fn describe(error: &anyhow::Error, verbose: bool) -> String {
     lines.join("\n")
 }
 
-/// Returns an error as JSON: `{"code", "message", "details"}`. If the outcome is unknown, `repeat_with` in the metadata
-/// of the `ErrorInfo` has the flags with which the command can be retried safely.
+/// Returns an error as JSON: `{"code", "message", "details"}`. If the outcome is unknown,
+/// `repeat_with` in the metadata of the `ErrorInfo` has the flags with which the command can be
+/// retried safely.
 pub(super) fn to_json(error: &anyhow::Error) -> Value {
     let message = format!("{error:#}");
     if let Some((call, repeat_with)) = failed_call(error) {
@@ -198,29 +204,32 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         (ClientError::Endpoint { .. }, _) => {
             Some("set --endpoints or PORTWARDEN_ENDPOINTS to HOST:PORT[,HOST:PORT…]".into())
         }
-        (ClientError::Unavailable { overloaded: true, .. }, _) => {
-            unchanged("the cluster is overloaded: try again later, with fewer requests at the same time")
-        }
+        (ClientError::Unavailable { overloaded: true, .. }, _) => unchanged(
+            "the cluster is overloaded: try again later, with fewer requests at the same time",
+        ),
         (ClientError::Unavailable { .. }, _) if error.is_replaced() => unchanged(
-            "stop the nodes of the replaced cluster, and check that its successor is running and is in --endpoints",
+            "stop the nodes of the replaced cluster, and check that its successor is running and \
+             is in --endpoints",
         ),
         (ClientError::Unavailable { .. }, _) if error.is_tls_mismatch() => unchanged(
-            "the flags for TLS can also come from PORTWARDEN_CA, PORTWARDEN_CERT and PORTWARDEN_KEY, or from \
-             client.toml (see --client-config)",
+            "the flags for TLS can also come from PORTWARDEN_CA, PORTWARDEN_CERT and \
+             PORTWARDEN_KEY, or from client.toml (see --client-config)",
         ),
         (ClientError::Unavailable { .. }, _) if error.is_unreachable() => unchanged(
-            "`portwarden up` starts a node on this host, and --endpoints names the nodes of another cluster",
+            "`portwarden up` starts a node on this host, and --endpoints names the nodes of \
+             another cluster",
         ),
         (ClientError::Unavailable { .. }, _) => unchanged(
-            "check that the nodes at --endpoints are running and have a quorum (`portwarden status`). With \
-             --min-revision, the node may not have reached it yet",
+            "check that the nodes at --endpoints are running and have a quorum (`portwarden \
+             status`). With --min-revision, the node may not have reached it yet",
         ),
         (ClientError::OutcomeUnknown { .. }, Some(flags)) => Some(format!(
-            "the change may have been made; repeat the command with {flags}: this is safe, and shows the result"
+            "the change may have been made; repeat the command with {flags}: this is safe, and \
+             shows the result"
         )),
         (ClientError::OutcomeUnknown { .. }, None) => Some(
-            "the change may have been made; check it with `portwarden get NAME`, `list`, `lease list` or \
-             `token list` before you repeat the command"
+            "the change may have been made; check it with `portwarden get NAME`, `list`, `lease \
+             list` or `token list` before you repeat the command"
                 .into(),
         ),
     }
@@ -235,22 +244,24 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
     let text = match (refused.status.code(), reason) {
         (Code::InvalidArgument, _) => "correct this value; `--help` shows its format",
         (Code::Unauthenticated, _) => {
-            "an admin creates access tokens with `portwarden token create`, and the owner of the CA creates \
-             certificates with `portwarden certs client`"
+            "an admin creates access tokens with `portwarden token create`, and the owner of the \
+             CA creates certificates with `portwarden certs client`"
         }
         (Code::PermissionDenied, _) if refused.status.message().contains("can use priorities") => {
             "an operator raises the limit with `portwarden quota set OWNER --max-priority N`"
         }
         (Code::PermissionDenied, _) if refused.status.message().contains("can hold GPUs for") => {
-            "use a shorter --time; an operator raises the limit with `portwarden quota set OWNER --max-time TIME`"
+            "use a shorter --time; an operator raises the limit with `portwarden quota set OWNER \
+             --max-time TIME`"
         }
         (Code::PermissionDenied, _) if refused.status.message().starts_with("unix:") => {
-            "users can change only their own allocations (`portwarden list --mine`); root and the user of \
-             `portwarden up` can change all, except on a machine that has joined as a worker"
+            "users can change only their own allocations (`portwarden list --mine`); root and the \
+             user of `portwarden up` can change all, except on a machine that has joined as a \
+             worker"
         }
         (Code::PermissionDenied, _) => {
-            "use the token or the certificate of a client whose role and scope allow this; `portwarden token \
-             create --help` and `portwarden certs client --help` describe them"
+            "use the token or the certificate of a client whose role and scope allow this; \
+             `portwarden token create --help` and `portwarden certs client --help` describe them"
         }
         (Code::NotFound, _) if kind == Some("lease") => "`portwarden lease list` shows all leases",
         (Code::NotFound, _) if kind == Some("worker") => {
@@ -260,8 +271,8 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
         (Code::NotFound, _) if kind == Some("allocation") => {
             let name = &refused.details.resource_info()?.resource_name;
             return Some(format!(
-                "`portwarden history --name {name}` shows whether and when it has ended, and `portwarden list` \
-                 shows all allocations"
+                "`portwarden history --name {name}` shows whether and when it has ended, and \
+                 `portwarden list` shows all allocations"
             ));
         }
         (_, Some(Reason::NameTaken)) if has_fact("ticket") => {
@@ -277,42 +288,47 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
             "`portwarden quota list` shows the limits and their use; --preemptible can exceed them"
         }
         (_, Some(Reason::Capacity)) if has_fact("reserved_for") => {
-            "--wait joins the queue, and `portwarden queue` shows it; --preemptible can use what is reserved"
+            "--wait joins the queue, and `portwarden queue` shows it; --preemptible can use what \
+             is reserved"
         }
         (_, Some(Reason::Capacity)) if has_fact("never_fits") => {
-            "request less, or use another worker; `portwarden worker list` shows the ports and GPUs of each"
+            "request less, or use another worker; `portwarden worker list` shows the ports and \
+             GPUs of each"
         }
         (_, Some(Reason::Capacity)) if has_fact("holders") => {
-            "--wait waits for the holders in the queue; or request less, release allocations or add workers"
+            "--wait waits for the holders in the queue; or request less, release allocations or \
+             add workers"
         }
         (_, Some(Reason::Capacity)) => {
-            "request less, release allocations or add workers; `portwarden worker list` shows the free \
-             ports and GPUs, and which workers are not READY"
+            "request less, release allocations or add workers; `portwarden worker list` shows the \
+             free ports and GPUs, and which workers are not READY"
         }
         (_, Some(Reason::PortsClosing)) => {
-            "try again in a few seconds, or add --wait: released ports are granted again shortly after the \
-             worker's agent has seen them closed"
+            "try again in a few seconds, or add --wait: released ports are granted again shortly \
+             after the worker's agent has seen them closed"
         }
         (_, Some(Reason::Compacted)) => {
-            "`portwarden status -o wide` shows the current revision, and `portwarden list` the state; then watch with \
-             --from-revision from there"
+            "`portwarden status -o wide` shows the current revision, and `portwarden list` the \
+             state; then watch with --from-revision from there"
         }
         (_, Some(Reason::LowSpace)) => {
-            "free disk space for the data directories, then try again; `portwarden status` names the nodes"
+            "free disk space for the data directories, then try again; `portwarden status` names \
+             the nodes"
         }
         (Code::FailedPrecondition, _) => match violation {
             Some(Precondition::Token | Precondition::Version | Precondition::PortNotHeld) => {
                 "`portwarden get NAME` shows its token, version and ports"
             }
             Some(Precondition::WorkerNotReady) => {
-                "a cordoned or draining worker needs `portwarden worker uncordon NAME`, a restored one \
-                 `portwarden worker verify NAME`, and a LOST one a report of its agent"
+                "a cordoned or draining worker needs `portwarden worker uncordon NAME`, a restored \
+                 one `portwarden worker verify NAME`, and a LOST one a report of its agent"
             }
             Some(Precondition::WorkerInUse | Precondition::WouldLose) => {
                 "`portwarden list --worker NAME` shows its allocations"
             }
             Some(Precondition::Lingering) => {
-                "its owner can confirm it again; an operator can use `portwarden release NAME --force`"
+                "its owner can confirm it again; an operator can use `portwarden release NAME \
+                 --force`"
             }
             Some(Precondition::Leased) => {
                 "`portwarden attach --take-over` takes it from its holder"

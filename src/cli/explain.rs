@@ -1,4 +1,5 @@
-//! `portwarden explain`: shows on which workers a claim fits, and why it does not fit on the others.
+//! `portwarden explain`: shows on which workers a claim fits, and why it does not fit on the
+//! others.
 
 use itertools::Itertools as _;
 use portwarden_proto::v1;
@@ -67,7 +68,8 @@ fn text(answer: &v1::ExplainResponse, format: Format) -> String {
     for claim in &answer.claims {
         let v1::ClaimExplanation { name, candidates, not_ready, workers, gpu_reasons } = claim;
         let summary = format!(
-            "claim {name}: {} of {candidates} candidates shown; {not_ready} workers of the cluster are not ready",
+            "claim {name}: {} of {candidates} candidates shown; {not_ready} workers of the cluster \
+             are not ready",
             workers.len()
         );
         let verdicts = Table::of(workers)

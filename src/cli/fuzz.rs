@@ -1,4 +1,5 @@
-//! Entry points for the fuzzers: every parser of text that a user writes. No input may cause a panic.
+//! Entry points for the fuzzers: every parser of text that a user writes. No input may cause a
+//! panic.
 
 use std::sync::LazyLock;
 

@@ -1,6 +1,7 @@
 //! `portwarden get`: shows one allocation, job or array with all its details.
 //!
-//! The command, the directory and the log of a job are only in its owner's files. Others see what the cluster has.
+//! The command, the directory and the log of a job are only in its owner's files. Others see what
+//! the cluster has.
 
 use itertools::Itertools as _;
 use portwarden_client::Client;
@@ -56,7 +57,8 @@ pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
     });
     let held = found.held.iter().find(|held| submission.owns(held.job()));
     let name = account::qualify(&name);
-    // A later `run` of this user hides an ended job with its name, and the allocation of somebody else does not.
+    // A later `run` of this user hides an ended job with its name, and the allocation of somebody
+    // else does not.
     let is_foreign = user.is_unix_user && found.name != name;
     if submission.is_active() || held.is_some() || found.is_empty() || is_foreign {
         let details = Details::read(&client, held.filter(|held| held.name == name)).await;
@@ -136,7 +138,8 @@ async fn print_public(
     })
 }
 
-/// Prints a job or an array of this user. The JSON of a job with an allocation has all fields of that allocation.
+/// Prints a job or an array of this user. The JSON of a job with an allocation has all fields of
+/// that allocation.
 async fn print_own(
     name: &str,
     mut submission: Submission,

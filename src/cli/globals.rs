@@ -28,13 +28,14 @@ const UP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A command that waits for `portwarden up` shows its errors after this time.
 const UP_ERROR_DELAY: Duration = Duration::from_secs(10);
 
-/// Flags that every subcommand has. They may stand before or after its name. An option without a flag comes from its
-/// environment variable, then from `client.toml`, and then has its default.
+/// Flags that every subcommand has. They may stand before or after its name. An option without a
+/// flag comes from its environment variable, then from `client.toml`, and then has its default.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = GLOBAL_HEADING)]
 pub struct Globals {
-    /// Client addresses of some nodes, or one DNS name for all, separated by commas. Commands discover the other nodes,
-    /// and save their addresses. unix:PATH is the socket of `portwarden up` [default: that socket, or 127.0.0.1:7601]
+    /// Client addresses of some nodes, or one DNS name for all, separated by commas. Commands
+    /// discover the other nodes, and save their addresses. unix:PATH is the socket of
+    /// `portwarden up` [default: that socket, or 127.0.0.1:7601]
     #[arg(
         long,
         global = true,
@@ -58,8 +59,9 @@ pub struct Globals {
     /// Add the raw fields to an error; `run` also logs each step
     #[arg(short, long, global = true)]
     pub verbose: bool,
-    /// Timeout of a request, including its retries on all endpoints (1ms to 365d). Without this flag, a command does
-    /// not retry if every endpoint refuses the connection or has an unknown name [default: 10s]
+    /// Timeout of a request, including its retries on all endpoints (1ms to 365d). Without this
+    /// flag, a command does not retry if every endpoint refuses the connection or has an unknown
+    /// name [default: 10s]
     #[arg(
         long,
         global = true,
@@ -83,8 +85,9 @@ pub struct Globals {
     #[arg(long, global = true, env = "PORTWARDEN_TOKEN_FILE", value_name = "FILE")]
     #[arg(help_heading = TLS_HEADING)]
     pub token_file: Option<PathBuf>,
-    /// File with the endpoints, the credentials and the worker to use without flags; `portwarden up` writes it
-    /// [default: ~/.config/portwarden/client.toml, then /etc/portwarden/client.toml]
+    /// File with the endpoints, the credentials and the worker to use without flags;
+    /// `portwarden up` writes it [default: ~/.config/portwarden/client.toml, then
+    /// /etc/portwarden/client.toml]
     #[arg(long, global = true, env = "PORTWARDEN_CLIENT_CONFIG", value_name = "FILE")]
     pub client_config: Option<PathBuf>,
 }
@@ -113,8 +116,8 @@ impl Globals {
 
     fn config_with_socket(&self) -> anyhow::Result<ClientConfig> {
         let mut config = ClientConfig::load(self.client_config.as_deref())?;
-        // Any user can create a socket at the paths that `find_socket` tries, and would receive the access token. So
-        // only a command without any settings searches for one.
+        // Any user can create a socket at the paths that `find_socket` tries, and would receive the
+        // access token. So only a command without any settings searches for one.
         let has_settings = self.client_config.is_some() || config != ClientConfig::default();
         if !has_settings && self.endpoints.is_empty() && self.token_file.is_none() {
             config.socket = paths::find_socket();
@@ -140,8 +143,8 @@ impl Globals {
         if self.endpoints.is_empty() {
             self.endpoints.push(DEFAULT_ENDPOINT.into());
         }
-        // A flag for a certificate or a token overrides both in the file. Otherwise the token of the file would take
-        // precedence over --cert.
+        // A flag for a certificate or a token overrides both in the file. Otherwise the token of
+        // the file would take precedence over --cert.
         if self.cert.is_none() && self.key.is_none() && self.token_file.is_none() {
             self.cert = cert;
             self.key = key;
@@ -150,7 +153,8 @@ impl Globals {
         self
     }
 
-    /// The options of all clients: the timeout, the certificates, the access token and the replaced clusters.
+    /// The options of all clients: the timeout, the certificates, the access token and the replaced
+    /// clusters.
     pub fn client_options(&self) -> anyhow::Result<Options> {
         self.check_tls_flags()?;
         let own = self.cert.clone().zip(self.key.clone());
@@ -172,8 +176,8 @@ impl Globals {
         })
     }
 
-    /// Checks which flags need each other. clap cannot check this, because some may stand before the subcommand and
-    /// others after it.
+    /// Checks which flags need each other. clap cannot check this, because some may stand before
+    /// the subcommand and others after it.
     fn check_tls_flags(&self) -> anyhow::Result<()> {
         let (ca, cert) = (self.ca.is_some(), self.cert.is_some());
         match (cert, self.key.is_some()) {
@@ -187,23 +191,26 @@ impl Globals {
         }
     }
 
-    /// Creates a client for a command that ends after a few requests. It connects when it sends its first request.
+    /// Creates a client for a command that ends after a few requests. It connects when it sends its
+    /// first request.
     pub fn client(&self) -> anyhow::Result<Client> {
         let client = self.client_for(self.config()?)?;
         Ok(if self.timeout.is_some() { client } else { client.failing_fast() })
     }
 
-    /// Creates a client for a command that runs for long, and so also waits for nodes that are not up yet. It
-    /// follows the changes of `client.toml`.
+    /// Creates a client for a command that runs for long, and so also waits for nodes that are not
+    /// up yet. It follows the changes of `client.toml`.
     pub fn patient_client(&self) -> anyhow::Result<Client> {
         let client = self.client_for(self.config()?)?;
         tokio::spawn(self.clone().follow_config(client.clone()));
         Ok(client)
     }
 
-    /// Waits until a flag, `client.toml` or a socket names a cluster, or a node responds at the default endpoint.
+    /// Waits until a flag, `client.toml` or a socket names a cluster, or a node responds at the
+    /// default endpoint.
     ///
-    /// The first `portwarden up` of a machine creates its file and its socket once its worker exists.
+    /// The first `portwarden up` of a machine creates its file and its socket once its worker
+    /// exists.
     pub async fn wait_for_up(&self, limit: Duration) -> anyhow::Result<()> {
         let has_flags =
             !self.endpoints.is_empty() || self.ca.is_some() || self.client_config.is_some();
@@ -215,7 +222,8 @@ impl Globals {
             if began.elapsed() >= limit {
                 return Err(error.into());
             }
-            // Connections are refused while `up` starts normally, so the error is only shown after a delay.
+            // Connections are refused while `up` starts normally, so the error is only shown after
+            // a delay.
             let text = match began.elapsed() < UP_ERROR_DELAY {
                 true => "waiting for `portwarden up`".into(),
                 false => format!("still waiting for `portwarden up`: {error}"),
@@ -231,20 +239,22 @@ impl Globals {
 
     fn client_for(&self, config: ClientConfig) -> anyhow::Result<Client> {
         let globals = self.clone().or(config);
-        // Saved addresses of the other members are not used for an endpoint such as 127.0.0.1. Tomorrow another cluster
-        // may run there, and a command must not fall back to the members of today's.
+        // Saved addresses of the other members are not used for an endpoint such as 127.0.0.1.
+        // Tomorrow another cluster may run there, and a command must not fall back to the members
+        // of today's.
         let saves_members = !globals.has_local_endpoint();
         globals.connect(saves_members)
     }
 
-    /// Makes a client use the endpoints and credentials in `client.toml` after each change of the file. `portwarden up`
-    /// changes it when a machine gets another address, while programs continue to run.
+    /// Makes a client use the endpoints and credentials in `client.toml` after each change of the
+    /// file. `portwarden up` changes it when a machine gets another address, while programs
+    /// continue to run.
     ///
     /// While the socket is down, the client of an administrator uses the other machines.
     pub async fn follow_config(self, client: Client) {
         let load = || ClientConfig::load(self.client_config.as_deref()).ok();
-        // Create the client for the other machines in advance. Its key is in the data directory, which may be lost by
-        // the time the socket is down.
+        // Create the client for the other machines in advance. Its key is in the data directory,
+        // which may be lost by the time the socket is down.
         let remote_of = |config: &ClientConfig| self.client_for(config.without_socket()?).ok();
         let mut used = load().unwrap_or_default();
         let mut remote = remote_of(&used);
@@ -279,8 +289,8 @@ impl Globals {
         }
     }
 
-    /// Creates a client for an agent. The worker of an agent always belongs to the same cluster, so the client saves
-    /// the members also if its endpoint is the node on this host.
+    /// Creates a client for an agent. The worker of an agent always belongs to the same cluster, so
+    /// the client saves the members also if its endpoint is the node on this host.
     pub fn agent_client(&self) -> anyhow::Result<Client> {
         self.clone().with_config()?.connect(true)
     }
@@ -290,7 +300,8 @@ impl Globals {
         Ok(Client::connect(self.named_endpoints(), options)?)
     }
 
-    /// The worker of this host. `run` sets `PORTWARDEN_WORKER` for its programs, so a program can call `run` too.
+    /// The worker of this host. `run` sets `PORTWARDEN_WORKER` for its programs, so a program can
+    /// call `run` too.
     pub fn own_worker(&self) -> anyhow::Result<String> {
         if let Some(worker) =
             std::env::var("PORTWARDEN_WORKER").ok().filter(|name| !name.is_empty())
@@ -329,7 +340,8 @@ impl Globals {
         }
     }
 
-    /// Whether the caller is a Unix user. An administrator counts as one also while the socket is down.
+    /// Whether the caller is a Unix user. An administrator counts as one also while the socket is
+    /// down.
     pub fn is_unix_user(&self) -> anyhow::Result<bool> {
         Ok(self.token_file.is_none() && self.clone().or(self.config_with_socket()?).uses_socket())
     }

@@ -1,6 +1,8 @@
-//! `portwarden gpus`: shows the granted and the used memory of each GPU, its holders, and the queue.
+//! `portwarden gpus`: shows the granted and the used memory of each GPU, its holders, and the
+//! queue.
 //!
-//! This file joins the listings into an [`Overview`], which is also the JSON of the command. `gpus/text.rs` formats it.
+//! This file joins the listings into an [`Overview`], which is also the JSON of the command.
+//! `gpus/text.rs` formats it.
 
 mod text;
 
@@ -171,7 +173,8 @@ fn format(overview: &Overview, format: Format) -> String {
     gpus + &output::section("notes", &portwarden_enforce::notices(), format)
 }
 
-/// Prints updates until the reader closes the pipe. On a terminal, an error replaces the outdated overview.
+/// Prints updates until the reader closes the pipe. On a terminal, an error replaces the outdated
+/// overview.
 async fn watch(
     client: &Client,
     worker: Option<&str>,

@@ -1,4 +1,5 @@
-//! Lays out the help pages. The texts are the doc comments and the `after_long_help` of each subcommand.
+//! Lays out the help pages. The texts are the doc comments and the `after_long_help` of each
+//! subcommand.
 //!
 //! | | `-h` | `--help` |
 //! |---|---|---|
@@ -71,8 +72,8 @@ impl Group {
     }
 }
 
-/// Replaces the help pages of the program and of all its subcommands. This renders every page, so call it only to print
-/// one.
+/// Replaces the help pages of the program and of all its subcommands. This renders every page, so
+/// call it only to print one.
 pub fn with_pages(mut program: Command, groups: &[Group]) -> Command {
     program.build();
     let (short, long) = root_pages(&program, groups);
@@ -80,8 +81,9 @@ pub fn with_pages(mut program: Command, groups: &[Group]) -> Command {
 }
 
 fn set_pages(command: Command, short: String, long: String) -> Command {
-    // clap's own layout for `--help` takes up to eight lines for a flag. So both pages use its compact layout, and clap
-    // only chooses between the finished texts. It must not wrap them again.
+    // clap's own layout for `--help` takes up to eight lines for a flag. So both pages use its
+    // compact layout, and clap only chooses between the finished texts. It must not wrap them
+    // again.
     let command = command
         .term_width(0)
         .help_template("{before-help}")
@@ -93,7 +95,8 @@ fn set_pages(command: Command, short: String, long: String) -> Command {
     })
 }
 
-/// Returns `-h` and `--help` of the root command. `-h` describes the first group, and only names the other commands.
+/// Returns `-h` and `--help` of the root command. `-h` describes the first group, and only names
+/// the other commands.
 fn root_pages(program: &Command, groups: &[Group]) -> (String, String) {
     let styles = program.get_styles();
     let intro = render(program.clone().help_template("{about}\n\n{usage-heading} {usage}"));
@@ -150,7 +153,8 @@ fn explanation(command: &Command) -> String {
     command.get_after_long_help().unwrap_or_default().to_string()
 }
 
-/// Adds the descriptions of a flag's values to its text, because the compact layout only has their names.
+/// Adds the descriptions of a flag's values to its text, because the compact layout only has their
+/// names.
 fn in_full(arg: Arg) -> Arg {
     let mut text = arg.get_long_help().or(arg.get_help()).unwrap_or_default().to_string();
     if arg.get_id() == "help" {

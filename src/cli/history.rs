@@ -66,7 +66,8 @@ pub struct Args {
     /// Only allocations of this user, access token or @team
     #[arg(long)]
     owner: Option<String>,
-    /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k,
+    /// !k
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
     /// Show GPU hours and waiting times; one row for each owner, worker or program
@@ -109,8 +110,8 @@ json_objects! {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    // The period ends with the last millisecond of its second. The table shows whole seconds, and `--at 03:00:07` must
-    // find an allocation that was granted at 03:00:07.4.
+    // The period ends with the last millisecond of its second. The table shows whole seconds, and
+    // `--at 03:00:07` must find an allocation that was granted at 03:00:07.4.
     let until_ms = args.at.or(args.until).map(|ms| ms - ms % 1000 + 999);
     let default_ms =
         until_ms.unwrap_or(u64::MAX).min(wall_clock_ms()).saturating_sub(DEFAULT_PERIOD_MS);
@@ -167,7 +168,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the name that a bare one stands for: that of this user, that of a scheduler, or that of the only user who has it.
+/// Returns the name that a bare one stands for: that of this user, that of a scheduler, or that of
+/// the only user who has it.
 async fn full_name(
     client: &Client,
     user: &User,
@@ -346,7 +348,8 @@ fn past_time(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses an age, a time with an offset, or a time or a time of day in this zone. Returns Unix time in milliseconds.
+/// Parses an age, a time with an offset, or a time or a time of day in this zone. Returns Unix time
+/// in milliseconds.
 fn parse_time(text: &str, now_ms: u64, zone: &TimeZone) -> Result<u64, String> {
     if let Ok(age) = humantime::parse_duration(text) {
         return Ok(now_ms.saturating_sub(parse::ms(age)));
@@ -360,7 +363,8 @@ fn parse_time(text: &str, now_ms: u64, zone: &TimeZone) -> Result<u64, String> {
     })
 }
 
-/// Parses a date with an optional time, or a time of day, which gets the date of its latest occurrence.
+/// Parses a date with an optional time, or a time of day, which gets the date of its latest
+/// occurrence.
 fn local_time(text: &str, now_ms: u64, zone: &TimeZone) -> Option<civil::DateTime> {
     text.parse().ok().or_else(|| {
         // Without a colon, `12` would be noon.
@@ -420,7 +424,8 @@ mod tests {
             assert_eq!(format_time(ms(utc), &zone), shown);
             assert_eq!(parse(shown), Ok(ms(utc)));
         }
-        let twice = "occurs twice in the local time zone; write 2025-10-26T02:30:00+02 or 2025-10-26T02:30:00+01";
+        let twice = "occurs twice in the local time zone; write 2025-10-26T02:30:00+02 or \
+                     2025-10-26T02:30:00+01";
         assert_eq!(parse("2025-10-26 02:30"), Err(twice.into()));
         assert_eq!(parse("02:30"), Err(twice.into()));
         assert_eq!(parse("2025-10-26T02:30:00+01"), Ok(ms("2025-10-26T01:30Z")));

@@ -1,4 +1,5 @@
-//! `portwarden hold`: allocates ports and GPUs without a program, and prints their environment variables.
+//! `portwarden hold`: allocates ports and GPUs without a program, and prints their environment
+//! variables.
 //!
 //! A hold is a `BOUND` allocation without a lease. No process has to keep it alive.
 
@@ -49,7 +50,8 @@ pub struct Args {
     name: Option<String>,
     #[command(flatten)]
     claim: ClaimFlags,
-    /// Give up if the ports and GPUs are not available after this time (0s to 365d) [default: no limit]
+    /// Give up if the ports and GPUs are not available after this time (0s to 365d) [default: no
+    /// limit]
     #[arg(long, value_name = "DURATION", value_parser = parse::wait, help_heading = "Queue")]
     wait: Option<Duration>,
     #[command(flatten)]
@@ -80,8 +82,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     output::note(&format!("holding {summary}{time}; `portwarden stop {name}` ends it"));
     if hides_processes(&client, &held).await {
         output::note(&format!(
-            "the driver cannot list the processes on these GPUs, so neither `stop` nor a time limit frees them; \
-             when you are done, run `portwarden release {name} --force`"
+            "the driver cannot list the processes on these GPUs, so neither `stop` nor a time \
+             limit frees them; when you are done, run `portwarden release {name} --force`"
         ));
     }
     let when = match held.worker == globals.own_worker()? {
@@ -98,8 +100,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether the agent has reported that it cannot see who uses one of the GPUs. If that is unknown, the hold's owner learns
-/// it from `status` later.
+/// Whether the agent has reported that it cannot see who uses one of the GPUs. If that is unknown,
+/// the hold's owner learns it from `status` later.
 async fn hides_processes(client: &Client, held: &v1::Allocation) -> bool {
     let request = v1::ListUsageRequest { worker: held.worker.clone(), ..Default::default() };
     let Ok(usage) = client.worker_usage(request).await else { return false };

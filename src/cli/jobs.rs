@@ -38,7 +38,8 @@ pub struct Args {
     /// Show only these jobs, and each job of these arrays
     #[arg(value_name = "NAME")]
     names: Vec<String>,
-    /// Submit the failed and interrupted ones again; or those in these states, as with --retry=stopped
+    /// Submit the failed and interrupted ones again; or those in these states, as with
+    /// --retry=stopped
     #[arg(long, value_name = "STATE", requires = "names", value_delimiter = ',')]
     #[arg(num_args = 0.., require_equals = true, default_missing_values = &RETRIED[..2])]
     #[arg(value_parser = parse::choice(RETRIED, [State::Failed, State::Interrupted, State::Stopped]))]
@@ -100,8 +101,8 @@ async fn retry(submission: &mut Submission, args: &Args, globals: &Globals) -> a
     Ok(())
 }
 
-/// Resumes the submissions of this machine, and returns the jobs of each submission. A full disk and an outage of the cluster
-/// cause only a note.
+/// Resumes the submissions of this machine, and returns the jobs of each submission. A full disk
+/// and an outage of the cluster cause only a note.
 pub(super) async fn statuses(
     submissions: &mut [Submission],
     globals: &Globals,

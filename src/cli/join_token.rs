@@ -1,4 +1,5 @@
-//! `portwarden join-token`: lets further machines join the cluster that `portwarden up` has bootstrapped.
+//! `portwarden join-token`: lets further machines join the cluster that `portwarden up` has
+//! bootstrapped.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -39,7 +40,8 @@ pub struct Create {
     /// Role of the machines that join
     #[arg(long, value_enum, default_value_t)]
     role: MachineRole,
-    /// With --role worker: let a machine take over this existing worker, with its labels and allocations
+    /// With --role worker: let a machine take over this existing worker, with its labels and
+    /// allocations
     #[arg(long, value_name = "WORKER", value_parser = parse::name::<WorkerName>)]
     take_over: Option<String>,
     /// Time until the token expires, such as 10m or 1d

@@ -1,8 +1,8 @@
 //! Lays out the tables that commands print for people.
 //!
-//! A default table has at most [`WIDTH`] columns, and `-o wide` has one complete line for each row. A command only
-//! declares the [`Kind`] of each column. If a table is too wide, its columns shrink in the order of [`SHRINK_ORDER`].
-//! Here, OWNER is elastic and NOTE is a remark:
+//! A default table has at most [`WIDTH`] columns, and `-o wide` has one complete line for each row.
+//! A command only declares the [`Kind`] of each column. If a table is too wide, its columns shrink
+//! in the order of [`SHRINK_ORDER`]. Here, OWNER is elastic and NOTE is a remark:
 //!
 //! ```text
 //! NAME   OWNER     AGE  NOTE
@@ -25,8 +25,9 @@ const GAP: &str = "  ";
 const INDENT: &str = "    ";
 /// A remark is wrapped within a column of at least this width.
 const WRAPPED_REMARK_WIDTH: usize = 24;
-/// Each step shrinks the columns of one kind, the widest first, down to this width or that of their title. Names shrink
-/// before any cell is cut, because they lose no text. 13 columns are enough for the remark `exit code 143`.
+/// Each step shrinks the columns of one kind, the widest first, down to this width or that of their
+/// title. Names shrink before any cell is cut, because they lose no text. 13 columns are enough for
+/// the remark `exit code 143`.
 const SHRINK_ORDER: [(Kind, usize); 7] = [
     (Kind::Remark, WRAPPED_REMARK_WIDTH),
     (Kind::Name, 16),
@@ -65,10 +66,11 @@ pub enum Kind {
     Optional,
     /// The cell is cut, and ends with `…`.
     Elastic,
-    /// An address or ports, which users need to connect. Like `Elastic`, but the column is the last to shrink.
+    /// An address or ports, which users need to connect. Like `Elastic`, but the column is the last
+    /// to shrink.
     Endpoint,
-    /// A sentence. The cell is wrapped, or moves below its row if the column is too narrow. The column is shown last,
-    /// and only if a row has a remark.
+    /// A sentence. The cell is wrapped, or moves below its row if the column is too narrow. The
+    /// column is shown last, and only if a row has a remark.
     Remark,
     /// The column is left out of the default table.
     Wide,
@@ -124,7 +126,8 @@ impl<'a, T> Table<'a, T> {
         lines.iter().flat_map(|text| text.lines()).map(str::trim_end).join("\n")
     }
 
-    /// Formats the first row with a line `title: cell` for each cell that is not empty. Long lines are wrapped.
+    /// Formats the first row with a line `title: cell` for each cell that is not empty. Long lines
+    /// are wrapped.
     pub fn describe(mut self, format: Format) -> String {
         self.columns.retain(|column| column.is_shown(format) && !column.cells[0].is_empty());
         let width = self.columns.iter().map(|column| column.title.len() + 1).max().unwrap_or(0);
@@ -226,8 +229,9 @@ fn wrap_with(line: &str, width: usize, indent: &str) -> String {
     lines.iter().map(|line| line.trim_end()).join("\n")
 }
 
-/// Quotes a cell as in RFC 4180. A spreadsheet runs a cell that begins with `=`, `+`, `@` or `-` as a formula. Such a
-/// cell gets an apostrophe, unless it is a plain name or number, such as `@vision` or `-9`.
+/// Quotes a cell as in RFC 4180. A spreadsheet runs a cell that begins with `=`, `+`, `@` or `-` as
+/// a formula. Such a cell gets an apostrophe, unless it is a plain name or number, such as
+/// `@vision` or `-9`.
 fn csv_cell(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_alphanumeric() || "@-._:/".contains(c));
     let escape = if text.starts_with(['=', '+', '@', '-']) && !is_plain { "'" } else { "" };

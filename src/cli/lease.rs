@@ -1,7 +1,8 @@
 //! `portwarden lease`: grants, renews and revokes leases.
 //!
-//! A lease has a time to live (TTL). Its owner must renew it within the TTL, or the lease expires, and with it
-//! the allocations that are attached to it. A scheduler uses leases so that its allocations do not outlive it.
+//! A lease has a time to live (TTL). Its owner must renew it within the TTL, or the lease expires,
+//! and with it the allocations that are attached to it. A scheduler uses leases so that its
+//! allocations do not outlive it.
 
 use std::time::Duration;
 
@@ -155,8 +156,8 @@ async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyho
     }
 }
 
-/// Prints a line for each renewal of a lease. Returns after the first one with `once`, or if the reader has closed
-/// stdout. Returns an error when the lease has ended.
+/// Prints a line for each renewal of a lease. Returns after the first one with `once`, or if the
+/// reader has closed stdout. Returns an error when the lease has ended.
 async fn keep_one(mut lease: Holding, once: bool, format: Format) -> anyhow::Result<()> {
     let id = lease.id();
     let ttl_ms = parse::ms(lease.ttl());

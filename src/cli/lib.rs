@@ -1,11 +1,14 @@
 //! The command line interface of the `portwarden` binary.
 //!
-//! Each subcommand has its own file with two items: a type `Args`, whose doc comments are the help texts of
-//! the flags, and a function `run`, which executes the subcommand. Most subcommands
-//! are thin: they parse flags into a request, send it with [`portwarden_client::Client`], and print the response.
+//! Each subcommand has its own file with two items: a type `Args`, whose doc comments are the help
+//! texts of the flags, and a function `run`, which executes the subcommand. Most subcommands are
+//! thin: they parse flags into a request, send it with [`portwarden_client::Client`], and print the
+//! response.
 //!
-//! - Results go to stdout, as a table (`layout.rs`) or as JSON (`output.rs`). Logs, notes and errors go to stderr.
-//! - Flag values are parsed and checked in `parse.rs`, so that an error names the flag and its limit.
+//! - Results go to stdout, as a table (`layout.rs`) or as JSON (`output.rs`). Logs, notes and
+//!   errors go to stderr.
+//! - Flag values are parsed and checked in `parse.rs`, so that an error names the flag and its
+//!   limit.
 //! - The file of `--config` is translated into flags in `config_file.rs`.
 //! - Subcommands that start nodes or touch their data leave this to the crate `machine`.
 //! - Errors become an exit code and a text with a hint in `error.rs`.
@@ -22,10 +25,11 @@
 //! | 5 | not enough free ports or GPUs |
 //! | 6 | the cluster is unavailable, or the command timed out |
 //!
-//! An error with exit code 6 contains "outcome unknown" if the cluster may have executed the request.
+//! An error with exit code 6 contains "outcome unknown" if the cluster may have executed the
+//! request.
 //!
-//! The help texts are written without a final period, and examples in them fit into 80 columns. A test parses
-//! every example. `help.rs` says which parts `-h` shows.
+//! The help texts are written without a final period, and examples in them fit into 80 columns. A
+//! test parses every example. `help.rs` says which parts `-h` shows.
 
 mod account;
 mod adopt;
@@ -126,10 +130,12 @@ Examples:
   portwarden list
   portwarden down";
 
-/// Defines the subcommands, in the groups in which the help and the man page list them. Each one names its module.
+/// Defines the subcommands, in the groups in which the help and the man page list them. Each one
+/// names its module.
 ///
-/// With `defer`, clap builds only the flags of the chosen subcommand. A doc comment on a struct of flags would then
-/// replace the description of the subcommand, so these structs have plain comments.
+/// With `defer`, clap builds only the flags of the chosen subcommand. A doc comment on a struct of
+/// flags would then replace the description of the subcommand, so these structs have plain
+/// comments.
 macro_rules! commands {
     ($($group:ident $title:literal { $($(#[$about:meta])+ $name:ident: $module:ident,)* })*) => {
         #[derive(Debug, Subcommand)]
@@ -277,8 +283,8 @@ pub fn main() -> ExitCode {
         Command::Everyday(Everyday::Jobs(args)) if args.is_scheduler() => {
             tokio::runtime::Builder::new_current_thread().enable_all().build()
         }
-        // The one worker thread of a client renews leases even while the main thread blocks, for example on a stderr
-        // that nobody reads.
+        // The one worker thread of a client renews leases even while the main thread blocks, for
+        // example on a stderr that nobody reads.
         _ => tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build(),
     };
     match runtime {
@@ -291,8 +297,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Parses the arguments of the program, and the file of `--config`. On failure, it has printed the help or an error,
-/// and returns the exit code.
+/// Parses the arguments of the program, and the file of `--config`. On failure, it has printed the
+/// help or an error, and returns the exit code.
 fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
     let print = |error: clap::Error| {
         // If the output is closed, the exit code still reports the result.
@@ -333,7 +339,8 @@ fn with_help(error: clap::Error, words: &[OsString]) -> clap::Error {
     }
 }
 
-/// Runs a subcommand and returns its exit code. Errors are printed on stderr, in the format of the results.
+/// Runs a subcommand and returns its exit code. Errors are printed on stderr, in the format of the
+/// results.
 async fn run(cli: Cli) -> ExitCode {
     let Cli { globals, command } = cli;
     let (format, verbose) = (globals.output, globals.verbose);

@@ -51,7 +51,8 @@ pub(super) struct Selection {
     /// Only allocations on this worker
     #[arg(long, value_parser = parse::name::<WorkerName>)]
     worker: Option<String>,
-    /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k,
+    /// !k
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
     /// Only allocations in this phase
@@ -70,7 +71,8 @@ pub(super) struct Selection {
 pub(super) const SELECTION: [&str; 5] = ["worker", "selector", "phase", "prefix", "port"];
 
 impl Selection {
-    /// Returns the selected requests that the caller can change, by position. They have neither a phase nor ports yet.
+    /// Returns the selected requests that the caller can change, by position. They have neither a
+    /// phase nor ports yet.
     pub async fn waiting(&self, client: &Client, mine: bool) -> Result<Vec<v1::WaitingRequest>> {
         if self.phase.is_some() || self.port.is_some() {
             return Ok(Vec::new());
@@ -86,7 +88,8 @@ impl Selection {
         Ok(found)
     }
 
-    /// Returns the selected allocations that the caller can change. The cluster hides the tokens of the others.
+    /// Returns the selected allocations that the caller can change. The cluster hides the tokens of
+    /// the others.
     pub async fn changeable(&self, client: &Client, mine: bool) -> Result<Vec<v1::Allocation>> {
         let found = self.clone().list(client, v1::ReadOptions::default(), mine).await?;
         Ok(found.into_iter().filter(|held| held.token != 0).collect())
@@ -98,7 +101,8 @@ impl Selection {
         waiting: &[v1::WaitingRequest],
         held: &[v1::Allocation],
     ) -> BTreeSet<String> {
-        // The next job may get another worker or port. A selected request names the worker, as all of its array do.
+        // The next job may get another worker or port. A selected request names the worker, as all
+        // of its array do.
         let is_by_grant = self.worker.is_some() || self.phase.is_some() || self.port.is_some();
         let granted = held.iter().filter(|_| !is_by_grant).filter_map(v1::Allocation::array);
         let arrays = waiting.iter().filter_map(v1::WaitingRequest::array).chain(granted);
@@ -118,7 +122,8 @@ impl Selection {
             && selector.is_ok_and(|selector| selector.matches(&labels.collect()))
     }
 
-    /// Returns the selected allocations, sorted by name. It is an error if the worker does not exist.
+    /// Returns the selected allocations, sorted by name. It is an error if the worker does not
+    /// exist.
     pub async fn list(
         self,
         client: &Client,

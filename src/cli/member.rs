@@ -1,10 +1,12 @@
-//! `portwarden member`: shows the nodes of the cluster, and changes which of them vote and which one leads.
+//! `portwarden member`: shows the nodes of the cluster, and changes which of them vote and which
+//! one leads.
 //!
-//! The life of a node: it joins as a learner, which receives the log but does not vote. `promote` makes it a voter
-//! once it has caught up. `remove` removes it permanently: its id can never join again. In a cluster that maintains its
-//! `size`, the leader takes most of these steps itself.
+//! The life of a node: it joins as a learner, which receives the log but does not vote. `promote`
+//! makes it a voter once it has caught up. `remove` removes it permanently: its id can never join
+//! again. In a cluster that maintains its `size`, the leader takes most of these steps itself.
 //!
-//! A member also has a name: that of its machine under `portwarden up`, and otherwise the name in its certificate.
+//! A member also has a name: that of its machine under `portwarden up`, and otherwise the name in
+//! its certificate.
 
 use std::time::Duration;
 
@@ -81,7 +83,8 @@ until a majority of the remaining voters is back. No data is lost.")]
         /// Name of the machine, or id of the node
         #[arg(value_parser = target)]
         member: Target,
-        /// End the allocations of the machine; with an id, remove the node even if the remaining voters have no live quorum
+        /// End the allocations of the machine; with an id, remove the node even if the remaining
+        /// voters have no live quorum
         #[arg(long)]
         force: bool,
     },
@@ -144,7 +147,8 @@ fn target(text: &str) -> Result<Target, String> {
 }
 
 impl Target {
-    /// Returns the id. A machine that has lost its disk has two members for a while, and the name means the newer one.
+    /// Returns the id. A machine that has lost its disk has two members for a while, and the name
+    /// means the newer one.
     async fn id(self, client: &Client) -> anyhow::Result<u64> {
         let name = match self {
             Target::Id(id) => return Ok(id),
@@ -218,7 +222,8 @@ async fn remove_machine(
     Ok(members)
 }
 
-/// Promotes a learner. While the leader waits for it to catch up, a progress bar shows its position in the log.
+/// Promotes a learner. While the leader waits for it to catch up, a progress bar shows its position
+/// in the log.
 async fn promote(client: &Client, id: u64) -> Result<Vec<v1::Member>, ClientError> {
     let bar = output::progress_bar("catching up {bar:40} {pos}/{len} entries", 0);
     let progress = async {

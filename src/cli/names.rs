@@ -1,7 +1,7 @@
 //! Finds what a name on the command line stands for (decision 38).
 //!
-//! For alice, `train` means `alice/train`, or else a scheduler's `train`. It never means `bob/train`, except in the commands
-//! that only show something.
+//! For alice, `train` means `alice/train`, or else a scheduler's `train`. It never means
+//! `bob/train`, except in the commands that only show something.
 
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
@@ -20,8 +20,8 @@ use super::queue::{self, Named};
 pub struct User {
     /// Its name as a caller, such as `unix:alice`.
     pub caller: String,
-    /// Whether the cluster has this name for the caller. With a token, a certificate or no identity, only submitted jobs
-    /// get the prefix.
+    /// Whether the cluster has this name for the caller. With a token, a certificate or no
+    /// identity, only submitted jobs get the prefix.
     pub is_unix_user: bool,
 }
 
@@ -29,7 +29,8 @@ impl User {
     pub async fn of(globals: &Globals, client: &Client) -> anyhow::Result<User> {
         let is_unix_user = globals.is_unix_user()?;
         let mut caller = account::caller();
-        // In a rootless container, only the cluster has the true account. The next request reports an outage.
+        // In a rootless container, only the cluster has the true account. The next request reports
+        // an outage.
         if is_unix_user
             && let Ok(name) =
                 client.failing_fast().with_timeout(globals.optional_timeout()).caller().await
@@ -40,7 +41,8 @@ impl User {
         Ok(User { caller, is_unix_user })
     }
 
-    /// Adds the user's prefix to a name without one. An account such as `_apt` cannot begin a name, and so has no prefix.
+    /// Adds the user's prefix to a name without one. An account such as `_apt` cannot begin a name,
+    /// and so has no prefix.
     pub fn own(&self, name: &str) -> String {
         let own = account::qualify_for(&self.caller, name);
         if InstanceName::parse(&own).is_ok() { own } else { name.into() }
@@ -115,8 +117,8 @@ impl InCluster {
     }
 }
 
-/// Finds the object of a command that changes something. The result is empty if the cluster has nothing with this name. It is
-/// an error if the user may have meant something of another owner.
+/// Finds the object of a command that changes something. The result is empty if the cluster has
+/// nothing with this name. It is an error if the user may have meant something of another owner.
 pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow::Result<InCluster> {
     let own = InCluster::find(client, &user.own(name)).await?;
     let jobs = account::find_jobs(name).ok();
@@ -153,21 +155,23 @@ pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow:
     Ok(if jobs.is_some() { own } else { literal })
 }
 
-/// Whether the history certainly has this name. An operator must be able to act while the history is off or unavailable.
+/// Whether the history certainly has this name. An operator must be able to act while the history
+/// is off or unavailable.
 async fn is_in_history(client: &Client, name: &str) -> bool {
     let filter = v1::HistoryFilter { name: name.into(), ..Default::default() };
     client.history(filter, 1).await.is_ok_and(|found| !found.items.is_empty())
 }
 
-/// The error for a name that stands for nothing. It has the reason if the cluster has recently reclaimed the allocation.
+/// The error for a name that stands for nothing. It has the reason if the cluster has recently
+/// reclaimed the allocation.
 pub async fn explain_absence(client: &Client, user: &User, name: &str) -> anyhow::Error {
     if let Some((account, job)) = name.split_once('/')
         && user.is_unix_user
         && user.own(job) != name
     {
         super::output::note(&format!(
-            "a job that waits outside the queue, as with --after, is only in its owner's files; see \
-             `sudo -iu {account} portwarden jobs`"
+            "a job that waits outside the queue, as with --after, is only in its owner's files; \
+             see `sudo -iu {account} portwarden jobs`"
         ));
     }
     match client.get(&user.own(name), None).await {

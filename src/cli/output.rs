@@ -1,7 +1,7 @@
 //! Prints results on stdout: as JSON for programs, or as tables for people.
 //!
-//! `json_objects!` defines the JSON. Scripts depend on its fields, and tests check their shapes. The comments in
-//! `proto/portwarden/v1` describe the fields. The tables may change at any time.
+//! `json_objects!` defines the JSON. Scripts depend on its fields, and tests check their shapes.
+//! The comments in `proto/portwarden/v1` describe the fields. The tables may change at any time.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -24,17 +24,20 @@ pub use super::layout::Format;
 use super::layout::Kind::{Elastic, Endpoint, Fixed, Name, Optional, Remark, Wide};
 use super::layout::{Table, wrap};
 
-/// Writes to stdout. It is not an error if the reader has closed the pipe, as in `portwarden list | head`.
+/// Writes to stdout. It is not an error if the reader has closed the pipe, as in
+/// `portwarden list | head`.
 pub fn emit(text: &str) -> anyhow::Result<()> {
     try_emit(text).map(drop)
 }
 
-/// Writes to stdout, for commands that print repeatedly. Returns false if the reader has closed the pipe.
+/// Writes to stdout, for commands that print repeatedly. Returns false if the reader has closed the
+/// pipe.
 pub fn try_emit(text: &str) -> anyhow::Result<bool> {
     write_to(Escaping(io::stdout().lock()), text)
 }
 
-/// Like [`try_emit`], for a layout with colors or cursor movements. Its cells must be printable already.
+/// Like [`try_emit`], for a layout with colors or cursor movements. Its cells must be printable
+/// already.
 pub fn try_emit_styled(text: &str) -> anyhow::Result<bool> {
     write_to(io::stdout().lock(), text)
 }
@@ -82,17 +85,19 @@ pub fn progress_bar(template: &'static str, length: u64) -> ProgressBar {
     ProgressBar::new(length).with_style(style)
 }
 
-/// Formats sentences from the cluster as a list with a title, after an empty line. An empty list has no text.
+/// Formats sentences from the cluster as a list with a title, after an empty line. An empty list
+/// has no text.
 pub fn section(title: &str, items: &[String], format: Format) -> String {
     let mut items = items.iter().map(|item| wrap(&format!("- {item}"), format.width()));
     if items.len() == 0 { String::new() } else { format!("\n\n{title}:\n{}", items.join("\n")) }
 }
 
-/// Defines the JSON of protobuf messages. `Name(m: Message) { fields }` defines a type that borrows a message. It
-/// serializes as an object with these fields, in this order. A field without an expression has the same value as in
-/// the message. An object can also combine several messages.
+/// Defines the JSON of protobuf messages. `Name(m: Message) { fields }` defines a type that borrows
+/// a message. It serializes as an object with these fields, in this order. A field without an
+/// expression has the same value as in the message. An object can also combine several messages.
 ///
-/// `v1::Member`, `v1::Identity`, `v1::Lease` and `v1::AccessToken` need no such type: they are serialized as they are.
+/// `v1::Member`, `v1::Identity`, `v1::Lease` and `v1::AccessToken` need no such type: they are
+/// serialized as they are.
 macro_rules! json_objects {
     (@value $same:expr) => { &$same };
     (@value $same:expr, $value:expr) => { &$value };
@@ -210,7 +215,8 @@ pub fn non_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// Returns the team or the caller that owns an allocation. It is empty for a caller without an identity.
+/// Returns the team or the caller that owns an allocation. It is empty for a caller without an
+/// identity.
 pub fn owner(a: &v1::Allocation) -> &str {
     if a.granted_by.is_empty() { "" } else { &a.owner }
 }
@@ -343,7 +349,8 @@ fn liveness_text(liveness: &v1::Liveness) -> String {
     format!("{handle}{started}, of boot {}", liveness.boot_id)
 }
 
-/// Joins consecutive numbers that have the same label: (a, 1), (a, 2), (b, 3) become (a, "1-2"), (b, "3").
+/// Joins consecutive numbers that have the same label: (a, 1), (a, 2), (b, 3) become (a, "1-2"),
+/// (b, "3").
 fn spans<L: PartialEq>(
     numbers: impl Iterator<Item = (L, u32)>,
 ) -> impl Iterator<Item = (L, String)> {
@@ -365,7 +372,8 @@ fn ports_text(ports: &[v1::Port]) -> String {
         .join(",")
 }
 
-/// Formats whole GPUs as `#0-3`, and a share as `#4:8GiB`. Without the `#`, an index would read as a count.
+/// Formats whole GPUs as `#0-3`, and a share as `#4:8GiB`. Without the `#`, an index would read as
+/// a count.
 pub fn gpus_text(gpus: &[v1::Gpu]) -> String {
     let share = |gpu: &v1::Gpu| match gpu.exclusive {
         true => String::new(),
@@ -388,7 +396,8 @@ pub fn bytes(n: u64) -> String {
     ByteSize(n).display().iec().to_string().replace(".0 ", " ")
 }
 
-/// Formats the phase of a worker. `LOST,CORDONED` is a lost worker that will be `CORDONED` again, not `READY`.
+/// Formats the phase of a worker. `LOST,CORDONED` is a lost worker that will be `CORDONED` again,
+/// not `READY`.
 fn phases(worker: &v1::Worker) -> String {
     let ready = v1::WorkerPhase::Ready.as_str_name();
     let phase = worker.phase().as_str_name();
@@ -499,7 +508,8 @@ pub fn worker_text(worker: &v1::Worker, format: Format) -> String {
 fn range_lines(range: &v1::RangeUse) -> Vec<String> {
     let v1::RangeUse { name, first, last, free, held, reserved, quarantined_count, .. } = range;
     let mut summary = format!(
-        "range {name} {first}-{last}: {free} free, {held} held, {reserved} reserved, {quarantined_count} quarantined"
+        "range {name} {first}-{last}: {free} free, {held} held, {reserved} reserved, \
+         {quarantined_count} quarantined"
     );
     if range.closing_count > 0 {
         summary += &format!(", {} released but not reported closed yet", range.closing_count);

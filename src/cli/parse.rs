@@ -1,8 +1,9 @@
-//! Parsers for the values of flags. Configuration files use the same syntax and the same parsers. This module
-//! includes those of the settings of a node.
+//! Parsers for the values of flags. Configuration files use the same syntax and the same parsers.
+//! This module includes those of the settings of a node.
 //!
-//! An error is the end of a sentence that the caller begins, such as `invalid value '0' for '--port <PORT>':`. So it
-//! starts with "must be", and names the limits: `must be 1 to 65535`.
+//! An error is the end of a sentence that the caller begins, such as
+//! `invalid value '0' for '--port <PORT>':`. So it starts with "must be", and names the limits:
+//! `must be 1 to 65535`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -27,7 +28,8 @@ use super::error::usage;
 /// The longest time that a command can be told to wait.
 const WAIT_MAX: Duration = DAY.saturating_mul(365);
 
-/// Parses an optional field of an input file with the parser of its flag. A missing field has the default value.
+/// Parses an optional field of an input file with the parser of its flag. A missing field has the
+/// default value.
 pub fn field<T: Default>(
     name: &str,
     text: Option<String>,
@@ -38,7 +40,8 @@ pub fn field<T: Default>(
     })
 }
 
-/// Converts the items of a list in an input file. An error begins with the path of its item, such as `ports[2]`.
+/// Converts the items of a list in an input file. An error begins with the path of its item, such
+/// as `ports[2]`.
 pub fn each<I, T>(
     name: &str,
     items: Vec<I>,
@@ -72,7 +75,8 @@ pub fn time(text: &str) -> Result<Duration, String> {
         .map_err(|why| format!("{why}, or [DAYS-]H:MM:SS"))
 }
 
-/// Converts `1-12:30:00` to `1d 12h 30m 0s`. It refuses `4:30`, which means minutes to Slurm, and hours to most people.
+/// Converts `1-12:30:00` to `1d 12h 30m 0s`. It refuses `4:30`, which means minutes to Slurm, and
+/// hours to most people.
 fn with_units(text: &str) -> Option<String> {
     let (days, clock) = text.split_once('-').unwrap_or(("0", text));
     let numbers = [days].into_iter().chain(clock.split(':')).map(|it| it.parse::<u32>().ok());
@@ -100,8 +104,8 @@ const BARE_MIN: bytesize::ByteSize = bytesize::ByteSize::mib(1);
 
 /// Parses an amount of GPU memory in bytes.
 ///
-/// `--gpu-memory 8` is probably a mistake for `8GiB`. If it meant 8 bytes, any number of instances would fit on the
-/// GPU, and run out of memory. So a small number needs a unit.
+/// `--gpu-memory 8` is probably a mistake for `8GiB`. If it meant 8 bytes, any number of instances
+/// would fit on the GPU, and run out of memory. So a small number needs a unit.
 pub fn memory(text: &str) -> Result<u64, String> {
     memory_up_to(limits::GPU_MEMORY_MAX_BYTES, "16 TiB", text)
 }
@@ -197,7 +201,8 @@ pub struct Holder {
 
 /// Parses the fencing token of an allocation.
 ///
-/// clap repeats an invalid value in its error. An access token is a secret, so it gets an error without the value.
+/// clap repeats an invalid value in its error. An access token is a secret, so it gets an error
+/// without the value.
 #[derive(Debug, Clone, Copy)]
 pub struct FencingToken;
 
@@ -211,8 +216,8 @@ impl TypedValueParser for FencingToken {
         value: &OsStr,
     ) -> Result<u64, clap::Error> {
         if value.as_encoded_bytes().starts_with(TOKEN_PREFIX.as_bytes()) {
-            let text = "--token expects the number from `portwarden get`; an access token belongs into a file for \
-                        --token-file";
+            let text = "--token expects the number from `portwarden get`; an access token belongs \
+                        into a file for --token-file";
             return Err(command.clone().error(ErrorKind::ValueValidation, text));
         }
         RangedU64ValueParser::<u64>::new().parse_ref(command, arg, value)
@@ -230,7 +235,8 @@ pub fn choice<T: Clone + Send + Sync + 'static, const N: usize>(
     })
 }
 
-/// Makes `--ports -1` and `--memory -1GiB` invalid values of their flags. By default, clap reports the unknown flag `-1`.
+/// Makes `--ports -1` and `--memory -1GiB` invalid values of their flags. By default, clap reports
+/// the unknown flag `-1`.
 pub fn with_negative_numbers(flag: clap::Arg) -> clap::Arg {
     let has_value = flag.get_action().takes_values();
     let is_size = flag.get_value_names().is_some_and(|names| names == ["SIZE"]);
@@ -260,7 +266,8 @@ pub fn labels(given: Vec<(String, String)>) -> anyhow::Result<BTreeMap<String, S
     }
 }
 
-/// Parses the name of a certificate. It is also the name of a file, and `ca` is the name of the CA's files.
+/// Parses the name of a certificate. It is also the name of a file, and `ca` is the name of the
+/// CA's files.
 pub fn certificate_name(text: &str) -> Result<String, String> {
     match text {
         "" | "ca" => Err("must be 1 to 63 characters, and not \"ca\"".into()),

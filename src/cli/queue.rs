@@ -1,4 +1,5 @@
-//! `portwarden queue`: lists the waiting requests. The file also has what other commands need for the queue.
+//! `portwarden queue`: lists the waiting requests. The file also has what other commands need for
+//! the queue.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,8 +47,8 @@ pub struct Args {
 // The flags that decide when a request is granted, and for how long.
 #[derive(Debug, clap::Args)]
 pub(super) struct RankFlags {
-    /// Time limit from the grant, such as 4h or 4:00:00 (1s to 3650d); a short one can start earlier [default: that of your quota,
-    /// or none]
+    /// Time limit from the grant, such as 4h or 4:00:00 (1s to 3650d); a short one can start
+    /// earlier [default: that of your quota, or none]
     #[arg(long, value_name = "DURATION", value_parser = parse::time)]
     pub time: Option<Duration>,
     /// Priority in the queue, -1000 to 1000; a higher one goes first
@@ -147,8 +148,8 @@ pub(super) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingReq
         .column(Remark, "REASON", |r| &r.reason)
 }
 
-/// Waits in the queue for at most `wait`, and shows the place on stderr. The request leaves the queue after an error and
-/// after a signal.
+/// Waits in the queue for at most `wait`, and shows the place on stderr. The request leaves the
+/// queue after an error and after a signal.
 pub(super) async fn wait_for_grant(
     client: &Client,
     request: v1::AllocateRequest,
@@ -202,8 +203,8 @@ pub(super) async fn look_up(client: &Client, name: &str) -> Result<Named, Client
     }
 }
 
-/// Takes requests out of the queue. Returns the names of the removed ones, and the allocations of those that were
-/// granted before they could be removed. `kind_for` takes the array of a request.
+/// Takes requests out of the queue. Returns the names of the removed ones, and the allocations of
+/// those that were granted before they could be removed. `kind_for` takes the array of a request.
 pub(super) async fn remove(
     client: &Client,
     requests: &[v1::WaitingRequest],
@@ -211,7 +212,8 @@ pub(super) async fn remove(
     kind_for: impl Fn(Option<&str>) -> Kind,
 ) -> Result<(Vec<String>, Vec<v1::Allocation>), ClientError> {
     let (mut removed, mut granted) = (Vec::new(), Vec::new());
-    // Remove the requests from the back. If the first one left first, the next would be granted its reserved GPUs.
+    // Remove the requests from the back. If the first one left first, the next would be granted its
+    // reserved GPUs.
     for request in requests.iter().rev() {
         match client
             .stop_as(kind_for(request.array()), request.name(), request.ticket, reason)
@@ -239,8 +241,8 @@ pub(super) async fn allocations_of(
             response => found.extend(response?.allocation),
         }
     }
-    // Another request may have taken these names since. The uid identifies the first allocation of this request, and
-    // the other allocations of its gang have the same token.
+    // Another request may have taken these names since. The uid identifies the first allocation of
+    // this request, and the other allocations of its gang have the same token.
     let token =
         found.first().filter(|first| first.uid == request.uid).map(|first| first.first_token);
     found.retain(|held| Some(held.first_token) == token);

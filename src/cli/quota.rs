@@ -184,11 +184,16 @@ fn notes(changed: &Row, all: &[Row], has_account: impl Fn(&str) -> bool) -> Vec<
         all.iter().any(|row| row.owner.as_ref() == Some(name) && row.used != Some(Used::default()))
     };
     let idle = [owner].into_iter().chain(&changed.members).filter(|name| !is_active(name));
-    // A name with `:` or `/` is an escaped account name or a user id, which cannot be looked up by name.
+    // A name with `:` or `/` is an escaped account name or a user id, which cannot be looked up by
+    // name.
     let users = idle.filter_map(|name| name.strip_prefix("unix:"));
-    let unknown = users.filter(|user| !user.contains([':', '/']) && !has_account(user)).map(|user| {
-        format!("this machine has no user {user}; check the spelling, or write token:{user} for a token or certificate")
-    });
+    let unknown =
+        users.filter(|user| !user.contains([':', '/']) && !has_account(user)).map(|user| {
+            format!(
+                "this machine has no user {user}; check the spelling, or write token:{user} for a \
+                 token or certificate"
+            )
+        });
     overridden.chain(unknown).collect()
 }
 

@@ -1,10 +1,13 @@
-//! `portwarden recover`: creates a new cluster from one surviving node, after the quorum is lost permanently.
+//! `portwarden recover`: creates a new cluster from one surviving node, after the quorum is lost
+//! permanently.
 //!
-//! The command reads the state from the data directory of the survivor, and then does the same as `snapshot
-//! restore --replace`, by default in the same directory. Changes that only the lost nodes had on their disks are gone.
+//! The command reads the state from the data directory of the survivor, and then does the same as
+//! `snapshot restore --replace`, by default in the same directory. Changes that only the lost nodes
+//! had on their disks are gone.
 //!
-//! If a majority of the old voters could still be alive, starting them loses nothing. So the command first
-//! tries to connect to each of them, and refuses in this case unless `--force` is given.
+//! If a majority of the old voters could still be alive, starting them loses nothing. So the
+//! command first tries to connect to each of them, and refuses in this case unless `--force` is
+//! given.
 
 use std::path::PathBuf;
 
@@ -44,7 +47,8 @@ The command fails with exit code 4 if enough other members may be alive to form
 a majority with the survivor. Start them instead: then nothing is lost. Use
 --force if you know that they are gone.")]
 pub struct Args {
-    /// Data directory of the stopped node; with --from, the new directory [default: that of `portwarden up`]
+    /// Data directory of the stopped node; with --from, the new directory [default: that of
+    /// `portwarden up`]
     #[arg(long, env = "PORTWARDEN_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Read the surviving node here; this directory stays as it is
@@ -53,7 +57,8 @@ pub struct Args {
     /// With --from: the lowest id in --initial-cluster
     #[arg(long, requires = "from")]
     id: Option<u64>,
-    /// With --from: the new nodes; ids and peer addresses, as in 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT
+    /// With --from: the new nodes; ids and peer addresses, as in
+    /// 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT
     #[arg(long, value_name = "LIST", requires = "from")]
     initial_cluster: Option<InitialCluster>,
     /// Continue even if other members may be alive
@@ -72,8 +77,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     }
     let Survivor { id, table, .. } = &survivor;
     output::note(&format!(
-        "recovering the state of node {id}: revision {}, log entry {}; later changes are lost, even if they were \
-         acknowledged",
+        "recovering the state of node {id}: revision {}, log entry {}; later changes are lost, \
+         even if they were acknowledged",
         table.state.revision,
         table.applied.map_or(0, |at| at.index),
     ));
@@ -97,8 +102,10 @@ fn text(created: &Created) -> String {
     let Created { cluster_id, data_dir, workers, allocations, old_data, .. } = created;
     format!(
         "created cluster {cluster_id} in {}, with {workers} workers and {allocations} allocations\n\
-         the old data is in {}\n\n\
-         Next, start this node as usual, for example with `portwarden up` or `systemctl start portwarden-up`.\n\
+         the old data is in {}\n\
+         \n\
+         Next, start this node as usual, for example with `portwarden up` or `systemctl start \
+         portwarden-up`.\n\
          Workers without an agent also need `portwarden worker verify`.",
         data_dir.display(),
         old_data.as_ref().unwrap_or(data_dir).display(),

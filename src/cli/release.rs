@@ -1,11 +1,12 @@
 //! `portwarden release`: releases one allocation by its name, or all that match a selection.
 //!
-//! A single release needs the token of the allocation, or `--force`. A selection needs neither: the command lists the
-//! matching allocations, asks the user, and releases each with the token from the list. If an instance was
-//! allocated again in the meantime, its token differs, and its allocation is kept.
+//! A single release needs the token of the allocation, or `--force`. A selection needs neither: the
+//! command lists the matching allocations, asks the user, and releases each with the token from the
+//! list. If an instance was allocated again in the meantime, its token differs, and its allocation
+//! is kept.
 //!
-//! The command cannot know whether an instance has ended, unless the user sets `--now`. So its GPUs and host memory
-//! stay allocated until the worker's agent has evidence.
+//! The command cannot know whether an instance has ended, unless the user sets `--now`. So its GPUs
+//! and host memory stay allocated until the worker's agent has evidence.
 
 use clap::ArgGroup;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -174,7 +175,8 @@ async fn release_selected(
     })
 }
 
-/// Releases an allocation with the token from the list. Returns `None` if it was granted again since, and is kept.
+/// Releases an allocation with the token from the list. Returns `None` if it was granted again
+/// since, and is kept.
 async fn release_as_listed(
     client: &Client,
     held: &v1::Allocation,

@@ -1,4 +1,5 @@
-//! `portwarden report-conflict`: reports that another program uses an allocated port, and gets another port.
+//! `portwarden report-conflict`: reports that another program uses an allocated port, and gets
+//! another port.
 
 use portwarden_proto::v1;
 

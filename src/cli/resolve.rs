@@ -1,7 +1,9 @@
-//! `portwarden resolve`: prints the endpoints of instances, or keeps a file with them current (`resolve/template.rs`).
+//! `portwarden resolve`: prints the endpoints of instances, or keeps a file with them current
+//! (`resolve/template.rs`).
 //!
-//! [`v1::Allocation::discoverable_port`] decides which instances are listed. The list changes only after a successful
-//! read from the cluster, so an outage never empties it. Neither does a restore ([`RestoreGrace`]).
+//! [`v1::Allocation::discoverable_port`] decides which instances are listed. The list changes only
+//! after a successful read from the cluster, so an outage never empties it. Neither does a restore
+//! ([`RestoreGrace`]).
 
 mod template;
 
@@ -30,9 +32,11 @@ use super::{account, output, parse};
 
 /// Pause after a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A new address of a worker is no event of its allocations. So they are listed again after this time.
+/// A new address of a worker is no event of its allocations. So they are listed again after this
+/// time.
 const RELIST_INTERVAL: Duration = Duration::from_secs(60);
-/// After a restore, `run` has this time to claim its allocation again before its instance leaves the list.
+/// After a restore, `run` has this time to claim its allocation again before its instance leaves
+/// the list.
 const RESTORE_GRACE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
@@ -109,20 +113,22 @@ struct Query {
     /// All instances with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector, default_value = "", hide_default_value = true)]
     selector: String,
-    /// Only instances of this owner, exactly as `list -o wide` shows it: unix:alice, @ml, or the name of an access token
+    /// Only instances of this owner, exactly as `list -o wide` shows it: unix:alice, @ml, or the
+    /// name of an access token
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     owner: Option<String>,
     /// Name of the port; instances without it are left out [default: the first port]
     #[arg(long, value_name = "NAME", value_parser = parse::name::<PortName>)]
     port: Option<String>,
-    /// The Unix user who asks for a bare name. Other ordinary users could allocate that name to take its traffic.
+    /// The Unix user who asks for a bare name. Other ordinary users could allocate that name to
+    /// take its traffic.
     #[arg(skip)]
     asked_by: Option<String>,
 }
 
 impl Query {
-    /// The queries for which a bare name can stand, in order of precedence: for the instance of this user or of `--owner`,
-    /// and for that of a scheduler.
+    /// The queries for which a bare name can stand, in order of precedence: for the instance of
+    /// this user or of `--owner`, and for that of a scheduler.
     fn meanings(self, user: &User) -> Vec<Query> {
         let Some(name) = self.name.clone().filter(|name| !name.contains('/')) else {
             return vec![self];
@@ -259,7 +265,8 @@ async fn choose<'a>(
     Ok(None)
 }
 
-/// Like [`publish`]. The list is empty until one of the meanings exists, and then follows only that one.
+/// Like [`publish`]. The list is empty until one of the meanings exists, and then follows only that
+/// one.
 async fn publish_chosen(
     client: &Client,
     meanings: &[Query],
@@ -303,8 +310,8 @@ async fn look_up(client: &Client, query: &Query) -> anyhow::Result<Vec<Instance>
 /// The current instances. `None` until the first successful listing.
 type Instances = Option<Vec<Instance>>;
 
-/// Waits for the first listing, or with `needs_instance` for the first one that is not empty. The `limit` counts
-/// from `started`.
+/// Waits for the first listing, or with `needs_instance` for the first one that is not empty. The
+/// `limit` counts from `started`.
 async fn wait_for_first(
     current: &mut watch::Receiver<Instances>,
     needs_instance: bool,
@@ -321,17 +328,20 @@ async fn wait_for_first(
     Ok(found?.clone().unwrap_or_default())
 }
 
-/// Keeps instances in the list after a restore. The backup lacks those that were started after it, although they still run.
+/// Keeps instances in the list after a restore. The backup lacks those that were started after it,
+/// although they still run.
 #[derive(Default)]
 struct RestoreGrace {
     /// The revision of the last list, and its instances.
     last: (Revision, Vec<Instance>),
-    /// The instances from before the restore that the new cluster has not listed yet, and when they expire.
+    /// The instances from before the restore that the new cluster has not listed yet, and when they
+    /// expire.
     missing: Option<(Vec<Instance>, Instant)>,
 }
 
 impl RestoreGrace {
-    /// Adds the missing instances to those that the cluster has at a revision. They replace instances with the same name.
+    /// Adds the missing instances to those that the cluster has at a revision. They replace
+    /// instances with the same name.
     fn complete(&mut self, revision: Revision, found: Vec<Instance>) -> Vec<Instance> {
         if revision.is_restored_since(self.last.0) {
             self.missing = Some((self.last.1.clone(), Instant::now() + RESTORE_GRACE));
@@ -347,8 +357,8 @@ impl RestoreGrace {
     }
 }
 
-/// Publishes each change of the instances, and retries after errors. Returns only if the cluster refuses the first
-/// listing, which means that the flags or the credentials are wrong.
+/// Publishes each change of the instances, and retries after errors. Returns only if the cluster
+/// refuses the first listing, which means that the flags or the credentials are wrong.
 async fn publish(client: &Client, query: &Query, to: &watch::Sender<Instances>) -> ClientError {
     let mut copy = query.follow(client);
     let mut listed_at = Instant::now();

@@ -1,7 +1,8 @@
-//! `portwarden run`: allocates ports and GPUs, runs a program on them, and releases them when it has ended.
+//! `portwarden run`: allocates ports and GPUs, runs a program on them, and releases them when it
+//! has ended.
 //!
-//! This file turns the flags into a [`JobSpec`]. [`portwarden_run`] does the work, and `to_exit_code` maps its
-//! errors to exit codes.
+//! This file turns the flags into a [`JobSpec`]. [`portwarden_run`] does the work, and
+//! `to_exit_code` maps its errors to exit codes.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -143,7 +144,8 @@ Otherwise:
            program's GPUs were idle for longer than the quota allows"
 )]
 pub struct Args {
-    /// Name of the job; that of a Unix user gets a prefix, as in alice/train [default: the program's name with a random suffix]
+    /// Name of the job; that of a Unix user gets a prefix, as in alice/train [default: the
+    /// program's name with a random suffix]
     #[arg(value_parser = parse::name::<InstanceName>)]
     name: Option<String>,
     #[command(flatten)]
@@ -151,12 +153,14 @@ pub struct Args {
     /// Run on any machine, with ssh; it must share this directory and ~/.local/state
     #[arg(long, env = "PORTWARDEN_ANYWHERE", value_parser = clap::builder::BoolishValueParser::new())]
     anywhere: bool,
-    /// Run on N machines at once, as for torchrun; each has --gpus, and the first has the ports. This implies --anywhere
+    /// Run on N machines at once, as for torchrun; each has --gpus, and the first has the ports.
+    /// This implies --anywhere
     #[arg(long, value_name = "N", conflicts_with = "private", help_heading = "Several machines")]
     #[arg(value_parser = parse::up_to(limits::CLAIMS_MAX as u32))]
     nodes: Option<u32>,
-    /// The program serves only this machine, as a notebook on 127.0.0.1 does: keep it out of service discovery. This
-    /// sets the label portwarden/private=true, and keeps other users out only under `up --enforce`
+    /// The program serves only this machine, as a notebook on 127.0.0.1 does: keep it out of
+    /// service discovery. This sets the label portwarden/private=true, and keeps other users out
+    /// only under `up --enforce`
     #[arg(long, help_heading = "Startup")]
     private: bool,
     /// Number of other ports to try if a port is in use
@@ -177,8 +181,8 @@ pub struct Args {
         help_heading = "Lease"
     )]
     lease_ttl: Duration,
-    /// Keep or stop the program if the lease cannot be renewed. Without an agent, its ports are granted again when
-    /// the lease expires [default: keep if the worker has an agent, else stop]
+    /// Keep or stop the program if the lease cannot be renewed. Without an agent, its ports are
+    /// granted again when the lease expires [default: keep if the worker has an agent, else stop]
     #[arg(long, value_name = "ACTION", help_heading = "Lease")]
     #[arg(value_parser = parse::choice(["keep", "stop"], [OnLeaseLost::Keep, OnLeaseLost::Stop]))]
     on_lease_lost: Option<OnLeaseLost>,
@@ -191,8 +195,8 @@ pub struct Args {
         help_heading = "Startup"
     )]
     start_timeout: Duration,
-    /// Give up if the ports and GPUs are not available after this time (0s to 365d) [default: wait in the queue
-    /// without a limit, and retry transient errors for 90s]
+    /// Give up if the ports and GPUs are not available after this time (0s to 365d) [default: wait
+    /// in the queue without a limit, and retry transient errors for 90s]
     #[arg(long, value_name = "DURATION", value_parser = parse::wait, help_heading = "Queue")]
     wait: Option<Duration>,
     #[command(flatten)]
@@ -203,18 +207,20 @@ pub struct Args {
     /// Name or id of the container that the program starts
     #[arg(long, value_name = "NAME", conflicts_with = "cgroup", help_heading = "Containers")]
     container: Option<String>,
-    /// Cgroup of the processes that the program starts, as a path below the root of the cgroup file system
+    /// Cgroup of the processes that the program starts, as a path below the root of the cgroup file
+    /// system
     #[arg(long, value_name = "PATH", help_heading = "Containers")]
     cgroup: Option<String>,
     /// Ports on which the program must listen before the allocation is confirmed
     #[arg(long, default_value = "all", help_heading = "Startup")]
     #[arg(value_parser = parse::choice(["all", "any", "none"], [Ready::All, Ready::Any, Ready::Started]))]
     listens: Ready,
-    /// Confirm the allocation only after an HTTP GET of this path, at the first port, has returned a status of 2xx
+    /// Confirm the allocation only after an HTTP GET of this path, at the first port, has returned
+    /// a status of 2xx
     #[arg(long, value_name = "PATH", value_parser = http_path, requires = "some-ports", help_heading = "Startup")]
     ready: Option<PathAndQuery>,
-    /// Delay of SIGTERM to the program after `portwarden stop`, a preemption or SIGTERM to `run`, in which load
-    /// balancers can remove the instance (0s to 24h)
+    /// Delay of SIGTERM to the program after `portwarden stop`, a preemption or SIGTERM to `run`,
+    /// in which load balancers can remove the instance (0s to 24h)
     #[arg(
         long,
         value_name = "DURATION",
@@ -223,8 +229,8 @@ pub struct Args {
         help_heading = "Advanced"
     )]
     stop_delay: Duration,
-    /// Time between SIGTERM and SIGKILL when `run` stops the program or its remaining processes (1s to 24h) [default:
-    /// the quota's grace if the cluster stops the program, else 10s]
+    /// Time between SIGTERM and SIGKILL when `run` stops the program or its remaining processes (1s
+    /// to 24h) [default: the quota's grace if the cluster stops the program, else 10s]
     #[arg(
         long,
         value_name = "DURATION",
@@ -232,11 +238,12 @@ pub struct Args {
         help_heading = "Advanced"
     )]
     stop_timeout: Option<Duration>,
-    /// Leave CUDA_VISIBLE_DEVICES or ROCR_VISIBLE_DEVICES unchanged if no GPU of that vendor is granted
+    /// Leave CUDA_VISIBLE_DEVICES or ROCR_VISIBLE_DEVICES unchanged if no GPU of that vendor is
+    /// granted
     #[arg(long, help_heading = "Advanced")]
     all_gpus_visible: bool,
-    /// Log level (error, warn, info, debug or trace) or filter [default: warnings, and one line with the allocation;
-    /// with -v: info]
+    /// Log level (error, warn, info, debug or trace) or filter [default: warnings, and one line
+    /// with the allocation; with -v: info]
     #[arg(long, value_name = "LEVEL", help_heading = "Logging")]
     log_level: Option<String>,
     /// Format of the log lines
@@ -282,7 +289,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
                 };
             }
             Err(error) if needs_plan => return Err(error.into()),
-            // A local `run` retries after transient errors, and refuses a worker on another machine.
+            // A local `run` retries after transient errors, and refuses a worker on another
+            // machine.
             _ => {}
         }
     }
@@ -348,8 +356,8 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
         && within < args.start_timeout
     {
         return Err(usage(format!(
-            "--confirm-within {} is less than --start-timeout {}: the allocation could expire during \
-             the start",
+            "--confirm-within {} is less than --start-timeout {}: the allocation could expire \
+             during the start",
             humantime::format_duration(within),
             humantime::format_duration(args.start_timeout),
         )));
@@ -391,7 +399,8 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
     })
 }
 
-/// Checks the claim of a job with `--nodes`, and adds the rendezvous port unless `--port master=…` has.
+/// Checks the claim of a job with `--nodes`, and adds the rendezvous port unless `--port master=…`
+/// has.
 fn prepare_gang(claim: &mut v1::Claim, nodes: u32) -> anyhow::Result<()> {
     if let (Some(Placement::Worker(worker)), 2..) = (&claim.placement, nodes) {
         return Err(usage(format!(
@@ -413,7 +422,8 @@ fn http_path(text: &str) -> Result<PathAndQuery, &'static str> {
     path.ok_or("must be the path of a URL, such as /health")
 }
 
-/// Adds a tip to the error of a `run` without `--`, or of another scheduler's command. `words` is the command line, and `program` the root command.
+/// Adds a tip to the error of a `run` without `--`, or of another scheduler's command. `words` is
+/// the command line, and `program` the root command.
 pub(super) fn with_tip(
     mut error: clap::Error,
     program: &clap::Command,
@@ -485,7 +495,8 @@ pub(super) fn start_log(settings: &LogSettings) -> anyhow::Result<()> {
     }
 }
 
-/// Chooses the exit code of a job that has failed or was interrupted. A requested stop is not reported as an error.
+/// Chooses the exit code of a job that has failed or was interrupted. A requested stop is not
+/// reported as an error.
 pub(super) fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
     let text = error.to_string();
     Err(match error {

@@ -1,9 +1,11 @@
-//! The async runtime of the program. The bare programs of `benches/peers` include this file, so it uses no other module.
+//! The async runtime of the program. The bare programs of `benches/peers` include this file, so it
+//! uses no other module.
 
 /// Builds the tokio runtime, with one worker thread less than there are cores.
 ///
-/// Every response waits for the thread that writes the Raft log. The spare core serves that thread, and the
-/// kernel's network stack (docs/performance.md). `TOKIO_WORKER_THREADS` overrides the number.
+/// Every response waits for the thread that writes the Raft log. The spare core serves that thread,
+/// and the kernel's network stack (docs/performance.md). `TOKIO_WORKER_THREADS` overrides the
+/// number.
 pub fn build() -> std::io::Result<tokio::runtime::Runtime> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {

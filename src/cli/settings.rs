@@ -1,5 +1,6 @@
-//! The rules for the flags of `up`, `serve` and `dev`: their environment variables, and the flags that only `serve`
-//! accepts. The flags themselves are the fields of [`Settings`], and of the options of each preset.
+//! The rules for the flags of `up`, `serve` and `dev`: their environment variables, and the flags
+//! that only `serve` accepts. The flags themselves are the fields of [`Settings`], and of the
+//! options of each preset.
 
 use std::path::{self, PathBuf};
 
@@ -10,8 +11,8 @@ use portwarden_machine::{Settings, serve};
 
 use super::error::usage;
 
-/// The flags without a variable. `run` sets `PORTWARDEN_ADDRESS` and `PORTWARDEN_WORKER` for its programs, and the
-/// others request an action that must not be repeated at each start.
+/// The flags without a variable. `run` sets `PORTWARDEN_ADDRESS` and `PORTWARDEN_WORKER` for its
+/// programs, and the others request an action that must not be repeated at each start.
 const WITHOUT_VARIABLE: [&str; 5] = ["address", "worker", "install", "restore", "replace"];
 
 /// Gives a flag its environment variable: `--data-dir` gets `PORTWARDEN_DATA_DIR`.
@@ -25,16 +26,18 @@ fn flags_of<T: Args>() -> Vec<Arg> {
     T::augment_args(Command::new("")).get_arguments().cloned().collect()
 }
 
-/// Returns the flags of `serve` that the subcommand `up` or `dev` refuses. It has them as hidden flags, so that
-/// [`check_refused`] also finds their variables and keys. `up` has a `--join` of its own.
+/// Returns the flags of `serve` that the subcommand `up` or `dev` refuses. It has them as hidden
+/// flags, so that [`check_refused`] also finds their variables and keys. `up` has a `--join` of its
+/// own.
 pub fn refused_by(command: &str) -> Vec<Arg> {
     let flags = flags_of::<serve::Options>().into_iter();
     let flags = flags.filter(|flag| command != "up" || flag.get_id() != "join");
     flags.map(|flag| flag.hide(true).help_heading("Refused")).collect()
 }
 
-/// Fails if `up` or `dev` has a setting for the id, the certificates or the membership of a node. The variables with
-/// certificates are no such setting, because a shell has them for the commands of a client.
+/// Fails if `up` or `dev` has a setting for the id, the certificates or the membership of a node.
+/// The variables with certificates are no such setting, because a shell has them for the commands
+/// of a client.
 pub fn check_refused(given: &ArgMatches) -> anyhow::Result<()> {
     let Some((command @ ("up" | "dev"), given)) = given.subcommand() else { return Ok(()) };
     let hidden = refused_by(command);
@@ -48,14 +51,15 @@ pub fn check_refused(given: &ArgMatches) -> anyhow::Result<()> {
             _ => continue,
         };
         return Err(usage(format!(
-            "{name}: `{command}` manages the identity, TLS and membership of a node itself; remove this setting, or \
-             use `portwarden serve`"
+            "{name}: `{command}` manages the identity, TLS and membership of a node itself; remove \
+             this setting, or use `portwarden serve`"
         )));
     }
     Ok(())
 }
 
-/// Returns the settings of `up` that the user has chosen, from any source, as `--flag=value`. Paths become absolute.
+/// Returns the settings of `up` that the user has chosen, from any source, as `--flag=value`. Paths
+/// become absolute.
 pub fn chosen_flags(given: &ArgMatches) -> Vec<String> {
     let mut chosen = Vec::new();
     for flag in flags_of::<Settings>().into_iter().chain(flags_of::<Enforcement>()) {

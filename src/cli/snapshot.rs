@@ -1,7 +1,8 @@
 //! `portwarden snapshot`: saves backups, inspects them, and creates a new cluster from one.
 //!
-//! A backup is one file with the complete state of the cluster: workers, allocations and leases. `restore` does not
-//! change a running cluster. It writes a data directory, from which the first node of a new cluster starts.
+//! A backup is one file with the complete state of the cluster: workers, allocations and leases.
+//! `restore` does not change a running cluster. It writes a data directory, from which the first
+//! node of a new cluster starts.
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -56,7 +57,8 @@ complete and checked.")]
         file: PathBuf,
         #[command(flatten)]
         cluster: NewCluster,
-        /// Replace the old cluster; clients of the new one then refuse it. Omit this for a rehearsal
+        /// Replace the old cluster; clients of the new one then refuse it. Omit this for a
+        /// rehearsal
         #[arg(long)]
         replace: bool,
     },
@@ -113,7 +115,8 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()
     if file.is_dir() {
         return Err(usage(format!("{}: is a directory", file.display())));
     }
-    // A rename needs the same file system. Check that the directory is writable before the download starts.
+    // A rename needs the same file system. Check that the directory is writable before the download
+    // starts.
     NamedTempFile::new_in(dir).map_err(cannot)?;
     let bar = output::progress_bar("saving {bytes} ({bytes_per_sec})", 0);
     let fresh = || NamedTempFile::new_in(dir).map(BufWriter::new);
@@ -139,9 +142,10 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()
 pub(super) fn note_old_cluster(created: &Created) {
     output::note(&match &created.replaces {
         Some(old) => format!(
-            "the nodes of the old cluster {old} must stay off: move their data directories away before they can start. \
-             Clients and agents refuse them after their first response from the new cluster, but nothing can keep a \
-             majority of the old nodes from granting the same ports and GPUs to other clients"
+            "the nodes of the old cluster {old} must stay off: move their data directories away \
+             before they can start. Clients and agents refuse them after their first response from \
+             the new cluster, but nothing can keep a majority of the old nodes from granting the \
+             same ports and GPUs to other clients"
         ),
         None => "this restore is a rehearsal, so clients still accept the old cluster; if the new one is to take over, \
                  restore it with --replace instead".into(),
@@ -160,7 +164,8 @@ pub(super) fn print_created(
         let Created { cluster_id, workers, allocations, .. } = created;
         let dir = data_dir.display();
         let peer = &initial_cluster.0[id];
-        // If the peer address is not on loopback, suggest to listen for clients on the same host, with TLS.
+        // If the peer address is not on loopback, suggest to listen for clients on the same host,
+        // with TLS.
         let host = peer.rsplit_once(':').map_or(peer.as_str(), |(host, _)| host);
         let addr = peer.parse::<SocketAddr>();
         let here = host == "localhost" || addr.is_ok_and(|addr| addr.ip().is_loopback());
@@ -171,13 +176,15 @@ pub(super) fn print_created(
         let start = match cluster.is_of_up() {
             true => format!("up --data-dir {dir}"),
             false => format!(
-                "serve --id {id} --data-dir {dir} --listen-peer {peer}{beyond} --initial-cluster {initial_cluster}"
+                "serve --id {id} --data-dir {dir} --listen-peer {peer}{beyond} --initial-cluster \
+                 {initial_cluster}"
             ),
         };
         format!(
             "created cluster {cluster_id} in {dir}, with {workers} workers and {allocations} \
-             allocations\n\nNext:\n  portwarden {start}\n  portwarden worker verify --all    # not needed \
-             for workers with an agent\n\nWorkers accept no new allocations until they are verified."
+             allocations\n\nNext:\n  portwarden {start}\n  portwarden worker verify --all    # not \
+             needed for workers with an agent\n\nWorkers accept no new allocations until they are \
+             verified."
         )
     })
 }
@@ -187,9 +194,17 @@ fn text(summary: &Summary) -> String {
     let members = summary.members.iter().map(|m| format!("{}={}", m.id, m.peer)).join(",");
     let history = Some(summary.history_bytes).filter(|bytes| *bytes > 0).map(output::bytes);
     format!(
-        "cluster:      {cluster_id}\nmembers:      {members}\nrevision:     {revision}\nlog index:    {log_index}\n\
-         workers:      {workers}\nallocations:  {allocations}\nleases:       {leases}\nhistory:      {}\n\
-         format:       {}, feature level {}\nsize:         {}\nchecksums and invariants hold",
+        "cluster:      {cluster_id}\n\
+         members:      {members}\n\
+         revision:     {revision}\n\
+         log index:    {log_index}\n\
+         workers:      {workers}\n\
+         allocations:  {allocations}\n\
+         leases:       {leases}\n\
+         history:      {}\n\
+         format:       {}, feature level {}\n\
+         size:         {}\n\
+         checksums and invariants hold",
         history.unwrap_or("none".into()),
         summary.format,
         summary.feature_level,

@@ -1,4 +1,5 @@
-//! `portwarden status`: shows the free GPUs, the length of the queue, the nodes, and a list of problems.
+//! `portwarden status`: shows the free GPUs, the length of the queue, the nodes, and a list of
+//! problems.
 
 use portwarden_proto::v1;
 

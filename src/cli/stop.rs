@@ -1,8 +1,9 @@
-//! `portwarden stop`: asks instances to end, and waits until their allocations have ended. It also takes requests out of
-//! the queue.
+//! `portwarden stop`: asks instances to end, and waits until their allocations have ended. It also
+//! takes requests out of the queue.
 //!
-//! The command only sets the stop mark of each allocation. The holder, such as `portwarden run`, ends the instance and
-//! releases the allocation. So the command works from any machine, and never sends a signal itself.
+//! The command only sets the stop mark of each allocation. The holder, such as `portwarden run`,
+//! ends the instance and releases the allocation. So the command works from any machine, and never
+//! sends a signal itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,8 +27,9 @@ const QUIET_TIMEOUT: Duration = Duration::from_secs(1);
 /// Shortest and longest pause between two lookups of an allocation that is ending.
 const LOOKUP_PAUSE_MIN: Duration = Duration::from_millis(10);
 const LOOKUP_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The default of `--wait`. The time starts once no remaining allocation has a lease. A lease is only renewed by a live
-/// holder, which will end its instance, so the command waits for that without a limit.
+/// The default of `--wait`. The time starts once no remaining allocation has a lease. A lease is
+/// only renewed by a live holder, which will end its instance, so the command waits for that
+/// without a limit.
 const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
@@ -56,7 +58,8 @@ pub struct Args {
     /// Reason to show to the holder
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
-    /// How long to wait for the end; 0s does not wait [default: as long as a holder renews its lease, and 1m more]
+    /// How long to wait for the end; 0s does not wait [default: as long as a holder renews its
+    /// lease, and 1m more]
     #[arg(long, value_name = "DURATION", value_parser = parse::wait)]
     wait: Option<Duration>,
     #[command(flatten)]
@@ -88,7 +91,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let may_return = unrecorded.first().map(|(_, error)| {
         let names = unrecorded.iter().map(|(name, _)| name.clone()).collect_vec();
         let names = summarize(&names, &submitted).join(", ");
-        format!("{names} may start later, because the stop cannot be recorded: {error}; free some space, and repeat this command")
+        format!(
+            "{names} may start later, because the stop cannot be recorded: {error}; free some \
+             space, and repeat this command"
+        )
     });
     if args.wait != Some(Duration::ZERO) {
         if args.wait.is_none() {
@@ -109,7 +115,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let (stopping, stopped): (Vec<_>, Vec<_>) =
         found.into_iter().map(|held| held.name).partition(|name| left.contains_key(name));
     let stopped = [jobs, dequeued, stopped].concat().into_iter().unique().collect_vec();
-    // The JSON groups the names by the result. Those in `stopping` were asked to end, and still exist.
+    // The JSON groups the names by the result. Those in `stopping` were asked to end, and still
+    // exist.
     output::print(globals.output, &json!({ "stopped": stopped, "stopping": stopping }), || {
         let stopped = summarize(&stopped, &submitted).map(|name| format!("stopped {name}"));
         let stopping = summarize(&stopping, &submitted).map(|name| format!("asked {name} to stop"));
@@ -166,10 +173,11 @@ pub(super) async fn mark(
     Ok(marked)
 }
 
-/// Waits while `is_awaited` holds for an allocation in `left`, and removes each allocation from `left` when it ends.
-/// Reports the remaining allocations on stderr.
+/// Waits while `is_awaited` holds for an allocation in `left`, and removes each allocation from
+/// `left` when it ends. Reports the remaining allocations on stderr.
 ///
-/// The allocations are looked up by name. A listing would also return those of other users, who choose their number.
+/// The allocations are looked up by name. A listing would also return those of other users, who
+/// choose their number.
 async fn wait_while(
     client: &Client,
     left: &mut Marked,

@@ -73,7 +73,8 @@ with an outer `portwarden run`. Exit code 5: the job can never fit."
 pub struct Args {
     #[command(flatten)]
     pub run: super::run::Args,
-    /// One job for each index {i}, such as 1-200; also 1,5,9 or 0-90:10, and 1-200%4 runs 4 at a time
+    /// One job for each index {i}, such as 1-200; also 1,5,9 or 0-90:10, and 1-200%4 runs 4 at a
+    /// time
     #[arg(long, value_name = "INDEXES")]
     array: Option<Array>,
     /// Stop the rest of the array once this many jobs have failed; jobs that have started continue
@@ -157,10 +158,11 @@ fn read_script(path: &Path) -> anyhow::Result<Script> {
     read.map_err(|why| usage(format!("--script {} {why}", path.display())))
 }
 
-/// Whether stdin has data that the job will lack. Nothing is read, because the data may be that of a `while read` loop.
+/// Whether stdin has data that the job will lack. Nothing is read, because the data may be that of
+/// a `while read` loop.
 ///
-/// `ssh` gives every command an empty pipe. So such a pipe counts only for a command such as `bash -s` or `python -`, which
-/// would have read its program there.
+/// `ssh` gives every command an empty pipe. So such a pipe counts only for a command such as
+/// `bash -s` or `python -`, which would have read its program there.
 fn has_unread_input(command: &[OsString]) -> bool {
     let stdin = io::stdin();
     let has_data = rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0);
@@ -172,7 +174,8 @@ fn has_unread_input(command: &[OsString]) -> bool {
     !stdin.is_terminal() && (has_data || is_pipe && reads_program)
 }
 
-/// Warns if the jobs of an array would all do the same, because only their script has the placeholder.
+/// Warns if the jobs of an array would all do the same, because only their script has the
+/// placeholder.
 fn mention_index_in_script(spec: &Spec) {
     let (Some(script), Some(_)) = (&spec.script, &spec.array) else { return };
     let text = String::from_utf8_lossy(&script.text).replace("${i}", "");
@@ -183,7 +186,8 @@ fn mention_index_in_script(spec: &Spec) {
     }
 }
 
-/// Shows an argument in which the index is replaced if it looks like code, where `{i}` may mean a variable.
+/// Shows an argument in which the index is replaced if it looks like code, where `{i}` may mean a
+/// variable.
 fn mention_index_in_code(spec: &Spec) {
     let first = spec.indexes()[0];
     let [command, other] = [first, first.wrapping_add(1)].map(|index| spec.job_of(index).command);

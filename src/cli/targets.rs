@@ -39,9 +39,11 @@ pub(super) struct Targets {
 pub(super) struct Found {
     pub waiting: Vec<v1::WaitingRequest>,
     pub held: Vec<v1::Allocation>,
-    /// The user's submissions, each with only its selected and active jobs. These need not be in the cluster.
+    /// The user's submissions, each with only its selected and active jobs. These need not be in
+    /// the cluster.
     pub submitted: Vec<Submission>,
-    /// An array with one of these names is meant as a whole, including the jobs that are not in the cluster.
+    /// An array with one of these names is meant as a whole, including the jobs that are not in the
+    /// cluster.
     pub whole: BTreeSet<String>,
 }
 
@@ -116,7 +118,8 @@ impl Found {
         jobs.filter(|name| !known.contains(name)).collect()
     }
 
-    /// Shows the targets, and fails unless the user agrees to `question`. Without targets, it asks nothing.
+    /// Shows the targets, and fails unless the user agrees to `question`. Without targets, it asks
+    /// nothing.
     pub fn ask(&self, question: &str, format: Format) -> anyhow::Result<()> {
         let unqueued = self.unqueued();
         let rows = queue::rows(&self.waiting);

@@ -37,7 +37,8 @@ fn describe(error: &anyhow::Error) -> (u8, String) {
     (error::exit_code(error), error::describe(error, false))
 }
 
-/// Returns the program with the flags and inner commands of all subcommands, which clap otherwise builds on demand.
+/// Returns the program with the flags and inner commands of all subcommands, which clap otherwise
+/// builds on demand.
 fn whole_program() -> clap::Command {
     let mut program = Cli::command().disable_help_subcommand(true);
     program.build();
@@ -91,7 +92,8 @@ fn documented_command_lines_parse() {
         "run --cpus 8 --memory 32GiB -- prepare",
         "allocate a --cpus 2",
         "quota set alice --cpus 16 --memory 64GiB",
-        "submit a --gpus 1 --array 1-9%2 --max-fails 3 --after b,c --requeue --anywhere -- train {i}",
+        "submit a --gpus 1 --array 1-9%2 --max-fails 3 --after b,c --requeue --anywhere -- train \
+         {i}",
         "submit --gpus 1 --time 4:00:00 --continue 1000 --script -",
         "run --gpus 1 --wait 365d --timeout 365d --lease-ttl 1d --stop-delay 1d -- train",
         "gpus --all --watch",
@@ -230,7 +232,8 @@ fn options_come_from_flags_then_client_toml_then_defaults() {
     assert_eq!(of("--cert a.crt --key a.key", &config).endpoints, ["f:1"]);
 }
 
-/// Returns the arguments that a `--config` file with this text adds to a command line, or the error.
+/// Returns the arguments that a `--config` file with this text adds to a command line, or the
+/// error.
 fn from_config_file(line: &str, text: &str) -> Result<String, String> {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("settings.toml");
@@ -360,8 +363,8 @@ fn endpoints_of_this_host_are_recognized() {
     }
 }
 
-/// Splits the arguments of `portwarden` in a line as a shell does. Supports single quotes, and stops at a comment, a
-/// redirection or the end of a substitution.
+/// Splits the arguments of `portwarden` in a line as a shell does. Supports single quotes, and
+/// stops at a comment, a redirection or the end of a substitution.
 fn words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quoted) = (Vec::new(), String::new(), false);
     let (_, args) = line.split_once("portwarden ").unwrap_or_default();
@@ -390,7 +393,8 @@ fn help_examples_parse_and_fit_into_80_columns() {
         found.extend(help.lines().filter(is_one).map(String::from));
         command.get_subcommands().for_each(|inner| examples(inner, found));
     }
-    // A terminal with 80 columns must not wrap an example, because a wrapped line cannot be copied as one command.
+    // A terminal with 80 columns must not wrap an example, because a wrapped line cannot be copied
+    // as one command.
     fn widest(command: &clap::Command) -> Option<String> {
         let help = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
         let own = help.lines().filter(|line| line.starts_with("  ")).map(String::from);
@@ -904,7 +908,8 @@ fn gpus_are_shown_as_indexes_with_their_shares() {
     assert_eq!(output::gpus_text(&gpus), "#0-1,#2:8GiB,#4");
 }
 
-/// These tables need a cluster with TLS or failed nodes. `tests/cluster/tables.rs` checks those of the other commands.
+/// These tables need a cluster with TLS or failed nodes. `tests/cluster/tables.rs` checks those of
+/// the other commands.
 #[test]
 fn tables_for_operators_fit_into_100_columns() {
     let (name, host) = ("inference-gateway-production-eu-west", "gpu-node-17.cluster.example.org");

@@ -1,10 +1,11 @@
 //! `portwarden token`: manages access tokens.
 //!
-//! A token authenticates a client that has no certificate. It is a secret, and the cluster stores only its SHA-256.
-//! So this command chooses the text, and the user sees it once.
+//! A token authenticates a client that has no certificate. It is a secret, and the cluster stores
+//! only its SHA-256. So this command chooses the text, and the user sees it once.
 //!
-//! The first token of a cluster needs `token bootstrap`, because nobody has a token yet. It authenticates with a
-//! secret from the data directory of a node, so only somebody who can read that directory can run it.
+//! The first token of a cluster needs `token bootstrap`, because nobody has a token yet. It
+//! authenticates with a secret from the data directory of a node, so only somebody who can read
+//! that directory can run it.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -141,8 +142,8 @@ pub(super) fn table(tokens: &[v1::AccessToken], format: Format) -> String {
 }
 
 async fn revoke(client: &Client, name: &str, format: Format) -> anyhow::Result<()> {
-    // The list must be read first, because the client may revoke its own token. Without the list, only the note is
-    // missing.
+    // The list must be read first, because the client may revoke its own token. Without the list,
+    // only the note is missing.
     let tokens = client.tokens().await.unwrap_or_default();
     let answer = client.revoke_token(name).await.map_err(repeatable)?;
     if answer.revoked && is_last_admin(&tokens, name, wall_clock_ms()) {
@@ -220,8 +221,8 @@ struct Created {
 }
 
 impl Secret {
-    /// Chooses a text with 256 random bits after the prefix. If it is for a file, this writes it to the disk, so that no
-    /// token is created whose text is then lost.
+    /// Chooses a text with 256 random bits after the prefix. If it is for a file, this writes it to
+    /// the disk, so that no token is created whose text is then lost.
     pub fn new(prefix: &str, file: Option<PathBuf>) -> anyhow::Result<Secret> {
         let random: [u8; 32] = StdRng::from_os_rng().random();
         let hex: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -239,8 +240,8 @@ impl Secret {
         Sha256::digest(&self.text).into()
     }
 
-    /// Prints the token, or moves it to its file, after the cluster has created it or may have created it. `token` is
-    /// the request.
+    /// Prints the token, or moves it to its file, after the cluster has created it or may have
+    /// created it. `token` is the request.
     pub fn deliver(
         self,
         token: v1::AccessToken,

@@ -83,8 +83,8 @@ fn print(event: Event<'_>, format: Format) -> anyhow::Result<()> {
         }
         Event::Restored(created) => {
             output::note(&format!(
-                "restored {} workers and {} allocations into a new cluster; every other machine needs a new join \
-                 token, and an empty data directory",
+                "restored {} workers and {} allocations into a new cluster; every other machine \
+                 needs a new join token, and an empty data directory",
                 created.workers, created.allocations,
             ));
             note_old_cluster(&created);

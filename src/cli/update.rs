@@ -45,7 +45,8 @@ pub struct Args {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let mut found = args.targets.find(&client, "Update them?", &globals).await?;
-    // The records change first, so that the scheduler does not mistake this command for that of an operator.
+    // The records change first, so that the scheduler does not mistake this command for that of an
+    // operator.
     let (recorded, mut errors) = update_records(&client, &mut found, &args).await;
     let (jobs, unchanged): (Vec<_>, Vec<_>) =
         found.unqueued().into_iter().partition(|name| recorded.contains(name));
@@ -98,7 +99,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Updates the records of the user's jobs that have no grant yet. Returns their names, and the errors.
+/// Updates the records of the user's jobs that have no grant yet. Returns their names, and the
+/// errors.
 async fn update_records(
     client: &Client,
     found: &mut Found,

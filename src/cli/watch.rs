@@ -1,8 +1,8 @@
 //! `portwarden watch`: prints one line for each change of an allocation, a worker or a lease.
 //!
-//! The client library reconnects to other nodes and continues after the last revision that it has delivered. So the
-//! output has no gaps and no duplicates. The command only fails if it cannot start, or if no node has the next
-//! changes in memory any more.
+//! The client library reconnects to other nodes and continues after the last revision that it has
+//! delivered. So the output has no gaps and no duplicates. The command only fails if it cannot
+//! start, or if no node has the next changes in memory any more.
 
 use std::time::Duration;
 
@@ -47,7 +47,8 @@ pub struct Args {
     /// Only changes on this worker
     #[arg(long, value_parser = parse::name::<WorkerName>)]
     worker: Option<String>,
-    /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k,
+    /// !k
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
     /// Only allocations whose names have this prefix
@@ -131,7 +132,8 @@ impl Event<'_> {
     }
 }
 
-/// Formats one line. The columns have fixed widths, because each line is printed before the next one is known.
+/// Formats one line. The columns have fixed widths, because each line is printed before the next
+/// one is known.
 fn columns(revision: &str, time: &str, kind: &str, name: &str, detail: &str) -> String {
     format!("{revision:<12} {time:<20} {kind:<14} {name:<24} {detail}")
 }

@@ -1,8 +1,8 @@
 //! `portwarden worker`: registers workers, changes them, and takes them out of service.
 //!
-//! A worker is a machine (or a network namespace) with ranges of ports and a list of GPUs. `register` and
-//! `apply -f` replace its whole description, `apply NAME` only the fields that have a flag. Allocations on the
-//! worker stay in both cases.
+//! A worker is a machine (or a network namespace) with ranges of ports and a list of GPUs.
+//! `register` and `apply -f` replace its whole description, `apply NAME` only the fields that have
+//! a flag. Allocations on the worker stay in both cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -145,7 +145,8 @@ pub(super) struct SpecFlags {
     /// Host name or IP address of the worker
     #[arg(long)]
     pub address: Option<String>,
-    /// Host name or IP address at which clients reach its ports, if it differs from --address ('' removes it)
+    /// Host name or IP address at which clients reach its ports, if it differs from --address (''
+    /// removes it)
     #[arg(long, value_name = "ADDRESS", help_heading = "Advanced")]
     pub advertise: Option<String>,
     /// A range of ports to allocate from; may be repeated, and the first is the default range
@@ -159,12 +160,13 @@ pub(super) struct SpecFlags {
         help_heading = "Advanced"
     )]
     pub reserve: Vec<parse::PortSpan>,
-    /// A GPU, such as memory=24GiB,model=RTX4090; the form is `memory=SIZE[,model=M][,uuid=U][,index=I]`. May be
-    /// repeated; without an index, GPUs are numbered in this order
+    /// A GPU, such as memory=24GiB,model=RTX4090; the form is
+    /// `memory=SIZE[,model=M][,uuid=U][,index=I]`. May be repeated; without an index, GPUs are
+    /// numbered in this order
     #[arg(long, value_name = "SPEC", value_parser = parse::gpu)]
     pub gpu: Vec<parse::GpuFlag>,
-    /// The link between each pair of these GPUs, as `nvidia-smi topo -m` shows it, such as NV12=0,2 or PHB=0-3. May be
-    /// repeated; a pair gets the nearest of its links, or else SYS
+    /// The link between each pair of these GPUs, as `nvidia-smi topo -m` shows it, such as NV12=0,2
+    /// or PHB=0-3. May be repeated; a pair gets the nearest of its links, or else SYS
     #[arg(long, value_name = "LINK=GPUS", value_parser = parse::linked_gpus, help_heading = "Advanced")]
     pub gpu_link: Vec<parse::LinkedGpus>,
     /// Grant more memory of each GPU than it has: 150 grants 36 GiB of 24 GiB [default: 100]
@@ -424,7 +426,8 @@ async fn verify_all(client: &Client, format: Format) -> anyhow::Result<()> {
 }
 
 json_objects! {
-    /// The JSON of `worker remove`. `held` has the names of the allocations that `--force` released.
+    /// The JSON of `worker remove`. `held` has the names of the allocations that `--force`
+    /// released.
     Removed(r: v1::RemoveResponse, held: [String]) { removed, revision, held: held }
 
     /// The JSON of `worker drain`: the worker, and the allocations that are left on it.
@@ -504,8 +507,8 @@ pub(super) fn still_held(worker: &str, left: &[v1::Allocation]) -> anyhow::Error
     let count = left.len();
     let names = left.iter().map(|held| &held.name).join(", ");
     timed_out(format!(
-        "timed out: worker {worker} still has {count} allocations: {names}; it is still draining, and --timeout \
-         waits longer"
+        "timed out: worker {worker} still has {count} allocations: {names}; it is still draining, \
+         and --timeout waits longer"
     ))
 }
 
@@ -514,9 +517,11 @@ async fn allocations_on(client: &Client, worker: &str) -> Result<Vec<v1::Allocat
     Ok(client.list(request).await?.items)
 }
 
-/// Waits until a worker has no allocations, or until `deadline`. Returns the allocations that are left.
+/// Waits until a worker has no allocations, or until `deadline`. Returns the allocations that are
+/// left.
 ///
-/// Follows the changes of the worker, and prints the remaining allocations on stderr when their number changes.
+/// Follows the changes of the worker, and prints the remaining allocations on stderr when their
+/// number changes.
 pub(super) async fn wait_until_empty(
     client: &Client,
     worker: &str,
@@ -591,7 +596,8 @@ struct GpuInFile {
     vendor: String,
 }
 
-/// Registers the workers of a file, one after the other. An invalid file is rejected before the first of them.
+/// Registers the workers of a file, one after the other. An invalid file is rejected before the
+/// first of them.
 async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Result<()> {
     let specs = read(file, parse_workers)?;
     if specs.is_empty() {
@@ -679,13 +685,15 @@ mod tests {
 
     #[test]
     fn workers_file_is_parsed_and_errors_name_the_field() {
-        let text = "workers:\n- name: w1\n  address: h\n  ranges: [{name: service, first: 1, last: 9}]\n  gpus: [{memory: 24GiB}]\n";
+        let text = "workers:\n- name: w1\n  address: h\n  ranges: [{name: service, first: 1, last: \
+                    9}]\n  gpus: [{memory: 24GiB}]\n";
         let workers = parse_workers(text).unwrap();
         assert_eq!(workers[0].0, "w1");
         assert_eq!(workers[0].1.gpus[0].memory_bytes, 24 << 30);
         let error = parse_workers("- {name: w, address: h, gpus: [{}]}").unwrap_err();
         assert!(error.contains("workers[0].gpus[0]"), "{error}");
-        let two = "- {name: a, address: h}\n- {name: b, address: h, ranges: [{name: s, first: 70000, last: 9}]}";
+        let two = "- {name: a, address: h}\n- {name: b, address: h, ranges: [{name: s, first: \
+                   70000, last: 9}]}";
         let error = parse_workers(two).unwrap_err();
         assert!(error.starts_with("workers[1] (b): spec.ranges[0].first"), "{error}");
     }

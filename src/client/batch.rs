@@ -8,7 +8,8 @@
 //! the batch gets its response   The node was overloaded for task 7. Only that call makes another attempt.
 //! ```
 //!
-//! A batch replaces one attempt, and not a call. So the retries, deadlines and errors are those of [`super::call`].
+//! A batch replaces one attempt, and not a call. So the retries, deadlines and errors are those of
+//! [`super::call`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -65,21 +66,24 @@ impl Payload {
     }
 }
 
-/// A `BatchRequest` or a `BatchResponse` whose items stay encoded, so that only their callers convert them.
+/// A `BatchRequest` or a `BatchResponse` whose items stay encoded, so that only their callers
+/// convert them.
 #[derive(Message)]
 struct Envelope {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     items: Vec<Bytes>,
 }
 
-/// Returns the message in a `BatchCommand` or a `BatchResult`, which follows a key of one byte and its length.
+/// Returns the message in a `BatchCommand` or a `BatchResult`, which follows a key of one byte and
+/// its length.
 fn first_field(mut item: Bytes) -> Option<Bytes> {
     item.try_get_u8().ok()?;
     let length = prost::decode_length_delimiter(&mut item).ok()?;
     (length <= item.len()).then(|| item.split_to(length))
 }
 
-/// Makes one attempt, in a batch if other attempts are in flight. Returns the encoded response of the unary method.
+/// Makes one attempt, in a batch if other attempts are in flight. Returns the encoded response of
+/// the unary method.
 pub(super) async fn send(
     path: &'static str,
     endpoint: &Arc<NamedChannel>,
@@ -98,7 +102,8 @@ pub(super) async fn send(
         let (done, result) = oneshot::channel();
         join(endpoint, Member { command: command.clone(), deadline, done }, *size, time_limit);
         match result.await.unwrap_or_else(|_| Err(uncertain("the batch has no result for it"))) {
-            // The node has executed nothing, perhaps because of another command. So each command is sent alone.
+            // The node has executed nothing, perhaps because of another command. So each command is
+            // sent alone.
             Err(AttemptError::Refused(refused)) => {
                 is_denied.fetch_or(refused.status.code() == Code::PermissionDenied, Relaxed);
                 time_limit = deadline.saturating_duration_since(Instant::now());
@@ -164,7 +169,8 @@ fn results_in(response: Bytes, count: usize) -> Result<Vec<Bytes>, AttemptError>
     }
 }
 
-/// Converts a `BatchResult` into the result of the unary method. A response has the field number of its command.
+/// Converts a `BatchResult` into the result of the unary method. A response has the field number of
+/// its command.
 fn response_to(command: &Bytes, result: Bytes) -> Result<Bytes, AttemptError> {
     if result.first() == command.first() {
         return first_field(result).ok_or_else(|| uncertain("the result is truncated"));

@@ -55,7 +55,8 @@ impl Client {
         self.call_after(method, command, None).await
     }
 
-    /// Like [`Client::call_command`]. `uncertain` is the error of an earlier call whose outcome is unknown.
+    /// Like [`Client::call_command`]. `uncertain` is the error of an earlier call whose outcome is
+    /// unknown.
     pub(super) async fn call_after<Req, Res: Message + Default>(
         &self,
         method: Method<Req, Res>,
@@ -70,7 +71,8 @@ impl Client {
     }
 
     /// Calls a unary method with an encoded request, and returns the encoded response. It is for
-    /// proxies. The effect of `method` must be that of this request, because it decides about retries.
+    /// proxies. The effect of `method` must be that of this request, because it decides about
+    /// retries.
     pub async fn relay(&self, method: MethodInfo, request: Bytes) -> Result<Bytes> {
         self.call_encoded(method, Payload::alone(request), None).await
     }
@@ -103,13 +105,15 @@ impl Client {
                     Err(AttemptError::Refused(refused)) => {
                         rotation.answered();
                         match refused.closing_delay().filter(|_| method.writes()) {
-                            // The retry needs ample time: if it timed out, its outcome would be unknown.
+                            // The retry needs ample time: if it timed out, its outcome would be
+                            // unknown.
                             Some(delay) if self.has_time(2 * delay, deadline) => sleep(delay).await,
                             _ => return Err(resolve_refusal(effect, uncertain, refused)),
                         }
                         continue;
                     }
-                    // An attempt that the deadline has cut short must not hide the earlier error of its endpoint.
+                    // An attempt that the deadline has cut short must not hide the earlier error of
+                    // its endpoint.
                     Err(error)
                         if Instant::now() >= deadline
                             && rotation.has_failed()
@@ -232,8 +236,8 @@ impl Client {
         left >= pause + SHORTEST_ATTEMPT_TIMEOUT.min(self.timeout / 20)
     }
 
-    /// Returns a random duration between 0.5 and 1.5 times `pause`, so that the retries of clients are not
-    /// synchronised.
+    /// Returns a random duration between 0.5 and 1.5 times `pause`, so that the retries of clients
+    /// are not synchronised.
     pub(super) fn jitter(&self, pause: Duration) -> Duration {
         let mut rng = guard(&self.shared.rng);
         pause * rng.random_range(50..150) / 100
@@ -309,7 +313,8 @@ async fn call_endpoint<T>(
     })
 }
 
-/// Returns true if the node has sent this status. Otherwise tonic has created it locally, for a failed connection.
+/// Returns true if the node has sent this status. Otherwise tonic has created it locally, for a
+/// failed connection.
 fn is_from_node(status: &Status) -> bool {
     // tonic returns `CANCELLED` without a cause when the timeout of the request expires.
     let is_timeout = status.code() == Code::Cancelled;
@@ -331,16 +336,17 @@ fn resolve_refusal(
     uncertain: Option<String>,
     refused: Box<super::Refused>,
 ) -> ClientError {
-    // An invalid request is always refused, so the earlier attempt was refused as well. A caller that
-    // is not allowed now may have been allowed then: its access token can be revoked or replaced.
+    // An invalid request is always refused, so the earlier attempt was refused as well. A caller
+    // that is not allowed now may have been allowed then: its access token can be revoked or
+    // replaced.
     let is_final = refused.status.code() == Code::InvalidArgument;
     // After `UID_EXPIRED` the cluster does not grant the earlier request either.
     let is_final = is_final || refused.uid_expired_at().is_some();
     let is_inconclusive = match effect {
         Effect::Idempotent => !is_final,
-        // Two refusals are conclusive, because they would have stopped the earlier attempt too: the allocation does not
-        // exist, or has another token. Any other refusal may be the result of the earlier attempt, or may no longer
-        // apply when that attempt arrives.
+        // Two refusals are conclusive, because they would have stopped the earlier attempt too: the
+        // allocation does not exist, or has another token. Any other refusal may be the result of
+        // the earlier attempt, or may no longer apply when that attempt arrives.
         Effect::Fenced => {
             let missing = refused.details.resource_info();
             let is_permanent = missing.is_some_and(|missing| missing.resource_type == "allocation")

@@ -1,4 +1,5 @@
-//! Builds claims without the nested messages of protobuf. The cluster checks their values when it receives them.
+//! Builds claims without the nested messages of protobuf. The cluster checks their values when it
+//! receives them.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use portwarden_proto::v1::gpu_request::Share;
 use portwarden_proto::v1::port_request;
 use portwarden_proto::{ms, v1};
 
-/// The ports and GPUs that one instance requests, all on one worker. [`v1::Claim`] has the limits of each value.
+/// The ports and GPUs that one instance requests, all on one worker. [`v1::Claim`] has the limits
+/// of each value.
 ///
 /// ```
 /// use portwarden_client::{Claim, Gpus, Policy, Ports};
@@ -28,7 +30,8 @@ impl Claim {
         Claim(v1::Claim { name: name.into(), ..Default::default() })
     }
 
-    /// A claim for a [slot](v1::Claim::slot). The client names each start after it, such as `qwen-3.9f41c2d7`.
+    /// A claim for a [slot](v1::Claim::slot). The client names each start after it, such as
+    /// `qwen-3.9f41c2d7`.
     pub fn for_slot(slot: impl Into<String>) -> Self {
         Claim(v1::Claim { slot: slot.into(), ..Default::default() })
     }
@@ -52,7 +55,8 @@ impl Claim {
         self
     }
 
-    /// Keeps the instance off these GPUs of a worker, or off the whole worker if there are no indexes.
+    /// Keeps the instance off these GPUs of a worker, or off the whole worker if there are no
+    /// indexes.
     pub fn exclude(
         mut self,
         worker: impl Into<String>,
@@ -115,8 +119,8 @@ impl Claim {
         self
     }
 
-    /// Identifies this start of the instance, for a scheduler that stores it. By default each call has a new uid.
-    /// A claim for a slot needs the default.
+    /// Identifies this start of the instance, for a scheduler that stores it. By default each call
+    /// has a new uid. A claim for a slot needs the default.
     pub fn uid(mut self, uid: impl Into<String>) -> Self {
         self.0.uid = uid.into();
         self
@@ -164,7 +168,8 @@ impl Ports {
     }
 }
 
-/// A request for GPUs of one worker. The instance gets them for itself, unless it requests an amount of their memory.
+/// A request for GPUs of one worker. The instance gets them for itself, unless it requests an
+/// amount of their memory.
 #[derive(Debug, Clone, PartialEq)]
 #[must_use]
 pub struct Gpus(v1::GpuRequest);

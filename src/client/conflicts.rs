@@ -8,7 +8,8 @@ use portwarden_proto::{methods, v1};
 
 use super::{Client, ClientError};
 
-/// Most further ports in one report. At 3 bytes each, they fit into the 64 KiB that an ordinary Unix account can send.
+/// Most further ports in one report. At 3 bytes each, they fit into the 64 KiB that an ordinary
+/// Unix account can send.
 const LISTED_PORTS_MAX: usize = 20_000;
 
 /// The result of one attempt to start an instance.
@@ -18,8 +19,8 @@ pub enum StartAttempt<T> {
     /// Binding `port` failed with "address in use". Do not return this for other errors, because
     /// the cluster quarantines the port.
     InUse { port: u32, why: String },
-    /// The instance prefers another port, but can use this one. If there is no other, the next attempt has the same
-    /// port.
+    /// The instance prefers another port, but can use this one. If there is no other, the next
+    /// attempt has the same port.
     PrefersOther { port: u32, why: String },
 }
 
@@ -54,8 +55,8 @@ pub struct NoPortLeft {
 impl Client {
     /// Calls `start` with an allocation until the instance has started.
     ///
-    /// After [`StartAttempt::InUse`] the client reports the port, and calls `start` again with the updated
-    /// allocation, at most `retries` times. Returns the final allocation and the value of
+    /// After [`StartAttempt::InUse`] the client reports the port, and calls `start` again with the
+    /// updated allocation, at most `retries` times. Returns the final allocation and the value of
     /// [`StartAttempt::Started`].
     ///
     /// ```no_run
@@ -94,13 +95,15 @@ impl Client {
         self.start_avoiding(held, retries, |_| std::future::ready(Vec::new()), start).await
     }
 
-    /// Like [`Client::start_on`], for a caller that can list the ports which are in use on the worker.
+    /// Like [`Client::start_on`], for a caller that can list the ports which are in use on the
+    /// worker.
     ///
-    /// A second conflict suggests that many ports are in use. From then on, each report includes the result of
-    /// `ports_in_use`, and the cluster skips these ports.
+    /// A second conflict suggests that many ports are in use. From then on, each report includes
+    /// the result of `ports_in_use`, and the cluster skips these ports.
     ///
-    /// The argument of `ports_in_use` is true after [`StartAttempt::PrefersOther`]. The list should then also have the ports
-    /// that the instance can use but prefers to avoid, such as those in TIME_WAIT.
+    /// The argument of `ports_in_use` is true after [`StartAttempt::PrefersOther`]. The list should
+    /// then also have the ports that the instance can use but prefers to avoid, such as those in
+    /// TIME_WAIT.
     pub async fn start_avoiding<T, E, F: Future<Output = Vec<u32>>>(
         &self,
         mut held: v1::Allocation,
@@ -148,7 +151,8 @@ impl Client {
     }
 }
 
-/// Keeps the ports that fit into one report, from `port` upwards. So the report of the next conflict lists other ones.
+/// Keeps the ports that fit into one report, from `port` upwards. So the report of the next
+/// conflict lists other ones.
 fn next_after(port: u32, mut in_use: Vec<u32>) -> Vec<u32> {
     if in_use.len() > LISTED_PORTS_MAX {
         in_use.sort_by_key(|other| other.wrapping_sub(port));

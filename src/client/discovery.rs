@@ -61,8 +61,8 @@ impl Client {
                     errors.insert(name, why);
                 }
                 Ok(None) => break,
-                // No endpoint has responded in time. One may be a DNS name whose first address hangs, so its other
-                // addresses are tried too.
+                // No endpoint has responded in time. One may be a DNS name whose first address
+                // hangs, so its other addresses are tried too.
                 Err(_) => asked.extend(addresses.take()),
             }
         }
@@ -89,8 +89,8 @@ impl Client {
                 }
                 OTHER_CLUSTER.into()
             }
-            // The node has responded, if only with a refusal, so it is alive. The caller's own request will return the
-            // reason.
+            // The node has responded, if only with a refusal, so it is alive. The caller's own
+            // request will return the reason.
             Err(_) if cluster_id.is_none() && endpoint.answered().is_some() => return Ok(endpoint),
             Ok(_) => OTHER_CLUSTER.into(),
             Err(AttemptError::Refused(refused)) => refused.status.message().into(),

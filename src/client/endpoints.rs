@@ -1,12 +1,12 @@
 //! The list of endpoints that a client uses.
 //!
 //! The list starts with the configured endpoints. With the first response, the client gets the
-//! member list, and later it refreshes the list at an interval. From then on it prefers the members:
-//! it finds added nodes and avoids removed ones. The configured endpoints remain at the end of the list,
-//! because one of them may be a DNS name that resolves to new nodes.
+//! member list, and later it refreshes the list at an interval. From then on it prefers the
+//! members: it finds added nodes and avoids removed ones. The configured endpoints remain at the
+//! end of the list, because one of them may be a DNS name that resolves to new nodes.
 //!
-//! If no endpoint in the list answers, there are further candidates: the members that an earlier run has
-//! saved, and the other addresses of a DNS name.
+//! If no endpoint in the list answers, there are further candidates: the members that an earlier
+//! run has saved, and the other addresses of a DNS name.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -68,7 +68,8 @@ impl NamedChannel {
 /// argument selects one of them.
 pub(super) type Connect = Box<dyn Fn(&str, Option<SocketAddr>) -> Result<Channel> + Send + Sync>;
 
-/// The endpoints in the order in which one call tries them. Those of a usual cluster need no heap allocation.
+/// The endpoints in the order in which one call tries them. Those of a usual cluster need no heap
+/// allocation.
 pub(super) type EndpointOrder = SmallVec<[Arc<NamedChannel>; 8]>;
 
 pub(super) struct Endpoints {
@@ -118,7 +119,8 @@ impl Endpoints {
         Endpoints { configured, connect, refresh_members_every, saved, token, replaced, current }
     }
 
-    /// Creates an endpoint that was not configured. With an address, this is one of those to which the name resolves.
+    /// Creates an endpoint that was not configured. With an address, this is one of those to which
+    /// the name resolves.
     fn connect(&self, name: &str, address: Option<SocketAddr>) -> Option<Arc<NamedChannel>> {
         let channel = self.connect.as_ref()?(name, address).ok()?;
         let name = address.map_or(name.into(), |address| address.to_string());
@@ -145,7 +147,8 @@ impl Endpoints {
         guard(&self.current).preferred.clone_from(endpoint);
     }
 
-    /// Returns true if the client can switch to another endpoint: several are configured, or it can discover members.
+    /// Returns true if the client can switch to another endpoint: several are configured, or it can
+    /// discover members.
     pub fn has_choice(&self) -> bool {
         self.connect.is_some() || self.configured.len() > 1
     }
@@ -170,8 +173,8 @@ impl Endpoints {
     /// Uses the members in a response from now on, and saves them. Endpoints that remain keep their
     /// connections.
     ///
-    /// A node that has not joined its cluster yet can lack the members or the id. Its response is ignored, because
-    /// [`Endpoints::is_foreign`] and the saved members depend on the id.
+    /// A node that has not joined its cluster yet can lack the members or the id. Its response is
+    /// ignored, because [`Endpoints::is_foreign`] and the saved members depend on the id.
     pub fn set_members(&self, from: &Arc<NamedChannel>, response: ListMembersResponse) {
         if self.connect.is_none() || response.cluster_id.is_empty() {
             return;
@@ -200,7 +203,8 @@ impl Endpoints {
         }
     }
 
-    /// Whether the response shows that the address of a former member belongs to another cluster now.
+    /// Whether the response shows that the address of a former member belongs to another cluster
+    /// now.
     pub fn is_foreign(&self, from: &NamedChannel, response: &ListMembersResponse) -> bool {
         let is_configured = self.configured.iter().any(|endpoint| endpoint.name == from.name);
         let (known, found) = (&guard(&self.current).members.cluster_id, &response.cluster_id);
@@ -219,8 +223,8 @@ impl Endpoints {
         Some((saved.cluster_id, endpoints))
     }
 
-    /// Returns an endpoint for each address of a configured host name that has several. The endpoint
-    /// of the name itself connects only to the first address that accepts a connection.
+    /// Returns an endpoint for each address of a configured host name that has several. The
+    /// endpoint of the name itself connects only to the first address that accepts a connection.
     pub async fn addresses(&self) -> Vec<Arc<NamedChannel>> {
         let resolved = self.configured.iter().map(async |endpoint| {
             let name = endpoint.name.trim_start_matches("http://");

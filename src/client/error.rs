@@ -52,7 +52,8 @@ impl Refused {
         failure.is_some_and(|failure| failure.violations.iter().any(|one| one.r#type == kind))
     }
 
-    /// If the call was refused because a waiting request has the name, returns the uid and the ticket of that request.
+    /// If the call was refused because a waiting request has the name, returns the uid and the
+    /// ticket of that request.
     pub fn waiting_request(&self) -> Option<(&str, u64)> {
         let facts = &self.details.error_info()?.metadata;
         Some((facts.get("uid")?, facts.get("ticket")?.parse().ok()?))
@@ -65,8 +66,8 @@ impl Refused {
         self.details.error_info().filter(|_| expired)?.metadata.get("revision")?.parse().ok()
     }
 
-    /// If the request only has to wait for closing ports, returns the delay before its retry. A port that is kept for
-    /// another instance is not worth waiting for.
+    /// If the request only has to wait for closing ports, returns the delay before its retry. A
+    /// port that is kept for another instance is not worth waiting for.
     pub(super) fn closing_delay(&self) -> Option<Duration> {
         let is_closing = own_reason(&self.details) == Some(Reason::PortsClosing);
         let is_foreign = self.details.error_info()?.metadata.contains_key("kept_for");
@@ -105,7 +106,8 @@ impl ClientError {
 
     /// Returns the status that a node would send for this error. A refusal keeps its own message.
     ///
-    /// `repeat_with` tells the caller how to retry safely. It becomes a field of an unknown outcome.
+    /// `repeat_with` tells the caller how to retry safely. It becomes a field of an unknown
+    /// outcome.
     pub fn to_status(&self, message: String, repeat_with: Option<&str>) -> Status {
         let (code, reason) = match self {
             ClientError::Refused(refused) => return refused.status.clone(),
@@ -133,12 +135,14 @@ impl ClientError {
         }
     }
 
-    /// Returns true if no endpoint has served the call, and one belongs to a cluster whose successor this client has used.
+    /// Returns true if no endpoint has served the call, and one belongs to a cluster whose
+    /// successor this client has used.
     pub fn is_replaced(&self) -> bool {
         matches!(self, ClientError::Unavailable { why, .. } if is_replaced(why))
     }
 
-    /// Returns true if every endpoint refused the connection, or has a name that cannot be resolved.
+    /// Returns true if every endpoint refused the connection, or has a name that cannot be
+    /// resolved.
     pub fn is_unreachable(&self) -> bool {
         matches!(self, ClientError::Unavailable { why, .. } if are_unreachable(why))
     }

@@ -13,7 +13,8 @@ const PAGE_SIZE: usize = 1000;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HistoryResult<T> {
     pub items: Vec<T>,
-    /// The gaps that affect the period. If there are any, an allocation that is not in the result may still have existed.
+    /// The gaps that affect the period. If there are any, an allocation that is not in the result
+    /// may still have existed.
     pub gaps: Vec<v1::HistoryGap>,
     /// More records match than the limit of the query.
     pub is_truncated: bool,
@@ -30,8 +31,8 @@ impl<T> HistoryResult<T> {
 }
 
 impl Client {
-    /// Returns at most `limit` allocations that existed during a period: first those that still exist, by name, and then
-    /// the others, from the latest end to the earliest.
+    /// Returns at most `limit` allocations that existed during a period: first those that still
+    /// exist, by name, and then the others, from the latest end to the earliest.
     pub async fn history(
         &self,
         filter: v1::HistoryFilter,

@@ -6,15 +6,18 @@ use portwarden_proto::{Precondition, ms, v1};
 
 use super::{Client, ClientError, Holding, Keeper, Result, StartAttempt, StartError};
 
-/// The longest time that the cluster accepts. The lease protects the allocation, so its instance can take long to start.
+/// The longest time that the cluster accepts. The lease protects the allocation, so its instance
+/// can take long to start.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// An allocation that [`Client::hold`] keeps alive. End the instance, and then call [`Held::release`].
+/// An allocation that [`Client::hold`] keeps alive. End the instance, and then call
+/// [`Held::release`].
 ///
-/// A drop calls [`Client::release_may_run`] in the background. So on a worker with an agent, the GPUs stay allocated until the
-/// instance has ended.
+/// A drop calls [`Client::release_may_run`] in the background. So on a worker with an agent, the
+/// GPUs stay allocated until the instance has ended.
 ///
-/// The instance must end when the lease is lost. An instance that should outlive its replica needs [`Client::ensure`] instead.
+/// The instance must end when the lease is lost. An instance that should outlive its replica needs
+/// [`Client::ensure`] instead.
 #[must_use]
 pub struct Held {
     client: Client,
@@ -33,8 +36,8 @@ pub enum Ending {
 }
 
 impl Client {
-    /// Allocates a claim on a new lease with this TTL (1 s to 24 h), and renews the lease in the background. The errors are
-    /// those of [`Client::allocate`].
+    /// Allocates a claim on a new lease with this TTL (1 s to 24 h), and renews the lease in the
+    /// background. The errors are those of [`Client::allocate`].
     pub async fn hold(&self, claim: impl Into<v1::Claim>, ttl: Duration) -> Result<Held> {
         let lease = Keeper::start(self.clone()).grant(ttl).await?;
         let mut claim = v1::Claim { lease: lease.id(), ..claim.into() };
@@ -47,7 +50,8 @@ impl Client {
                 Ok(Held { client: self.clone(), allocation, lease, is_released: false })
             }
             Err(error) => {
-                // A caller that retries must not pile up leases. If the revocation fails, the lease expires.
+                // A caller that retries must not pile up leases. If the revocation fails, the lease
+                // expires.
                 let client = self.clone();
                 tokio::spawn(async move { client.lease_revoke(lease.id()).await });
                 Err(error)
@@ -90,8 +94,8 @@ impl Held {
         }
     }
 
-    /// Releases the allocation after its instance has ended, and revokes the lease. Returns false if the allocation has
-    /// already ended, or was taken over.
+    /// Releases the allocation after its instance has ended, and revokes the lease. Returns false
+    /// if the allocation has already ended, or was taken over.
     pub async fn release(mut self) -> Result<bool> {
         let released = match self.client.release_allocation(&self.allocation).await {
             Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => false,

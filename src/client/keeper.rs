@@ -1,8 +1,8 @@
 //! Keeps any number of leases alive.
 //!
-//! [`Keeper`] owns a background task that renews each lease after a third of its time to live (TTL).
-//! All leases that are due share a request. If it fails or its response is overdue, the task renews
-//! the same leases over the next endpoint.
+//! [`Keeper`] owns a background task that renews each lease after a third of its time to live
+//! (TTL). All leases that are due share a request. If it fails or its response is overdue, the task
+//! renews the same leases over the next endpoint.
 //!
 //! [`LeaseStatus`] shows the holder of a lease whether it can rely on the lease:
 //!
@@ -316,8 +316,8 @@ impl LeaseQueue {
 
     /// Marks expired leases as `Unproven` and selects the renewals to send now.
     ///
-    /// Returns at most `capacity` leases with their TTLs, the longest overdue first, and marks them as
-    /// in flight.
+    /// Returns at most `capacity` leases with their TTLs, the longest overdue first, and marks them
+    /// as in flight.
     fn take_due(&mut self, capacity: usize) -> Vec<(u64, Duration)> {
         let now = (self.clock)();
         while let Some((at, id)) = self.queue.first().copied()
@@ -383,9 +383,11 @@ struct Sent {
     /// Its current endpoint is the one of the request.
     rotation: EndpointRotation,
     ids: Vec<u64>,
-    /// The time at which the request was sent, by the keeper's clock. The renewed TTLs count from it.
+    /// The time at which the request was sent, by the keeper's clock. The renewed TTLs count from
+    /// it.
     sent: Duration,
-    /// The request took more than half of its timeout. If it failed, the next one gets a longer timeout.
+    /// The request took more than half of its timeout. If it failed, the next one gets a longer
+    /// timeout.
     is_overdue: bool,
     response: Result<v1::KeepAliveResponse, AttemptError>,
 }
@@ -394,8 +396,8 @@ struct Sent {
 struct KeeperTask {
     client: Client,
     rotation: EndpointRotation,
-    /// The request in flight. After a failure it is the pause before the next request, which returns
-    /// `None`.
+    /// The request in flight. After a failure it is the pause before the next request, which
+    /// returns `None`.
     in_flight: Option<BoxFuture<'static, Option<Sent>>>,
     /// Overdue responses since the last response.
     overdue: u32,
@@ -463,7 +465,8 @@ impl KeeperTask {
         if due.is_empty() {
             return;
         }
-        // The timeout leaves time to renew all leases over another node, also those that are due later.
+        // The timeout leaves time to renew all leases over another node, also those that are due
+        // later.
         let shortest = self.lease_queue.leases.values().map(|lease| lease.ttl).min();
         let shortest = shortest.unwrap_or_default();
         let time_limit = (shortest / RENEWALS_PER_TTL)
@@ -484,8 +487,8 @@ impl KeeperTask {
                 }
                 Err(error) => Err(error),
             };
-            // A node that cannot renew the leases returns an error shortly before the timeout, so the threshold must be
-            // lower.
+            // A node that cannot renew the leases returns an error shortly before the timeout, so
+            // the threshold must be lower.
             let is_overdue = began.elapsed() > time_limit / 2;
             Some(Sent { rotation, ids: request.ids, sent, is_overdue, response })
         }));
@@ -587,8 +590,8 @@ mod tests {
         clock.store(4, Ordering::Relaxed);
         assert_eq!(lease_queue.take_due(2), [(9, TTL), (5, TTL)]);
         clock.store(5, Ordering::Relaxed);
-        // The first lease is renewed, and the request of the other one fails. The other lease queues
-        // behind those that were not sent yet.
+        // The first lease is renewed, and the request of the other one fails. The other lease
+        // queues behind those that were not sent yet.
         lease_queue.answered(9, Duration::from_secs(4), 9_000);
         lease_queue.requeue([(5, Duration::from_secs(5))]);
         assert_eq!(lease_queue.take_due(2), [(6, TTL), (7, TTL)]);

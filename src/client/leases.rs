@@ -47,7 +47,8 @@ impl Client {
         .await
     }
 
-    /// Puts the caller's own allocation on a lease, or with 0 detaches it. [`Client::take_over_with`] moves it between leases.
+    /// Puts the caller's own allocation on a lease, or with 0 detaches it.
+    /// [`Client::take_over_with`] moves it between leases.
     ///
     /// A `version` of 0 accepts any version of the allocation.
     pub async fn attach(

@@ -27,21 +27,21 @@
 //! # Endpoints and retries
 //!
 //! A client has a list of endpoints. It needs only one of them to be alive, because every node
-//! returns the member list, and every voter forwards requests to the leader. The client can save the
-//! members for its next run ([`Options::members_dir`]).
+//! returns the member list, and every voter forwards requests to the leader. The client can save
+//! the members for its next run ([`Options::members_dir`]).
 //!
-//! The client stays with the endpoint that last answered. When that endpoint fails, the client tries
-//! the others in turn. After each round over all endpoints it waits, with exponential backoff and
-//! jitter, until the timeout of the call.
+//! The client stays with the endpoint that last answered. When that endpoint fails, the client
+//! tries the others in turn. After each round over all endpoints it waits, with exponential backoff
+//! and jitter, until the timeout of the call.
 //!
 //! A node may accept connections and never answer. So the client first asks an endpoint for the
-//! members, and after 200 ms also the next one. It sends the request to the first that answers. If an
-//! endpoint sends nothing for 300 ms during a request, the client checks whether it still answers. If
-//! only another one does, the client retries the request there, if that is safe. A call that is not
-//! idempotent has a single attempt, which gets all the remaining time.
+//! members, and after 200 ms also the next one. It sends the request to the first that answers. If
+//! an endpoint sends nothing for 300 ms during a request, the client checks whether it still
+//! answers. If only another one does, the client retries the request there, if that is safe. A call
+//! that is not idempotent has a single attempt, which gets all the remaining time.
 //!
-//! After a response from a cluster that has replaced another one, the client treats the nodes of the old
-//! cluster as unavailable ([`ClientError::is_replaced`]).
+//! After a response from a cluster that has replaced another one, the client treats the nodes of
+//! the old cluster as unavailable ([`ClientError::is_replaced`]).
 //!
 //! # Outcomes
 //!
@@ -61,22 +61,24 @@
 //!
 //! # Timeouts and cancellation
 //!
-//! `client.with_timeout(time).allocate(…)` gives one call its own timeout. Dropping a future cancels its call, whose
-//! outcome is then unknown.
+//! `client.with_timeout(time).allocate(…)` gives one call its own timeout. Dropping a future
+//! cancels its call, whose outcome is then unknown.
 //!
-//! If `allocate`, `ensure` or `hold` is cancelled or has an unknown outcome, and no claim has a uid, the client withdraws the
-//! request in the background. So a retry with the same claims works. If the process exits first, the grant is reclaimed like
-//! that of any holder that has died.
+//! If `allocate`, `ensure` or `hold` is cancelled or has an unknown outcome, and no claim has a
+//! uid, the client withdraws the request in the background. So a retry with the same claims works.
+//! If the process exits first, the grant is reclaimed like that of any holder that has died.
 //!
 //! # Many calls
 //!
-//! Concurrent calls of a client and its clones share requests automatically. So use one client for all tasks, and start
-//! independent calls together, for example with `futures::future::join_all`. A single call waits for nothing.
+//! Concurrent calls of a client and its clones share requests automatically. So use one client for
+//! all tasks, and start independent calls together, for example with `futures::future::join_all`. A
+//! single call waits for nothing.
 //!
 //! # Longer-lived parts
 //!
 //! - [`Keeper`] keeps leases alive.
-//! - [`Client::ensure`] and [`Client::take_over`] let replicas of a scheduler share their instances.
+//! - [`Client::ensure`] and [`Client::take_over`] let replicas of a scheduler share their
+//!   instances.
 //! - [`Keeper::wait_for`] waits in the queue until a request is granted.
 //! - [`Client::watch`] returns every change of the table, in order and without gaps.
 //! - [`Client::follow`] maintains a local copy of the allocations.
@@ -174,20 +176,22 @@ pub struct Options {
     /// Minimum time between two requests for the member list, which is how the client finds new
     /// nodes. With [`Duration::MAX`], the client uses only the given endpoints.
     pub refresh_members_every: Duration,
-    /// Directory in which the client saves the members of the cluster. The next client with the same
-    /// endpoints uses them if its endpoints do not answer. The client also saves the ids of replaced
-    /// clusters there, so that it still refuses them after a restart. `None` saves nothing.
+    /// Directory in which the client saves the members of the cluster. The next client with the
+    /// same endpoints uses them if its endpoints do not answer. The client also saves the ids of
+    /// replaced clusters there, so that it still refuses them after a restart. `None` saves
+    /// nothing.
     pub members_dir: Option<PathBuf>,
-    /// If false, `members_dir` only has the replaced clusters. That suits an endpoint such as 127.0.0.1, at which
-    /// another cluster may run next time.
+    /// If false, `members_dir` only has the replaced clusters. That suits an endpoint such as
+    /// 127.0.0.1, at which another cluster may run next time.
     pub saves_members: bool,
     /// Seed of the random numbers for uids, request ids and jitter. `None` takes it from the
-    /// operating system; tests set it to get the same numbers in each run. Two clients of one cluster need different seeds.
+    /// operating system; tests set it to get the same numbers in each run. Two clients of one
+    /// cluster need different seeds.
     pub seed: Option<u64>,
     /// Connects with TLS. `None` connects without it.
     pub tls: Option<ClientTls>,
-    /// The file with the client's access token. It needs `tls` or a Unix socket, because others could
-    /// read the token from an unencrypted TCP connection.
+    /// The file with the client's access token. It needs `tls` or a Unix socket, because others
+    /// could read the token from an unencrypted TCP connection.
     pub token: Option<TokenFile>,
     /// Lets concurrent calls share requests. Benchmarks turn it off to measure plain unary gRPC.
     pub combines_calls: bool,
@@ -258,15 +262,16 @@ impl Client {
         self.endpoint_list().endpoints().iter().map(|endpoint| endpoint.name.clone()).collect()
     }
 
-    /// Whether this client has used the successor of a cluster, and so refuses the nodes of that one.
+    /// Whether this client has used the successor of a cluster, and so refuses the nodes of that
+    /// one.
     pub fn refuses_replaced_clusters(&self) -> bool {
         !self.endpoint_list().replaced.ids().is_empty()
     }
 
     /// Creates a client for endpoints of the form `host:port`, `http://host:port` or `unix:PATH`.
     ///
-    /// At the Unix socket of `portwarden up`, the client has the identity of its user, and needs no TLS. The socket finds
-    /// a node itself, so such a client uses no other members.
+    /// At the Unix socket of `portwarden up`, the client has the identity of its user, and needs no
+    /// TLS. The socket finds a node itself, so such a client uses no other members.
     ///
     /// The function opens no connection; the first call does. The client asks the cluster for its
     /// members then, and again at the interval in [`Options`]. So it uses nodes that were added and
@@ -345,14 +350,15 @@ impl Client {
         guard(&self.shared.endpoints).clone()
     }
 
-    /// From now on, this client and its clones use the endpoints and the credentials of `other`. Both must belong to the
-    /// same cluster.
+    /// From now on, this client and its clones use the endpoints and the credentials of `other`.
+    /// Both must belong to the same cluster.
     pub fn switch_to(&self, other: &Client) {
         other.endpoint_list().replaced.extend(self.endpoint_list().replaced.ids());
         *guard(&self.shared.endpoints) = other.endpoint_list();
     }
 
-    /// Parses `host:port`, `http://host:port` or `unix:PATH` and sets the timeouts of the connection.
+    /// Parses `host:port`, `http://host:port` or `unix:PATH` and sets the timeouts of the
+    /// connection.
     ///
     /// Returns [`ClientError::Endpoint`] for another scheme, or a port outside 1 to 65535.
     pub fn endpoint(endpoint: &str) -> Result<Endpoint> {
@@ -416,7 +422,8 @@ impl Client {
     /// call, so a retry cannot allocate twice. A caller that chooses uids itself must also set
     /// `known_revision` in its claims (see [`Client::known_revision`]).
     ///
-    /// If the claims lack only ports that are still closing, the call waits for them within its timeout.
+    /// If the claims lack only ports that are still closing, the call waits for them within its
+    /// timeout.
     ///
     /// Common reasons of a refusal ([`ClientError::reason`]) are [`Reason::Capacity`],
     /// [`Reason::PortsClosing`] and [`Reason::NameTaken`].
@@ -428,7 +435,8 @@ impl Client {
         self.submit(v1::AllocateRequest { claims, ..Default::default() }).await
     }
 
-    /// Like [`Client::allocate`], with full control over the request, such as its priority and its time limit.
+    /// Like [`Client::allocate`], with full control over the request, such as its priority and its
+    /// time limit.
     pub async fn submit(&self, mut request: v1::AllocateRequest) -> Result<v1::AllocateResponse> {
         if request.dry_run {
             self.give_uids(&mut request.claims, 0);
@@ -448,7 +456,8 @@ impl Client {
         answer
     }
 
-    /// Sends a request. If only this client has its uids, it withdraws the request unless the caller receives the outcome.
+    /// Sends a request. If only this client has its uids, it withdraws the request unless the
+    /// caller receives the outcome.
     async fn send_claims(
         &self,
         request: &v1::AllocateRequest,
@@ -536,7 +545,8 @@ impl Client {
         self.call(methods::EXPLAIN, v1::ExplainRequest { claims, read }).await
     }
 
-    /// Sets a new uid and this revision in each claim without a uid. A claim that has only a slot also gets a name.
+    /// Sets a new uid and this revision in each claim without a uid. A claim that has only a slot
+    /// also gets a name.
     fn give_uids(&self, claims: &mut [v1::Claim], known: u64) {
         for claim in claims.iter_mut().filter(|claim| claim.uid.is_empty()) {
             claim.uid = self.new_uid();
@@ -607,8 +617,8 @@ impl Client {
     /// The response has `released: false` if the allocation no longer existed, for example because
     /// an earlier attempt of the same call released it.
     ///
-    /// An allocation with a liveness handle keeps its GPUs until the worker's agent has seen the instance end.
-    /// [`Client::release_allocation`] avoids that wait.
+    /// An allocation with a liveness handle keeps its GPUs until the worker's agent has seen the
+    /// instance end. [`Client::release_allocation`] avoids that wait.
     pub async fn release(&self, name: &str, token: u64) -> Result<v1::ReleaseResponse> {
         let authority = Some(v1::release_request::Authority::Token(token));
         self.release_with(v1::ReleaseRequest { name: name.into(), authority, ..Default::default() })
@@ -628,7 +638,8 @@ impl Client {
     }
 
     /// Releases an allocation without its token, as an operator's override. The cluster logs the
-    /// reason. GPUs and host memory stay allocated until the worker's agent has seen the instance end.
+    /// reason. GPUs and host memory stay allocated until the worker's agent has seen the instance
+    /// end.
     ///
     /// The client never retries this call, because the name may have a new holder by then. After a
     /// lost response it returns [`ClientError::OutcomeUnknown`].
@@ -687,8 +698,8 @@ impl Client {
         self.list_map(request, |allocation| allocation).await
     }
 
-    /// Like [`Client::list`], but converts each page as it arrives. A caller that keeps little of each allocation then
-    /// needs little memory.
+    /// Like [`Client::list`], but converts each page as it arrives. A caller that keeps little of
+    /// each allocation then needs little memory.
     pub async fn list_map<T>(
         &self,
         request: v1::ListRequest,
@@ -805,8 +816,8 @@ impl Client {
         .await
     }
 
-    /// Excludes either ports or GPUs of a worker from new allocations. The ports must be free. The holders of a GPU
-    /// keep it.
+    /// Excludes either ports or GPUs of a worker from new allocations. The ports must be free. The
+    /// holders of a GPU keep it.
     pub async fn worker_quarantine(
         &self,
         request: v1::QuarantineRequest,
@@ -832,13 +843,15 @@ impl Client {
         Ok(self.members_and_sizing().await?.members)
     }
 
-    /// Returns the members with their roles and endpoints only. The node answers from its own log, so this is cheap.
+    /// Returns the members with their roles and endpoints only. The node answers from its own log,
+    /// so this is cheap.
     pub async fn member_endpoints(&self) -> Result<Vec<v1::Member>> {
         let request = v1::ListMembersRequest { endpoints_only: true };
         Ok(self.call(methods::MEMBERS, request).await?.members)
     }
 
-    /// Returns the name of this client as a caller, such as `unix:alice`. It is empty without authentication.
+    /// Returns the name of this client as a caller, such as `unix:alice`. It is empty without
+    /// authentication.
     pub async fn caller(&self) -> Result<String> {
         let request = v1::ListMembersRequest { endpoints_only: true };
         Ok(self.call(methods::MEMBERS, request).await?.caller)
@@ -881,8 +894,8 @@ impl Client {
         }
     }
 
-    /// Revokes all certificates with this name, and removes the member that has them. Returns false if the cluster
-    /// already refused the name.
+    /// Revokes all certificates with this name, and removes the member that has them. Returns false
+    /// if the cluster already refused the name.
     pub async fn revoke_certificates(&self, name: &str) -> Result<bool> {
         let request = v1::RevokeCertificatesRequest { name: name.into() };
         Ok(self.call(methods::REVOKE_CERTIFICATES, request).await?.revoked)
@@ -935,10 +948,11 @@ impl Client {
             .await
     }
 
-    /// Removes a machine: its member, its certificates and its worker. While the worker has allocations, the cluster only
-    /// drains it, and refuses the call with `WORKER_IN_USE`.
+    /// Removes a machine: its member, its certificates and its worker. While the worker has
+    /// allocations, the cluster only drains it, and refuses the call with `WORKER_IN_USE`.
     ///
-    /// With `force` the cluster ends the allocations. The client then does not retry the call after a lost response.
+    /// With `force` the cluster ends the allocations. The client then does not retry the call after
+    /// a lost response.
     pub async fn machine_remove(&self, name: &str, force: bool) -> Result<Vec<v1::Member>> {
         self.while_lagging(async |client| {
             let method = if force { methods::FORCE_MACHINE_REMOVE } else { methods::MEMBER_REMOVE };
@@ -960,8 +974,8 @@ impl Client {
         Ok(self.call(methods::SET_FEATURE_LEVEL, request).await?.feature_level)
     }
 
-    /// Sets the number of voters that the cluster maintains automatically, and after which time a spare
-    /// replaces an unreachable voter. A value that is `None` stays. Returns both values.
+    /// Sets the number of voters that the cluster maintains automatically, and after which time a
+    /// spare replaces an unreachable voter. A value that is `None` stays. Returns both values.
     pub async fn set_sizing(
         &self,
         voters: Option<u32>,

@@ -7,7 +7,8 @@ use portwarden_proto::{methods, v1};
 use super::{Client, Listing, Result};
 
 impl Client {
-    /// Returns the state of the request with these claims. While it is in the queue, the call takes up to `wait`.
+    /// Returns the state of the request with these claims. While it is in the queue, the call takes
+    /// up to `wait`.
     ///
     /// The call can also return earlier without a change, for example if its node fails.
     pub async fn await_request(
@@ -17,8 +18,8 @@ impl Client {
     ) -> Result<v1::AwaitResponse> {
         let request = |wait_ms| v1::AwaitRequest { claims: claims.to_vec(), wait_ms };
         if !wait.is_zero() {
-            // The long poll bypasses `call`, which would mistake the silence of the node for a failure, and probe it
-            // several times a second.
+            // The long poll bypasses `call`, which would mistake the silence of the node for a
+            // failure, and probe it several times a second.
             let mut rotation = self.rotation();
             let held = request(portwarden_proto::ms(wait));
             let time_limit = wait.saturating_add(self.shared.attempt_timeout);
@@ -31,8 +32,8 @@ impl Client {
         self.call(methods::AWAIT, request(0)).await
     }
 
-    /// Removes a request from the queue, or releases its allocations if it was granted meanwhile. No instance of the
-    /// request may run. The cluster never grants these uids afterwards.
+    /// Removes a request from the queue, or releases its allocations if it was granted meanwhile.
+    /// No instance of the request may run. The cluster never grants these uids afterwards.
     pub async fn cancel(&self, claims: &[v1::ClaimId]) -> Result<v1::CancelResponse> {
         let response =
             self.call(methods::CANCEL, v1::CancelRequest { claims: claims.to_vec() }).await?;
@@ -40,8 +41,8 @@ impl Client {
         Ok(response)
     }
 
-    /// Records that `runner` is about to start the program of a grant, and moves the grant to its lease. Only the claims
-    /// of `portwarden run` and `portwarden submit` need this.
+    /// Records that `runner` is about to start the program of a grant, and moves the grant to its
+    /// lease. Only the claims of `portwarden run` and `portwarden submit` need this.
     pub async fn collect(
         &self,
         held: &v1::Allocation,
@@ -53,8 +54,8 @@ impl Client {
         Ok(self.call(methods::COLLECT, request).await?.allocation.unwrap_or_default())
     }
 
-    /// Changes the time limit or the priority of an allocation, or of a waiting request with its ticket as `token`.
-    /// `None` keeps a value. A changed limit still counts from the grant.
+    /// Changes the time limit or the priority of an allocation, or of a waiting request with its
+    /// ticket as `token`. `None` keeps a value. A changed limit still counts from the grant.
     pub async fn update(
         &self,
         name: &str,
@@ -80,7 +81,8 @@ impl Client {
         .await
     }
 
-    /// Replaces the quota of an owner, or the default quota if `owner` is empty. A quota without limits removes it.
+    /// Replaces the quota of an owner, or the default quota if `owner` is empty. A quota without
+    /// limits removes it.
     pub async fn quota_set(&self, owner: &str, quota: v1::Quota) -> Result<v1::SetQuotaResponse> {
         let request = v1::SetQuotaRequest { owner: owner.into(), quota: Some(quota) };
         self.call(methods::QUOTA_SET, request).await
@@ -91,7 +93,8 @@ impl Client {
         self.call(methods::TEAM_SET, v1::SetTeamRequest { team: team.into(), members }).await
     }
 
-    /// Reads the quotas, and returns a function from an owner to its grace. That is `default_ms` if no quota sets one.
+    /// Reads the quotas, and returns a function from an owner to its grace. That is `default_ms` if
+    /// no quota sets one.
     pub async fn graces(&self, default_ms: u64) -> Result<impl Fn(&str) -> Duration + use<>> {
         let (default, owners) = self.quotas("").await?;
         Ok(move |owner: &str| {
@@ -101,7 +104,8 @@ impl Client {
         })
     }
 
-    /// Returns the default quota, and the quota and the use of `owner`, or of all owners if it is empty.
+    /// Returns the default quota, and the quota and the use of `owner`, or of all owners if it is
+    /// empty.
     pub async fn quotas(&self, owner: &str) -> Result<(v1::Quota, Vec<v1::OwnerQuota>)> {
         let pages = self.all_pages(async |page_token| {
             let request =

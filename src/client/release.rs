@@ -1,4 +1,5 @@
-//! Releases an allocation, and states that its instance has ended if its liveness handle shows that.
+//! Releases an allocation, and states that its instance has ended if its liveness handle shows
+//! that.
 
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
@@ -14,9 +15,9 @@ const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
 impl Client {
     /// Releases an allocation, as its last confirmation returned it.
     ///
-    /// Its GPUs are free at once if its handle is a process of this machine that no longer exists, or the calling
-    /// process. With any other handle, or if the caller is in a container, the allocation lingers until the worker's agent
-    /// has seen the instance end.
+    /// Its GPUs are free at once if its handle is a process of this machine that no longer exists,
+    /// or the calling process. With any other handle, or if the caller is in a container, the
+    /// allocation lingers until the worker's agent has seen the instance end.
     pub async fn release_allocation(&self, held: &v1::Allocation) -> Result<v1::ReleaseResponse> {
         self.release_with(v1::ReleaseRequest {
             name: held.name.clone(),
@@ -27,8 +28,8 @@ impl Client {
         .await
     }
 
-    /// Gives an allocation up although its instance may still run. On a worker with an agent, it keeps its GPUs until the
-    /// agent has seen them unused.
+    /// Gives an allocation up although its instance may still run. On a worker with an agent, it
+    /// keeps its GPUs until the agent has seen them unused.
     pub async fn release_may_run(&self, held: &v1::Allocation) -> Result<v1::ReleaseResponse> {
         self.release_with(v1::ReleaseRequest {
             name: held.name.clone(),
@@ -45,7 +46,8 @@ fn sees_all_processes() -> bool {
     std::fs::read_link("/proc/self/ns/pid").is_ok_and(|link| link.as_os_str() == HOST_PID_NAMESPACE)
 }
 
-/// A holder's own process counts as ended: it has finished its work, but it cannot exit before the release.
+/// A holder's own process counts as ended: it has finished its work, but it cannot exit before the
+/// release.
 fn has_certainly_ended(liveness: &v1::Liveness) -> bool {
     let Some(Handle::Process(process)) = &liveness.handle else { return false };
     let Some(pid) = i32::try_from(process.pid).ok().and_then(Pid::from_raw) else { return false };

@@ -1,10 +1,11 @@
 //! The clusters that this client refuses, because it has used their successor (decision 35).
 //!
-//! A cluster lists its predecessors in a header of each response. The client repeats them in each request, and a node
-//! refuses a request that lists its own cluster.
+//! A cluster lists its predecessors in a header of each response. The client repeats them in each
+//! request, and a node refuses a request that lists its own cluster.
 //!
-//! With [`Options::members_dir`](super::Options::members_dir), each id is also the name of an empty file in the
-//! subdirectory `replaced`. These files apply to all endpoints, and concurrent processes need no lock for them.
+//! With [`Options::members_dir`](super::Options::members_dir), each id is also the name of an empty
+//! file in the subdirectory `replaced`. These files apply to all endpoints, and concurrent
+//! processes need no lock for them.
 
 use std::fs::{self, File};
 use std::io;
@@ -47,8 +48,8 @@ impl ReplacedClusters {
         guard(&self.ids).clone()
     }
 
-    /// Adds clusters, of which the newest comes first. It blocks until a new one is on disk, because the caller may
-    /// use a grant of the successor and then crash.
+    /// Adds clusters, of which the newest comes first. It blocks until a new one is on disk,
+    /// because the caller may use a grant of the successor and then crash.
     pub fn extend(&self, replaced: Vec<Uuid>) {
         let mut ids = guard(&self.ids);
         for id in replaced.into_iter().take(REPLACED_MAX).rev() {
@@ -78,7 +79,8 @@ impl ReplacedClusters {
         }
     }
 
-    /// Describes the error of a replaced node, and how to use that node again. Returns `None` for all other errors.
+    /// Describes the error of a replaced node, and how to use that node again. Returns `None` for
+    /// all other errors.
     pub fn describe_refusal(&self, status: &Status) -> Option<String> {
         let info = status.get_details_error_info()?;
         let id: Uuid = info.metadata.get(REPLACED_FACT)?.parse().ok()?;
@@ -87,12 +89,14 @@ impl ReplacedClusters {
             None => String::new(),
         };
         Some(format!(
-            "{REFUSAL} {id} (to use it again, stop its successor, then {delete}restart this program)"
+            "{REFUSAL} {id} (to use it again, stop its successor, then {delete}restart this \
+             program)"
         ))
     }
 }
 
-/// The directory in which clients with this `members_dir` have one file for each cluster that they refuse.
+/// The directory in which clients with this `members_dir` have one file for each cluster that they
+/// refuse.
 pub fn replaced_clusters_dir(members_dir: &Path) -> PathBuf {
     members_dir.join("replaced")
 }

@@ -1,4 +1,5 @@
-//! Calls with which equal replicas of a scheduler share their instances. `examples/scheduler.rs` uses both.
+//! Calls with which equal replicas of a scheduler share their instances. `examples/scheduler.rs`
+//! uses both.
 
 use portwarden_proto::v1::name_taken::Difference;
 use portwarden_proto::{Reason, methods, v1};
@@ -11,18 +12,20 @@ use super::{Client, ClientError, Result};
 #[derive(Debug, Clone, PartialEq)]
 pub struct Ensured {
     pub allocation: v1::Allocation,
-    /// This call has created the allocation, so the caller must start its instance. At most one call is told so.
+    /// This call has created the allocation, so the caller must start its instance. At most one
+    /// call is told so.
     pub created: bool,
 }
 
 impl Client {
     /// Returns the allocation that has the name or fills the slot of the claim, or creates it.
     ///
-    /// An allocation that is found keeps its holder and its lease, so call [`Client::take_over`] before you change it.
-    /// Without a uid in the claim, it can have other ports and GPUs, and be in any phase.
+    /// An allocation that is found keeps its holder and its lease, so call [`Client::take_over`]
+    /// before you change it. Without a uid in the claim, it can have other ports and GPUs, and be
+    /// in any phase.
     ///
-    /// A claim with a uid finds only that start of the instance, with the same ports and GPUs. Replicas may share such a uid,
-    /// so after a lost response `created` is false for all of them.
+    /// A claim with a uid finds only that start of the instance, with the same ports and GPUs.
+    /// Replicas may share such a uid, so after a lost response `created` is false for all of them.
     pub async fn ensure(&self, claim: impl Into<v1::Claim>) -> Result<Ensured> {
         let claim = claim.into();
         let deadline = Instant::now() + self.timeout;
@@ -49,17 +52,19 @@ impl Client {
         }
     }
 
-    /// Makes the caller the holder of an allocation that has no lease, for example because its replica has died. Returns
-    /// the allocation on `lease`, with a new token.
+    /// Makes the caller the holder of an allocation that has no lease, for example because its
+    /// replica has died. Returns the allocation on `lease`, with a new token.
     ///
-    /// The former holder, and every replica that loses the race, gets [`Reason::TakenOver`] from then on.
+    /// The former holder, and every replica that loses the race, gets [`Reason::TakenOver`] from
+    /// then on.
     pub async fn take_over(&self, found: &v1::Allocation, lease: u64) -> Result<v1::Allocation> {
         let name = found.name.clone();
         self.take_over_with(v1::TakeOverRequest { name, token: found.token, lease, force: false })
             .await
     }
 
-    /// Like [`Client::take_over`]. With `force`, it also takes an allocation from a lease that has not ended.
+    /// Like [`Client::take_over`]. With `force`, it also takes an allocation from a lease that has
+    /// not ended.
     pub async fn take_over_with(&self, request: v1::TakeOverRequest) -> Result<v1::Allocation> {
         Ok(self.call(methods::TAKE_OVER, request).await?.allocation.unwrap_or_default())
     }

@@ -40,7 +40,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub(super) struct EndpointRotation {
     client: Client,
-    /// The list from which the endpoints come. The client can get another one ([`Client::switch_to`]).
+    /// The list from which the endpoints come. The client can get another one
+    /// ([`Client::switch_to`]).
     list: Arc<Endpoints>,
     endpoints: EndpointOrder,
     /// Index of the current endpoint.
@@ -85,14 +86,14 @@ impl EndpointRotation {
         (self.endpoints.len() - self.in_round) as u32
     }
 
-    /// The last error of each endpoint, so that a refused connection does not hide the reason from a
-    /// live node.
+    /// The last error of each endpoint, so that a refused connection does not hide the reason from
+    /// a live node.
     pub fn errors(&self) -> String {
         self.errors.values().join("; ")
     }
 
-    /// Moves to an endpoint that responds to a probe, unless the current one has responded before. The response also
-    /// updates the member list.
+    /// Moves to an endpoint that responds to a probe, unless the current one has responded before.
+    /// The response also updates the member list.
     ///
     /// Returns [`AttemptError::NotDone`] if no endpoint of this round answers before the deadline.
     pub async fn find(&mut self, effect: Effect, deadline: Instant) -> Result<(), AttemptError> {
@@ -110,13 +111,14 @@ impl EndpointRotation {
             }
         }
         let untried = self.next_endpoints(self.untried() as usize);
-        // Later in a round, the probes get less time. A node that failed earlier in the round may only have been busy,
-        // and silent endpoints must not delay its retry for long.
+        // Later in a round, the probes get less time. A node that failed earlier in the round may
+        // only have been busy, and silent endpoints must not delay its retry for long.
         let find_until = match self.in_round {
             0 => deadline,
             _ => deadline.min(Instant::now() + PROBE_TIMEOUT),
         };
-        // Probes are rare and their future is large, so the box keeps it out of the future of each call.
+        // Probes are rare and their future is large, so the box keeps it out of the future of each
+        // call.
         match Box::pin(self.client.first_to_answer(&untried, HEDGE_DELAY, find_until)).await {
             Ok(found) => {
                 self.list.prefer(&found);
@@ -148,8 +150,8 @@ impl EndpointRotation {
 
     /// Whether a request with this effect can go to the current endpoint without a check.
     fn needs_no_check(&self, effect: Effect) -> bool {
-        // A client of a Unix socket has no other endpoint, so a probe could only prevent an unknown outcome. That is
-        // harmless for reads, and for leases that expire unused.
+        // A client of a Unix socket has no other endpoint, so a probe could only prevent an unknown
+        // outcome. That is harmless for reads, and for leases that expire unused.
         if self.list.is_socket() && matches!(effect, Effect::Read | Effect::Expiring) {
             return true;
         }
@@ -223,17 +225,18 @@ impl EndpointRotation {
         self.errors.contains_key(&self.endpoint().name)
     }
 
-    /// Records a response of the current endpoint and makes it the preferred one. Also refreshes the
-    /// member list in the background, if that is due.
+    /// Records a response of the current endpoint and makes it the preferred one. Also refreshes
+    /// the member list in the background, if that is due.
     pub fn answered(&mut self) {
         self.list.prefer(self.endpoint());
         self.streamed();
     }
 
-    /// Like [`EndpointRotation::answered`], but does not make the endpoint the preferred one. It may be a learner,
-    /// which serves watches but would refuse the writes of this client.
+    /// Like [`EndpointRotation::answered`], but does not make the endpoint the preferred one. It
+    /// may be a learner, which serves watches but would refuse the writes of this client.
     pub fn streamed(&mut self) {
-        // The cluster has responded, so it exists. If it stops later, this rotation retries instead of failing fast.
+        // The cluster has responded, so it exists. If it stops later, this rotation retries instead
+        // of failing fast.
         self.client.fails_fast = false;
         self.rounds = 0;
         self.in_round = 0;

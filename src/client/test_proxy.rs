@@ -1,4 +1,5 @@
-//! A gRPC proxy in front of a real node. It counts requests, and injects the delays and errors that a test chooses.
+//! A gRPC proxy in front of a real node. It counts requests, and injects the delays and errors that
+//! a test chooses.
 
 use std::collections::VecDeque;
 use std::future::ready;
@@ -31,7 +32,8 @@ type Responses = BoxStream<'static, Result<Bytes, Status>>;
 
 pub struct Proxy {
     upstream: Mutex<(TestNode, Channel)>,
-    /// The next requests fail with these errors, and do not reach the node. In a batch, each command takes one error.
+    /// The next requests fail with these errors, and do not reach the node. In a batch, each
+    /// command takes one error.
     pub failures: Mutex<VecDeque<CallError>>,
     /// The delay of each request.
     pub delay: Mutex<Duration>,
@@ -111,7 +113,8 @@ impl Proxy {
         responses
     }
 
-    /// Forwards the commands that do not fail, and merges their results with the errors of the others.
+    /// Forwards the commands that do not fail, and merges their results with the errors of the
+    /// others.
     async fn relay_batch(&self, mut batch: v1::BatchRequest) -> Result<Responses, Status> {
         if let left @ 1.. = &mut *self.batch_denials.lock().unwrap() {
             *left -= 1;

@@ -103,16 +103,16 @@ async fn silent_address() -> String {
     address
 }
 
-/// Starts a node that returns its members, but answers no other request in time, as if it were cut off
-/// from the other nodes.
+/// Starts a node that returns its members, but answers no other request in time, as if it were cut
+/// off from the other nodes.
 async fn cut_off_node() -> (Arc<Proxy>, String) {
     let (proxy, address) = proxied().await;
     *proxy.delay.lock().unwrap() = PATIENT;
     (proxy, address)
 }
 
-/// Forwards connections to a node until the returned sender is set to true. From then on, it accepts
-/// connections and forwards nothing, like a process after SIGSTOP.
+/// Forwards connections to a node until the returned sender is set to true. From then on, it
+/// accepts connections and forwards nothing, like a process after SIGSTOP.
 async fn freezable(node: String) -> (String, watch::Sender<bool>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -225,8 +225,8 @@ async fn added_members_are_found() {
     assert_eq!(client.last_endpoint(), stays);
 }
 
-/// Starts two members of a cluster that share a table. Returns their addresses, and a sender that stops
-/// the first one.
+/// Starts two members of a cluster that share a table. Returns their addresses, and a sender that
+/// stops the first one.
 async fn two_members(cluster_id: &str) -> ([String; 2], oneshot::Sender<()>) {
     let proxy = Proxy::start().await;
     let (stop, stopped) = oneshot::channel();

@@ -1,7 +1,8 @@
-//! Access tokens: the file with the client's own token, and the methods that manage the tokens of a cluster.
+//! Access tokens: the file with the client's own token, and the methods that manage the tokens of a
+//! cluster.
 //!
-//! A client without a certificate identifies itself with a token, which is a secret text. It sends the token in the
-//! header `authorization: Bearer TOKEN` of each request, and only over TLS.
+//! A client without a certificate identifies itself with a token, which is a secret text. It sends
+//! the token in the header `authorization: Bearer TOKEN` of each request, and only over TLS.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,8 +27,8 @@ pub struct TokenFileError {
 
 /// The file with the access token of a client, for [`Options::token`](super::Options::token).
 ///
-/// The client reads the file again within a second after a change, so a token can be replaced while it runs. Write
-/// the new file under another name, and then rename it.
+/// The client reads the file again within a second after a change, so a token can be replaced while
+/// it runs. Write the new file under another name, and then rename it.
 #[derive(Debug, Clone)]
 pub struct TokenFile(Arc<Reloaded<AsciiMetadataValue>>);
 
@@ -68,8 +69,8 @@ fn read_header(file: &Path) -> Result<AsciiMetadataValue, TokenFileError> {
 }
 
 impl Client {
-    /// Creates an access token with this name, role and scope. `hash` is the SHA-256 of its text, which the caller
-    /// chooses and keeps secret. The text needs at least 256 random bits.
+    /// Creates an access token with this name, role and scope. `hash` is the SHA-256 of its text,
+    /// which the caller chooses and keeps secret. The text needs at least 256 random bits.
     pub async fn create_token(
         &self,
         token: v1::AccessToken,
@@ -81,9 +82,10 @@ impl Client {
 
     /// Creates the first access token of a cluster, with the role `admin`.
     ///
-    /// This works once. The client must identify itself with the file `bootstrap-secret` of the node that it calls.
-    /// Each node has another secret, so the client must have a single endpoint and must not look for other members
-    /// (see [`Options::refresh_members_every`](super::Options::refresh_members_every)).
+    /// This works once. The client must identify itself with the file `bootstrap-secret` of the
+    /// node that it calls. Each node has another secret, so the client must have a single endpoint
+    /// and must not look for other members (see
+    /// [`Options::refresh_members_every`](super::Options::refresh_members_every)).
     pub async fn bootstrap_token(
         &self,
         name: &str,
@@ -95,8 +97,8 @@ impl Client {
 
     /// Ends an access token.
     ///
-    /// The response has `revoked: false` if there was no such token, for example because an earlier attempt of the
-    /// same call ended it.
+    /// The response has `revoked: false` if there was no such token, for example because an earlier
+    /// attempt of the same call ended it.
     pub async fn revoke_token(&self, name: &str) -> Result<v1::RevokeTokenResponse> {
         self.call(methods::TOKEN_REVOKE, v1::RevokeTokenRequest { name: name.into() }).await
     }

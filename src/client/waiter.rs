@@ -19,10 +19,11 @@ use super::{Client, ClientError, Holding, Keeper, Result};
 
 /// The request of a dead client leaves the queue after this time.
 const WAITING_LEASE_TTL: Duration = Duration::from_secs(30);
-/// How long a node holds a call of `Await`. It bounds the age of the reported place, and the delay of a grant if that
-/// node hangs.
+/// How long a node holds a call of `Await`. It bounds the age of the reported place, and the delay
+/// of a grant if that node hangs.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum time between the starts of two such calls. A node that holds too many of them responds at once.
+/// Minimum time between the starts of two such calls. A node that holds too many of them responds
+/// at once.
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Delay after a call that no node has served.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -39,17 +40,19 @@ pub enum Progress {
 /// The reason why a wait has ended without a grant.
 #[derive(Debug, thiserror::Error)]
 pub enum WaitError {
-    /// The cluster has refused the request, or could not be reached to submit it. In the second case, a further call
-    /// of the waiter tries again.
+    /// The cluster has refused the request, or could not be reached to submit it. In the second
+    /// case, a further call of the waiter tries again.
     #[error(transparent)]
     Call(#[from] ClientError),
-    /// Somebody has stopped the request with this name, or the lease of one of its claims has ended.
+    /// Somebody has stopped the request with this name, or the lease of one of its claims has
+    /// ended.
     #[error("{0} was removed from the queue")]
     Removed(String),
     /// The deadline has passed. The request is still in the queue, at this place.
     #[error("not granted in time; {0}")]
     TimedOut(Box<v1::WaitingRequest>),
-    /// The caller has chosen the uids or the waiting lease, so it has to submit the request again with new ones.
+    /// The caller has chosen the uids or the waiting lease, so it has to submit the request again
+    /// with new ones.
     #[error("the request has lost its place: its lease has ended, or the cluster was restored")]
     Lost,
 }
@@ -86,7 +89,8 @@ enum Stage {
 impl Keeper {
     /// Prepares a request that waits in the queue if it does not fit. [`Waiter::next`] submits it.
     ///
-    /// The waiter chooses missing uids. Without `wait_lease`, it grants a lease of its own and keeps it alive.
+    /// The waiter chooses missing uids. Without `wait_lease`, it grants a lease of its own and
+    /// keeps it alive.
     pub fn wait_for(&self, request: v1::AllocateRequest) -> Waiter {
         Waiter {
             client: self.client().clone(),
@@ -107,8 +111,8 @@ impl Waiter {
         self.granted_before(None, |_| {}).await
     }
 
-    /// Like [`Waiter::granted`], and passes each place to `show`. The deadline does not interrupt the submission, so
-    /// a refusal keeps its own error.
+    /// Like [`Waiter::granted`], and passes each place to `show`. The deadline does not interrupt
+    /// the submission, so a refusal keeps its own error.
     pub async fn granted_before(
         &mut self,
         deadline: Option<Instant>,
@@ -130,8 +134,8 @@ impl Waiter {
         }
     }
 
-    /// Returns the grant as soon as there is one. Until then, returns the place in the queue: at once, and then every
-    /// few seconds. Cancel-safe.
+    /// Returns the grant as soon as there is one. Until then, returns the place in the queue: at
+    /// once, and then every few seconds. Cancel-safe.
     pub async fn next(&mut self) -> Result<Progress, WaitError> {
         loop {
             let step = match self.stage {
@@ -152,8 +156,8 @@ impl Waiter {
         }
     }
 
-    /// Leaves the queue, unless the grant was returned, and revokes the waiter's own lease. A drop does the same in the
-    /// background, which is too late for a program that exits.
+    /// Leaves the queue, unless the grant was returned, and revokes the waiter's own lease. A drop
+    /// does the same in the background, which is too late for a program that exits.
     pub async fn cancel(mut self) -> Result<()> {
         self.withdrawal().await
     }
@@ -181,8 +185,8 @@ impl Waiter {
         };
         self.stage = Stage::Queued(Duration::ZERO);
         self.has_waited = true;
-        // The response of `Allocate` lacks the position in the queue, so `Await` fetches it. If that fails, the next
-        // step tries again.
+        // The response of `Allocate` lacks the position in the queue, so `Await` fetches it. If
+        // that fails, the next step tries again.
         Ok(self.poll(Duration::ZERO).await.unwrap_or(Some(Progress::Waiting(waiting))))
     }
 
@@ -249,12 +253,14 @@ impl Waiter {
         self.request.claims.iter().map(v1::ClaimId::from).collect()
     }
 
-    /// Ends the wait. Returns true if the cluster may have a request or a grant that the caller has not received.
+    /// Ends the wait. Returns true if the cluster may have a request or a grant that the caller has
+    /// not received.
     fn close(&mut self) -> bool {
         !matches!(replace(&mut self.stage, Stage::New), Stage::New | Stage::Granted)
     }
 
-    /// Returns a future that cancels the request, unless its grant was returned, and revokes the waiter's own lease.
+    /// Returns a future that cancels the request, unless its grant was returned, and revokes the
+    /// waiter's own lease.
     fn withdrawal(&mut self) -> impl Future<Output = Result<()>> + use<> {
         let is_open = self.close();
         let client = self.client.clone();
@@ -275,7 +281,8 @@ impl Waiter {
 impl Drop for Waiter {
     fn drop(&mut self) {
         // If this fails, the request ends with its waiting lease, and an unconfirmed grant expires.
-        // Until the cluster has queued the request, a uid of the caller may be that of an instance which already runs.
+        // Until the cluster has queued the request, a uid of the caller may be that of an instance
+        // which already runs.
         let may_be_a_repeat = self.stage == Stage::Sent
             && self.given.claims.iter().any(|claim| !claim.uid.is_empty());
         if self.close() && !may_be_a_repeat {

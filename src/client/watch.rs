@@ -107,8 +107,9 @@ impl Client {
 }
 
 impl Watch {
-    /// Returns the events of a large revision as they arrive, so that the watch needs little memory. An update can then have
-    /// events beyond its revision, and these are repeated after an interruption.
+    /// Returns the events of a large revision as they arrive, so that the watch needs little
+    /// memory. An update can then have events beyond its revision, and these are repeated after an
+    /// interruption.
     pub fn in_parts(self) -> Watch {
         Watch { returns_parts: true, ..self }
     }
@@ -215,8 +216,8 @@ impl Watch {
         }
         match message {
             Err(_) => Err(ended(format!("no message for {} s", IDLE_TIMEOUT.as_secs()))),
-            // The access token of the stream was revoked or has expired. The client may have a new one, and otherwise
-            // the next stream is refused.
+            // The access token of the stream was revoked or has expired. The client may have a new
+            // one, and otherwise the next stream is refused.
             Ok(Err(status)) if status.code() == Code::Unauthenticated => {
                 Err(ended(status.message().into()))
             }

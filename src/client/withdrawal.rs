@@ -1,8 +1,9 @@
 //! Withdraws grants that no caller has received.
 //!
-//! A request may be granted although its future was dropped, or its response was lost. If the client has chosen the uids,
-//! nobody else can repeat that request. So the client cancels it in the background, which also fences a copy that is still
-//! in flight. A new request for the same name or slot first completes the withdrawal, so that the old grant cannot refuse it.
+//! A request may be granted although its future was dropped, or its response was lost. If the
+//! client has chosen the uids, nobody else can repeat that request. So the client cancels it in the
+//! background, which also fences a copy that is still in flight. A new request for the same name or
+//! slot first completes the withdrawal, so that the old grant cannot refuse it.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use tokio::time::{sleep, timeout};
 
 use super::{Client, ClientError, Result};
 
-/// The client gives a withdrawal up after this time. The cluster then reclaims the grant as if its holder had died.
+/// The client gives a withdrawal up after this time. The cluster then reclaims the grant as if its
+/// holder had died.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

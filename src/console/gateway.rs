@@ -1,12 +1,15 @@
 //! Passes the requests of the pages on to the cluster.
 //!
-//! Requests, responses and errors have the JSON of `docs/guides/http.md`. The gateway sends each request with the client
-//! library. So it has the identity of the command line, moves to another node after a failure, and retries safely.
+//! Requests, responses and errors have the JSON of `docs/guides/http.md`. The gateway sends each
+//! request with the client library. So it has the identity of the command line, moves to another
+//! node after a failure, and retries safely.
 //!
 //! There are two differences:
 //!
-//! - Responses omit the fields with default values, which keeps the listings of a large cluster small.
-//! - `Watch` is a POST too, and its response has one `WatchResponse` on each line. The last line is an error.
+//! - Responses omit the fields with default values, which keeps the listings of a large cluster
+//!   small.
+//! - `Watch` is a POST too, and its response has one `WatchResponse` on each line. The last line is
+//!   an error.
 
 use std::convert::Infallible;
 
@@ -25,7 +28,8 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-/// The methods that the pages need. The secret is good for no others, so it cannot create an access token, for example.
+/// The methods that the pages need. The secret is good for no others, so it cannot create an access
+/// token, for example.
 const METHODS: &[MethodInfo] = &[
     methods::STATUS.info,
     methods::LIST.info,
@@ -45,7 +49,8 @@ const METHODS: &[MethodInfo] = &[
 #[derive(Clone)]
 pub struct Gateway {
     pub client: Client,
-    /// The SHA-256 of the secret. The duration of a comparison of hashes reveals nothing about the secret.
+    /// The SHA-256 of the secret. The duration of a comparison of hashes reveals nothing about the
+    /// secret.
     pub secret_hash: [u8; 32],
 }
 
@@ -71,13 +76,15 @@ impl Gateway {
         Ok(([(CONTENT_TYPE, "application/json")], to_json(method, response).await?).into_response())
     }
 
-    /// The secret is in a header, which only our own page adds. A browser would send a cookie to all ports of the host.
+    /// The secret is in a header, which only our own page adds. A browser would send a cookie to
+    /// all ports of the host.
     fn check_secret(&self, headers: &HeaderMap) -> Result<(), Status> {
         let given =
             headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
         if given.is_none_or(|given| self.secret_hash != *Sha256::digest(given)) {
             return Err(Status::unauthenticated(
-                "the secret is missing or wrong: open the link that `portwarden ui` has printed at its last start",
+                "the secret is missing or wrong: open the link that `portwarden ui` has printed at \
+                 its last start",
             ));
         }
         Ok(())

@@ -1,7 +1,8 @@
-//! The server of the web console. It listens on loopback, and calls the cluster as the user who started it (decision 28).
+//! The server of the web console. It listens on loopback, and calls the cluster as the user who
+//! started it (decision 28).
 //!
-//! The server has two parts. `files` are the pages, which contain no data and are public. `gateway` passes the
-//! requests of the pages on to the cluster, if they have the secret of this process.
+//! The server has two parts. `files` are the pages, which contain no data and are public. `gateway`
+//! passes the requests of the pages on to the cluster, if they have the secret of this process.
 
 mod files;
 mod gateway;
@@ -24,16 +25,18 @@ use tonic::Status;
 
 use self::gateway::Gateway;
 
-/// Without `--port`, the console takes the first free one of these. Each user of a machine has a console of its own.
+/// Without `--port`, the console takes the first free one of these. Each user of a machine has a
+/// console of its own.
 const PORTS: RangeInclusive<u16> = 7900..=7999;
 
-/// The headers of every response. The policy allows only our own files, and makes `innerHTML` throw an error.
+/// The headers of every response. The policy allows only our own files, and makes `innerHTML` throw
+/// an error.
 const HEADERS: [(HeaderName, &str); 6] = [
     (
         header::CONTENT_SECURITY_POLICY,
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
-         trusted-types 'none'",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src \
+         'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+         require-trusted-types-for 'script'; trusted-types 'none'",
     ),
     (header::CACHE_CONTROL, "no-store"),
     (header::REFERRER_POLICY, "no-referrer"),
@@ -52,7 +55,8 @@ pub struct Console {
 }
 
 impl Console {
-    /// `secret` is a random text that can stand in a URL. A browser that has it can act with the identity of `client`.
+    /// `secret` is a random text that can stand in a URL. A browser that has it can act with the
+    /// identity of `client`.
     pub async fn bind(client: Client, port: Option<u16>, secret: &str) -> anyhow::Result<Console> {
         let ports = port.map_or(PORTS, |port| port..=port);
         let on_loopback = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -63,7 +67,8 @@ impl Console {
             format!("cannot listen on 127.0.0.1:{last}; choose another one with `ui --port`")
         })?;
         let port = listener.local_addr()?.port();
-        // The link does not use `localhost`, because another user can listen on the same port of ::1.
+        // The link does not use `localhost`, because another user can listen on the same port of
+        // ::1.
         let link = format!("http://127.0.0.1:{port}/#secret={secret}");
         let gateway = Gateway { client, secret_hash: Sha256::digest(secret).into() };
         Ok(Console { link, port, listener, gateway })
@@ -91,8 +96,8 @@ async fn respond(gateway: Gateway, request: Request) -> Response {
 
 /// Refuses requests of other web pages, even if they have the secret.
 ///
-/// A page that gives its own name a loopback address (DNS rebinding) has that name in `Host`. Any other page has its
-/// own origin in `Origin`.
+/// A page that gives its own name a loopback address (DNS rebinding) has that name in `Host`. Any
+/// other page has its own origin in `Origin`.
 fn check_site(request: &Request) -> Result<(), Status> {
     check_host(request, None, &[])?;
     let text = |name| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());

@@ -1,4 +1,5 @@
-//! Finds the Unix account of an allocation. The lookups block, because they can wait for a directory service.
+//! Finds the Unix account of an allocation. The lookups block, because they can wait for a
+//! directory service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,7 +37,8 @@ impl Accounts {
         }
     }
 
-    /// Takes a name, or a user id as `1001` or `uid/1001`. A name comes first, because it can consist of digits.
+    /// Takes a name, or a user id as `1001` or `uid/1001`. A name comes first, because it can
+    /// consist of digits.
     fn look_up(&mut self, name: &str) -> Option<u32> {
         *self.cache.entry(name.into()).or_insert_with(|| match User::from_name(name).ok()? {
             Some(user) => Some(user.uid.as_raw()),

@@ -1,4 +1,5 @@
-//! The commands of bpf(2) that the filters need. The numbers and layouts are those of the kernel's `linux/bpf.h`.
+//! The commands of bpf(2) that the filters need. The numbers and layouts are those of the kernel's
+//! `linux/bpf.h`.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
@@ -9,7 +10,8 @@ use crate::error::if_exists;
 const NAME: [u8; 16] = *b"portwarden\0\0\0\0\0\0";
 /// The kernel's limit for the programs on one hook of a cgroup.
 const PROGRAMS_PER_HOOK: usize = 64;
-/// The size of the buffer for the verifier's log, and the number of its last lines that an error shows.
+/// The size of the buffer for the verifier's log, and the number of its last lines that an error
+/// shows.
 const VERIFIER_LOG_BYTES: usize = 1 << 20;
 const VERIFIER_LOG_LINES: usize = 12;
 
@@ -150,8 +152,8 @@ impl Program {
                 .bytes(&NAME)
                 .number(0) // the device for offloading
                 .number(hook as u32);
-            // SAFETY: the kernel reads `code.len()` instructions and a C string, writes at most `log.len()` bytes, and
-            // returns a descriptor.
+            // SAFETY: the kernel reads `code.len()` instructions and a C string, writes at most
+            // `log.len()` bytes, and returns a descriptor.
             Ok(Program { fd: unsafe { attributes.open(Command::Load) }?, hook })
         };
         // The first attempt has no log, because a log that is too long fails the load.

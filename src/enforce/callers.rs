@@ -1,6 +1,7 @@
 //! The share of each account in the agent's socket.
 //!
-//! Only root and the accounts of allocations have one. So a user cannot multiply a share with subordinate user ids.
+//! Only root and the accounts of allocations have one. So a user cannot multiply a share with
+//! subordinate user ids.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};

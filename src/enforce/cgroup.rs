@@ -1,4 +1,5 @@
-//! The cgroups of version 2. The id of a cgroup is the inode number of its directory, and is not reused during a boot.
+//! The cgroups of version 2. The id of a cgroup is the inode number of its directory, and is not
+//! reused during a boot.
 
 use std::fs::{self, DirEntry, File};
 use std::io::{self, Write as _};
@@ -9,7 +10,8 @@ use rustix::fs::{Mode, OFlags, openat};
 
 use crate::error::{cannot, if_exists};
 
-/// Maximum length of the path of a cgroup in which `run` can start a job. The kernel truncates much longer ones.
+/// Maximum length of the path of a cgroup in which `run` can start a job. The kernel truncates much
+/// longer ones.
 const CGROUP_PATH_MAX_BYTES: usize = 1024;
 
 /// The mount point of the hierarchy.
@@ -33,7 +35,8 @@ pub fn dir_of(pid: i32) -> io::Result<PathBuf> {
     }
 }
 
-/// Removes an empty cgroup with those below it. A cgroup that stays is harmless, so errors are ignored.
+/// Removes an empty cgroup with those below it. A cgroup that stays is harmless, so errors are
+/// ignored.
 pub fn remove(dir: &Path) {
     // A user may have replaced the cgroup by a large tree.
     let is_of_root = |it: &DirEntry| it.metadata().is_ok_and(|it| it.is_dir() && it.uid() == 0);
@@ -46,8 +49,8 @@ pub fn remove(dir: &Path) {
 
 /// An open cgroup that the agent has created.
 ///
-/// A user may own its parent, as below `systemd --user`, and can then replace it while it is empty. So every operation
-/// uses a descriptor that was checked, and not the path.
+/// A user may own its parent, as below `systemd --user`, and can then replace it while it is empty.
+/// So every operation uses a descriptor that was checked, and not the path.
 pub struct Cgroup {
     dir: File,
     pub id: u64,

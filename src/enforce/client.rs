@@ -18,7 +18,8 @@ use crate::store;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A request is retried for this long, which covers a restart of the agent.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
-/// The first retry follows at once, because the agent receives a grant at about the same time as its holder.
+/// The first retry follows at once, because the agent receives a grant at about the same time as
+/// its holder.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
@@ -43,8 +44,8 @@ impl Call {
         Ok(Call { socket, address, request: serde_json::to_string(&request)? + "\n" })
     }
 
-    /// Sends the request, and fails unless the agent accepts it. This only makes system calls, and leaves the response
-    /// in the socket for [`Call::response`].
+    /// Sends the request, and fails unless the agent accepts it. This only makes system calls, and
+    /// leaves the response in the socket for [`Call::response`].
     pub fn send(&self) -> io::Result<()> {
         retry_on_intr(|| net::connect(&self.socket, &self.address))?;
         // The agent can refuse a connection before the request, and its response has the reason.
@@ -71,13 +72,14 @@ impl Call {
     }
 }
 
-/// Waits until the kernel has the rules of an allocation. Returns `None` if its worker is not enforced on this machine.
+/// Waits until the kernel has the rules of an allocation. Returns `None` if its worker is not
+/// enforced on this machine.
 pub async fn wait_for_rules(held: &v1::Allocation) -> io::Result<Option<VisibleGpus>> {
     request(held, Action::Check).await
 }
 
-/// Fails if the worker is enforced, and its agent does not confirm that the whole GPUs of a job are unused. There is no
-/// retry, because the agent frees them later in any case.
+/// Fails if the worker is enforced, and its agent does not confirm that the whole GPUs of a job are
+/// unused. There is no retry, because the agent frees them later in any case.
 pub async fn finish(held: &v1::Allocation) -> io::Result<()> {
     if held.gpus.iter().any(|gpu| gpu.exclusive) && store::is_enforced(&held.worker)? {
         // The agent may not have received the confirmation of a short program yet.

@@ -1,5 +1,6 @@
-//! Finds the processes that have a GPU open. The kernel cannot take a descriptor back, so the agent reports those that
-//! outlive their grants. Nothing else depends on the scan, so it skips whatever it cannot read.
+//! Finds the processes that have a GPU open. The kernel cannot take a descriptor back, so the agent
+//! reports those that outlive their grants. Nothing else depends on the scan, so it skips whatever
+//! it cannot read.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,7 +37,8 @@ fn open_gpus(process: &Process, managed: &BTreeMap<Resource, u32>) -> Option<Ope
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.map_while(Result::ok);
     let nodes: BTreeMap<_, _> = descriptors.filter_map(node_of).collect();
     nodes.first_key_value()?;
-    // A process must not evade the report in a cgroup whose path cannot be read. No cgroup has the id 0.
+    // A process must not evade the report in a cgroup whose path cannot be read. No cgroup has the
+    // id 0.
     let cgroup = cgroup::dir_of(pid).and_then(fs::metadata).map_or(0, |dir| dir.ino());
     Some(OpenGpus { pid, uid: process.status().ok()?.ruid, cgroup, nodes })
 }

@@ -33,8 +33,8 @@ use crate::store::{self, Owner};
 const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
 /// The shortest interval of the lookups of accounts, and of the scans for descriptors.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after a scan is this many times as long as the scan. Users choose how many descriptors they have, but
-/// cannot raise the agent's load with them.
+/// The pause after a scan is this many times as long as the scan. Users choose how many descriptors
+/// they have, but cannot raise the agent's load with them.
 const SCAN_PAUSE_FACTOR: u32 = 50;
 /// Maximum number of processes that a report names for their descriptors.
 const NAMED_PROCESSES_MAX: usize = 4;
@@ -42,7 +42,8 @@ const NAMED_PROCESSES_MAX: usize = 4;
 pub struct Enforcer {
     /// Whether the machine had no rules when this process started.
     is_first_start: bool,
-    /// Notified when a job has ended before its allocation, so that the agent can report that at once.
+    /// Notified when a job has ended before its allocation, so that the agent can report that at
+    /// once.
     pub job_ended: Notify,
     state: Arc<Mutex<State>>,
     accounts: Mutex<Accounts>,
@@ -52,7 +53,8 @@ pub struct Enforcer {
 }
 
 impl Enforcer {
-    /// Checks everything that the enforcement needs, and claims the machine. It changes no rule yet.
+    /// Checks everything that the enforcement needs, and claims the machine. It changes no rule
+    /// yet.
     pub fn open(scope: Scope, owner: Owner, user_of_process: UserOfProcess) -> io::Result<Self> {
         if !process::geteuid().is_root() {
             return Err(io::Error::other("it needs root: use sudo"));
@@ -101,7 +103,8 @@ impl Enforcer {
         panic!("a task of the enforcement has ended: {ended:?}")
     }
 
-    /// Applies a sample of the host, and returns the problems for `status`. Fails if the enforcement must not begin.
+    /// Applies a sample of the host, and returns the problems for `status`. Fails if the
+    /// enforcement must not begin.
     pub async fn observe(self: &Arc<Self>, mut seen: Observation) -> io::Result<Vec<String>> {
         let observe = |this: &Self| {
             let mut state = guard(&this.state);
@@ -120,7 +123,8 @@ impl Enforcer {
         self.blocking(observe).await
     }
 
-    /// The tokens of the allocations whose jobs have ended, each with whether the job has a container.
+    /// The tokens of the allocations whose jobs have ended, each with whether the job has a
+    /// container.
     pub fn ended_jobs(&self) -> Vec<(u64, bool)> {
         let state = guard(&self.state);
         let describe = |job: &Job| {
@@ -168,8 +172,9 @@ impl Enforcer {
         self.blocking(relist).await;
     }
 
-    /// Applies changes from the worker's watch. Each is the last state of an allocation, and whether it has ended. The ends
-    /// come first, so that a port or GPU is closed to its old holder before it opens to the next one.
+    /// Applies changes from the worker's watch. Each is the last state of an allocation, and
+    /// whether it has ended. The ends come first, so that a port or GPU is closed to its old holder
+    /// before it opens to the next one.
     pub async fn update(self: &Arc<Self>, changes: Vec<(Arc<v1::Allocation>, bool)>) {
         let update = move |this: &Self| {
             let (ended, current): (Vec<_>, _) =
@@ -224,7 +229,8 @@ impl Enforcer {
             found.into_iter().filter_map(describe).take(NAMED_PROCESSES_MAX).collect();
     }
 
-    /// Repeats blocking work. The pause is `interval`, or `factor` times the duration of the work if that is longer.
+    /// Repeats blocking work. The pause is `interval`, or `factor` times the duration of the work
+    /// if that is longer.
     async fn repeat(
         self: Arc<Self>,
         interval: Duration,
@@ -270,7 +276,8 @@ fn check_cgroups() -> io::Result<()> {
     killed.map_err(cannot("use cgroup.kill, which needs Linux 5.14"))
 }
 
-/// The destinations that lead to this machine. A connection to the unspecified address goes to loopback.
+/// The destinations that lead to this machine. A connection to the unspecified address goes to
+/// loopback.
 fn local_addresses() -> io::Result<BTreeSet<Ipv6Addr>> {
     let mut local = BTreeSet::from([Ipv6Addr::UNSPECIFIED, Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()]);
     for address in nix::ifaddrs::getifaddrs()?.filter_map(|interface| interface.address) {

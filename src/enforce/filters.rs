@@ -10,7 +10,8 @@ use crate::policy::{AllocationKey, Scope};
 use crate::programs::assemble;
 use crate::rule::{Resource, Rule};
 
-/// Maximum number of rules. A held port needs up to eight, and the empty map takes 16 MiB in the kernel.
+/// Maximum number of rules. A held port needs up to eight, and the empty map takes 16 MiB in the
+/// kernel.
 const RULES_MAX: u32 = 1 << 20;
 
 /// The allocation from which rules follow. `None` stands for the machine as a whole.
@@ -27,7 +28,8 @@ pub struct Filters {
 }
 
 impl Filters {
-    /// Loads the programs, and checks that they can be attached to the root cgroup. An empty map allows everything.
+    /// Loads the programs, and checks that they can be attached to the root cgroup. An empty map
+    /// allows everything.
     pub fn load(root: OwnedFd, scope: Scope, namespace: u64) -> io::Result<Filters> {
         let map = Set::new(RULES_MAX).map_err(cannot("create a BPF map"))?;
         let mut programs = Vec::new();
@@ -48,12 +50,14 @@ impl Filters {
         Ok(Filters { root, map, programs, by_source, counts, is_attached: false })
     }
 
-    /// Attaches the programs unless they are in place, and then detaches those of an earlier process.
+    /// Attaches the programs unless they are in place, and then detaches those of an earlier
+    /// process.
     pub fn attach(&mut self) -> io::Result<()> {
         if self.is_attached && Program::attached_to(&self.root)?.len() == self.programs.len() {
             return Ok(());
         }
-        // Some of the programs are attached if an attempt has failed, or if root has detached the others.
+        // Some of the programs are attached if an attempt has failed, or if root has detached the
+        // others.
         self.is_attached = false;
         for program in &self.programs {
             program.detach(&self.root)?;
@@ -69,7 +73,8 @@ impl Filters {
         Ok(())
     }
 
-    /// Replaces the rules of a source. A rule that stays is never missing meanwhile. A retry completes a failed call.
+    /// Replaces the rules of a source. A rule that stays is never missing meanwhile. A retry
+    /// completes a failed call.
     pub fn set(&mut self, source: Source, wanted: BTreeSet<Rule>) -> io::Result<()> {
         let present = self.by_source.entry(source.clone()).or_default();
         for rule in &*present - &wanted {

@@ -1,4 +1,5 @@
-//! A job: the cgroup of a program under `run`, and the conditions under which the agent kills it (decision 33).
+//! A job: the cgroup of a program under `run`, and the conditions under which the agent kills it
+//! (decision 33).
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -22,7 +23,8 @@ use crate::store;
 const FILE_PREFIX: &str = "job-";
 /// The agent leaves `run` this much time beyond its own stop timeout.
 const KILL_DELAY: Duration = Duration::from_secs(2);
-/// The grace of a job whose GPUs were freed while it runs, as by `release --now`. They may have a new holder already.
+/// The grace of a job whose GPUs were freed while it runs, as by `release --now`. They may have a
+/// new holder already.
 const FREED_GPUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
@@ -36,9 +38,11 @@ pub struct Job {
     #[serde(skip)]
     run: Option<OwnedFd>,
     stop_within: Duration,
-    /// The deadline on the monotonic clock of the machine, which continues through a restart of the agent.
+    /// The deadline on the monotonic clock of the machine, which continues through a restart of the
+    /// agent.
     kill_at: Option<Duration>,
-    /// The owner of the allocation, until its grace limits a deadline that follows from `stop_within`.
+    /// The owner of the allocation, until its grace limits a deadline that follows from
+    /// `stop_within`.
     pub needs_grace_of: Option<String>,
     /// Whether `run` has asked for the check before its release.
     #[serde(skip)]
@@ -46,11 +50,12 @@ pub struct Job {
 }
 
 impl Job {
-    /// Moves the caller of a request into a new cgroup below its current one. The parent of the caller is its `run`.
+    /// Moves the caller of a request into a new cgroup below its current one. The parent of the
+    /// caller is its `run`.
     pub fn create(key: AllocationKey, pid: i32, uid: u32, asked: JobSettings) -> io::Result<Job> {
         let gone = || io::Error::other("the process has ended, or has another user or namespace");
-        // The caller may have ended since it connected, and another process may have its pid. That can be a daemon of
-        // root, which takes the caller's effective user id for a moment.
+        // The caller may have ended since it connected, and another process may have its pid. That
+        // can be a daemon of root, which takes the caller's effective user id for a moment.
         let caller = open_process(pid)?.ok_or_else(gone)?;
         let status = Process::new(pid).and_then(|it| it.status()).map_err(io::Error::other)?;
         let is_own = status.ruid == uid && status.euid == uid;
@@ -76,8 +81,8 @@ impl Job {
         })
     }
 
-    /// Loads the jobs of an earlier agent process. If another process has the pid of a `run` by now, its job counts as
-    /// supervised, which kills nothing.
+    /// Loads the jobs of an earlier agent process. If another process has the pid of a `run` by
+    /// now, its job counts as supervised, which kills nothing.
     pub fn load_all() -> io::Result<Vec<Job>> {
         let mut jobs = Vec::new();
         for name in store::names()?.iter().filter(|name| name.starts_with(FILE_PREFIX)) {
@@ -96,7 +101,8 @@ impl Job {
         store::delete(&format!("{FILE_PREFIX}{}", self.cgroups.job))
     }
 
-    /// Sets the deadline if the allocation was asked to end, or is freed. No later change extends a deadline.
+    /// Sets the deadline if the allocation was asked to end, or is freed. No later change extends a
+    /// deadline.
     pub fn follow(&mut self, held: &v1::Allocation, is_freed: bool) -> io::Result<()> {
         let within = match held.request_to_end() {
             _ if is_freed && !held.gpus.is_empty() => self.stop_within.min(FREED_GPUS_TIMEOUT),

@@ -1,12 +1,13 @@
 //! Lets the kernel enforce the grants of one worker (decision 33).
 //!
-//! The agent runs an [`Enforcer`], and passes it the worker's allocations. [`policy`] derives rules from them, and
-//! [`filters`] writes these to a BPF map. [`programs`] on the root cgroup check each access against the map. `run` uses
-//! the [`client`] to start its program as a [`job`].
+//! The agent runs an [`Enforcer`], and passes it the worker's allocations. [`policy`] derives rules
+//! from them, and [`filters`] writes these to a BPF map. [`programs`] on the root cgroup check each
+//! access against the map. `run` uses the [`client`] to start its program as a [`job`].
 //!
 //! Invariants:
 //!
-//! - The enforcer kills only a cgroup that it has created, into which a process has moved at its own request.
+//! - The enforcer kills only a cgroup that it has created, into which a process has moved at its
+//!   own request.
 //! - A failure of the agent, the driver or the cluster leaves the rules as they are.
 //! - Only the [`Owner`] of the rules changes them, and only [`remove`] removes them.
 //! - `status` names everything that should be enforced and is not.

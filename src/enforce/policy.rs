@@ -1,6 +1,7 @@
 //! Derives the rules from the machine and its allocations, without any I/O.
 //!
-//! For example, alice (user 1001) is granted GPU 0 and port 20000, and `run` then starts her program in cgroup 77:
+//! For example, alice (user 1001) is granted GPU 0 and port 20000, and `run` then starts her
+//! program in cgroup 77:
 //!
 //! ```text
 //! the machine      Managed(GPU 0)  Managed(20000)
@@ -36,8 +37,9 @@ impl Scope {
     }
 }
 
-/// Identifies an allocation also across a restore, which changes its token and the names of certificates. The Unix user
-/// is a part of the key, because anybody can claim the name and the uid after a restore.
+/// Identifies an allocation also across a restore, which changes its token and the names of
+/// certificates. The Unix user is a part of the key, because anybody can claim the name and the uid
+/// after a restore.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AllocationKey {
     pub name: String,
@@ -75,7 +77,8 @@ pub struct Observation {
     pub ephemeral_overlap: Option<String>,
 }
 
-/// The facts about the machine from which rules follow. They survive a restart and an upgrade of the agent.
+/// The facts about the machine from which rules follow. They survive a restart and an upgrade of
+/// the agent.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Machine {
@@ -85,9 +88,11 @@ pub struct Machine {
     devices: BTreeMap<String, GpuDevices>,
     has_all_devices: bool,
     ports: BTreeSet<u32>,
-    /// These ports were in use when they became managed. Anybody can bind one of them until it is granted.
+    /// These ports were in use when they became managed. Anybody can bind one of them until it is
+    /// granted.
     open_ports: BTreeSet<u32>,
-    /// The last grant of these ports was private. A server can outlive its grant, so a port stays here while it is in use.
+    /// The last grant of these ports was private. A server can outlive its grant, so a port stays
+    /// here while it is in use.
     private_ports: BTreeSet<u32>,
     /// The users that can open all GPUs outside of jobs.
     pub exempt: BTreeSet<u32>,
@@ -100,7 +105,8 @@ pub struct Cgroups {
     pub job: u64,
     /// `None` if the program starts no container.
     pub container: Option<Vec<u64>>,
-    /// The agent has begun to kill the job. A process that survives this must not keep the job's rights.
+    /// The agent has begun to kill the job. A process that survives this must not keep the job's
+    /// rights.
     #[serde(skip)]
     pub was_killed: bool,
     /// The job was due to be killed, and its cgroup is now empty.
@@ -126,8 +132,8 @@ impl Machine {
         self.ports = ports;
     }
 
-    /// Records the ports of a current allocation, and returns whether that changes [`Machine::rules`]. The caller repeats
-    /// this after [`Machine::observe`].
+    /// Records the ports of a current allocation, and returns whether that changes
+    /// [`Machine::rules`]. The caller repeats this after [`Machine::observe`].
     pub fn record_ports(&mut self, held: &v1::Allocation) -> bool {
         let mut has_changed = false;
         for port in held.ports.iter().map(|port| port.number) {
@@ -156,8 +162,8 @@ impl Machine {
         all.filter_map(move |(uuid, gpu)| (gpu.drives_display || !is_offered(uuid)).then_some(gpu))
     }
 
-    /// The nodes that need a right, each with the index of a GPU. MIG slices share the node of their GPU, which must stay
-    /// open if one of them is.
+    /// The nodes that need a right, each with the index of a GPU. MIG slices share the node of
+    /// their GPU, which must stay open if one of them is.
     pub fn managed_nodes(&self) -> BTreeMap<Resource, u32> {
         let open: BTreeSet<_> = self.open_gpus().flat_map(|gpu| &gpu.nodes).collect();
         let of_gpu = |index| self.nodes_of(index).iter().map(move |node| (*node, index));

@@ -1,4 +1,5 @@
-//! Assembles the BPF programs. Each one is a list of checks, of which the first that applies decides:
+//! Assembles the BPF programs. Each one is a list of checks, of which the first that applies
+//! decides:
 //!
 //! | check | `open` | `bind` | `connect`, `sendto` |
 //! |---|---|---|---|
@@ -11,15 +12,16 @@
 //! | the user is root, or has a right | allow | allow | allow |
 //! | otherwise | `EPERM` | `EADDRINUSE` | `EPERM` |
 //!
-//! A program builds the key of a [`Rule`](crate::rule::Rule) on its stack, and looks it up. RFC 9669 defines the
-//! instructions.
+//! A program builds the key of a [`Rule`](crate::rule::Rule) on its stack, and looks it up. RFC
+//! 9669 defines the instructions.
 
 use std::os::fd::AsRawFd as _;
 
 use crate::bpf::{Hook, Instruction, Key, Set};
 use crate::rule::{KIND, Kind, RESOURCE, Resource, SUBJECT};
 
-// A helper takes its arguments in R1 and R2, and returns its result in R0. It preserves the other registers below.
+// A helper takes its arguments in R1 and R2, and returns its result in R0. It preserves the other
+// registers below.
 const R0: u8 = 0;
 const R1: u8 = 1;
 const R2: u8 = 2;
@@ -100,7 +102,8 @@ struct Assembler {
 
 /// The checks.
 impl Assembler {
-    /// Reads `struct bpf_cgroup_dev_ctx`. Block devices are allowed, and so is `mknod`, which container runtimes need.
+    /// Reads `struct bpf_cgroup_dev_ctx`. Block devices are allowed, and so is `mknod`, which
+    /// container runtimes need.
     fn read_device(&mut self) {
         let (access_type, major, minor) = (0, 4, 8);
         let character_device = 2;

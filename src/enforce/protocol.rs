@@ -1,4 +1,5 @@
-//! The messages between `run` and the agent. A connection carries one request and one response, each as a line of JSON.
+//! The messages between `run` and the agent. A connection carries one request and one response,
+//! each as a line of JSON.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The rules in the kernel's map. [`policy`](crate::policy) derives them, and [`programs`](crate::programs) reads them.
+//! The rules in the kernel's map. [`policy`](crate::policy) derives them, and
+//! [`programs`](crate::programs) reads them.
 
 use std::net::Ipv6Addr;
 
@@ -75,7 +76,8 @@ impl Rule {
     }
 }
 
-/// All of 127.0.0.0/8 shares one key. The programs shorten an address in the same way, whatever its first 12 bytes are.
+/// All of 127.0.0.0/8 shares one key. The programs shorten an address in the same way, whatever its
+/// first 12 bytes are.
 fn local_key(address: Ipv6Addr) -> [u8; 16] {
     let mut octets = address.octets();
     if octets[12] == 127 {

@@ -28,8 +28,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const TURN_DELAY: Duration = Duration::from_millis(1);
 /// The pause after a failure to accept a connection. The usual reason is a lack of descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Length of the kernel's queue of unaccepted connections. It is short, because a flood keeps it full, and the
-/// connections of other users then wait behind all of it.
+/// Length of the kernel's queue of unaccepted connections. It is short, because a flood keeps it
+/// full, and the connections of other users then wait behind all of it.
 const BACKLOG: i32 = 256;
 
 /// Fails if the GPU driver shows a process on the GPUs of an allocation, or does not respond.
@@ -40,10 +40,12 @@ pub fn bind() -> io::Result<UnixListener> {
     listen_for_all_users(&store::path(store::SOCKET))
 }
 
-/// Creates a Unix socket to which all users can connect, and which accepts no descriptors from them.
+/// Creates a Unix socket to which all users can connect, and which accepts no descriptors from
+/// them.
 ///
-/// The kernel closes an unwanted descriptor in the thread of its receiver. A sender can make that block, for example with
-/// `SO_LINGER`. Linux can refuse descriptors only from version 6.16 on, so a failure of that option is ignored.
+/// The kernel closes an unwanted descriptor in the thread of its receiver. A sender can make that
+/// block, for example with `SO_LINGER`. Linux can refuse descriptors only from version 6.16 on, so
+/// a failure of that option is ignored.
 pub fn listen_for_all_users(path: &Path) -> io::Result<UnixListener> {
     const SO_PASSRIGHTS: libc::c_int = 83;
     let listener = UnixListener::bind(path)?;
@@ -57,9 +59,11 @@ pub fn listen_for_all_users(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Yields to the other tasks, and then waits for the next connection. Failures are logged and retried.
+/// Yields to the other tasks, and then waits for the next connection. Failures are logged and
+/// retried.
 ///
-/// Without the yield, tokio would accept 128 connections of a flood before each step of another user's request.
+/// Without the yield, tokio would accept 128 connections of a flood before each step of another
+/// user's request.
 pub async fn accept_in_turn(listener: &UnixListener) -> UnixStream {
     loop {
         tokio::task::yield_now().await;
@@ -125,7 +129,8 @@ impl Handler {
             Action::Share(cgroups) => guard(state).share(&request.key, cgroups)?,
             Action::Enter(settings) => {
                 guard(state).admit_job(&request.key, uid)?;
-                // The kernel takes milliseconds to move a process, so the state is not locked meanwhile.
+                // The kernel takes milliseconds to move a process, so the state is not locked
+                // meanwhile.
                 let job = Job::create(request.key, pid, uid, settings)?;
                 guard(state).add_job(job)?;
             }
@@ -141,7 +146,8 @@ impl Handler {
     }
 }
 
-/// A response fits into the buffer of a new connection, so this never waits. The caller may be gone.
+/// A response fits into the buffer of a new connection, so this never waits. The caller may be
+/// gone.
 fn respond(stream: &UnixStream, result: io::Result<VisibleGpus>) {
     let response: Response = result.map_err(|error| error.to_string());
     let line = serde_json::json!(response).to_string() + "\n";

@@ -1,7 +1,8 @@
 //! The allocations and jobs of the machine, and the rules that the kernel has for them.
 //!
-//! A change of an allocation updates only its own rules. If an update fails, the next sample repeats all of them. The
-//! methods make system calls, but none of them waits for a user's process or for the network.
+//! A change of an allocation updates only its own rules. If an update fails, the next sample
+//! repeats all of them. The methods make system calls, but none of them waits for a user's process
+//! or for the network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,9 +33,11 @@ pub struct State {
     /// The machine as of the last complete update. `None` if the next sample must repeat that.
     applied: Option<Machine>,
     pub grants: BTreeMap<AllocationKey, Grant>,
-    /// A job that has ended stays as long as its allocation, whose GPUs would otherwise return to the account.
+    /// A job that has ended stays as long as its allocation, whose GPUs would otherwise return to
+    /// the account.
     pub jobs: BTreeMap<AllocationKey, Job>,
-    /// The rules are complete only after a sample of the host, which follows the first listing of the allocations.
+    /// The rules are complete only after a sample of the host, which follows the first listing of
+    /// the allocations.
     pub is_observed: bool,
     /// Root has removed the rules.
     pub is_removed: bool,
@@ -68,7 +71,8 @@ impl State {
         }
     }
 
-    /// Ends the enforcement after `portwarden unenforce`. It repeats the removal, which may have raced with an update.
+    /// Ends the enforcement after `portwarden unenforce`. It repeats the removal, which may have
+    /// raced with an update.
     fn check_removal(&mut self) -> io::Result<()> {
         if !self.is_removed && !store::path(store::SOCKET).try_exists()? {
             warn!("the rules were removed; nothing is enforced until the next start");
@@ -80,8 +84,8 @@ impl State {
         Ok(())
     }
 
-    /// Adds or updates an allocation. It keeps its account if a later lookup has failed. If the allocation may have new
-    /// ports, use [`State::put_all`].
+    /// Adds or updates an allocation. It keeps its account if a later lookup has failed. If the
+    /// allocation may have new ports, use [`State::put_all`].
     pub fn put(&mut self, Grant { held, account }: Grant) -> io::Result<()> {
         let key = AllocationKey::from(&*held);
         let account = account.or_else(|| self.grants.remove(&key)?.account);
@@ -90,7 +94,8 @@ impl State {
         self.update(&key).and(followed)
     }
 
-    /// Adds or updates several allocations. The rules of the machine, which may number thousands, are updated only once.
+    /// Adds or updates several allocations. The rules of the machine, which may number thousands,
+    /// are updated only once.
     pub fn put_all(&mut self, grants: Vec<Grant>) {
         let mut has_changed = false;
         for grant in grants {
@@ -110,7 +115,8 @@ impl State {
         self.update(&key).and(followed)
     }
 
-    /// Replaces all allocations by a listing. The job of a missing one loses its rights, but gets no deadline.
+    /// Replaces all allocations by a listing. The job of a missing one loses its rights, but gets
+    /// no deadline.
     pub fn relist(&mut self, listed: Vec<Grant>) {
         let keys: BTreeSet<_> = listed.iter().map(|it| AllocationKey::from(&*it.held)).collect();
         let missing: Vec<_> = self.grants.keys().filter(|it| !keys.contains(it)).cloned().collect();
@@ -137,7 +143,8 @@ impl State {
         store::save(store::MACHINE, &self.machine)
     }
 
-    /// Applies a sample of the host. The rules of an earlier process stay until the new ones are complete.
+    /// Applies a sample of the host. The rules of an earlier process stay until the new ones are
+    /// complete.
     pub fn observe(&mut self, seen: Observation) -> io::Result<()> {
         if self.is_removed {
             return Ok(());
@@ -175,7 +182,8 @@ impl State {
         }
     }
 
-    /// Checks that an account can start a job in an allocation. An earlier job of the allocation must be empty.
+    /// Checks that an account can start a job in an allocation. An earlier job of the allocation
+    /// must be empty.
     pub fn admit_job(&self, key: &AllocationKey, uid: u32) -> io::Result<()> {
         // A new job would regain the GPUs.
         if self.grants.get(key).is_none_or(|grant| grant.held.request_to_end().is_some()) {
@@ -208,7 +216,8 @@ impl State {
         self.update(&key)
     }
 
-    /// Gives cgroups the rights of a job. Ids grow, so the rule excludes the services and sessions from before the job.
+    /// Gives cgroups the rights of a job. Ids grow, so the rule excludes the services and sessions
+    /// from before the job.
     pub fn share(&mut self, key: &AllocationKey, mut cgroups: Vec<u64>) -> io::Result<()> {
         let Some(job) = self.jobs.get_mut(key) else { return refuse("the allocation has no job") };
         cgroups.retain(|id| *id > job.cgroups.job);
@@ -218,8 +227,8 @@ impl State {
         self.update(key)
     }
 
-    /// Checks that a job is empty, and returns its allocation; `None` if there is no job. Each job has one such check, so a
-    /// user cannot keep the GPU driver busy.
+    /// Checks that a job is empty, and returns its allocation; `None` if there is no job. Each job
+    /// has one such check, so a user cannot keep the GPU driver busy.
     pub fn finish_job(&mut self, key: &AllocationKey) -> io::Result<Option<Arc<v1::Allocation>>> {
         let Some(job) = self.jobs.get_mut(key) else { return Ok(None) };
         if std::mem::replace(&mut job.is_finished, true) || job.remove_if_empty()?.is_some() {
@@ -228,8 +237,8 @@ impl State {
         Ok(self.grants.get(key).map(|grant| grant.held.clone()))
     }
 
-    /// Kills the jobs that are due, and forgets those that have ended with their allocations. Calls `on_end` if a job
-    /// has just ended while its allocation remains.
+    /// Kills the jobs that are due, and forgets those that have ended with their allocations. Calls
+    /// `on_end` if a job has just ended while its allocation remains.
     pub fn review_jobs(&mut self, on_end: impl Fn()) -> io::Result<()> {
         let mut result = Ok(());
         let mut due = Vec::new();
@@ -283,14 +292,16 @@ fn refuse<T>(why: &str) -> io::Result<T> {
 
 pub fn not_the_account(uid: u32) -> io::Error {
     io::Error::other(format!(
-        "the agent has no such allocation for user {uid}; with a token, pass --label {USER_LABEL}={uid}"
+        "the agent has no such allocation for user {uid}; with a token, pass --label \
+         {USER_LABEL}={uid}"
     ))
 }
 
 fn notice(machine: &Machine) -> String {
     let mut text = String::new();
     if machine.scope.has_gpus() {
-        text += "GPUs are enforced here: use `portwarden run --gpus 1 -- CMD` or `portwarden hold --gpus 1`\n";
+        text += "GPUs are enforced here: use `portwarden run --gpus 1 -- CMD` or `portwarden hold \
+                 --gpus 1`\n";
     }
     if machine.scope.has_ports() {
         text += "ports are enforced here: use `portwarden run --ports 1 -- CMD {port}`\n";

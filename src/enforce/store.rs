@@ -36,7 +36,8 @@ pub struct Owner {
     pub data_dir: Option<PathBuf>,
     /// The cookie of the network namespace.
     pub network_namespace: u64,
-    /// The recorded ids of processes and cgroups have a meaning only in this PID namespace and boot.
+    /// The recorded ids of processes and cgroups have a meaning only in this PID namespace and
+    /// boot.
     pub pid_namespace: u64,
     pub boot_id: String,
 }
@@ -52,7 +53,8 @@ pub fn path(name: &str) -> PathBuf {
     Path::new(DIR).join(name)
 }
 
-/// Creates the directory, and locks it while the result exists. Users cannot open the file, and so cannot take the lock.
+/// Creates the directory, and locks it while the result exists. Users cannot open the file, and so
+/// cannot take the lock.
 pub fn lock() -> io::Result<File> {
     fs::create_dir_all(DIR).map_err(cannot(format!("create {DIR}")))?;
     fs::set_permissions(DIR, Permissions::from_mode(0o755))?;
@@ -86,7 +88,8 @@ pub fn names() -> io::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into())).collect()
 }
 
-/// Whether the agent of this worker has claimed the machine, and has yet to install its first rules.
+/// Whether the agent of this worker has claimed the machine, and has yet to install its first
+/// rules.
 pub fn is_pending(worker: &str) -> io::Result<bool> {
     Ok(is_enforced(worker)? && !path(NOTICE).try_exists()?)
 }
@@ -105,7 +108,8 @@ pub fn notices() -> Vec<String> {
     fs::read_to_string(path(NOTICE)).unwrap_or_default().lines().map(String::from).collect()
 }
 
-/// Removes all rules from the kernel, and returns whether there were any. It needs no agent, no cluster and no intact file.
+/// Removes all rules from the kernel, and returns whether there were any. It needs no agent, no
+/// cluster and no intact file.
 pub fn remove() -> io::Result<bool> {
     // The files go first, because a running agent would attach its programs again.
     let files = names().and_then(|names| {

@@ -11,7 +11,8 @@ tokio::task_local! {
     static CURRENT: Account;
 }
 
-/// The budget of one connection of an account. For any other caller it is `None`, and the methods limit nothing.
+/// The budget of one connection of an account. For any other caller it is `None`, and the methods
+/// limit nothing.
 #[derive(Clone, Default)]
 pub(crate) struct Account(pub Option<Arc<ConnectionBudget>>);
 
@@ -25,7 +26,8 @@ impl Account {
         self.0.as_ref()?.account_share()
     }
 
-    /// Runs a future in the turns of the account. A nested call uses the turns of the enclosing one.
+    /// Runs a future in the turns of the account. A nested call uses the turns of the enclosing
+    /// one.
     pub async fn run<F: Future>(self, future: F) -> F::Output {
         match self.share().filter(|_| Account::current().0.is_none()) {
             Some(share) => share.turns.run(CURRENT.scope(self.clone(), future)).await,
@@ -33,7 +35,8 @@ impl Account {
         }
     }
 
-    /// Counts a message as an unsent response until it is dropped, for example while it waits for its conversion to JSON.
+    /// Counts a message as an unsent response until it is dropped, for example while it waits for
+    /// its conversion to JSON.
     pub fn count(&self, message: Bytes) -> Bytes {
         match &self.0 {
             Some(budget) => budget.count_unsent(message, ()),

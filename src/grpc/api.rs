@@ -40,7 +40,8 @@ pub(super) struct Inner {
 #[derive(Default)]
 pub(super) struct TokenCheck {
     pub confirmed_at: Mutex<Option<Instant>>,
-    /// Only the call with this lock asks the leader. The calls that wait for the lock can use its result.
+    /// Only the call with this lock asks the leader. The calls that wait for the lock can use its
+    /// result.
     pub turn: tokio::sync::Mutex<()>,
 }
 

@@ -1,21 +1,26 @@
 //! Identifies the caller of each request, before the request is read.
 //!
-//! A caller shows a certificate when it connects, or an access token in the header `authorization` of each request. If it
-//! does both, the token counts. A connection that a machine relays has the identity of its Unix user instead of that in the
-//! certificate. On a node without TLS, nobody is identified, and every caller can use all methods.
+//! A caller shows a certificate when it connects, or an access token in the header `authorization`
+//! of each request. If it does both, the token counts. A connection that a machine relays has the
+//! identity of its Unix user instead of that in the certificate. On a node without TLS, nobody is
+//! identified, and every caller can use all methods.
 //!
 //! Each node looks tokens up in its own copy of the table, which can be behind the leader's:
 //!
-//! - **The token is unknown here.** It may be new. So the node first asks the leader for the newest revision, and waits
-//!   until its own copy has reached it. If it cannot reach the leader, the call fails with `UNAVAILABLE`.
-//! - **The token is known here, but may be revoked.** For calls that need the leader anyway, the node has asked it within
-//!   the last [`TOKEN_CHECK_TTL`]. For other calls, such as stale reads, it checks its own copy again before it
-//!   responds. So a response has no data that is newer than the revocation.
+//! - **The token is unknown here.** It may be new. So the node first asks the leader for the newest
+//!   revision, and waits until its own copy has reached it. If it cannot reach the leader, the call
+//!   fails with `UNAVAILABLE`.
+//! - **The token is known here, but may be revoked.** For calls that need the leader anyway, the
+//!   node has asked it within the last [`TOKEN_CHECK_TTL`]. For other calls, such as stale reads,
+//!   it checks its own copy again before it responds. So a response has no data that is newer than
+//!   the revocation.
 //!
-//! The table also decides whether a certificate is accepted. A refused one is treated like an unknown token. An accepted
-//! one needs no request to the leader, because the node that runs the call checks it again in an up-to-date table.
+//! The table also decides whether a certificate is accepted. A refused one is treated like an
+//! unknown token. An accepted one needs no request to the leader, because the node that runs the
+//! call checks it again in an up-to-date table.
 //!
-//! Concurrent calls share one request to the leader. Streams check their credential again every [`STREAM_CHECK_INTERVAL`].
+//! Concurrent calls share one request to the leader. Streams check their credential again every
+//! [`STREAM_CHECK_INTERVAL`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,8 +40,8 @@ use tonic::codegen::http::header::AUTHORIZATION;
 use super::api::Api;
 use super::errors;
 
-/// A call with an access token catches up with the leader if the node has not done so for this long. This limits how
-/// long a revoked token still works.
+/// A call with an access token catches up with the leader if the node has not done so for this
+/// long. This limits how long a revoked token still works.
 const TOKEN_CHECK_TTL: Duration = Duration::from_millis(500);
 /// How often a stream checks whether its token or its certificate is still valid.
 const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(300);
@@ -79,13 +84,13 @@ impl Api {
             }
             (Caller::Anonymous, None) if self.inner.is_local.load(Ordering::Relaxed) => {
                 Err(Status::unauthenticated(
-                    "`portwarden up` identifies its users at its Unix socket, which it prints at its start: omit \
-                 --endpoints, or connect to unix:PATH_OF_THE_SOCKET",
+                    "`portwarden up` identifies its users at its Unix socket, which it prints at \
+                     its start: omit --endpoints, or connect to unix:PATH_OF_THE_SOCKET",
                 ))
             }
             (Caller::Anonymous, None) => Err(Status::unauthenticated(
-                "this cluster needs a client certificate or an access token: use --ca with --cert and --key, \
-                 or with --token-file",
+                "this cluster needs a client certificate or an access token: use --ca with --cert \
+                 and --key, or with --token-file",
             )),
             (Caller::Known(_), None) => {
                 let caller = shown.clone();
@@ -118,7 +123,8 @@ impl Api {
         self.inner.node.token_caller(token).ok_or_else(token_refused)
     }
 
-    /// Checks the token of a caller against a copy of the table that is at most [`TOKEN_CHECK_TTL`] behind the leader's.
+    /// Checks the token of a caller against a copy of the table that is at most [`TOKEN_CHECK_TTL`]
+    /// behind the leader's.
     pub(super) async fn check_token(
         &self,
         identity: &Authenticated,
@@ -133,8 +139,8 @@ impl Api {
         self.check_valid(identity)
     }
 
-    /// Checks that the credential still identifies this caller. It compares the whole identity, because an operator can
-    /// revoke a token and create it again with another role.
+    /// Checks that the credential still identifies this caller. It compares the whole identity,
+    /// because an operator can revoke a token and create it again with another role.
     pub(super) fn check_valid(&self, identity: &Authenticated) -> Result<(), Status> {
         let node = &self.inner.node;
         match (&identity.token, &identity.certificate) {
@@ -165,14 +171,15 @@ impl Api {
             return Ok(());
         }
         let began = Instant::now();
-        // The box keeps the large future of the dispatcher out of the future of every call, because few calls need it.
+        // The box keeps the large future of the dispatcher out of the future of every call, because
+        // few calls need it.
         Box::pin(self.reach_newest_revision(true, deadline)).await?;
         *guard(&check.confirmed_at) = Some(began);
         Ok(())
     }
 
-    /// Waits until a stream must end although its client still reads it, and returns the reason: this node stops, or
-    /// the credential of the client has expired or was revoked.
+    /// Waits until a stream must end although its client still reads it, and returns the reason:
+    /// this node stops, or the credential of the client has expired or was revoked.
     pub(super) async fn wait_for_stream_end(self, identity: Authenticated) -> Status {
         let refused = async {
             loop {

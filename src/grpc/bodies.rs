@@ -2,10 +2,11 @@
 //!
 //! The module `net::budget` explains what happens above a limit.
 //!
-//! - The bytes of a request count from their arrival until the call has ended. A request that does not arrive completely
-//!   within [`REQUEST_TIMEOUT`] fails.
-//! - The bytes of a response count until they have been sent. If its client does not read them, the HTTP library keeps
-//!   them in its buffers, also after it has dropped the body. So the permits of a response belong to its bytes.
+//! - The bytes of a request count from their arrival until the call has ended. A request that does
+//!   not arrive completely within [`REQUEST_TIMEOUT`] fails.
+//! - The bytes of a response count until they have been sent. If its client does not read them, the
+//!   HTTP library keeps them in its buffers, also after it has dropped the body. So the permits of
+//!   a response belong to its bytes.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -34,7 +35,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The connection is closed if its client has not read a large response after this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The budget of a call. Without a TCP connection, for example in a simulation, there are no limits.
+/// The budget of a call. Without a TCP connection, for example in a simulation, there are no
+/// limits.
 pub(super) struct CallBudget(Option<Arc<ConnectionBudget>>);
 
 impl CallBudget {
@@ -49,8 +51,8 @@ impl CallBudget {
         budget.start_call(is_urgent).map(Some).ok_or_else(overloaded)
     }
 
-    /// Counts a long poll until the permits are dropped. Returns `None` if the budget for long polls is used up, and
-    /// the call must respond at once.
+    /// Counts a long poll until the permits are dropped. Returns `None` if the budget for long
+    /// polls is used up, and the call must respond at once.
     pub fn hold_call(&self) -> Option<Option<impl Sized>> {
         self.0.as_ref().map_or(Some(None), |budget| budget.hold_call().map(Some))
     }
@@ -130,7 +132,8 @@ pub(super) fn count_error(
         let budget = CallBudget(Some(budget.clone()));
         return response.map(|body| Body::new(budget.count_response(body, Default::default())));
     }
-    // An error of gRPC has only headers. HPACK does not keep a sensitive one, so it is dropped when it is sent.
+    // An error of gRPC has only headers. HPACK does not keep a sensitive one, so it is dropped when
+    // it is sent.
     let bytes = response.headers().values().map(HeaderValue::len).sum();
     if let Some(code) = response.headers_mut().get_mut(Status::GRPC_STATUS) {
         let counted = budget.count_as(bytes, Bytes::copy_from_slice(code.as_bytes()), ());
@@ -187,7 +190,8 @@ pub(super) struct RequestBody {
     body: Body,
     bytes: Option<RequestBytes>,
     max_bytes: usize,
-    /// The timer starts only when the node first has to wait for data, because most requests arrive in one piece.
+    /// The timer starts only when the node first has to wait for data, because most requests arrive
+    /// in one piece.
     time_limit: Option<Pin<Box<Sleep>>>,
 }
 

@@ -9,7 +9,8 @@
 //!
 //! A call with a large response first waits for the permit of its caller, and is parsed only then.
 //!
-//! Each call has a request id, a tracing span and a sample in the latency histogram, also if a check fails.
+//! Each call has a request id, a tracing span and a sample in the latency histogram, also if a
+//! check fails.
 
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -50,7 +51,8 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Waits until the caller can have one more large response. Returns at once if the response cannot be large.
+    /// Waits until the caller can have one more large response. Returns at once if the response
+    /// cannot be large.
     pub async fn wait_for_large_response(&self) -> Result<(), Status> {
         match &self.large_response {
             Some(response) => response.acquire(self.deadline).await,
@@ -71,10 +73,12 @@ impl Api {
         let method = handler.method;
         let caller = &call.identity.caller;
         let deadline = call.deadline;
-        // The content of a request decides whether it is urgent, so the node parses it before it checks its capacity.
+        // The content of a request decides whether it is urgent, so the node parses it before it
+        // checks its capacity.
         let parse = async {
             authorize(caller, method)?;
-            // A request waits in its encoded form, because the parsed one can be hundreds of times as large.
+            // A request waits in its encoded form, because the parsed one can be hundreds of times
+            // as large.
             call.wait_for_large_response().await?;
             self.parse(handler, message.clone(), deadline).await
         };
@@ -105,7 +109,8 @@ impl Api {
                 }
                 Route::PagesOn(_) | Route::Local => {
                     let response = run_locally().await?;
-                    // This node may have applied the revocation of the credential while it caught up for the call.
+                    // This node may have applied the revocation of the credential while it caught
+                    // up for the call.
                     self.check_valid(&call.identity)?;
                     Ok(response)
                 }
@@ -125,15 +130,15 @@ impl Api {
             authorize(&call.identity.caller, method)?;
             self.check_token(&call.identity, call.deadline).await?;
             let stream = start.await?;
-            // `start` catches up with the leader, so this node may have applied a revocation of the credential
-            // meanwhile.
+            // `start` catches up with the leader, so this node may have applied a revocation of the
+            // credential meanwhile.
             self.check_valid(&call.identity).map(|()| stream)
         });
         self.admit(method, false, call, run).await
     }
 
-    /// Runs a call within the limit on concurrent calls, with its request id, its span and its metrics. An `urgent` call
-    /// may use the additional capacity.
+    /// Runs a call within the limit on concurrent calls, with its request id, its span and its
+    /// metrics. An `urgent` call may use the additional capacity.
     ///
     /// `run` is pinned because it is large: each wrapper would otherwise contain a copy of it.
     async fn admit<T>(
@@ -206,8 +211,8 @@ fn authorize(caller: &Caller, method: MethodInfo) -> Result<(), Status> {
     }
 }
 
-/// Refuses changes of access tokens on a node without TLS. Anybody could create a token there, and it would be valid once
-/// the cluster uses TLS.
+/// Refuses changes of access tokens on a node without TLS. Anybody could create a token there, and
+/// it would be valid once the cluster uses TLS.
 fn check_tokens_allowed(caller: &Caller, method: MethodInfo) -> Result<(), Status> {
     let changes_tokens = method.path.starts_with("/portwarden.v1.Tokens/") && method.writes();
     match changes_tokens && *caller == Caller::Unchecked {

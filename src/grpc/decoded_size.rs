@@ -1,7 +1,8 @@
 //! Bounds the memory of a decoded request, before the request is decoded.
 //!
-//! An empty claim has two bytes in a request and hundreds in memory, so the limit on the size of a request is not
-//! enough. The limits on its lists are checked too late, because they need the decoded request.
+//! An empty claim has two bytes in a request and hundreds in memory, so the limit on the size of a
+//! request is not enough. The limits on its lists are checked too late, because they need the
+//! decoded request.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +15,9 @@ use super::limits::DECODED_REQUEST_MAX_BYTES;
 /// The size of a string, a list or a map in a Rust struct. Most other fields are smaller.
 const FIELD_BYTES: usize = 24;
 
-/// Refuses an encoded message that would take more than [`DECODED_REQUEST_MAX_BYTES`]. The error names the field with
-/// the most items. A malformed message passes, and its decoder reports the error.
+/// Refuses an encoded message that would take more than [`DECODED_REQUEST_MAX_BYTES`]. The error
+/// names the field with the most items. A malformed message passes, and its decoder reports the
+/// error.
 pub(super) fn check(kind: &MessageDescriptor, message: &[u8]) -> Result<(), Invalid> {
     let mut estimate = Estimate::default();
     estimate.add(kind, message);

@@ -1,4 +1,5 @@
-//! The protobuf descriptors of the API, for code that handles the messages of all methods without their Rust types.
+//! The protobuf descriptors of the API, for code that handles the messages of all methods without
+//! their Rust types.
 
 use std::sync::LazyLock;
 

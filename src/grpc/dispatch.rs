@@ -1,8 +1,8 @@
 //! Takes a unary request to the node that its [`Route`](super::handler::Route) names.
 //!
-//! The node that receives a request parses and checks it. It answers most reads itself. It forwards the other requests
-//! to the leader, which never forwards them again. The deadline of the caller, less a small margin for the response,
-//! limits all of this.
+//! The node that receives a request parses and checks it. It answers most reads itself. It forwards
+//! the other requests to the leader, which never forwards them again. The deadline of the caller,
+//! less a small margin for the response, limits all of this.
 //!
 //! An attempt at the leader may end without a result. The dispatcher then acts as follows:
 //!
@@ -28,16 +28,18 @@ use super::api::{Api, Context};
 use super::authentication::certificate_refused;
 use super::errors::{self, Failure, has_reason};
 
-/// The backoff between attempts while no leader is known. It doubles each time, up to [`LONGEST_RETRY_DELAY`].
+/// The backoff between attempts while no leader is known. It doubles each time, up to
+/// [`LONGEST_RETRY_DELAY`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(5);
 const LONGEST_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Runs a request on this node, and returns its encoded response. The dispatcher calls it once for each attempt here.
+/// Runs a request on this node, and returns its encoded response. The dispatcher calls it once for
+/// each attempt here.
 pub(super) type RunLocally<'a> = dyn Fn() -> BoxFuture<'a, Result<Bytes, Failure>> + Sync + 'a;
 
 impl Api {
-    /// Runs a request on the leader, with retries within the deadline. It calls `run` if this node leads, and forwards
-    /// the encoded `request` otherwise.
+    /// Runs a request on the leader, with retries within the deadline. It calls `run` if this node
+    /// leads, and forwards the encoded `request` otherwise.
     pub(super) async fn dispatch(
         &self,
         method: MethodInfo,
@@ -71,8 +73,9 @@ impl Api {
         }
     }
 
-    /// Runs a linearizable read on this node. It checks the certificate of the caller afterwards, because only then has
-    /// this node applied every revocation that was acknowledged before the read.
+    /// Runs a linearizable read on this node. It checks the certificate of the caller afterwards,
+    /// because only then has this node applied every revocation that was acknowledged before the
+    /// read.
     pub(super) async fn run_read(
         &self,
         run: &RunLocally<'_>,
@@ -87,8 +90,8 @@ impl Api {
         }
     }
 
-    /// Forwards the request for a later page to the node that has the listing. So a load balancer can send each page to
-    /// another node.
+    /// Forwards the request for a later page to the node that has the listing. So a load balancer
+    /// can send each page to another node.
     pub(super) async fn forward_page(
         &self,
         to: NodeId,
@@ -102,7 +105,8 @@ impl Api {
         }
     }
 
-    /// Retries an attempt until it has a result. The backoff ends early if another node becomes the leader.
+    /// Retries an attempt until it has a result. The backoff ends early if another node becomes the
+    /// leader.
     pub(super) async fn retry<F: Future<Output = Attempt>>(
         &self,
         method: MethodInfo,
@@ -128,8 +132,9 @@ impl Api {
         }
     }
 
-    /// Runs a request on this node, which is presumed to lead. It checks the certificate of the caller again, because
-    /// the request may come from a follower that has not applied its revocation yet.
+    /// Runs a request on this node, which is presumed to lead. It checks the certificate of the
+    /// caller again, because the request may come from a follower that has not applied its
+    /// revocation yet.
     pub(super) async fn run_as_leader(
         &self,
         run: &RunLocally<'_>,
@@ -154,7 +159,8 @@ impl Api {
         let node = &self.inner.node;
         match node.route(context.deadline).await {
             Ok(None) => Attempt::local(method, node.id(), self.run_as_leader(run, context).await),
-            // The future of a gRPC client is large. The box keeps it out of the future of the calls that are not forwarded.
+            // The future of a gRPC client is large. The box keeps it out of the future of the calls
+            // that are not forwarded.
             Ok(Some(peer)) => Box::pin(self.forward(peer, method, request.clone(), context)).await,
             Err(error) => Attempt::Done(Err(errors::call(error))),
         }

@@ -426,7 +426,8 @@ pub fn not_ready(why: &str) -> Status {
     reasoned(Code::Unavailable, format!("{why}; nothing was changed"), Reason::NotReady)
 }
 
-/// Like [`not_ready`], so that every client tries its next endpoint, which may belong to the successor.
+/// Like [`not_ready`], so that every client tries its next endpoint, which may belong to the
+/// successor.
 pub(super) fn cluster_replaced(cluster_id: &str) -> Status {
     let text = format!(
         "the request lists cluster {cluster_id} of this node as replaced; nothing was changed"

@@ -1,7 +1,8 @@
 //! The interface between the path of a request and the methods.
 //!
-//! A [`Handler`] is a unary method without its types: it takes an encoded request and returns an encoded response. So a
-//! follower forwards both unchanged, and the compiler generates the path of a request only once.
+//! A [`Handler`] is a unary method without its types: it takes an encoded request and returns an
+//! encoded response. So a follower forwards both unchanged, and the compiler generates the path of
+//! a request only once.
 //!
 //! `S` is the state of the methods, which the path passes on without using it.
 
@@ -16,7 +17,8 @@ use super::api::{Api, Context};
 use super::errors::{self, Failure};
 use super::{decoded_size, descriptors};
 
-/// The node estimates the memory of a larger request first, and decodes it outside the async runtime.
+/// The node estimates the memory of a larger request first, and decodes it outside the async
+/// runtime.
 const DECODED_AT_ONCE_BYTES: usize = 128 << 10;
 
 /// A unary method.
@@ -34,7 +36,8 @@ pub(super) type Parse<S> = fn(Bytes) -> Result<Box<dyn ParsedCall<S>>, Status>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Route {
     Leader,
-    /// The receiving node if it can catch up with the leader, and otherwise the leader. Linearizable reads use it.
+    /// The receiving node if it can catch up with the leader, and otherwise the leader.
+    /// Linearizable reads use it.
     UpToDate,
     /// The node that has built the earlier pages of a listing.
     PagesOn(NodeId),
@@ -49,7 +52,8 @@ pub(super) trait ParsedCall<S>: Send + Sync {
         Route::Leader
     }
 
-    /// Returns true if this request may use the capacity for urgent calls, although its method is not urgent.
+    /// Returns true if this request may use the capacity for urgent calls, although its method is
+    /// not urgent.
     fn is_urgent(&self) -> bool {
         false
     }

@@ -1,5 +1,5 @@
-//! The services for clients: `Allocator`, `Queue`, `History`, `Workers`, `Leases`, `Cluster` and `Tokens`. Clients call them
-//! with gRPC, or with JSON over HTTP ([`json`]).
+//! The services for clients: `Allocator`, `Queue`, `History`, `Workers`, `Leases`, `Cluster` and
+//! `Tokens`. Clients call them with gRPC, or with JSON over HTTP ([`json`]).
 //!
 //! A unary request passes these modules, from top to bottom.
 //!
@@ -11,12 +11,12 @@
 //! | [`dispatch`] | runs the request on this node, or forwards it to the leader |
 //! | [`services`] | proposes a command or reads the table, and encodes the response |
 //!
-//! The modules above [`services`] are the path of a request. They are the same for all methods, and share the state in
-//! [`api`]. Only [`request`] and [`json`] select a method. The later steps see it as a [`handler`], and do not depend
-//! on [`services`].
+//! The modules above [`services`] are the path of a request. They are the same for all methods, and
+//! share the state in [`api`]. Only [`request`] and [`json`] select a method. The later steps see
+//! it as a [`handler`], and do not depend on [`services`].
 //!
-//! [`errors`] converts a failure into a status with details for programs. [`large_responses`] are built outside the
-//! async runtime. [`startup`] starts a node with all its listeners.
+//! [`errors`] converts a failure into a status with details for programs. [`large_responses`] are
+//! built outside the async runtime. [`startup`] starts a node with all its listeners.
 
 mod account;
 mod address;

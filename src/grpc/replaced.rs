@@ -1,4 +1,5 @@
-//! The header [`REPLACED_HEADER`], which keeps clients from returning to a replaced cluster (decision 35).
+//! The header [`REPLACED_HEADER`], which keeps clients from returning to a replaced cluster
+//! (decision 35).
 
 use itertools::Itertools as _;
 use portwarden_proto::REPLACED_HEADER;

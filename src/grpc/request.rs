@@ -1,12 +1,15 @@
 //! The path of a request, from the listener to its method.
 //!
-//! This is one plain function per step, and not a stack of tower layers. Each layer would box a future and clone the
-//! layers below it for every request.
+//! This is one plain function per step, and not a stack of tower layers. Each layer would box a
+//! future and clone the layers below it for every request.
 //!
-//! 1. [`Router::respond`] selects the protocol. A request with JSON passes the checks of [`json`] first.
+//! 1. [`Router::respond`] selects the protocol. A request with JSON passes the checks of [`json`]
+//!    first.
 //! 2. [`Router::serve`] identifies the caller, before it reads the body, and selects the method.
-//! 3. [`Router::unary`] or [`Router::stream`] counts the call and its bytes against the budget of the caller.
-//! 4. [`call`](super::call) checks the limits of the node and the role of the caller, and dispatches the call.
+//! 3. [`Router::unary`] or [`Router::stream`] counts the call and its bytes against the budget of
+//!    the caller.
+//! 4. [`call`](super::call) checks the limits of the node and the role of the caller, and
+//!    dispatches the call.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -53,7 +56,8 @@ pub(super) struct Router {
 pub(super) struct Client {
     /// The identity in its certificate.
     pub caller: Caller,
-    /// The simulation has no TCP connections, and so no budgets. Its connections have only a `Caller`.
+    /// The simulation has no TCP connections, and so no budgets. Its connections have only a
+    /// `Caller`.
     pub connection: Option<ConnectInfo>,
 }
 
@@ -63,7 +67,8 @@ impl Client {
         let connection = info.downcast_ref::<ConnectInfo>();
         let caller = connection.map(|connection| &connection.caller).or(info.downcast_ref());
         let caller = caller.cloned().unwrap_or(Caller::Unchecked);
-        // An account is the caller of its connection, even if a request has an access token or is malformed.
+        // An account is the caller of its connection, even if a request has an access token or is
+        // malformed.
         if let Some(connection) = &connection
             && caller.is_account()
         {
@@ -72,15 +77,17 @@ impl Client {
         Client { caller, connection: connection.cloned() }
     }
 
-    /// The budget of an ordinary Unix user, or of a client that has shown neither a certificate nor a valid access token so
-    /// far. Both are limited to a share of the node (decision 32). `None` for all other clients.
+    /// The budget of an ordinary Unix user, or of a client that has shown neither a certificate nor
+    /// a valid access token so far. Both are limited to a share of the node (decision 32). `None`
+    /// for all other clients.
     pub fn limited(&self) -> Option<&Arc<ConnectionBudget>> {
         let connection = self.connection.as_ref()?;
         let is_unknown = self.caller == Caller::Anonymous && !connection.is_proven();
         (is_unknown || self.caller.is_account()).then(|| connection.budget())
     }
 
-    /// Ordinary accounts, readers and clients without a certificate must not make an operator stop the cluster.
+    /// Ordinary accounts, readers and clients without a certificate must not make an operator stop
+    /// the cluster.
     fn may_raise_alerts(&self) -> bool {
         match &self.caller {
             Caller::Unchecked => true,
@@ -129,8 +136,8 @@ impl Router {
 
     /// Serves one HTTP request.
     ///
-    /// Unary gRPC calls are by far the most frequent ones. The futures of all others are boxed, so that the future of
-    /// this function stays small.
+    /// Unary gRPC calls are by far the most frequent ones. The futures of all others are boxed, so
+    /// that the future of this function stays small.
     pub async fn respond(&self, client: &Client, request: Request<Body>) -> Response<Body> {
         let mut response = if json::is_grpc(&request) {
             self.serve(Protocol::Grpc, client, request).await.unwrap_or_else(Status::into_http)
@@ -158,7 +165,8 @@ impl Router {
         let arrived = Instant::now();
         let deadline = arrived + timeout_of(headers);
 
-        // This check comes first, because a replaced cluster would refuse the credentials of its successor as invalid.
+        // This check comes first, because a replaced cluster would refuse the credentials of its
+        // successor as invalid.
         let node = self.services.api.node();
         if let Err(status) = replaced::check(node, headers) {
             if client.may_raise_alerts() {
@@ -209,8 +217,9 @@ impl Router {
         let path = handler.method.path;
         let is_batch = path == methods::BATCH.info.path;
         let held = (path == methods::AWAIT.info.path).then(|| budget.hold_call()).flatten();
-        // A batch is urgent if one of its commands is, but it is not parsed yet. So the budget of the caller treats
-        // every batch as urgent. The limit of the node applies after parsing, and can still refuse it.
+        // A batch is urgent if one of its commands is, but it is not parsed yet. So the budget of
+        // the caller treats every batch as urgent. The limit of the node applies after parsing, and
+        // can still refuse it.
         let is_urgent = handler.method.is_urgent() || is_batch;
         let _permit = if held.is_some() { None } else { budget.start_call(is_urgent)? };
         let is_large = handler.is_large || is_batch && call.identity.caller.is_account();
@@ -233,8 +242,8 @@ impl Router {
             Protocol::Grpc => {
                 let max_bytes =
                     if is_batch { BATCH_RESPONSE_MAX_BYTES } else { RESPONSE_MAX_BYTES };
-                // The future of the call is large. Without the box, each future between here and the listener would
-                // contain a copy of it.
+                // The future of the call is large. Without the box, each future between here and
+                // the listener would contain a copy of it.
                 let serve = service_fn(|request: tonic::Request<Bytes>| {
                     Box::pin(serve(request.into_inner())).map_ok(tonic::Response::new)
                 });
@@ -261,7 +270,8 @@ impl Router {
         Ok(response.map(|body| Body::new(budget.count_response(body, permits))))
     }
 
-    /// Serves `Watch`, `Snapshot` and the standard services. Each call counts as one of the streams of its caller.
+    /// Serves `Watch`, `Snapshot` and the standard services. Each call counts as one of the streams
+    /// of its caller.
     async fn stream(
         &self,
         protocol: Protocol,

@@ -1,6 +1,8 @@
-//! Lets a node catch up with the leader: it requests the newest revision, and waits until it has applied it.
+//! Lets a node catch up with the leader: it requests the newest revision, and waits until it has
+//! applied it.
 //!
-//! Watches, backups and checks of access tokens use this, because they read the local copy of the table.
+//! Watches, backups and checks of access tokens use this, because they read the local copy of the
+//! table.
 
 use futures::FutureExt as _;
 use portwarden_proto::{methods, peer};
@@ -35,8 +37,8 @@ impl Api {
         self.reach_newest_revision(false, deadline).await
     }
 
-    /// Like [`Api::latest_revision`]. An urgent request can use the capacity that the leader reserves for renewals of
-    /// leases.
+    /// Like [`Api::latest_revision`]. An urgent request can use the capacity that the leader
+    /// reserves for renewals of leases.
     pub(super) async fn reach_newest_revision(
         &self,
         urgent: bool,

@@ -1,4 +1,5 @@
-//! The server for clients: the methods of portwarden with gRPC and JSON, health checks and reflection.
+//! The server for clients: the methods of portwarden with gRPC and JSON, health checks and
+//! reflection.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -30,10 +31,12 @@ use super::limits::QUERY_MAX_BYTES;
 use super::request::{Client, Router};
 use super::services::{SERVICES, Services};
 
-/// Maximum size of the request line and the headers with HTTP/1.1. It also limits the read buffer of the connection.
+/// Maximum size of the request line and the headers with HTTP/1.1. It also limits the read buffer
+/// of the connection.
 const HEAD_MAX_BYTES: usize = 32 << 10;
-/// Maximum number of streams on a connection that the node resets because of an invalid or a late frame. One more closes the
-/// connection. Each reset takes about 300 bytes that no budget counts. Frames are late if their call was refused early.
+/// Maximum number of streams on a connection that the node resets because of an invalid or a late
+/// frame. One more closes the connection. Each reset takes about 300 bytes that no budget counts.
+/// Frames are late if their call was refused early.
 const RESETS_MAX: usize = 65_536;
 /// The same limit for an ordinary Unix account, and for a client without a certificate.
 const LIMITED_RESETS_MAX: usize = 64;
@@ -77,7 +80,8 @@ where
     let standard = standard_services(readiness)?;
     let router = Arc::new(Router { services, web, standard });
     let connections = GracefulShutdown::new();
-    // The listener closes at the end of this statement, so new clients are refused during the wait below.
+    // The listener closes at the end of this statement, so new clients are refused during the wait
+    // below.
     incoming
         .take_until(shutdown)
         .for_each(|accepted| {
@@ -115,7 +119,8 @@ where
     }
 }
 
-/// Runs a connection, in the turns of its client while that is limited. Returns `None` if its budget closes it.
+/// Runs a connection, in the turns of its client while that is limited. Returns `None` if its
+/// budget closes it.
 async fn run_within_share<F: Future>(client: &Client, connection: F) -> Option<F::Output> {
     let Some(budget) = client.limited() else { return Some(connection.await) };
     let run = match client.account() {
@@ -135,8 +140,9 @@ async fn run_within_share<F: Future>(client: &Client, connection: F) -> Option<F
 
 /// Configures the server of one connection.
 ///
-/// A client with TLS waits for the first bytes of the server, which show that its certificate is accepted. A server that
-/// also accepts HTTP/1.1 waits for the first bytes of the client instead. So such a connection gets only HTTP/2.
+/// A client with TLS waits for the first bytes of the server, which show that its certificate is
+/// accepted. A server that also accepts HTTP/1.1 waits for the first bytes of the client instead.
+/// So such a connection gets only HTTP/2.
 fn http_server(client: &Client) -> auto::Builder<TokioExecutor> {
     let http2_only = client.connection.as_ref().is_some_and(|it| it.has_agreed_on_http2);
     let resets_max = if client.limited().is_some() { LIMITED_RESETS_MAX } else { RESETS_MAX };
@@ -152,7 +158,8 @@ fn http_server(client: &Client) -> auto::Builder<TokioExecutor> {
         .max_header_list_size(caps.headers_bytes)
         .initial_connection_window_size(caps.request_bytes as u32)
         .max_concurrent_streams(caps.streams_per_connection)
-        // A client may cancel all its calls at the same time, and often. Above the default limit, h2 closes the connection.
+        // A client may cancel all its calls at the same time, and often. Above the default limit,
+        // h2 closes the connection.
         .max_pending_accept_reset_streams(caps.streams_per_connection as usize)
         .max_local_error_reset_streams(resets_max);
     if http2_only { server.http2_only() } else { server }
@@ -171,7 +178,8 @@ fn standard_services(readiness: Readiness) -> io::Result<Routes> {
     Ok(routes.prepare())
 }
 
-/// The services of the client listener, for reflection. Tools such as grpcurl also look up the details of errors here.
+/// The services of the client listener, for reflection. Tools such as grpcurl also look up the
+/// details of errors here.
 fn described_services() -> Builder<'static> {
     let builder = Builder::configure()
         .register_encoded_file_descriptor_set(DESCRIPTORS)

@@ -79,12 +79,13 @@ pub struct Listeners {
     pub clients: TcpSocket,
     pub peers: TcpListener,
     pub http: Option<TcpListener>,
-    /// The certificates for all listeners, and for the connections to other nodes. `None`: without TLS.
+    /// The certificates for all listeners, and for the connections to other nodes. `None`: without
+    /// TLS.
     pub tls: Option<NodeTls>,
     /// The web pages that can use the listener for clients.
     pub web: WebAccess,
-    /// Set for `portwarden up` without an address. Its HTTP listener has no TLS. Its listener for clients also accepts
-    /// connections without TLS, only to refer them to the Unix socket.
+    /// Set for `portwarden up` without an address. Its HTTP listener has no TLS. Its listener for
+    /// clients also accepts connections without TLS, only to refer them to the Unix socket.
     pub is_local: bool,
 }
 
@@ -146,12 +147,14 @@ fn serve_http(
     app: axum::Router,
     stop: watch::Receiver<bool>,
 ) -> JoinHandle<()> {
-    // Prometheus can reach a listener on the network under any DNS name, so only one on loopback has known names.
+    // Prometheus can reach a listener on the network under any DNS name, so only one on loopback
+    // has known names.
     let is_loopback =
         listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
     let names = (is_loopback && tls.is_none()).then_some(names);
     let incoming = Box::pin(tcp_incoming(listener, Kind::Http, tls));
-    // axum passes the `Addr` of a custom listener to the handlers only if the listener is a `TapIo`.
+    // axum passes the `Addr` of a custom listener to the handlers only if the listener is a
+    // `TapIo`.
     let listener = HttpListener { incoming }.tap_io(|_| {});
     let app = app.route("/healthz", get(|| async { "ok\n" }));
     let app = app.layer(from_fn_with_state(names, admit_http));
@@ -194,8 +197,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Runs a call in the name of `caller` without authentication, as if a peer had forwarded it. It works only on the
-    /// leader.
+    /// Runs a call in the name of `caller` without authentication, as if a peer had forwarded it.
+    /// It works only on the leader.
     pub async fn call_as<Req: Message, Res: Message + Default>(
         &self,
         caller: &Arc<Principal>,
@@ -214,7 +217,8 @@ impl Server {
     /// The node may still be waiting for its cluster at this point. [`Server::enter_cluster`] waits
     /// for that.
     ///
-    /// The future is boxed so that the services are compiled in this crate (docs/decisions/0020-workspace.md).
+    /// The future is boxed so that the services are compiled in this crate
+    /// (docs/decisions/0020-workspace.md).
     pub fn start(
         config: NodeConfig,
         listeners: Listeners,
@@ -297,8 +301,8 @@ impl Server {
         self.node.enter_cluster().await
     }
 
-    /// Creates the first access token of the cluster, with the role `admin`, unless there was one already. `hash` is the
-    /// SHA-256 of the token. Tries again until the cluster has answered.
+    /// Creates the first access token of the cluster, with the role `admin`, unless there was one
+    /// already. `hash` is the SHA-256 of the token. Tries again until the cluster has answered.
     pub async fn bootstrap_token(&self, hash: [u8; 32]) {
         let request = v1::BootstrapTokenRequest { name: "admin".into(), hash: hash.to_vec() };
         let method = methods::TOKEN_BOOTSTRAP.info;
@@ -346,8 +350,9 @@ impl Server {
     }
 }
 
-/// Waits until a node has found or bootstrapped its cluster, and returns the settings for [`Server::start`]. See [`formation`].
-/// In the meantime, only the listeners for other nodes and for HTTP respond.
+/// Waits until a node has found or bootstrapped its cluster, and returns the settings for
+/// [`Server::start`]. See [`formation`]. In the meantime, only the listeners for other nodes and
+/// for HTTP respond.
 pub async fn find_cluster(
     config: NodeConfig,
     seeds: &formation::Seeds,
@@ -414,7 +419,8 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
                 true => (StatusCode::OK, "ready\n"),
                 false => (
                     StatusCode::SERVICE_UNAVAILABLE,
-                    "not ready: this node is still recovering, was removed, or has no contact with a leader\n",
+                    "not ready: this node is still recovering, was removed, or has no contact with \
+                     a leader\n",
                 ),
             }
         }
@@ -431,7 +437,8 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
         let renderer = renderer.clone();
         async move {
             if !caller.is_allowed(Role::Reader) {
-                let why = "the metrics need a client certificate or an access token with the role reader\n";
+                let why = "the metrics need a client certificate or an access token with the role \
+                           reader\n";
                 return Err((StatusCode::UNAUTHORIZED, why));
             }
             connection.set_proven(&caller);
@@ -470,8 +477,8 @@ async fn admit_http(
     next.run(request).await.map(count)
 }
 
-/// Counts the recorded samples into the buckets of their histograms. The recorder keeps each sample until then, so a
-/// node that nobody scrapes would otherwise grow with every request.
+/// Counts the recorded samples into the buckets of their histograms. The recorder keeps each sample
+/// until then, so a node that nobody scrapes would otherwise grow with every request.
 async fn drain_histograms(metrics: PrometheusHandle, stopped: impl Future<Output = ()>) {
     let mut stopped = pin!(stopped);
     while timeout(HISTOGRAM_DRAIN_INTERVAL, &mut stopped).await.is_err() {

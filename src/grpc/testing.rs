@@ -117,7 +117,8 @@ impl TestNode {
             initial_sizing: None,
             machine: None,
         };
-        // The directory must outlive this handle, because a test may keep only the address of the node.
+        // The directory must outlive this handle, because a test may keep only the address of the
+        // node.
         tokio::spawn(async move {
             let _dir = dir;
             pending::<()>().await;

@@ -452,7 +452,8 @@ impl Scripted {
 
 type Forwarded = Result<Result<Bytes, Status>, ForwardError>;
 
-/// Dispatches a request whose attempts at `peer` have these results. Returns its result, and the number of attempts.
+/// Dispatches a request whose attempts at `peer` have these results. Returns its result, and the
+/// number of attempts.
 async fn forward(
     api: &Api,
     method: MethodInfo,
@@ -578,7 +579,8 @@ async fn requests_that_were_not_executed_are_retried() {
     assert_eq!((result.is_ok(), attempts), (true, 3));
 }
 
-/// Node 1 leads. So a call that has tried node 2 sees a new leader, and one that has tried node 1 does not.
+/// Node 1 leads. So a call that has tried node 2 sees a new leader, and one that has tried node 1
+/// does not.
 #[tokio::test(start_paused = true)]
 async fn waiting_call_continues_after_an_election() {
     let api = services().await.api;
@@ -1058,7 +1060,8 @@ async fn newest_revision_is_no_method_for_clients() {
         .unwrap();
 }
 
-/// A follower that lags can forward the calls of a revoked certificate, and their caller can guess a page token.
+/// A follower that lags can forward the calls of a revoked certificate, and their caller can guess
+/// a page token.
 #[tokio::test]
 async fn revoked_certificate_gets_no_page_of_a_forwarded_listing() {
     let services = services().await;

@@ -1,8 +1,10 @@
-//! Steps of the clock. Near a step, the times of the records do not prove that a port or a GPU was unused.
+//! Steps of the clock. Near a step, the times of the records do not prove that a port or a GPU was
+//! unused.
 //!
-//! An allocation is granted at 12:00. At 12:10 the clock is set back to 11:10, and the allocation ends at 12:05 by the
-//! new time. Its record is 12:00 to 12:05, although it also existed at 12:08 and at 11:30. The step from 12:10 to 11:10
-//! affects the queries from 10:10 to 13:10, so an empty result means "unknown" there.
+//! An allocation is granted at 12:00. At 12:10 the clock is set back to 11:10, and the allocation
+//! ends at 12:05 by the new time. Its record is 12:00 to 12:05, although it also existed at 12:08
+//! and at 11:30. The step from 12:10 to 11:10 affects the queries from 10:10 to 13:10, so an empty
+//! result means "unknown" there.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +35,8 @@ impl ClockStep {
             .then_some(ClockStep { low_ms: limit_ms, high_ms: ms })
     }
 
-    /// Whether a period is near one of the two times. The margin is the size of the step, within its limits.
+    /// Whether a period is near one of the two times. The margin is the size of the step, within
+    /// its limits.
     pub fn affects(&self, since_ms: u64, until_ms: u64) -> bool {
         let margin_ms = (self.high_ms - self.low_ms).clamp(SHORTEST_MARGIN_MS, LONGEST_MARGIN_MS);
         let near = since_ms.saturating_sub(margin_ms)..=until_ms.saturating_add(margin_ms);

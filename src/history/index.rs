@@ -1,10 +1,12 @@
-//! The index of a segment: one *posting* for the name, for each port and for each GPU of every record.
+//! The index of a segment: one *posting* for the name, for each port and for each GPU of every
+//! record.
 //!
-//! An open segment appends its postings to the bucket [`OPEN`]. Sealing moves each of them to the bucket of its term, so
-//! a query for one port reads about one page of each segment. All names share one bucket, which thus lists every record
-//! once.
+//! An open segment appends its postings to the bucket [`OPEN`]. Sealing moves each of them to the
+//! bucket of its term, so a query for one port reads about one page of each segment. All names
+//! share one bucket, which thus lists every record once.
 //!
-//! Postings contain hashes and rounded times. So a query can find records that do not match, but never misses one.
+//! Postings contain hashes and rounded times. So a query can find records that do not match, but
+//! never misses one.
 
 use super::{Key, Query, Record};
 
@@ -23,7 +25,8 @@ const VALUE_BITS: u32 = 30;
 pub struct IndexTerm(u32);
 
 impl IndexTerm {
-    /// Only the part after the last slash counts, so that one query finds a name with the prefix of any user.
+    /// Only the part after the last slash counts, so that one query finds a name with the prefix of
+    /// any user.
     pub fn name(name: &str) -> IndexTerm {
         let name = name.rsplit_once('/').map_or(name, |(_, bare)| bare);
         IndexTerm::new(0, crc32fast::hash(name.as_bytes()))

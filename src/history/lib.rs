@@ -1,15 +1,16 @@
-//! The store of the history: one record for each allocation that has ended, in a redb file (decision 27).
+//! The store of the history: one record for each allocation that has ended, in a redb file
+//! (decision 27).
 //!
 //! The content of a record is opaque here. Its [`Key`] is the same on all replicas.
 //!
-//! A *segment* is a range of revisions whose records are all in the store. Writes extend a segment until it is large
-//! or old enough, and then seal it. The segment is the unit of everything else:
+//! A *segment* is a range of revisions whose records are all in the store. Writes extend a segment
+//! until it is large or old enough, and then seal it. The segment is the unit of everything else:
 //!
 //! - A revision outside of all segments is in a [`Gap`].
 //! - A write ignores the revisions that a segment already has, so it is idempotent.
 //! - Each segment has its own [index], so a write changes only a few pages of the file.
-//! - [`Retention`] deletes the oldest segments. An empty segment from revision 0 on takes their place, so that these
-//!   revisions do not count as missing and are not copied again.
+//! - [`Retention`] deletes the oldest segments. An empty segment from revision 0 on takes their
+//!   place, so that these revisions do not count as missing and are not copied again.
 //!
 //! All functions block on the disk.
 
@@ -41,7 +42,8 @@ pub type Key = (u64, u32);
 const RECORDS: TableDefinition<Key, &[u8]> = TableDefinition::new("records");
 /// The key is the first revision of the segment.
 const SEGMENTS: TableDefinition<u64, SegmentRow> = TableDefinition::new("segments");
-/// The key is the first revision of a segment, a bucket, and the number of a row. The value is a list of postings.
+/// The key is the first revision of a segment, a bucket, and the number of a row. The value is a
+/// list of postings.
 const INDEX: TableDefinition<(u64, u16, u32), &[u8]> = TableDefinition::new("index");
 /// The key is the two times of a [`ClockStep`].
 const CLOCK_STEPS: TableDefinition<(u64, u64), ()> = TableDefinition::new("clock_steps");
@@ -174,7 +176,8 @@ pub fn is_damage(error: &Error) -> bool {
         Error::Io(error) => {
             matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
         }
-        // No version of portwarden has written an older format of redb, so the version in the header is damaged.
+        // No version of portwarden has written an older format of redb, so the version in the
+        // header is damaged.
         error => matches!(error, Error::Corrupted(_) | Error::UpgradeRequired(_)),
     }
 }

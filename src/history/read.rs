@@ -13,10 +13,11 @@ use super::{
 
 /// Maximum number of segments whose index one scan reads.
 pub(super) const SCAN_SEGMENTS_MAX: usize = 2048;
-/// Maximum size of a segment that can be exported. Only a command that ends tens of thousands of allocations creates a
-/// larger one.
+/// Maximum size of a segment that can be exported. Only a command that ends tens of thousands of
+/// allocations creates a larger one.
 pub(super) const EXPORT_MAX_BYTES: u64 = 20 << 20;
-/// Maximum number of terms in the records of one export. Each counts towards the size of its segment.
+/// Maximum number of terms in the records of one export. Each counts towards the size of its
+/// segment.
 pub const EXPORT_TERMS_MAX: usize = EXPORT_MAX_BYTES as usize / POSTING_BYTES;
 
 /// Selects records. All conditions must hold.
@@ -56,7 +57,8 @@ pub struct Gap {
 /// A range of revisions, and the data of all its records.
 pub type Export = (Span, Vec<Vec<u8>>);
 
-/// The content of a store at one moment. The store cannot reuse pages while a reader exists, so drop it soon.
+/// The content of a store at one moment. The store cannot reuse pages while a reader exists, so
+/// drop it soon.
 pub struct Reader {
     segments: Segments,
     records: ReadOnlyTable<Key, &'static [u8]>,
@@ -75,8 +77,8 @@ impl Store {
 }
 
 impl Reader {
-    /// Calls `visit` with the data of the records, in descending order of key, for as long as it returns true. Some of
-    /// them may not match the query, so the caller must check each.
+    /// Calls `visit` with the data of the records, in descending order of key, for as long as it
+    /// returns true. Some of them may not match the query, so the caller must check each.
     ///
     /// If the scan ends early, it returns the end of [`Query::keys`] for the next one.
     pub fn scan(
@@ -115,7 +117,8 @@ impl Reader {
             let found = Posting::all(row.value()).filter(|posting| posting.matches(query));
             keys.extend(found.map(Posting::key).filter(|key| query.keys.contains(key)));
         }
-        // A record has two postings for one port if the allocation lost that port in a conflict and later got it back.
+        // A record has two postings for one port if the allocation lost that port in a conflict and
+        // later got it back.
         keys.dedup();
         Ok(keys)
     }
@@ -144,7 +147,8 @@ impl Reader {
         missing(&self.segments, 1..=revision)
     }
 
-    /// Returns whether the store has some of these revisions in a segment that is too large for [`Reader::export`].
+    /// Returns whether the store has some of these revisions in a segment that is too large for
+    /// [`Reader::export`].
     pub fn has_oversized(&self, revisions: RangeInclusive<u64>) -> bool {
         let (first, last) = revisions.into_inner();
         self.segments.values().any(|Segment { span, bytes, .. }| {
@@ -152,8 +156,8 @@ impl Reader {
         })
     }
 
-    /// Returns the first part of a range of revisions that the store has, with the data of its records. The part is
-    /// within one segment. Oversized segments are skipped.
+    /// Returns the first part of a range of revisions that the store has, with the data of its
+    /// records. The part is within one segment. Oversized segments are skipped.
     pub fn export(&self, revisions: RangeInclusive<u64>) -> Result<Option<Export>, Error> {
         let (first, last) = revisions.into_inner();
         let mut spans = self

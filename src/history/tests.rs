@@ -15,7 +15,8 @@ fn open() -> (TempDir, Store) {
     (dir, store)
 }
 
-/// Revision `r` is at second `r`. It ends one allocation, which had port `r % 7` for `r % 50` seconds.
+/// Revision `r` is at second `r`. It ends one allocation, which had port `r % 7` for `r % 50`
+/// seconds.
 fn record(revision: u64) -> Record {
     Record {
         revision,
@@ -200,7 +201,8 @@ fn store_is_reopened_unless_it_is_damaged() {
     }
 }
 
-/// A damaged header may be harmless, or hide the last write. It must never leave a file that cannot be replaced.
+/// A damaged header may be harmless, or hide the last write. It must never leave a file that cannot
+/// be replaced.
 #[test]
 fn damaged_header_is_repaired_or_reported_as_damage() {
     const HEADER_BYTES: usize = 320;

@@ -12,14 +12,15 @@ use super::{
 
 /// A segment is sealed at this size.
 const SEGMENT_BYTES: u64 = 2 << 20;
-/// A segment is also sealed when its size or its age reaches the limit of the whole history divided by this number.
+/// A segment is also sealed when its size or its age reaches the limit of the whole history divided
+/// by this number.
 const SEGMENT_DIVISOR: u64 = 32;
 /// An estimate of the space that a record needs for its key, and for the unused parts of pages.
 const RECORD_OVERHEAD_BYTES: usize = 48;
 
 impl Store {
-    /// Adds all records of a span, in ascending order of revision, and enforces the limits. Returns the size of the
-    /// history once the change is durable.
+    /// Adds all records of a span, in ascending order of revision, and enforces the limits. Returns
+    /// the size of the history once the change is durable.
     ///
     /// Ages count up to `now_ms` or the latest time in the store, whichever is earlier.
     pub fn write(
@@ -90,8 +91,8 @@ impl Writer<'_> {
         segment.span.last = span.last;
         segment.span.until_ms = segment.span.until_ms.max(span.until_ms);
         if !postings.is_empty() {
-            // The size of the segment serves as the number of the row. It grows with each write, so the rows stay in
-            // order.
+            // The size of the segment serves as the number of the row. It grows with each write, so
+            // the rows stay in order.
             self.index.insert((segment.span.first, OPEN, segment.bytes as u32), &*postings)?;
         }
         self.put(segment)
@@ -118,8 +119,9 @@ impl Writer<'_> {
             }
             self.seal(open, &[])?;
         }
-        // The span may be the later part of a larger one, and still have the start time of the whole. The segment must
-        // not begin before the previous one ends, or a gap between them would be reported as too short.
+        // The span may be the later part of a larger one, and still have the start time of the
+        // whole. The segment must not begin before the previous one ends, or a gap between them
+        // would be reported as too short.
         let from_ms = before.map_or(0, |before| before.span.until_ms).max(span.from_ms);
         Ok(Segment::empty(Span { from_ms, until_ms: span.from_ms, ..span }))
     }

@@ -1,22 +1,26 @@
 //! Separates the errors that are answers from those that mean "unknown".
 //!
-//! A probe of the host has three results: present, absent and unknown. Its type is `Result<Option<T>>`, or
-//! `Result<bool>`. Only the errors that a probe names count as absent. Any other one, such as `EMFILE` or `ENOMEM`, is
-//! passed on, and the caller then frees nothing and stops no program.
+//! A probe of the host has three results: present, absent and unknown. Its type is
+//! `Result<Option<T>>`, or `Result<bool>`. Only the errors that a probe names count as absent. Any
+//! other one, such as `EMFILE` or `ENOMEM`, is passed on, and the caller then frees nothing and
+//! stops no program.
 //!
-//! `tests/repository/tidy.rs` lists the few functions that discard the error of a probe, each with the reason why that is safe.
+//! `tests/repository/tidy.rs` lists the few functions that discard the error of a probe, each with
+//! the reason why that is safe.
 
 use std::io;
 
 use nvml_wrapper::error::NvmlError;
 use rustix::io::Errno;
 
-/// The file, process or cgroup does not exist. A file that is removed while it is read returns `ENODEV`.
+/// The file, process or cgroup does not exist. A file that is removed while it is read returns
+/// `ENODEV`.
 pub const GONE: &[Errno] = &[Errno::NOENT, Errno::SRCH, Errno::NODEV];
 /// The kernel lacks this netlink protocol or request.
 pub const UNSUPPORTED: &[Errno] =
     &[Errno::NOENT, Errno::INVAL, Errno::PROTONOSUPPORT, Errno::AFNOSUPPORT, Errno::OPNOTSUPP];
-/// This user can never see the object. If such a blind spot counted as unknown, only root could ever free anything.
+/// This user can never see the object. If such a blind spot counted as unknown, only root could
+/// ever free anything.
 pub const FORBIDDEN: &[Errno] = &[Errno::PERM, Errno::ACCESS];
 
 /// Maps the errors in `answers` to `None`.
@@ -28,7 +32,8 @@ pub fn absent_if<T>(answers: &[&[Errno]], probed: io::Result<T>) -> io::Result<O
     }
 }
 
-/// Whether NVIDIA's library answers with this error that it or the GPU lacks a feature, or that only root may use it.
+/// Whether NVIDIA's library answers with this error that it or the GPU lacks a feature, or that
+/// only root may use it.
 pub fn is_unsupported(error: &NvmlError) -> bool {
     use NvmlError::{FailedToLoadSymbol, FunctionNotFound, NoPermission, NotSupported};
     matches!(error, NotSupported | FunctionNotFound | FailedToLoadSymbol(_) | NoPermission)

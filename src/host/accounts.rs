@@ -9,8 +9,9 @@ use super::absence::{GONE, absent_if};
 
 /// Returns the name that a user id has as a caller. The lookup can wait for a directory service.
 ///
-/// A subordinate id, as rootless containers use them, belongs to its user. Those of an administrator are one separate
-/// account for each range, because they exist to keep containers from acting as that user.
+/// A subordinate id, as rootless containers use them, belongs to its user. Those of an
+/// administrator are one separate account for each range, because they exist to keep containers
+/// from acting as that user.
 pub fn account_of(uid: u32) -> io::Result<String> {
     if let Some(account) = User::from_uid(uid.into())? {
         return Ok(user_name(uid, Some(&account.name)));
@@ -31,7 +32,8 @@ pub fn administers(user: Uid) -> bool {
     user.is_root() || user == geteuid()
 }
 
-/// Returns the owner and the first id of the range that contains `uid`. The lines are `OWNER:FIRST:COUNT`: see subuid(5).
+/// Returns the owner and the first id of the range that contains `uid`. The lines are
+/// `OWNER:FIRST:COUNT`: see subuid(5).
 pub(super) fn find_range(ranges: &str, uid: u32) -> Option<(&str, u32)> {
     ranges.lines().find_map(|line| {
         let (owner, range) = line.trim().split_once(':').filter(|_| !line.starts_with('#'))?;

@@ -1,7 +1,8 @@
 //! Reads AMD's GPUs from sysfs, where the kernel driver `amdgpu` describes them.
 //!
-//! The list has the GPUs that ROCm can use, in its order: that of the nodes in the driver's topology. The sources below
-//! are files of the kernel, and `amd/` stands for `drivers/gpu/drm/amd/`.
+//! The list has the GPUs that ROCm can use, in its order: that of the nodes in the driver's
+//! topology. The sources below are files of the kernel, and `amd/` stands for
+//! `drivers/gpu/drm/amd/`.
 //!
 //! | file in `/sys/class` | content | source |
 //! |---|---|---|
@@ -14,9 +15,10 @@
 //! | `drm/renderDM/device/current_compute_partition` | whether the GPU is partitioned | `amd/amdgpu/amdgpu_gfx.c` |
 //! | `drm/renderDM/device/config`, `device` | PCI configuration and device id | `Documentation/PCI/sysfs-pci.rst` |
 //!
-//! The UUID consists of `GPU-` and the `unique_id` in 16 hexadecimal digits. `ROCR_VISIBLE_DEVICES` accepts this form
-//! (`amd_filter_device.cpp` in AMD's ROCR-Runtime). GPUs whose `unique_id` is 0 have no UUID. They are unsupported,
-//! because the agent could not recognise them. The partitions of a GPU all have its `unique_id`, and count as failed.
+//! The UUID consists of `GPU-` and the `unique_id` in 16 hexadecimal digits. `ROCR_VISIBLE_DEVICES`
+//! accepts this form (`amd_filter_device.cpp` in AMD's ROCR-Runtime). GPUs whose `unique_id` is 0
+//! have no UUID. They are unsupported, because the agent could not recognise them. The partitions
+//! of a GPU all have its `unique_id`, and count as failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -36,8 +38,10 @@ use super::gpus::{
 const NODES: &str = "class/kfd/kfd/topology/nodes";
 const PROCESSES: &str = "class/kfd/kfd/proc";
 
-const PARTITIONED: &str = "it is divided into partitions, which are not supported; set its compute partition to SPX with `amd-smi`";
-const WITHOUT_ID: &str = "it has no unique id; to offer it, describe it with `portwarden worker apply --gpu memory=SIZE,vendor=amd,index=N`";
+const PARTITIONED: &str = "it is divided into partitions, which are not supported; set its compute \
+                           partition to SPX with `amd-smi`";
+const WITHOUT_ID: &str = "it has no unique id; to offer it, describe it with `portwarden worker \
+                          apply --gpu memory=SIZE,vendor=amd,index=N`";
 
 /// The GPUs of AMD's driver.
 pub struct Amd {
@@ -164,8 +168,9 @@ fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
     })
 }
 
-/// Whether a PCI device does not respond. All bits of its configuration are then 1 (`PCI_ERROR_RESPONSE` in
-/// `include/linux/pci.h`). The memory sizes do not show this, because the driver returns them without asking the GPU.
+/// Whether a PCI device does not respond. All bits of its configuration are then 1
+/// (`PCI_ERROR_RESPONSE` in `include/linux/pci.h`). The memory sizes do not show this, because the
+/// driver returns them without asking the GPU.
 fn is_lost(config: &Path) -> io::Result<bool> {
     let mut start = [0; 8];
     let read = File::open(config).and_then(|mut file| file.read_exact(&mut start));
@@ -178,7 +183,8 @@ fn processes(sys: &Path, gpu_id: u64) -> io::Result<BTreeMap<u32, u64>> {
     let dir = sys.join(PROCESSES);
     let mut used = BTreeMap::new();
     for pid in numbered(&dir)? {
-        // The process may have ended meanwhile. It is listed for all GPUs, also for those that it does not use.
+        // The process may have ended meanwhile. It is listed for all GPUs, also for those that it
+        // does not use.
         let text = optional_text(&dir.join(format!("{pid}/vram_{gpu_id}")))?;
         if let Some(bytes) = text.filter(|bytes| bytes != "0") {
             used.insert(pid, bytes.parse().map_err(io::Error::other)?);
@@ -236,7 +242,8 @@ mod tests {
             fs::write(file, content).unwrap();
         }
 
-        /// Adds a GPU with 16 GiB, of which 1 GiB is in use. Its id is 1000 more than the number of its node.
+        /// Adds a GPU with 16 GiB, of which 1 GiB is in use. Its id is 1000 more than the number of
+        /// its node.
         fn add_gpu(&self, node: u32, unique_id: u64) {
             let (dir, minor) = (format!("class/kfd/kfd/topology/nodes/{node}"), 127 + node);
             self.write(&format!("{dir}/gpu_id"), format!("{}\n", 1000 + node));
@@ -316,7 +323,8 @@ mod tests {
         assert_eq!(sysfs.look(), Some(Look { unsupported, ..Look::default() }));
     }
 
-    /// In `testdata/topology-parsing-mi308` of ROCm/k8s-device-plugin, four nodes share each unique id.
+    /// In `testdata/topology-parsing-mi308` of ROCm/k8s-device-plugin, four nodes share each unique
+    /// id.
     #[test]
     fn partitions_of_an_mi308_are_not_offered() {
         let sysfs = Sysfs::new();

@@ -2,13 +2,15 @@
 //!
 //! A user decides how large most files in `/proc/PID` are, and how long a read of them takes:
 //!
-//! - `environ` and `cmdline` wait for the lock of the address space, which a page fault in a FUSE mount can hold.
+//! - `environ` and `cmdline` wait for the lock of the address space, which a page fault in a FUSE
+//!   mount can hold.
 //! - `stat` waits for the end of `exec`, which on some kernels can hang at a file in such a mount.
 //! - `fd` can have a million entries, and `net/fib_trie` as many routes.
 //!
-//! Only `status` waits for no such lock, so the list of processes comes from it. [`read_each`] reads everything else,
-//! with a thread for each account and one deadline for all. A read cannot be canceled, so its thread stays behind. Later
-//! calls of the same kind skip that process until the read returns. For example, process 12 of alice hangs:
+//! Only `status` waits for no such lock, so the list of processes comes from it. [`read_each`]
+//! reads everything else, with a thread for each account and one deadline for all. A read cannot be
+//! canceled, so its thread stays behind. Later calls of the same kind skip that process until the
+//! read returns. For example, process 12 of alice hangs:
 //!
 //! ```text
 //!              alice: 13  12       11       bob: 20  duration
@@ -35,7 +37,8 @@ use crate::process_tree::Process;
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// While an account has this many overdue reads of one kind, all its processes are unknown.
 const OVERDUE_READS_MAX: usize = 4;
-/// Maximum size of a file. `exec` accepts 6 MiB of arguments and variables, but `prctl` can declare any size.
+/// Maximum size of a file. `exec` accepts 6 MiB of arguments and variables, but `prctl` can declare
+/// any size.
 const FILE_MAX_BYTES: usize = 8 << 20;
 
 /// An account, and a kind of read: the type of the function that reads.
@@ -44,8 +47,8 @@ type Key = (u32, TypeId);
 /// The threads that have missed their deadline, each with the pid that it reads.
 static OVERDUE: Mutex<Vec<(Key, Weak<AtomicU32>)>> = Mutex::new(Vec::new());
 
-/// Calls `read` with the pid of each process, and returns the results by pid. A process without a result is unknown:
-/// its read has failed, or has not ended within [`READ_TIMEOUT`].
+/// Calls `read` with the pid of each process, and returns the results by pid. A process without a
+/// result is unknown: its read has failed, or has not ended within [`READ_TIMEOUT`].
 pub fn read_each<'a, T: Send + 'static>(
     processes: impl Iterator<Item = &'a Process>,
     read: impl Fn(u32) -> io::Result<T> + Send + Sync + 'static,
@@ -93,7 +96,8 @@ fn overdue_pids(key: Key) -> Vec<u32> {
     own.filter_map(|(_, pid)| Some(pid.upgrade()?.load(Relaxed))).collect()
 }
 
-/// Groups the pids by user id. A range of subordinate ids is one account, which has the first id of the range.
+/// Groups the pids by user id. A range of subordinate ids is one account, which has the first id of
+/// the range.
 pub fn by_account<'a>(processes: impl Iterator<Item = &'a Process>) -> BTreeMap<u32, Vec<u32>> {
     let ranges = fs::read_to_string("/etc/subuid").unwrap_or_default();
     let account_of = |uid: &u32| find_range(&ranges, *uid).map_or(*uid, |(_, first)| first);
@@ -121,7 +125,8 @@ mod tests {
     use super::*;
     use crate::testing::eventually;
 
-    /// Reads the processes 1 to 9 of `uid`, and process 10 of another user, until exactly `expected` have a result.
+    /// Reads the processes 1 to 9 of `uid`, and process 10 of another user, until exactly
+    /// `expected` have a result.
     fn wait_for_results(uid: u32, hanging: &[u32], gate: &'static Mutex<()>, expected: &[u32]) {
         let process = |pid| Process { pid, uid: uid + pid / 10, ..Process::default() };
         let all = Vec::from_iter((1..=10).map(process));

@@ -4,8 +4,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A call that runs on a thread of its own. It is not repeated before that thread has ended, so a call that hangs costs
-/// one thread.
+/// A call that runs on a thread of its own. It is not repeated before that thread has ended, so a
+/// call that hangs costs one thread.
 pub struct Call<T>(Option<(Instant, Receiver<T>)>);
 
 /// The reason why a [`Call`] has no result.
@@ -18,7 +18,8 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Describes a call that was given up after `timeout`. The text stays the same while the call hangs.
+    /// Describes a call that was given up after `timeout`. The text stays the same while the call
+    /// hangs.
     pub fn describe(&self, timeout: Duration) -> String {
         match self {
             CallError::Pending(_) => format!(

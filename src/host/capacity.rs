@@ -1,7 +1,7 @@
 //! Detects the CPUs and the memory that a host can offer to claims.
 //!
-//! The limits are those of the host's first process. So a container has its own size, and the limits of the agent's service
-//! have no effect.
+//! The limits are those of the host's first process. So a container has its own size, and the
+//! limits of the agent's service have no effect.
 
 use std::{fs, io};
 

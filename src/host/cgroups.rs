@@ -1,8 +1,8 @@
 //! Determines from the cgroup file systems whether a cgroup or a container has processes.
 //!
-//! Functions that return `Option<bool>` return `None` if the answer is unknown, for example because a directory
-//! cannot be read. An unknown answer must not count as "no processes": the agent would report a running container as
-//! gone.
+//! Functions that return `Option<bool>` return `None` if the answer is unknown, for example because
+//! a directory cannot be read. An unknown answer must not count as "no processes": the agent would
+//! report a running container as gone.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -17,13 +17,14 @@ use procfs::process::MountInfo;
 use super::absence::{GONE, absent_if};
 use crate::process_tree::names_container;
 
-/// `CGROUP_NS_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial cgroup namespace. In other
-/// namespaces, paths are relative to another root.
+/// `CGROUP_NS_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial cgroup
+/// namespace. In other namespaces, paths are relative to another root.
 const INIT_CGROUP_NAMESPACE: u64 = 0xEFFF_FFFB;
 /// Maximum number of cgroups that one search for a container visits.
 const CGROUPS_MAX: usize = 20_000;
 
-/// Lists the mounts of this process. A user's mount can have a path that is not UTF-8, which must not hide the others.
+/// Lists the mounts of this process. A user's mount can have a path that is not UTF-8, which must
+/// not hide the others.
 pub fn mounts() -> io::Result<Vec<MountInfo>> {
     let text = fs::read("/proc/self/mountinfo")?;
     Ok(String::from_utf8_lossy(&text).lines().flat_map(MountInfo::from_line).collect())
@@ -39,8 +40,8 @@ pub struct Hierarchies {
 }
 
 impl Hierarchies {
-    /// Finds the hierarchies. Returns the reason if this process cannot see all cgroups of the host; then a missing
-    /// cgroup may still have processes.
+    /// Finds the hierarchies. Returns the reason if this process cannot see all cgroups of the
+    /// host; then a missing cgroup may still have processes.
     pub fn mounted() -> Result<Self, String> {
         let namespace = fs::metadata("/proc/self/ns/cgroup").map(|ns| ns.ino());
         if !matches!(namespace, Ok(INIT_CGROUP_NAMESPACE)) {
@@ -55,13 +56,15 @@ impl Hierarchies {
         }
     }
 
-    /// Whether the cgroup at `path`, or one below it, has a process. A cgroup that does not exist has none.
+    /// Whether the cgroup at `path`, or one below it, has a process. A cgroup that does not exist
+    /// has none.
     pub fn is_populated(&self, path: &str) -> Option<bool> {
         let path = path.trim_start_matches('/');
         any(self.roots.iter().map(|root| is_populated(&root.join(path))))
     }
 
-    /// Whether a container has a process. The answer is also unknown if the host has more than `CGROUPS_MAX` cgroups.
+    /// Whether a container has a process. The answer is also unknown if the host has more than
+    /// `CGROUPS_MAX` cgroups.
     pub fn is_container_populated(&self, id: &str) -> Option<bool> {
         let (all, is_complete) = self.listed.get_or_init(|| walk(self.roots.clone()));
         let is_named = |name: &OsStr| names_container(&name.to_string_lossy(), id);
@@ -69,7 +72,8 @@ impl Hierarchies {
         any(named.map(|dir| is_populated(dir)).chain([is_complete.then_some(false)]))
     }
 
-    /// The pids of all processes in a container or cgroup, and below it, as far as they can be read.
+    /// The pids of all processes in a container or cgroup, and below it, as far as they can be
+    /// read.
     pub fn processes(&self, handle: &Handle) -> BTreeSet<i32> {
         let dirs = self.roots.iter().flat_map(|root| dirs_of(root, handle));
         let pids: String = dirs.filter_map(|it| text(&it.join("cgroup.procs")).ok()?).collect();
@@ -77,7 +81,8 @@ impl Hierarchies {
     }
 }
 
-/// The directories of a container or cgroup in one hierarchy, each after its parent, as far as they can be read.
+/// The directories of a container or cgroup in one hierarchy, each after its parent, as far as they
+/// can be read.
 pub fn dirs_of(root: &Path, handle: &Handle) -> Vec<PathBuf> {
     let (path, id) = match handle {
         Handle::Cgroup(path) => (path.trim_start_matches('/'), None),
@@ -89,8 +94,8 @@ pub fn dirs_of(root: &Path, handle: &Handle) -> Vec<PathBuf> {
     dirs
 }
 
-/// Whether a cgroup has processes. Version 2 of cgroups provides the answer in `cgroup.events`. With version 1, the
-/// process lists of the cgroup and of all cgroups below it are read.
+/// Whether a cgroup has processes. Version 2 of cgroups provides the answer in `cgroup.events`.
+/// With version 1, the process lists of the cgroup and of all cgroups below it are read.
 fn is_populated(dir: &Path) -> Option<bool> {
     if let Some(events) = text(&dir.join("cgroup.events")).ok()? {
         return Some(events.lines().any(|line| line == "populated 1"));
@@ -101,8 +106,8 @@ fn is_populated(dir: &Path) -> Option<bool> {
     any(populated.chain([is_complete.then_some(false)]))
 }
 
-/// Lists `roots` and the directories below them, each after its parent. Also returns whether the list is complete. An
-/// empty list counts as incomplete.
+/// Lists `roots` and the directories below them, each after its parent. Also returns whether the
+/// list is complete. An empty list counts as incomplete.
 fn walk(roots: impl Into<Vec<PathBuf>>) -> (Vec<PathBuf>, bool) {
     let mut found = roots.into();
     let mut next = 0;
@@ -118,8 +123,8 @@ fn walk(roots: impl Into<Vec<PathBuf>>) -> (Vec<PathBuf>, bool) {
     (found, is_complete)
 }
 
-/// True if one answer is true, false if all are false, and unknown otherwise. Without any answer, the result is
-/// unknown.
+/// True if one answer is true, false if all are false, and unknown otherwise. Without any answer,
+/// the result is unknown.
 fn any(each: impl Iterator<Item = Option<bool>>) -> Option<bool> {
     each.reduce(|a, b| if a == Some(true) || b == Some(false) { a } else { b })?
 }
@@ -129,7 +134,8 @@ fn text(path: &Path) -> io::Result<Option<String>> {
     absent_if(&[GONE], fs::read_to_string(path))
 }
 
-/// The subdirectories of a directory, up to the limit of a search. A directory that does not exist has none.
+/// The subdirectories of a directory, up to the limit of a search. A directory that does not exist
+/// has none.
 fn children(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let Some(entries) = absent_if(&[GONE], fs::read_dir(dir))? else { return Ok(Vec::new()) };
     let dir = |entry: fs::DirEntry| Ok(entry.file_type()?.is_dir().then(|| entry.path()));

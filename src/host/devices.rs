@@ -1,5 +1,5 @@
-//! Finds the device nodes of a GPU, for the enforcement. Nodes that all GPUs share, such as `/dev/nvidiactl` and
-//! `/dev/kfd`, are not among them.
+//! Finds the device nodes of a GPU, for the enforcement. Nodes that all GPUs share, such as
+//! `/dev/nvidiactl` and `/dev/kfd`, are not among them.
 //!
 //! | GPU | nodes in `/dev` |
 //! |---|---|
@@ -43,7 +43,8 @@ pub(crate) fn of_slice(gpu: &Answers, slice: &Answers) -> Option<GpuDevices> {
     Some(found)
 }
 
-/// `device` is the GPU's directory in sysfs. It has `drm/NODE/dev`, and `drm/NODE/CONNECTOR/enabled`.
+/// `device` is the GPU's directory in sysfs. It has `drm/NODE/dev`, and
+/// `drm/NODE/CONNECTOR/enabled`.
 pub(crate) fn of_amd(device: &Path) -> Option<GpuDevices> {
     let mut found = GpuDevices::default();
     for node in fs::read_dir(device.join("drm")).ok()? {
@@ -59,7 +60,8 @@ pub(crate) fn of_amd(device: &Path) -> Option<GpuDevices> {
     Some(found)
 }
 
-/// Counts NVIDIA's GPUs on the PCI bus, whether or not a driver works. GPUs of virtual machines (`vfio-pci`) do not count.
+/// Counts NVIDIA's GPUs on the PCI bus, whether or not a driver works. GPUs of virtual machines
+/// (`vfio-pci`) do not count.
 pub fn nvidia_cards() -> io::Result<usize> {
     let mut cards = 0;
     for entry in absent_if(&[GONE], fs::read_dir("/sys/bus/pci/devices"))?.into_iter().flatten() {

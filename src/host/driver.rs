@@ -12,17 +12,19 @@ const SINGLE_SAMPLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The drivers of all vendors.
 ///
-/// Both vendors number their GPUs from 0, but an index is unique on a worker. NVIDIA's GPUs keep the indexes of their
-/// library. AMD's GPUs get the indexes after the highest one of NVIDIA's, in the order of ROCm. These indexes move when
-/// NVIDIA's driver is loaded or a GPU is added. The worker's record does not follow such a move, because `gpu_record`
-/// identifies GPUs by their UUIDs.
+/// Both vendors number their GPUs from 0, but an index is unique on a worker. NVIDIA's GPUs keep
+/// the indexes of their library. AMD's GPUs get the indexes after the highest one of NVIDIA's, in
+/// the order of ROCm. These indexes move when NVIDIA's driver is loaded or a GPU is added. The
+/// worker's record does not follow such a move, because `gpu_record` identifies GPUs by their
+/// UUIDs.
 pub struct Driver {
     nvidia: Nvidia,
     amd: Amd,
 }
 
 impl Driver {
-    /// `library`: the file of NVIDIA's management library, if it is not on the loader's search path.
+    /// `library`: the file of NVIDIA's management library, if it is not on the loader's search
+    /// path.
     pub fn new(library: Option<OsString>) -> Self {
         let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
         Driver::with(Nvidia::new(library, visible.as_deref(), ANSWER_TIMEOUT))
@@ -44,7 +46,8 @@ impl Driver {
 }
 
 impl Gpus for Driver {
-    /// Returns an error if one of the drivers does not respond. Otherwise its GPUs would seem to be gone.
+    /// Returns an error if one of the drivers does not respond. Otherwise its GPUs would seem to be
+    /// gone.
     fn look(&self) -> Result<Option<Look>, DriverError> {
         let (nvidia, amd) = (self.nvidia.look()?, self.amd.look()?);
         let Some(mut look) = nvidia else { return Ok(amd) };

@@ -1,21 +1,22 @@
 //! Finds the ports that firewall rules publish.
 //!
-//! A container engine can publish a port without a socket: a NAT rule changes the destination of packets before any
-//! socket receives them. The port is then in use, although binding it succeeds. This module reads the rules of
-//! nf_tables over netlink, so it needs neither `nft` nor `iptables`. The rules that `iptables-nft` writes are among
-//! them.
+//! A container engine can publish a port without a socket: a NAT rule changes the destination of
+//! packets before any socket receives them. The port is then in use, although binding it succeeds.
+//! This module reads the rules of nf_tables over netlink, so it needs neither `nft` nor `iptables`.
+//! The rules that `iptables-nft` writes are among them.
 //!
-//! A rule publishes a port if it matches the destination port and leads to a DNAT or REDIRECT, itself or through the
-//! chains that it jumps to. Two conditions need care:
+//! A rule publishes a port if it matches the destination port and leads to a DNAT or REDIRECT,
+//! itself or through the chains that it jumps to. Two conditions need care:
 //!
-//! - A rule for a destination address that this host does not have publishes nothing here. The cluster addresses of
-//!   Kubernetes are an example.
-//! - All other conditions of a rule, such as the interface or the source, are ignored: the port counts as published.
+//! - A rule for a destination address that this host does not have publishes nothing here. The
+//!   cluster addresses of Kubernetes are an example.
+//! - All other conditions of a rule, such as the interface or the source, are ignored: the port
+//!   counts as published.
 //!
 //! These are not recognized:
 //!
-//! - rules of the legacy iptables modules, and all rules without the capability `CAP_NET_ADMIN` ([`blind_spot`]
-//!   reports both);
+//! - rules of the legacy iptables modules, and all rules without the capability `CAP_NET_ADMIN`
+//!   ([`blind_spot`] reports both);
 //! - rules without a destination port, which redirect everything;
 //! - IPVS, and eBPF programs that redirect packets.
 
@@ -31,8 +32,8 @@ use rustix::io::Errno;
 use super::absence::{FORBIDDEN, UNSUPPORTED, absent_if};
 use super::netlink;
 
-/// The rules are read again when they have changed, and also after this many samples, because the addresses of the
-/// host may have changed.
+/// The rules are read again when they have changed, and also after this many samples, because the
+/// addresses of the host may have changed.
 const RULES_KEPT_SAMPLES: u32 = 12;
 
 // From the kernel's nfnetlink.h and nf_tables.h.
@@ -61,8 +62,8 @@ pub struct Firewall {
 }
 
 impl Firewall {
-    /// Returns the published ports, and reads the rules again if necessary. There are none if the kernel has no
-    /// nf_tables, or if this process may not read the rules ([`blind_spot`]).
+    /// Returns the published ports, and reads the rules again if necessary. There are none if the
+    /// kernel has no nf_tables, or if this process may not read the rules ([`blind_spot`]).
     pub fn published(&mut self) -> io::Result<&[Published]> {
         let Some(generation) = absent_if(&[UNSUPPORTED, FORBIDDEN], generation())? else {
             return Ok(&[]);
@@ -376,8 +377,8 @@ impl Rule {
         matched
     }
 
-    /// Reads an extension of iptables. If `iptables-nft` has no expression for an extension, it keeps the extension's
-    /// own format, with numbers in the byte order of the host.
+    /// Reads an extension of iptables. If `iptables-nft` has no expression for an extension, it
+    /// keeps the extension's own format, with numbers in the byte order of the host.
     fn extension(&mut self, data: &[u8]) {
         let name = attribute(data, 1).map(without_nul).unwrap_or_default();
         let info = attribute(data, 3).unwrap_or_default();
@@ -391,8 +392,8 @@ impl Rule {
                     self.matches(vec![first..=last]);
                 }
             }
-            // The layout of `xt_multiport_v1`: flags, a count, 15 ports, 15 marks for ports that begin a range, and an
-            // invert flag.
+            // The layout of `xt_multiport_v1`: flags, a count, 15 ports, 15 marks for ports that
+            // begin a range, and an invert flag.
             b"multiport" => {
                 let (Some(1 | 2), Some(count), Some(0)) = (info.first(), info.get(1), info.get(47))
                 else {
@@ -411,7 +412,8 @@ impl Rule {
                 self.matches(ports);
             }
             b"DNAT" => {
-                // Revision 0 of the DNAT target has a further 4 bytes, the number of ranges, before the address.
+                // Revision 0 of the DNAT target has a further 4 bytes, the number of ranges, before
+                // the address.
                 let is_old = attribute(data, 2).and_then(be32) == Some(0);
                 let at = if is_old { 8 } else { 4 };
                 let length = if self.chain.family == FAMILY_IPV4 { 4 } else { 16 };
@@ -439,8 +441,8 @@ fn read_elements(table: &Chain, set: &[u8]) -> io::Result<Vec<Element>> {
 
 fn parse_elements(answers: &[Vec<u8>]) -> Vec<Element> {
     let mut elements = Vec::new();
-    // A set with ranges stores each range as two elements: its first key, and a flagged element with the key after its
-    // last.
+    // A set with ranges stores each range as two elements: its first key, and a flagged element
+    // with the key after its last.
     let mut ends = BTreeSet::new();
     let lists = answers.iter().filter_map(|answer| attribute(answer, 3));
     for (_, element) in lists.flat_map(attributes) {
@@ -466,7 +468,8 @@ fn parse_elements(answers: &[Vec<u8>]) -> Vec<Element> {
     elements
 }
 
-/// Subtracts one from the big-endian port in the first two bytes of a key. The padding after it stays as it is.
+/// Subtracts one from the big-endian port in the first two bytes of a key. The padding after it
+/// stays as it is.
 fn before(key: &[u8]) -> Vec<u8> {
     let mut key = key.to_vec();
     if let Some(port) = be16(&key) {
@@ -494,8 +497,8 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     ipv4.or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// Whether this host has an address, which is found out by binding it. A network prefix has fewer bytes than an
-/// address, and counts as local. So does an address for which the answer is unknown.
+/// Whether this host has an address, which is found out by binding it. A network prefix has fewer
+/// bytes than an address, and counts as local. So does an address for which the answer is unknown.
 fn is_local(bytes: &[u8]) -> bool {
     let Some(address) = address(bytes) else { return true };
     let bound =
@@ -532,7 +535,8 @@ fn generation() -> io::Result<u32> {
     generation.ok_or_else(|| io::Error::other("the kernel returned no generation of its rules"))
 }
 
-/// Sends a request to nf_tables. Returns the address family and the attributes of each message of the response.
+/// Sends a request to nf_tables. Returns the address family and the attributes of each message of
+/// the response.
 fn ask(kind: u16, family: u8, attributes: &[u8]) -> io::Result<Vec<(u8, Vec<u8>)>> {
     let flags = if kind == GET_GENERATION { NLM_F_ACK } else { NLM_F_DUMP };
     let request = [&[family, 0, 0, 0], attributes].concat();

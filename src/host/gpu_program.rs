@@ -1,7 +1,8 @@
 //! Recognises the *residents* of a GPU: the programs that stay on it whoever holds it.
 //!
-//! A wrong "no" is safe: it keeps a grant, and `status` names the process. A wrong "yes" would free a GPU that is in use.
-//! So a desktop program must be in the driver's list of renderers, and have one of these signs:
+//! A wrong "no" is safe: it keeps a grant, and `status` names the process. A wrong "yes" would free
+//! a GPU that is in use. So a desktop program must be in the driver's list of renderers, and have
+//! one of these signs:
 //!
 //! | sign | examples |
 //! |---|---|
@@ -16,8 +17,8 @@ use crate::bounded::read_file;
 use crate::gpus::GpuSeen;
 use crate::processes::{self, AllocationId, Environment, NAME_VARIABLE};
 
-/// The beginnings of the names of display servers, which run outside of a session, and of desktop programs that also
-/// compute.
+/// The beginnings of the names of display servers, which run outside of a session, and of desktop
+/// programs that also compute.
 const DESKTOP_NAMES: &[&str] = &[
     "Xorg",
     "Xwayland",
@@ -35,9 +36,11 @@ const DESKTOP_NAMES: &[&str] = &[
 ];
 /// The name of NVIDIA's MPS server, as the kernel shortens it.
 pub const MPS_SERVER: &str = "nvidia-cuda-mps";
-/// Desktop sessions set this variable. `DISPLAY` is no such sign, because people set it for headless renderers.
+/// Desktop sessions set this variable. `DISPLAY` is no such sign, because people set it for
+/// headless renderers.
 const DESKTOP_VARIABLE: &str = "XDG_CURRENT_DESKTOP";
-/// A desktop session has no `TERM`, or one of these. Any other value comes from a terminal or from Jupyter.
+/// A desktop session has no `TERM`, or one of these. Any other value comes from a terminal or from
+/// Jupyter.
 const TERMS_OF_DESKTOPS: [&str; 2] = ["linux", "dumb"];
 const GPU_HELPER_FLAG: &str = "--type=gpu-process";
 
@@ -80,12 +83,14 @@ impl GpuProgram {
         self.name == MPS_SERVER
     }
 
-    /// The entry of the built-in names that matches. Unlike the name itself, it reveals nothing about the user's work.
+    /// The entry of the built-in names that matches. Unlike the name itself, it reveals nothing
+    /// about the user's work.
     pub fn known_name(&self) -> Option<&'static str> {
         DESKTOP_NAMES.iter().chain([&MPS_SERVER]).copied().find(|name| self.name.starts_with(name))
     }
 
-    /// The server of MPS is a resident only if the driver lists its clients, which then count in its place.
+    /// The server of MPS is a resident only if the driver lists its clients, which then count in
+    /// its place.
     pub(crate) fn is_resident(&self, pid: u32, gpu: &GpuSeen) -> bool {
         if self.is_mps_server() {
             return gpu.lists_mps_clients;

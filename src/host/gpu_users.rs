@@ -1,4 +1,5 @@
-//! Decides whether the holder of an allocation may still use a GPU. Everything that frees a GPU asks this module.
+//! Decides whether the holder of an allocation may still use a GPU. Everything that frees a GPU
+//! asks this module.
 //!
 //! # Example
 //!
@@ -16,15 +17,17 @@
 //!
 //! The first rule that applies to a process decides.
 //!
-//! 1. It is the holder's if it matches the holder's handle, or has the allocation in its environment. No name exempts it.
+//! 1. It is the holder's if it matches the holder's handle, or has the allocation in its
+//!    environment. No name exempts it.
 //! 2. It is not the holder's if rule 1 assigns it to another holder of the GPU.
-//! 3. It is not the holder's if it is a *resident*: a part of a desktop, or the server of MPS (`gpu_program.rs`).
-//! 4. It is not the holder's if it is older than the program that `run` has started. This does not apply to a hold, in
-//!    which a notebook may be older than the grant.
+//! 3. It is not the holder's if it is a *resident*: a part of a desktop, or the server of MPS
+//!    (`gpu_program.rs`).
+//! 4. It is not the holder's if it is older than the program that `run` has started. This does not
+//!    apply to a hold, in which a notebook may be older than the grant.
 //! 5. Otherwise it is a doubt, which counts like use.
 //!
-//! Memory that no listed process explains is a doubt, too. If the driver lists no processes at all, only the end of the
-//! holder's own processes, or a release, frees the GPU.
+//! Memory that no listed process explains is a doubt, too. If the driver lists no processes at all,
+//! only the end of the holder's own processes, or a release, frees the GPU.
 
 use std::fmt;
 
@@ -41,7 +44,8 @@ use crate::process_tree::UNKNOWN_START;
 pub enum Use {
     OwnProcess(u32),
     DoubtfulProcess(v1::ForeignProcess),
-    /// This many bytes are in use without a listed process. An agent in a container sees a GPU that way.
+    /// This many bytes are in use without a listed process. An agent in a container sees a GPU that
+    /// way.
     UnlistedMemory(u64),
     HiddenProcesses,
 }
@@ -88,8 +92,8 @@ impl<'a> GpuUsers<'a> {
         users
     }
 
-    /// Returns the evidence that a holder may use the GPU, or `None` if it certainly does not. `has_ended` says that all
-    /// processes of the holder that the agent can identify have ended.
+    /// Returns the evidence that a holder may use the GPU, or `None` if it certainly does not.
+    /// `has_ended` says that all processes of the holder that the agent can identify have ended.
     pub fn use_by(&self, held: &v1::Allocation, has_ended: bool) -> Option<Use> {
         if let Some((pid, _)) = self.owned.iter().find(|(_, name)| *name == held.name) {
             return Some(Use::OwnProcess(*pid));
@@ -110,7 +114,8 @@ impl<'a> GpuUsers<'a> {
         self.owned.iter().map(|(pid, _)| pid).chain(&self.strangers).copied().collect()
     }
 
-    /// The memory of the residents. Without a list of processes, all memory in use counts as theirs.
+    /// The memory of the residents. Without a list of processes, all memory in use counts as
+    /// theirs.
     pub fn resident_bytes(&self) -> u64 {
         let GpuSeen { processes, used_bytes, unlisted_desktop_bytes, .. } = self.gpu;
         if self.gpu.hides_processes {
@@ -151,8 +156,9 @@ impl<'a> GpuUsers<'a> {
     }
 }
 
-/// The start of the process from which all processes of the holder descend. It is known only for a program of `run`
-/// outside of a container. The handle of another scheduler may be any one of its processes.
+/// The start of the process from which all processes of the holder descend. It is known only for a
+/// program of `run` outside of a container. The handle of another scheduler may be any one of its
+/// processes.
 fn start_of(held: &v1::Allocation) -> Option<u64> {
     let runner = held.runner.as_ref().filter(|runner| !held.is_hold() && !runner.has_container)?;
     match held.handle() {

@@ -1,7 +1,8 @@
 //! The GPUs of the host, for all vendors. `nvidia/` and `amd.rs` read them from the drivers.
 //!
-//! A driver may be loaded after the agent, be replaced, fail for a single GPU, or hang. So each sample queries every GPU
-//! on a thread of its own, and waits for [`ANSWER_TIMEOUT`] at most. A GPU is then in one of these states:
+//! A driver may be loaded after the agent, be replaced, fail for a single GPU, or hang. So each
+//! sample queries every GPU on a thread of its own, and waits for [`ANSWER_TIMEOUT`] at most. A GPU
+//! is then in one of these states:
 //!
 //! | state | meaning |
 //! |---|---|
@@ -10,8 +11,9 @@
 //! | failed | its query has returned an error, or has been running for [`HANG_TIMEOUT`] |
 //! | unsupported | it works, but portwarden cannot offer it |
 //!
-//! A GPU in MIG mode appears as its slices. The indexes are those of the driver, which follow the PCI bus as with
-//! `CUDA_DEVICE_ORDER=PCI_BUS_ID`. Slices have indexes above those of the GPUs ([`slice_index`]).
+//! A GPU in MIG mode appears as its slices. The indexes are those of the driver, which follow the
+//! PCI bus as with `CUDA_DEVICE_ORDER=PCI_BUS_ID`. Slices have indexes above those of the GPUs
+//! ([`slice_index`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -24,10 +26,11 @@ use super::nvidia::links::Links;
 
 /// How long one sample waits for the driver.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a GPU may take to answer before it counts as failed. Without persistence mode, each of its 15 queries can
-/// take seconds.
+/// How long a GPU may take to answer before it counts as failed. Without persistence mode, each of
+/// its 15 queries can take seconds.
 pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
-/// Distance between the first slice indexes of two GPUs. It is larger than the number of slices that a GPU can have.
+/// Distance between the first slice indexes of two GPUs. It is larger than the number of slices
+/// that a GPU can have.
 const SLICES_PER_GPU: u32 = 16;
 
 /// The vendors, as `GpuSpec` in types.proto names them.
@@ -39,8 +42,8 @@ pub trait Gpus: Send + Sync {
     /// Returns `None` without a driver.
     fn look(&self) -> Result<Option<Look>, DriverError>;
 
-    /// Closes the driver and keeps it closed, or allows [`Gpus::look`] to open it again. NVIDIA's tools can neither reset a
-    /// GPU nor change its MIG mode while a process has the driver open.
+    /// Closes the driver and keeps it closed, or allows [`Gpus::look`] to open it again. NVIDIA's
+    /// tools can neither reset a GPU nor change its MIG mode while a process has the driver open.
     fn keep_closed(&self, _is_closed: bool) {}
 }
 
@@ -137,11 +140,13 @@ pub struct GpuSeen {
     pub unlisted_desktop_bytes: u64,
     /// `None` if the GPU does not report it, like a MIG slice.
     pub utilization_percent: Option<u32>,
-    /// Bytes that each process uses, by its id; 0 if that is unknown. This includes the clients of MPS.
+    /// Bytes that each process uses, by its id; 0 if that is unknown. This includes the clients of
+    /// MPS.
     pub processes: BTreeMap<u32, u64>,
     /// The driver cannot list the processes, so any process may use the GPU.
     pub hides_processes: bool,
-    /// The driver has listed the clients of MPS, NVIDIA's server that computes on behalf of other processes.
+    /// The driver has listed the clients of MPS, NVIDIA's server that computes on behalf of other
+    /// processes.
     pub lists_mps_clients: bool,
     /// Those of the processes that render.
     pub graphics: BTreeSet<u32>,

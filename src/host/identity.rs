@@ -9,8 +9,8 @@ use rustix::net::{AddressFamily, SocketType, socket};
 
 use super::absence::{FORBIDDEN, GONE, absent_if};
 
-/// The files that may contain the machine's id, in order of preference. systemd writes the first one at the first
-/// boot. The last one comes from the firmware, and only root can read it.
+/// The files that may contain the machine's id, in order of preference. systemd writes the first
+/// one at the first boot. The last one comes from the firmware, and only root can read it.
 const MACHINE_ID_FILES: [&str; 3] =
     ["/etc/machine-id", "/var/lib/dbus/machine-id", "/sys/class/dmi/id/product_uuid"];
 
@@ -50,8 +50,8 @@ pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_string())
 }
 
-/// The kernel's cookie of this process's network namespace; 0 if the kernel does not support cookies (before Linux
-/// 5.14).
+/// The kernel's cookie of this process's network namespace; 0 if the kernel does not support
+/// cookies (before Linux 5.14).
 fn namespace_cookie() -> u64 {
     // Every socket has the cookie of the namespace that it was opened in.
     let Ok(socket) = socket(AddressFamily::UNIX, SocketType::DGRAM, None) else { return 0 };
@@ -74,8 +74,8 @@ fn namespace_cookie() -> u64 {
 mod tests {
     use super::*;
 
-    /// Field failure systemd-42151: the inode number of a namespace that had ended was given to a new one. The cookie
-    /// distinguishes them.
+    /// Field failure systemd-42151: the inode number of a namespace that had ended was given to a
+    /// new one. The cookie distinguishes them.
     #[test]
     fn network_namespace_has_a_cookie_since_linux_5_14() {
         let own = namespace_cookie();

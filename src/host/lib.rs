@@ -1,10 +1,11 @@
 //! Access to the host: its sockets, processes, cgroups, GPUs and firewall rules.
 //!
-//! The agent and `run` read the host only through the trait [`Host`]. The rest of the agent consists of rules over a
-//! sample ([`Seen`]), so tests can run the rules over a fake host. [`Linux`] is the real implementation.
+//! The agent and `run` read the host only through the trait [`Host`]. The rest of the agent
+//! consists of rules over a sample ([`Seen`]), so tests can run the rules over a fake host.
+//! [`Linux`] is the real implementation.
 //!
-//! An error of a probe means "unknown", and never "absent" ([`absence`]). Reads from the processes of users have limits
-//! of size and time ([`bounded`]).
+//! An error of a probe means "unknown", and never "absent" ([`absence`]). Reads from the processes
+//! of users have limits of size and time ([`bounded`]).
 //!
 //! The probes block, because they read `/proc` and wait for the kernel. Asynchronous callers use
 //! `portwarden_runtime::spawn_blocking`.
@@ -83,7 +84,8 @@ pub use self::ranges::LocalPorts;
 pub use self::runner::{local_process, own_runner};
 use self::sockets::{Socket, SocketState};
 
-/// The name of the rendezvous port of a job on several machines. Its program may open that port late, or never.
+/// The name of the rendezvous port of a job on several machines. Its program may open that port
+/// late, or never.
 pub const MASTER_PORT: &str = "master";
 
 /// The ports and liveness handles to look at in one sample.
@@ -96,19 +98,21 @@ pub struct SampleRequest {
 /// A sample of the host.
 #[derive(Debug, Clone, Default)]
 pub struct Seen {
-    /// The sockets on the requested ports, each with the processes that have it open, as far as they are known. A port
-    /// that a firewall rule publishes appears as a listening socket, with the processes of the container that the
-    /// rule leads to.
+    /// The sockets on the requested ports, each with the processes that have it open, as far as
+    /// they are known. A port that a firewall rule publishes appears as a listening socket, with
+    /// the processes of the container that the rule leads to.
     pub sockets: Vec<(Socket, BTreeSet<u32>)>,
     /// Not all file descriptors were read, so a socket without processes may have some.
     pub may_miss_owners: bool,
-    /// For each requested handle, whether it is alive; `None` if that cannot be determined on this host.
+    /// For each requested handle, whether it is alive; `None` if that cannot be determined on this
+    /// host.
     pub alive: Vec<Option<bool>>,
     pub processes: Processes,
-    /// The allocations that the environments of living processes name. They are read only if the process of a handle
-    /// has ended.
+    /// The allocations that the environments of living processes name. They are read only if the
+    /// process of a handle has ended.
     pub instances: BTreeSet<AllocationId>,
-    /// The users with a process whose environment is needed, but unknown. `None` if that user is root or unknown.
+    /// The users with a process whose environment is needed, but unknown. `None` if that user is
+    /// root or unknown.
     pub unread_users: BTreeSet<Option<String>>,
     /// `None` if the host has no GPU driver, or if the GPUs cannot be read.
     pub gpus: Option<gpus::Look>,
@@ -131,8 +135,8 @@ impl Seen {
         look.gpus.iter().chain(late).flat_map(|gpu| gpu.processes.keys().copied()).collect()
     }
 
-    /// Whether a process on a GPU certainly belongs to the holder. A daemon has left the holder's process tree, but still
-    /// has its environment.
+    /// Whether a process on a GPU certainly belongs to the holder. A daemon has left the holder's
+    /// process tree, but still has its environment.
     fn is_process_of(&self, pid: u32, held: &v1::Allocation) -> bool {
         let names_holder = |program: &GpuProgram| match &program.instance {
             Some(instance) => is_instance(instance, held),
@@ -142,14 +146,15 @@ impl Seen {
             || self.gpu_programs.get(&pid).is_some_and(names_holder)
     }
 
-    /// Whether a process is a part of a desktop, or the server of MPS. It may still belong to a holder.
+    /// Whether a process is a part of a desktop, or the server of MPS. It may still belong to a
+    /// holder.
     pub fn is_resident(&self, pid: u32, gpu: &GpuSeen) -> bool {
         self.gpu_programs.get(&pid).is_some_and(|program| program.is_resident(pid, gpu))
     }
 
-    /// Finds a process that may be an orphan of the allocation's instance: it runs on a GPU that only this allocation
-    /// holds, is no resident, and was started after the process of the handle. This finds daemons that have left the
-    /// session and cleared their environment.
+    /// Finds a process that may be an orphan of the allocation's instance: it runs on a GPU that
+    /// only this allocation holds, is no resident, and was started after the process of the handle.
+    /// This finds daemons that have left the session and cleared their environment.
     pub fn orphan_on_gpus(&self, held: &v1::Allocation) -> Option<u32> {
         let root = process_of(held.handle()?)?;
         let look = self.gpus.as_ref()?;
@@ -161,8 +166,8 @@ impl Seen {
         on_gpus.find(|process| process.start_ticks >= root.start_ticks).map(|process| process.pid)
     }
 
-    /// Reads the environments of the processes that have started at `start_ticks` or later. Returns the allocations that
-    /// they name, by pid.
+    /// Reads the environments of the processes that have started at `start_ticks` or later. Returns
+    /// the allocations that they name, by pid.
     pub fn read_instances(&mut self, start_ticks: u64) -> BTreeMap<u32, AllocationId> {
         let read = move |pid| match absent_if(&[GONE], processes::start_ticks(pid))? {
             Some(start) if start >= start_ticks => instance_of(pid),
@@ -175,8 +180,8 @@ impl Seen {
         named.into_iter().filter_map(|(pid, instance)| Some((pid, instance?))).collect()
     }
 
-    /// Whether an unknown environment may name this allocation. The programs of a Unix user run as that user, or as root
-    /// below `sudo`. Those of root and of a scheduler can run as any user.
+    /// Whether an unknown environment may name this allocation. The programs of a Unix user run as
+    /// that user, or as root below `sudo`. Those of root and of a scheduler can run as any user.
     pub fn may_miss_instance(&self, held: &v1::Allocation) -> bool {
         let holder = &held.granted_by;
         let is_ordinary = holder.strip_prefix("unix:").is_some_and(|account| account != "root");
@@ -184,7 +189,8 @@ impl Seen {
         self.unread_users.iter().any(|user| user.as_ref().is_none_or(may_run_as))
     }
 
-    /// Whether [`Seen::orphan_on_gpus`] may miss a process, because the driver or one of these GPUs has not responded.
+    /// Whether [`Seen::orphan_on_gpus`] may miss a process, because the driver or one of these GPUs
+    /// has not responded.
     pub fn may_miss_orphan(&self, held: &v1::Allocation) -> bool {
         let is_unread = |gpu: &v1::Gpu| match &self.gpus {
             None => self.gpu_error.is_some(),
@@ -199,7 +205,8 @@ impl Seen {
 pub trait Host: Send + Sync + 'static {
     fn identity(&self) -> io::Result<v1::Identity>;
     fn local_ports(&self) -> io::Result<LocalPorts>;
-    /// The reasons for which the host is only partly visible, as text. The agent logs them when it starts.
+    /// The reasons for which the host is only partly visible, as text. The agent logs them when it
+    /// starts.
     fn blind_spots(&self) -> Vec<String>;
     /// Takes one sample.
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen>;
@@ -211,15 +218,16 @@ pub trait Host: Send + Sync + 'static {
     fn capacity(&self) -> io::Result<Capacity> {
         Ok(Capacity::default())
     }
-    /// The bytes of host memory that a process and its descendants use. The call can hang ([`memory`]).
+    /// The bytes of host memory that a process and its descendants use. The call can hang
+    /// ([`memory`]).
     fn used_memory(&self, _root: v1::Process) -> io::Result<u64> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
-/// The owners of sockets are looked up again after this many samples. The lookup scans the file descriptors of all
-/// processes, so it is avoided while every requested socket is known and has a living owner. But a socket can get
-/// additional owners.
+/// The owners of sockets are looked up again after this many samples. The lookup scans the file
+/// descriptors of all processes, so it is avoided while every requested socket is known and has a
+/// living owner. But a socket can get additional owners.
 const OWNERS_RESCAN_SAMPLES: u32 = 12;
 /// How long a sample checks cgroups and containers.
 const CGROUPS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -268,8 +276,8 @@ impl Linux {
         seen.may_miss_owners = owners.is_partial;
     }
 
-    /// The requested ports that a firewall rule publishes, each with the address that the rule sends connections to, if
-    /// it is known.
+    /// The requested ports that a firewall rule publishes, each with the address that the rule
+    /// sends connections to, if it is known.
     fn published(&self, wanted: &[RangeInclusive<u16>]) -> io::Result<Vec<(u16, Option<IpAddr>)>> {
         let mut firewall = guard(&self.firewall);
         let in_rules = |error| io::Error::other(format!("firewall rules: {error}"));
@@ -360,8 +368,8 @@ impl Host for Linux {
     }
 }
 
-/// Adds the ports that firewall rules publish to a sample, and links the port proxies to their containers. Returns all
-/// processes behind the ports of the sample.
+/// Adds the ports that firewall rules publish to a sample, and links the port proxies to their
+/// containers. Returns all processes behind the ports of the sample.
 fn add_containers(published: Vec<(u16, Option<IpAddr>)>, seen: &mut Seen) -> BTreeSet<u32> {
     let containers = Containers::of(&seen.processes);
     let state = SocketState::Listening;
@@ -385,10 +393,11 @@ fn process_of(handle: &Handle) -> Option<&v1::Process> {
     }
 }
 
-/// Checks whether handles are alive. A process that was found is alive. A process that was not found has ended only
-/// if all processes of the host are visible; else its state is unknown.
+/// Checks whether handles are alive. A process that was found is alive. A process that was not
+/// found has ended only if all processes of the host are visible; else its state is unknown.
 ///
-/// Each cgroup and container needs reads of its own. Those that are left after [`CGROUPS_TIMEOUT`] are unknown.
+/// Each cgroup and container needs reads of its own. Those that are left after [`CGROUPS_TIMEOUT`]
+/// are unknown.
 fn check_liveness(handles: &[Handle], all: &Processes) -> Vec<Option<bool>> {
     let is_alive = all.liveness();
     let began = Instant::now();
@@ -404,7 +413,8 @@ fn check_liveness(handles: &[Handle], all: &Processes) -> Vec<Option<bool>> {
     handles.iter().map(check).collect()
 }
 
-/// Sends a signal to all processes of a container or cgroup for which this process has the permission.
+/// Sends a signal to all processes of a container or cgroup for which this process has the
+/// permission.
 pub fn signal_contained(handle: &Handle, signal: Signal) {
     let Ok(cgroups) = cgroups::Hierarchies::mounted() else { return };
     for pid in cgroups.processes(handle).into_iter().filter_map(Pid::from_raw) {
@@ -412,7 +422,8 @@ pub fn signal_contained(handle: &Handle, signal: Signal) {
     }
 }
 
-/// Adds the boot id to a handle, so that the worker's agent can check it. The error says why the agent could not.
+/// Adds the boot id to a handle, so that the worker's agent can check it. The error says why the
+/// agent could not.
 pub fn liveness_of(handle: Handle) -> Result<v1::Liveness, String> {
     if matches!(handle, Handle::Process(_)) && processes::in_time_namespace() {
         return Err("in this time namespace, start times differ from those of the agent".into());

@@ -1,7 +1,8 @@
-//! Keeps ports out of service discovery that listen only at a loopback address, while the worker has another one.
+//! Keeps ports out of service discovery that listen only at a loopback address, while the worker
+//! has another one.
 //!
-//! The table stores these ports for each allocation. `run` records them before it confirms its allocation. The agent
-//! corrects them after each sample, for the allocations of all clients.
+//! The table stores these ports for each allocation. `run` records them before it confirms its
+//! allocation. The agent corrects them after each sample, for the allocations of all clients.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,11 +14,12 @@ use tracing::debug;
 use crate::Seen;
 use crate::sockets::{SocketState, is_loopback};
 
-/// The timeout is short, because a confirmation or the next report waits. Nodes of version 0.2 lack the method, and the
-/// client retries it there until the timeout.
+/// The timeout is short, because a confirmation or the next report waits. Nodes of version 0.2 lack
+/// the method, and the client retries it there until the timeout.
 pub const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The ports of a sample that have a listener, each with whether all its listeners are at a loopback address.
+/// The ports of a sample that have a listener, each with whether all its listeners are at a
+/// loopback address.
 pub struct Listeners(BTreeMap<u32, bool>);
 
 impl Listeners {
@@ -30,8 +32,9 @@ impl Listeners {
         Listeners(ports)
     }
 
-    /// Whether a port listens only at a loopback address, although the cluster publishes another address for it. It
-    /// publishes none for a private allocation. `None` if the port has no listener.
+    /// Whether a port listens only at a loopback address, although the cluster publishes another
+    /// address for it. It publishes none for a private allocation. `None` if the port has no
+    /// listener.
     pub fn is_only_local(&self, port: u32, held: &v1::Allocation) -> Option<bool> {
         let is_local = held.is_private()
             || held.address == "localhost"
@@ -39,8 +42,8 @@ impl Listeners {
         self.0.get(&port).map(|on_loopback| *on_loopback && !is_local)
     }
 
-    /// Returns the loopback ports of an allocation. A port without a listener keeps its state, because the sample may
-    /// be older than the start of the program.
+    /// Returns the loopback ports of an allocation. A port without a listener keeps its state,
+    /// because the sample may be older than the start of the program.
     pub fn loopback_ports(&self, held: &v1::Allocation) -> Vec<u32> {
         let is_hidden = |port: &u32| {
             self.is_only_local(*port, held).unwrap_or_else(|| held.loopback_ports.contains(port))

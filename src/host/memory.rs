@@ -1,10 +1,10 @@
 //! Measures the host memory that a tree of processes uses.
 //!
-//! The measure is the proportional set size (PSS) of anonymous and shared memory. The resident set would count the pages of
-//! forked workers repeatedly, and a cgroup would count the page cache.
+//! The measure is the proportional set size (PSS) of anonymous and shared memory. The resident set
+//! would count the pages of forked workers repeatedly, and a cgroup would count the page cache.
 //!
-//! The kernel walks the page tables for it, which takes seconds for a large process and can hang. So callers measure in the
-//! background, and wait for [`pause_after`] in between.
+//! The kernel walks the page tables for it, which takes seconds for a large process and can hang.
+//! So callers measure in the background, and wait for [`pause_after`] in between.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

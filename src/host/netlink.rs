@@ -7,11 +7,13 @@ use netlink_sys::{Socket, SocketAddr};
 
 /// Size of the buffer for one datagram. The kernel sends no larger ones.
 const DATAGRAM_MAX_BYTES: usize = 32 << 10;
-/// Maximum number of datagrams in one response of the kernel; no host has sockets or firewall rules for so many.
+/// Maximum number of datagrams in one response of the kernel; no host has sockets or firewall rules
+/// for so many.
 const DATAGRAMS_MAX: usize = 1 << 16;
 const HEADER_BYTES: usize = 16;
 
-/// Returns the payloads of the response. `flags` must have `NLM_F_DUMP` or `NLM_F_ACK`, so that the kernel marks its end.
+/// Returns the payloads of the response. `flags` must have `NLM_F_DUMP` or `NLM_F_ACK`, so that the
+/// kernel marks its end.
 pub fn request(protocol: isize, kind: u16, flags: u16, payload: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     request_first(usize::MAX, protocol, kind, flags, payload)
 }

@@ -20,7 +20,8 @@ pub struct PinnedProcess {
 }
 
 impl PinnedProcess {
-    /// Takes a pid of the host's PID namespace, such as one from a GPU driver. Returns `None` if the process has ended.
+    /// Takes a pid of the host's PID namespace, such as one from a GPU driver. Returns `None` if
+    /// the process has ended.
     pub fn open(pid: u32) -> io::Result<Option<PinnedProcess>> {
         if let Some(why) = blind_spot() {
             return Err(io::Error::other(why));

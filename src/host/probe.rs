@@ -1,15 +1,17 @@
 //! Probes whether a port is free by binding it.
 //!
-//! The port is bound for TCP and UDP, over IPv4 and IPv6, on the wildcard address. Any socket on the port makes one
-//! of the four attempts fail, whether it listens, is connected or is only bound. The probe does not set SO_REUSEADDR:
-//! with it, a port would appear free while another server with that option has bound it and does not listen yet.
+//! The port is bound for TCP and UDP, over IPv4 and IPv6, on the wildcard address. Any socket on
+//! the port makes one of the four attempts fail, whether it listens, is connected or is only bound.
+//! The probe does not set SO_REUSEADDR: with it, a port would appear free while another server with
+//! that option has bound it and does not listen yet.
 //!
-//! Without SO_REUSEADDR, a port also appears in use for a minute after a server there has closed its connections
-//! (TIME_WAIT). If only such sockets are on the port, the result is [`Probe::Closing`]. Another server can bind the
-//! port at once if it sets SO_REUSEADDR, and if the earlier server has set it, too.
+//! Without SO_REUSEADDR, a port also appears in use for a minute after a server there has closed
+//! its connections (TIME_WAIT). If only such sockets are on the port, the result is
+//! [`Probe::Closing`]. Another server can bind the port at once if it sets SO_REUSEADDR, and if the
+//! earlier server has set it, too.
 //!
-//! A port that a firewall rule redirects can be bound, but its connections never reach the socket. It counts as in
-//! use.
+//! A port that a firewall rule redirects can be bound, but its connections never reach the socket.
+//! It counts as in use.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -43,7 +45,8 @@ const KINDS: [(SocketType, AddressFamily, &str); 4] = [
     (SocketType::DGRAM, AddressFamily::INET6, "UDP [::]"),
 ];
 
-/// Probes ports, one after the other. This blocks: it makes system calls, and may scan all processes for an owner.
+/// Probes ports, one after the other. This blocks: it makes system calls, and may scan all
+/// processes for an owner.
 pub fn probe_each(ports: &[u16]) -> impl Iterator<Item = (u16, Probe)> {
     let rules = Firewall::default().published().map(<[_]>::to_vec);
     ports.iter().map(move |&port| match (probe(port), &rules) {
@@ -121,8 +124,8 @@ mod tests {
         matches!(probe, Probe::InUse(why) if why.starts_with(shown))
     }
 
-    /// A free port that is different for each test. It is above the ports of the cluster tests and below the ephemeral
-    /// ports, so that it stays free.
+    /// A free port that is different for each test. It is above the ports of the cluster tests and
+    /// below the ephemeral ports, so that it stays free.
     fn free_port() -> u16 {
         static NEXT: AtomicU16 = AtomicU16::new(0);
         let start = 28_000 + (std::process::id() % 4_000) as u16;
@@ -152,7 +155,8 @@ mod tests {
         socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).unwrap()
     }
 
-    /// Closes a connection after the server has closed it. A process that another test is starting can delay that.
+    /// Closes a connection after the server has closed it. A process that another test is starting
+    /// can delay that.
     fn close_after_server(mut client: TcpStream) {
         assert_eq!(client.read(&mut [0]).unwrap(), 0);
     }
@@ -186,7 +190,8 @@ mod tests {
         }
     }
 
-    /// A socket that another server has bound with SO_REUSEADDR, and on which it does not listen yet.
+    /// A socket that another server has bound with SO_REUSEADDR, and on which it does not listen
+    /// yet.
     #[test]
     fn port_that_is_bound_with_reuseaddr_is_in_use() {
         let port = free_port();

@@ -1,13 +1,13 @@
-//! Rules over a snapshot of `/proc`: whether the process of a handle is alive, and which processes belong to an
-//! instance.
+//! Rules over a snapshot of `/proc`: whether the process of a handle is alive, and which processes
+//! belong to an instance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 
 use portwarden_proto::v1;
 
-/// The start time of a process whose start was not read. Such a process matches every handle with its pid, and counts
-/// as younger than all others. Both keep an allocation from being reclaimed.
+/// The start time of a process whose start was not read. Such a process matches every handle with
+/// its pid, and counts as younger than all others. Both keep an allocation from being reclaimed.
 pub const UNKNOWN_START: u64 = u64::MAX;
 /// Maximum number of ancestors that are searched for the process, group or session of a handle.
 const ANCESTORS_MAX: usize = 64;
@@ -22,8 +22,8 @@ pub struct Process {
     pub parent: u32,
     pub group: u32,
     pub session: u32,
-    /// Start time in clock ticks since the boot. It distinguishes the process from a later one with the same pid.
-    /// It is read only where a rule needs it, and is `u64::MAX` otherwise.
+    /// Start time in clock ticks since the boot. It distinguishes the process from a later one with
+    /// the same pid. It is read only where a rule needs it, and is `u64::MAX` otherwise.
     pub start_ticks: u64,
     /// All threads have ended, and the parent has not reaped the process yet.
     pub dead: bool,
@@ -52,8 +52,8 @@ impl Process {
 #[derive(Debug, Clone, Default)]
 pub struct Processes {
     by_pid: BTreeMap<u32, Process>,
-    /// The reason for which an existing process could not be read. If it is set, a process that is missing here may
-    /// be alive.
+    /// The reason for which an existing process could not be read. If it is set, a process that is
+    /// missing here may be alive.
     pub unread: Option<String>,
 }
 
@@ -86,11 +86,12 @@ impl Processes {
         self.by_pid.values_mut()
     }
 
-    /// Whether the process of a handle is alive, or any process of its process group or session. Children continue to
-    /// use the ports after the process itself has ended. The kernel does not reuse a pid while a group or session has
-    /// that number.
+    /// Whether the process of a handle is alive, or any process of its process group or session.
+    /// Children continue to use the ports after the process itself has ended. The kernel does not
+    /// reuse a pid while a group or session has that number.
     ///
-    /// A handle from an inner PID namespace is found by its start time and its pid in that namespace.
+    /// A handle from an inner PID namespace is found by its start time and its pid in that
+    /// namespace.
     pub fn is_alive(&self, handle: &v1::Process) -> bool {
         self.liveness()(handle)
     }
@@ -115,7 +116,8 @@ impl Processes {
         self.by_pid.get(&pid).is_some_and(|process| !process.dead)
     }
 
-    /// Whether a process belongs to the instance that a handle names. At least one of these conditions must hold:
+    /// Whether a process belongs to the instance that a handle names. At least one of these
+    /// conditions must hold:
     ///
     /// - It is the process of the handle, descends from it, or is in its process group or session.
     /// - It is in the cgroup or container of the handle.
@@ -148,7 +150,8 @@ impl Processes {
         self.ancestry(process).skip(1).any(|process| process.pid == ancestor)
     }
 
-    /// The pids of all processes that descend from `ancestor`. The depth of other process trees adds no cost.
+    /// The pids of all processes that descend from `ancestor`. The depth of other process trees
+    /// adds no cost.
     pub fn descendants(&self, ancestor: u32) -> BTreeSet<u32> {
         let edges: BTreeSet<_> = self.iter().map(|process| (process.parent, process.pid)).collect();
         let mut found = BTreeSet::new();
@@ -164,7 +167,8 @@ impl Processes {
     fn ancestry<'a>(&'a self, process: &'a Process) -> impl Iterator<Item = &'a Process> {
         let parent =
             |of: &&Process| self.by_pid.get(&of.parent).filter(|parent| parent.pid != of.pid);
-        // The snapshot is not atomic, so parents may form a cycle. The length is limited for that case.
+        // The snapshot is not atomic, so parents may form a cycle. The length is limited for that
+        // case.
         successors(Some(process), parent).take(self.by_pid.len() + 1)
     }
 }
@@ -175,8 +179,8 @@ fn is_below(cgroup: &str, path: &str) -> bool {
     cgroup == path || cgroup.strip_prefix(path).is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// Whether a part of the path names this container, in one of the formats of container runtimes: `/docker/<id>`,
-/// `docker-<id>.scope` or `cri-containerd-<id>.scope`. The id may be shortened.
+/// Whether a part of the path names this container, in one of the formats of container runtimes:
+/// `/docker/<id>`, `docker-<id>.scope` or `cri-containerd-<id>.scope`. The id may be shortened.
 pub fn names_container(cgroup: &str, id: &str) -> bool {
     cgroup.split('/').any(|part| {
         let part = part.strip_suffix(".scope").unwrap_or(part);

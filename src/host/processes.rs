@@ -1,6 +1,7 @@
 //! Reads processes and the sockets that they have open from `/proc`.
 //!
-//! A function that reads more than `status` can hang. For the processes of others, call it through [`read_each`].
+//! A function that reads more than `status` can hang. For the processes of others, call it through
+//! [`read_each`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
@@ -23,13 +24,15 @@ use crate::process_tree::{Process, Processes, UNKNOWN_START};
 /// `PROC_PID_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial PID namespace.
 const INIT_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
 
-/// Maximum number of file descriptors of a process that are searched for sockets. Listeners have low numbers.
+/// Maximum number of file descriptors of a process that are searched for sockets. Listeners have
+/// low numbers.
 const DESCRIPTORS_MAX: usize = 16_384;
 
 /// Longest wait for a process that is inside `exec`.
 const EXEC_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The environment variables in which `run` passes the name and the token of an allocation to its program.
+/// The environment variables in which `run` passes the name and the token of an allocation to its
+/// program.
 pub const NAME_VARIABLE: &str = "PORTWARDEN_NAME";
 pub const TOKEN_VARIABLE: &str = "PORTWARDEN_TOKEN";
 
@@ -41,7 +44,8 @@ pub fn processes() -> io::Result<Processes> {
     with_ancestors(|_| true)
 }
 
-/// Lists the processes with the wanted pids, and their ancestors. The others are not read, and so cost little.
+/// Lists the processes with the wanted pids, and their ancestors. The others are not read, and so
+/// cost little.
 pub fn with_ancestors(is_wanted: impl Fn(&u32) -> bool) -> io::Result<Processes> {
     let mut found = BTreeMap::new();
     let mut unread = None;
@@ -65,7 +69,8 @@ fn read(pid: u32) -> io::Result<Process> {
     parse_status(pid, &read_file(pid, "status")?).ok_or(io::ErrorKind::InvalidData.into())
 }
 
-/// Parses `/proc/PID/status`. The kernel escapes line breaks in the name, and may cut it in the middle of a character.
+/// Parses `/proc/PID/status`. The kernel escapes line breaks in the name, and may cut it in the
+/// middle of a character.
 fn parse_status(pid: u32, status: &[u8]) -> Option<Process> {
     let status = String::from_utf8_lossy(status);
     let lines: Vec<_> = status.lines().collect();
@@ -119,7 +124,8 @@ pub struct Owners {
     pub is_partial: bool,
 }
 
-/// Finds the processes that have these sockets open. This scans the file descriptors of all processes.
+/// Finds the processes that have these sockets open. This scans the file descriptors of all
+/// processes.
 pub fn owners(inodes: &BTreeSet<u64>, all: &Processes) -> Owners {
     let open = read_each(all.iter(), |pid| absent_if(&[GONE, FORBIDDEN], descriptors_of(pid)));
     let mut is_partial = open.len() < all.iter().count();
@@ -133,7 +139,8 @@ pub fn owners(inodes: &BTreeSet<u64>, all: &Processes) -> Owners {
     Owners { of, is_partial }
 }
 
-/// Returns an entry for each file descriptor of a process: the inode number if it is a socket. No link is followed.
+/// Returns an entry for each file descriptor of a process: the inode number if it is a socket. No
+/// link is followed.
 fn descriptors_of(pid: u32) -> io::Result<Vec<Option<u64>>> {
     let inode = |entry: io::Result<fs::DirEntry>| {
         // A descriptor can be closed while it is read, and only a file has a long path.
@@ -148,8 +155,8 @@ pub fn inode_in(name: &str, kind: &str) -> Option<u64> {
     name.strip_prefix(kind)?.trim_matches(['[', ']']).parse().ok()
 }
 
-/// The allocation that the environment of a process names. All processes that a program of `run` starts inherit it.
-/// The environments of other users' processes may be unreadable.
+/// The allocation that the environment of a process names. All processes that a program of `run`
+/// starts inherit it. The environments of other users' processes may be unreadable.
 pub fn instance_of(pid: u32) -> io::Result<Option<AllocationId>> {
     Ok(Environment::of(pid)?.instance())
 }
@@ -175,7 +182,8 @@ impl Environment {
     }
 }
 
-/// Reads the environment of a process. It seems empty during `exec`, so this function waits for the end of that call.
+/// Reads the environment of a process. It seems empty during `exec`, so this function waits for the
+/// end of that call.
 fn environment_of(pid: u32) -> io::Result<Vec<u8>> {
     let read = || read_file(pid, "environ");
     let environment = read()?;
@@ -191,15 +199,16 @@ fn environment_of(pid: u32) -> io::Result<Vec<u8>> {
     read()
 }
 
-/// Whether an environment names this allocation. A process keeps its token when a takeover or a restore gives the
-/// allocation a new one.
+/// Whether an environment names this allocation. A process keeps its token when a takeover or a
+/// restore gives the allocation a new one.
 pub fn is_instance((name, token): &AllocationId, held: &v1::Allocation) -> bool {
     *name == held.name
         && ((held.first_token..=held.token).contains(token)
             || Revision(held.token).is_restored_since(Revision(*token)))
 }
 
-/// The name that the real user of a process has as a caller. The lookup can wait for a directory service.
+/// The name that the real user of a process has as a caller. The lookup can wait for a directory
+/// service.
 pub fn user_of(pid: u32) -> Option<String> {
     account_of(read(pid).ok()?.uid).ok()
 }
@@ -221,7 +230,8 @@ pub fn foreground_group() -> Option<i32> {
     (stat.tty_nr != 0).then_some(stat.tpgid)
 }
 
-/// Whether processes of other users are visible. The mount option `hidepid` of `/proc` may hide them.
+/// Whether processes of other users are visible. The mount option `hidepid` of `/proc` may hide
+/// them.
 pub fn sees_other_users() -> bool {
     fs::read("/proc/1/stat").is_ok()
 }
@@ -251,8 +261,8 @@ pub fn describe(pid: u32) -> String {
     format!("process {pid}{name}")
 }
 
-/// Returns the reason if some processes of the host are not visible to this process. In that case, a missing process
-/// may still be running.
+/// Returns the reason if some processes of the host are not visible to this process. In that case,
+/// a missing process may still be running.
 pub fn blind_spot() -> Option<String> {
     if !matches!(pid_namespace(), Ok(INIT_PID_NAMESPACE)) {
         return Some(
@@ -296,7 +306,8 @@ mod tests {
 
     #[test]
     fn pids_are_read_if_the_program_name_is_not_utf8() {
-        let status = b"Name:\ta\xe6\xa8\nState:\tS\nPPid:\t1\nUid:\t7\t0\nNSpid:\t9\t5\nNSpgid:\t9\t5\nNSsid:\t8\t0\n";
+        let status = b"Name:\ta\xe6\xa8\nState:\tS\nPPid:\t1\nUid:\t7\t0\nNSpid:\t9\t5\n\
+                      NSpgid:\t9\t5\nNSsid:\t8\t0\n";
         let process = parse_status(9, status).unwrap();
         assert_eq!((process.uid, process.session, process.inner_pids), (7, 8, vec![5]));
         assert_eq!(read(std::process::id()).unwrap().inner_pids, [0u32; 0]);

@@ -1,14 +1,16 @@
 //! Finds the container that a port proxy works for.
 //!
-//! Docker, and Podman without root, publish a port of a container through a proxy: a process outside the container
-//! listens on the host and forwards connections. The proxy is neither a child of the container nor in its cgroup.
-//! Only the network namespace that it forwards to shows which container it belongs to.
+//! Docker, and Podman without root, publish a port of a container through a proxy: a process
+//! outside the container listens on the host and forwards connections. The proxy is neither a child
+//! of the container nor in its cgroup. Only the network namespace that it forwards to shows which
+//! container it belongs to.
 //!
-//! Podman with root keeps the sockets open in `conmon`. The cgroup of `conmon` has the container's id in its name, so
-//! it needs no special treatment.
+//! Podman with root keeps the sockets open in `conmon`. The cgroup of `conmon` has the container's
+//! id in its name, so it needs no special treatment.
 //!
-//! Every user can give a process the name of a proxy. So a path in its arguments is only compared as text, and never
-//! opened: it may lead through thousands of symbolic links, or into a FUSE mount that hangs.
+//! Every user can give a process the name of a proxy. So a path in its arguments is only compared
+//! as text, and never opened: it may lead through thousands of symbolic links, or into a FUSE mount
+//! that hangs.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,13 +30,15 @@ use crate::process_tree::Processes;
 
 /// Maximum number of processes that stand for the container behind one port.
 const SERVED_MAX: usize = 64;
-/// Maximum number of addresses of one namespace, and of addresses and paths in the arguments of one proxy.
+/// Maximum number of addresses of one namespace, and of addresses and paths in the arguments of one
+/// proxy.
 const TARGETS_MAX: usize = 16;
 /// Maximum size of such an argument.
 const TARGET_MAX_BYTES: usize = 256;
 
-/// The program names of port proxies. Docker's proxy has the container's address in its arguments. The others have a
-/// child in the container's network namespace, or the path of the namespace in their arguments.
+/// The program names of port proxies. Docker's proxy has the container's address in its arguments.
+/// The others have a child in the container's network namespace, or the path of the namespace in
+/// their arguments.
 const PROXIES: [&str; 5] = ["docker-proxy", "rootlessport", "slirp4netns", "pasta", "pasta.avx2"];
 
 pub fn is_port_proxy(pid: u32) -> bool {
@@ -53,8 +57,8 @@ pub enum Target {
     Parent(u32),
 }
 
-/// The network namespaces other than this one. They are read on first use, because most hosts have no proxy on a managed
-/// port.
+/// The network namespaces other than this one. They are read on first use, because most hosts have
+/// no proxy on a managed port.
 pub struct Containers<'a> {
     processes: &'a Processes,
     by_target: OnceCell<BTreeMap<Target, Vec<u32>>>,
@@ -134,8 +138,8 @@ fn addresses(pid: u32) -> io::Result<Vec<IpAddr>> {
     Ok(ipv4.into_iter().chain(ipv6).take(TARGETS_MAX).collect())
 }
 
-/// Parses the local addresses from `fib_trie`, the kernel's routing table. Each address is on a line of its own, and
-/// the next line has its type.
+/// Parses the local addresses from `fib_trie`, the kernel's routing table. Each address is on a
+/// line of its own, and the next line has its type.
 fn ipv4_addresses(routes: &str) -> BTreeSet<IpAddr> {
     let local = routes.split("|-- ").filter(|entry| entry.contains("/32 host LOCAL"));
     local.filter_map(|entry| entry.lines().next()?.trim().parse().ok()).collect()
@@ -148,8 +152,9 @@ mod tests {
     #[test]
     fn local_addresses_are_parsed_from_the_routing_table() {
         let routes = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 0.0.0.0\n        /0 universe UNICAST\n\
-                      Local:\n     |-- 127.0.0.1\n        /32 host LOCAL\n     |-- 172.17.0.2\n        \
-                      /32 host LOCAL\n     |-- 172.17.255.255\n        /32 link BROADCAST\n";
+                      Local:\n     |-- 127.0.0.1\n        /32 host LOCAL\n     |-- \
+                      172.17.0.2\n        /32 host LOCAL\n     |-- 172.17.255.255\n        /32 \
+                      link BROADCAST\n";
         let expected: [IpAddr; 2] = ["127.0.0.1".parse().unwrap(), "172.17.0.2".parse().unwrap()];
         assert_eq!(ipv4_addresses(routes), expected.into());
         assert!(addresses(std::process::id()).unwrap().contains(&[127, 0, 0, 1].into()));

@@ -1,10 +1,10 @@
-//! Finds managed ports that the kernel may use for outgoing connections (field failures gpustack-5181, gpustack-4557,
-//! nomad-4285).
+//! Finds managed ports that the kernel may use for outgoing connections (field failures
+//! gpustack-5181, gpustack-4557, nomad-4285).
 //!
-//! The kernel chooses the local port of an outgoing connection from `ip_local_port_range`, except for the ports in
-//! `ip_local_reserved_ports`. If a managed range overlaps with the first and is not in the second, any outgoing
-//! connection can take its ports. [`LocalPorts::warning`] describes the problem and the `sysctl` command that solves
-//! it.
+//! The kernel chooses the local port of an outgoing connection from `ip_local_port_range`, except
+//! for the ports in `ip_local_reserved_ports`. If a managed range overlaps with the first and is
+//! not in the second, any outgoing connection can take its ports. [`LocalPorts::warning`] describes
+//! the problem and the `sysctl` command that solves it.
 
 use itertools::Itertools as _;
 use portwarden_proto::v1;
@@ -29,7 +29,8 @@ impl LocalPorts {
         (self.first..=self.last).contains(&port) && !reserved()
     }
 
-    /// Returns a warning with the command that reserves the ports, or `None` if the kernel uses none of these ranges.
+    /// Returns a warning with the command that reserves the ports, or `None` if the kernel uses
+    /// none of these ranges.
     pub fn warning(&self, ranges: &[v1::PortRange]) -> Option<String> {
         let exposed: Vec<String> = ranges.iter().filter_map(|range| self.exposed(range)).collect();
         if exposed.is_empty() {

@@ -1,4 +1,5 @@
-//! Identifies the processes of `portwarden run`. A pid and a start time are valid only on one boot and in one PID namespace.
+//! Identifies the processes of `portwarden run`. A pid and a start time are valid only on one boot
+//! and in one PID namespace.
 
 use std::io;
 

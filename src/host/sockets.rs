@@ -1,15 +1,17 @@
 //! Lists the sockets on some local ports, in the network namespace of this process.
 //!
-//! The kernel's socket diagnostics (netlink) filter by port, so the sockets that users have on other ports cost little.
-//! `/proc/net` has all sockets, and is the fallback for a kernel without these diagnostics.
+//! The kernel's socket diagnostics (netlink) filter by port, so the sockets that users have on
+//! other ports cost little. `/proc/net` has all sockets, and is the fallback for a kernel without
+//! these diagnostics.
 //!
-//! TCP sockets that are bound, but neither listen nor are connected, require the diagnostics of Linux 6.8. On older
-//! kernels, only an attempt to bind the port finds these sockets, which is why `run` probes a port before it starts a
-//! program ([`super::probe`]). The same holds for such sockets beyond the first [`BOUND_SOCKETS_MAX`].
+//! TCP sockets that are bound, but neither listen nor are connected, require the diagnostics of
+//! Linux 6.8. On older kernels, only an attempt to bind the port finds these sockets, which is why
+//! `run` probes a port before it starts a program ([`super::probe`]). The same holds for such
+//! sockets beyond the first [`BOUND_SOCKETS_MAX`].
 //!
-//! A closed connection remains in the kernel for a while without an owner, for example in the state TIME_WAIT. A port
-//! with only such sockets is not in use. A server that binds such a port at once needs SO_REUSEADDR, which servers
-//! usually set.
+//! A closed connection remains in the kernel for a while without an owner, for example in the state
+//! TIME_WAIT. A port with only such sockets is not in use. A server that binds such a port at once
+//! needs SO_REUSEADDR, which servers usually set.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -29,10 +31,12 @@ use procfs::{ProcError, ProcResult};
 use super::absence::{FORBIDDEN, UNSUPPORTED, absent_if};
 use super::netlink;
 
-/// Maximum number of listed TCP sockets that are only bound, for each address family. The kernel's time to list those of one
-/// port is quadratic: 20 ms for this number, and 20 s for the 100 000 that any user can create.
+/// Maximum number of listed TCP sockets that are only bound, for each address family. The kernel's
+/// time to list those of one port is quadratic: 20 ms for this number, and 20 s for the 100 000
+/// that any user can create.
 const BOUND_SOCKETS_MAX: usize = 4096;
-/// The bit for these sockets in a set of states: `TCPF_BOUND_INACTIVE` of the kernel's `tcp_states.h`.
+/// The bit for these sockets in a set of states: `TCPF_BOUND_INACTIVE` of the kernel's
+/// `tcp_states.h`.
 const ONLY_BOUND: u32 = 1 << 13;
 
 /// A socket that has a local port.
@@ -84,7 +88,8 @@ pub fn sockets(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
     Ok(entries(ports)?.into_iter().map(socket).sorted_unstable().dedup().collect())
 }
 
-/// Lists the loopback ports to which a socket is connecting (TCP) or connected (UDP), each with the socket's user.
+/// Lists the loopback ports to which a socket is connecting (TCP) or connected (UDP), each with the
+/// socket's user.
 pub fn loopback_clients() -> io::Result<Vec<(u16, u32)>> {
     let mut all = entries(&[0..=u16::MAX])?;
     all.retain(|it| {
@@ -150,7 +155,8 @@ fn dump(family: u8, protocol: u8, ports: &[RangeInclusive<u16>]) -> io::Result<V
         netlink::request_first(count, NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)
     };
     let mut response = Vec::new();
-    // A socket is bound before it listens or connects, so this order misses none that changes in between.
+    // A socket is bound before it listens or connects, so this order misses none that changes in
+    // between.
     if protocol == IPPROTO_TCP {
         response = list(ONLY_BOUND, BOUND_SOCKETS_MAX)?;
     }
@@ -158,9 +164,9 @@ fn dump(family: u8, protocol: u8, ports: &[RangeInclusive<u16>]) -> io::Result<V
     response.iter().map(entry).collect()
 }
 
-/// Encodes `INET_DIAG_REQ_BYTECODE` of the kernel's `inet_diag.h`, for the local ports from the lowest to the highest of
-/// `ports`. A comparison has its code, the bytes to skip if it holds, those if it fails, and its operand. A jump beyond the
-/// end excludes the socket.
+/// Encodes `INET_DIAG_REQ_BYTECODE` of the kernel's `inet_diag.h`, for the local ports from the
+/// lowest to the highest of `ports`. A comparison has its code, the bytes to skip if it holds,
+/// those if it fails, and its operand. A jump beyond the end excludes the socket.
 fn port_filter(ports: &[RangeInclusive<u16>]) -> Vec<u8> {
     let first = ports.iter().map(|range| *range.start()).min().unwrap_or(0);
     let last = ports.iter().map(|range| *range.end()).max().unwrap_or(0);

@@ -1,8 +1,10 @@
-//! A fake of NVIDIA's management library, for tests on machines without a GPU. It is a shared object that an agent
-//! loads like the real library. The GPUs are described in a file beside it, which a test can change at any time.
+//! A fake of NVIDIA's management library, for tests on machines without a GPU. It is a shared
+//! object that an agent loads like the real library. The GPUs are described in a file beside it,
+//! which a test can change at any time.
 //!
-//! [`StandIn::play`] writes that file from a *profile*, the output of `portwarden doctor -o json` on a real machine.
-//! [`StandIn::shows`] takes its lines directly. These short forms introduce a GPU or a slice, with sizes in MiB:
+//! [`StandIn::play`] writes that file from a *profile*, the output of `portwarden doctor -o json`
+//! on a real machine. [`StandIn::shows`] takes its lines directly. These short forms introduce a
+//! GPU or a slice, with sizes in MiB:
 //!
 //! ```text
 //! gpu UUID MEMORY USED [PID USED [PERCENT]]   has Xorg on it, and optionally a process that computes and renders
@@ -13,8 +15,9 @@
 //! card UUID, part UUID                        a GPU or a slice that has only the answers that follow
 //! ```
 //!
-//! The minor number of a GPU, and the GPU instance of a slice, is its position among these lines, from 1. Further lines
-//! change the answers of the last GPU or slice. `nvidia/answers.rs` lists the queries.
+//! The minor number of a GPU, and the GPU instance of a slice, is its position among these lines,
+//! from 1. Further lines change the answers of the last GPU or slice. `nvidia/answers.rs` lists the
+//! queries.
 //!
 //! ```text
 //! model TEXT
@@ -23,8 +26,9 @@
 //! process LISTS PID USED      LISTS has C, G or M, as in `nvidia-smi`
 //! ```
 //!
-//! Lines before the first GPU describe the driver: `driver VERSION`, `error init CODE`, `delay MILLISECONDS` for each query,
-//! and `shutdown hangs`. In links, `A` and `B` are positions from 0, the lower one first:
+//! Lines before the first GPU describe the driver: `driver VERSION`, `error init CODE`,
+//! `delay MILLISECONDS` for each query, and `shutdown hangs`. In links, `A` and `B` are positions
+//! from 0, the lower one first:
 //!
 //! ```text
 //! nvlink COUNT A B
@@ -32,7 +36,8 @@
 //! pcie LEVEL A B              10 is PIX, 20 PXB, 30 PHB, 40 NODE
 //! ```
 //!
-//! If the file does not exist, the driver is not loaded. The integration test `cluster` also uses this module.
+//! If the file does not exist, the driver is not loaded. The integration test `cluster` also uses
+//! this module.
 
 #![allow(dead_code, reason = "the unit tests and the test `cluster` use different parts")]
 

@@ -3,8 +3,8 @@
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// Retries for up to 20 s. Another test may be starting a program, which inherits all open sockets of this process until
-/// its `exec`.
+/// Retries for up to 20 s. Another test may be starting a program, which inherits all open sockets
+/// of this process until its `exec`.
 pub fn eventually<T, E: Debug>(mut attempt: impl FnMut() -> Result<T, E>) -> T {
     let began = Instant::now();
     loop {

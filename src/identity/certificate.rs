@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 /// The SHA-256 of the public key in a certificate, together with its name, role and scope.
 ///
-/// It stays the same when the certificate is renewed. It also covers the role, so the holder of the key of the CA cannot
-/// give more rights to a recorded key.
+/// It stays the same when the certificate is renewed. It also covers the role, so the holder of the
+/// key of the CA cannot give more rights to a recorded key.
 pub type KeyFingerprint = [u8; 32];
 
 /// A certificate that a caller has shown in a TLS handshake.

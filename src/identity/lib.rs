@@ -1,7 +1,7 @@
 //! The identities of callers ([`Principal`]) and of machines ([`WorkerIdentity`]).
 //!
-//! The table stores them and the API transmits them. They have a crate of their own so that the table does not depend
-//! on gRPC, and the client does not depend on the table.
+//! The table stores them and the API transmits them. They have a crate of their own so that the
+//! table does not depend on gRPC, and the client does not depend on the table.
 
 mod certificate;
 mod machine;

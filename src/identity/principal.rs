@@ -11,8 +11,8 @@ pub const PRINCIPAL_TEXT_MAX_BYTES: usize = 253;
 
 /// The role of a caller. It decides which methods the caller can use.
 ///
-/// Each role of a client includes the roles before it. Roles matter only where a node uses TLS: without TLS, every
-/// caller can use all methods.
+/// Each role of a client includes the roles before it. Roles matter only where a node uses TLS:
+/// without TLS, every caller can use all methods.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, Encode, BorrowDecode,
 )]
@@ -20,10 +20,11 @@ pub const PRINCIPAL_TEXT_MAX_BYTES: usize = 253;
 pub enum Role {
     /// Another node of the cluster. Only the listener for nodes accepts this role.
     Node,
-    /// Somebody who can read the data directory of a node. This role can only create the first access token of a
-    /// cluster.
+    /// Somebody who can read the data directory of a node. This role can only create the first
+    /// access token of a cluster.
     Bootstrap,
-    /// A machine with a join token. This role can only get the certificates with which the machine joins the cluster.
+    /// A machine with a join token. This role can only get the certificates with which the machine
+    /// joins the cluster.
     Join,
     /// Reads allocations, workers, leases, events and the status.
     Reader,
@@ -66,7 +67,8 @@ impl Role {
         }
     }
 
-    /// Returns true if the role belongs to clients, and not to nodes or to the start of a cluster or a machine.
+    /// Returns true if the role belongs to clients, and not to nodes or to the start of a cluster
+    /// or a machine.
     pub fn is_for_clients(self) -> bool {
         self >= Role::Reader
     }
@@ -75,7 +77,8 @@ impl Role {
 /// The objects that a caller can change. An empty field allows all of them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct Scope {
-    /// The prefix of the instance names that the caller can use. Two teams with different prefixes can share a cluster.
+    /// The prefix of the instance names that the caller can use. Two teams with different prefixes
+    /// can share a cluster.
     pub names: Arc<str>,
     /// The worker that the caller can register and report, and on which it can use ports and GPUs.
     pub worker: Arc<str>,
@@ -99,13 +102,15 @@ pub struct Principal {
     pub scope: Scope,
 }
 
-/// The reason why a name, a role and a scope do not make a [`Principal`]: the field, its value and the limit.
+/// The reason why a name, a role and a scope do not make a [`Principal`]: the field, its value and
+/// the limit.
 pub type InvalidPrincipal = (&'static str, String, String);
 
 impl Principal {
     /// Creates a principal, and checks its fields.
     ///
-    /// An agent always has a worker. Without one in the scope, it is the worker with the name of the agent.
+    /// An agent always has a worker. Without one in the scope, it is the worker with the name of
+    /// the agent.
     pub fn new(name: &str, role: Role, mut scope: Scope) -> Result<Principal, InvalidPrincipal> {
         check_text("name", name, 1)?;
         check_text("names", &scope.names, 0)?;

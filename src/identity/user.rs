@@ -1,10 +1,12 @@
-//! The identity of a Unix user, for whom a machine of `portwarden up` relays connections (decision 23).
+//! The identity of a Unix user, for whom a machine of `portwarden up` relays connections (decision
+//! 23).
 
 use std::fmt::Write as _;
 
 use super::principal::{InvalidPrincipal, Principal, Role};
 
-/// The names of Unix users begin with this. No access token and no certificate can have such a name.
+/// The names of Unix users begin with this. No access token and no certificate can have such a
+/// name.
 pub const USERS: &str = "unix:";
 
 /// Whether this is the name of a Unix user, and not of a token or a certificate.
@@ -12,10 +14,11 @@ pub fn is_user_name(caller: &str) -> bool {
     caller.starts_with(USERS)
 }
 
-/// Returns the name of the caller with this user id and account. Different accounts have different names.
+/// Returns the name of the caller with this user id and account. Different accounts have different
+/// names.
 ///
-/// An account name can have characters that a caller's name cannot have. Each such byte becomes `:` and two
-/// hexadecimal digits, so `alice@corp` is `unix:alice:40corp`.
+/// An account name can have characters that a caller's name cannot have. Each such byte becomes `:`
+/// and two hexadecimal digits, so `alice@corp` is `unix:alice:40corp`.
 pub fn user_name(uid: u32, account: Option<&str>) -> String {
     let Some(account) = account else { return format!("{USERS}uid/{uid}") };
     let mut name = USERS.to_string();
@@ -29,7 +32,8 @@ pub fn user_name(uid: u32, account: Option<&str>) -> String {
     name
 }
 
-/// Reverses [`user_name`]: returns the account, or `uid/1001` for a user without one. `None` for other callers.
+/// Reverses [`user_name`]: returns the account, or `uid/1001` for a user without one. `None` for
+/// other callers.
 pub fn unix_account(caller: &str) -> Option<String> {
     let mut parts = caller.strip_prefix(USERS)?.split(':');
     let mut account = Vec::from(parts.next()?);
@@ -56,11 +60,11 @@ impl Principal {
         Ok(self)
     }
 
-    /// Returns a user of the machine that has this certificate. `None` if the certificate cannot stand for users, or if
-    /// the name is not that of a user.
+    /// Returns a user of the machine that has this certificate. `None` if the certificate cannot
+    /// stand for users, or if the name is not that of a user.
     ///
-    /// A user never has more rights than the certificate. Only the machine of an admin has users that are admins. All
-    /// other users are schedulers, with the scope of the certificate.
+    /// A user never has more rights than the certificate. Only the machine of an admin has users
+    /// that are admins. All other users are schedulers, with the scope of the certificate.
     pub fn user(&self, name: &str, administers: bool) -> Option<Principal> {
         let role = match self.role {
             Role::Admin if administers => Role::Admin,

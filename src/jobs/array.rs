@@ -49,7 +49,8 @@ fn parse_span(text: &str) -> Option<impl Iterator<Item = u32>> {
     (!span.is_empty()).then(|| span.step_by(step.get()))
 }
 
-/// Replaces the placeholder for the index, except in a shell's `${i}`. `{{i}}` stands for a literal `{i}`.
+/// Replaces the placeholder for the index, except in a shell's `${i}`. `{{i}}` stands for a literal
+/// `{i}`.
 pub fn with_index(word: &OsString, index: u32) -> OsString {
     let index = index.to_string();
     let replacements = [("${i}", "${i}"), ("{{i}}", INDEX), (INDEX, &index)];

@@ -1,7 +1,9 @@
-//! `portwarden run --anywhere`: connects the terminal and the signals of this process with a program on any machine.
+//! `portwarden run --anywhere`: connects the terminal and the signals of this process with a
+//! program on any machine.
 //!
-//! This process waits for the grant. The `run` on the granted worker collects it, and records the exit code in a draft
-//! submission. The exit code of `ssh` could not distinguish that of the program from a lost connection.
+//! This process waits for the grant. The `run` on the granted worker collects it, and records the
+//! exit code in a draft submission. The exit code of `ssh` could not distinguish that of the
+//! program from a lost connection.
 
 use std::io::{self, IsTerminal as _};
 use std::sync::Arc;
@@ -106,8 +108,8 @@ async fn run_remotely(
         }
         Some(code) => Ok(Some(code)),
         None => Err(JobError::OutcomeUnknown(format!(
-            "the connection to {worker} has ended before the program; `portwarden history --name {}` \
-             shows whether it still runs",
+            "the connection to {worker} has ended before the program; `portwarden history --name \
+             {}` shows whether it still runs",
             plan.spec.claim().name
         ))),
     }

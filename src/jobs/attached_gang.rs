@@ -1,7 +1,9 @@
-//! `portwarden run --nodes`: starts a `run` for each rank, shows their output, and passes signals on (decision 42).
+//! `portwarden run --nodes`: starts a `run` for each rank, shows their output, and passes signals
+//! on (decision 42).
 //!
-//! The ranks start and end each other through the files of a draft submission, as those of a submitted job do. This process
-//! has the duties of the scheduler: it withdraws a start that has failed on one machine, and finds ranks whose `run` has died.
+//! The ranks start and end each other through the files of a draft submission, as those of a
+//! submitted job do. This process has the duties of the scheduler: it withdraws a start that has
+//! failed on one machine, and finds ranks whose `run` has died.
 
 use std::io::{self, Write};
 use std::process::Stdio;
@@ -32,7 +34,8 @@ use crate::status::read_held;
 use crate::store::Store;
 use crate::submission::Submission;
 
-/// The interval at which the cluster is read, and the ranks without an allocation are checked on their machines.
+/// The interval at which the cluster is read, and the ranks without an allocation are checked on
+/// their machines.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest wait for ranks that give their grants back, and for a listing of the allocations.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +50,8 @@ struct Link {
     /// These resolve at the end of its stdout and its stderr.
     outputs: [oneshot::Receiver<()>; 2],
     is_being_checked: bool,
-    /// The last check of its process has found no end, and the connection is closed or the machine is unreachable.
+    /// The last check of its process has found no end, and the connection is closed or the machine
+    /// is unreachable.
     is_out_of_contact: bool,
     _order: Vec<TempPath>,
 }
@@ -62,8 +66,8 @@ struct Gang<'a> {
     signals_passed: usize,
 }
 
-/// Runs the job in these offers, one for each rank. Returns `None` if no program has started. The plan then avoids the
-/// workers that are at fault.
+/// Runs the job in these offers, one for each rank. Returns `None` if no program has started. The
+/// plan then avoids the workers that are at fault.
 pub(crate) async fn run_gang(
     client: &Client,
     store: &Store,
@@ -130,7 +134,8 @@ impl Link {
 /// Returns a pipe whose content a thread copies, and a channel that closes at its end.
 #[expect(
     clippy::disallowed_types,
-    reason = "the copy can block for as long as the job runs, which would delay the shutdown of a runtime"
+    reason = "the copy can block for as long as the job runs, which would delay the shutdown of a \
+              runtime"
 )]
 fn forward(mut to: impl Write + Send + 'static) -> io::Result<(Stdio, oneshot::Receiver<()>)> {
     let (mut reader, writer) = io::pipe()?;
@@ -158,7 +163,8 @@ async fn next_close(links: &mut [Link]) {
 }
 
 impl Gang<'_> {
-    /// Waits until each rank has ended or is out of contact. Returns false if the start was withdrawn.
+    /// Waits until each rank has ended or is out of contact. Returns false if the start was
+    /// withdrawn.
     async fn supervise(&mut self, signals: &mut Signals) -> Result<bool> {
         let start_deadline = Instant::now() + START_TIMEOUT;
         loop {
@@ -213,7 +219,8 @@ impl Gang<'_> {
         Ok(())
     }
 
-    /// An unreachable machine may come back. So its open connection is given up only after another rank has failed.
+    /// An unreachable machine may come back. So its open connection is given up only after another
+    /// rank has failed.
     fn is_over(&self) -> bool {
         let Ok(progress) = self.attempt.read() else { return false };
         let has_failure = matches!(progress.failure(), Ok(Some(_)));
@@ -222,8 +229,8 @@ impl Gang<'_> {
         })
     }
 
-    /// Checks the `run` of each rank that has lost its connection or its allocation. The orphans of a killed `run` can keep
-    /// its connection open.
+    /// Checks the `run` of each rank that has lost its connection or its allocation. The orphans of
+    /// a killed `run` can keep its connection open.
     async fn check_unconfirmed(&mut self) {
         let Ok(progress) = self.attempt.read() else { return };
         let held =
@@ -268,7 +275,8 @@ impl Gang<'_> {
         if record.state == State::Running {
             let silent = start.ranks().filter(|(rank, _)| !progress.has_ended(*rank));
             let lost = format!(
-                "no contact with {}; `portwarden list --mine` shows whether the program still runs there",
+                "no contact with {}; `portwarden list --mine` shows whether the program still runs \
+                 there",
                 silent.map(|(_, start)| &start.worker).join(", ")
             );
             let first = progress.failure()?.map(|it| it.rank).filter(has_code);
@@ -293,7 +301,8 @@ impl Gang<'_> {
         }
     }
 
-    /// Ends a start that was withdrawn. A rank that was not ready is at fault if it has failed, or if no other one has.
+    /// Ends a start that was withdrawn. A rank that was not ready is at fault if it has failed, or
+    /// if no other one has.
     async fn abandon(mut self, plan: &mut Plan, signals: &mut Signals) -> Result {
         let is_ready = |rank: &u32| self.attempt.ready_file(*rank).exists();
         let late = (0..).zip(&self.links).filter(|(rank, _)| !is_ready(rank)).map(|(_, link)| link);

@@ -1,6 +1,7 @@
 //! The files through which the ranks of a job with `--nodes` act as one job (decision 42).
 //!
-//! Each grant of the gang is an *attempt*, with a directory of its own. So a late write never reaches the next attempt.
+//! Each grant of the gang is an *attempt*, with a directory of its own. So a late write never
+//! reaches the next attempt.
 //!
 //! ```text
 //! gang-UID/ready-1    rank 1 has collected its grant; it deletes the file when its program has finished
@@ -9,8 +10,8 @@
 //! gang-UID/signal-0   the first signal that `portwarden run` has passed on to all ranks
 //! ```
 //!
-//! No file is ever changed, and only the first creation succeeds. The job still has one [`Record`]. It changes to running
-//! when all ranks are ready, and again when all have ended.
+//! No file is ever changed, and only the first creation succeeds. The job still has one [`Record`].
+//! It changes to running when all ranks are ready, and again when all have ended.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -87,7 +88,8 @@ impl Attempt {
         unless_exists(files::create_link(&self.dir.join(FAILURE), &failure))
     }
 
-    /// Records the result of a rank, on a full disk without the reason. Any result but a success ends the other ranks.
+    /// Records the result of a rank, on a full disk without the reason. Any result but a success
+    /// ends the other ranks.
     pub fn record_end(&self, rank: u32, end: &End) -> io::Result<()> {
         if end.state != State::Succeeded {
             self.record_failure(rank, None)?;
@@ -172,8 +174,8 @@ impl End {
 
 /// The rank whose result is that of the job: the first failure. `None` if all have succeeded.
 ///
-/// An interruption takes precedence over a failed program. If a machine reboots, the programs on the others fail before
-/// anybody can record the reboot.
+/// An interruption takes precedence over a failed program. If a machine reboots, the programs on
+/// the others fail before anybody can record the reboot.
 fn deciding_rank(ends: &[End], first_failure: Option<u32>) -> Option<usize> {
     let mut ranks = first_failure.map(|rank| rank as usize).into_iter().chain(0..ends.len());
     let first =
@@ -189,8 +191,8 @@ impl Submission {
         Attempt { dir: self.dir.join(format!("gang-{uid}")) }
     }
 
-    /// The starts of the ranks after the first, if all of them are ready at this version of the record. A job without
-    /// `--nodes` has none.
+    /// The starts of the ranks after the first, if all of them are ready at this version of the
+    /// record. A job without `--nodes` has none.
     pub(crate) fn other_ranks(&self, uid: &str, version: u32) -> io::Result<Option<Vec<Start>>> {
         let Some(count) = self.spec.nodes() else { return Ok(Some(Vec::new())) };
         let progress = self.attempt(uid).read()?;
@@ -199,7 +201,8 @@ impl Submission {
         (1..count).map(start).collect()
     }
 
-    /// The starts of a running job that may have ended unnoticed, because the cluster has no live allocation for them.
+    /// The starts of a running job that may have ended unnoticed, because the cluster has no live
+    /// allocation for them.
     pub fn unconfirmed(&self, index: u32, held: &Held) -> Vec<&Start> {
         let record = &self.jobs[&index];
         let Some(start) = record.running() else { return Vec::new() };
@@ -234,7 +237,8 @@ impl Submission {
         self.conclude(index, &start)
     }
 
-    /// Records the end of a job if all its ranks have ended. `stop` may have recorded it first, without the exit code.
+    /// Records the end of a job if all its ranks have ended. `stop` may have recorded it first,
+    /// without the exit code.
     pub(crate) fn conclude(&mut self, index: u32, start: &Start) -> io::Result<()> {
         let Some(end) = self.attempt(&start.uid).read()?.result(start)? else {
             return Ok(());
@@ -276,7 +280,8 @@ mod tests {
             ([Stopped, Failed], Some(1), Some(1)),
             ([Failed, Interrupted], Some(0), Some(1)),
             ([Stopped, Waiting], Some(0), Some(0)),
-            // The first rank has finished between its stop mark and its signal, which has ended the other one.
+            // The first rank has finished between its stop mark and its signal, which has ended the
+            // other one.
             ([Succeeded, Stopped], Some(0), Some(1)),
         ] {
             let ends = states.map(|state| End { state, ..End::default() });

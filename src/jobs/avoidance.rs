@@ -1,7 +1,8 @@
-//! Finds the GPUs and machines on which the jobs of an array fail at once, so that the array can avoid them (decision 40).
+//! Finds the GPUs and machines on which the jobs of an array fail at once, so that the array can
+//! avoid them (decision 40).
 //!
-//! A faulty GPU is free again after each failure, so it would otherwise get most jobs of the array. The rules are functions
-//! of the jobs' records, so a new scheduler reaches the same result.
+//! A faulty GPU is free again after each failure, so it would otherwise get most jobs of the array.
+//! The rules are functions of the jobs' records, so a new scheduler reaches the same result.
 //!
 //! # Example
 //!
@@ -17,11 +18,13 @@
 //! # Rules
 //!
 //! - A job *fails at once* if it fails within [`QUICK_FAILURE_MS`].
-//! - A job *survives* if it succeeds, or runs clearly longer than all of the array's quick failures.
+//! - A job *survives* if it succeeds, or runs clearly longer than all of the array's quick
+//!   failures.
 //! - A GPU is *failing* if its last [`CONSECUTIVE_FAILURES`] jobs have failed at once.
-//! - So is a machine, if these jobs have no GPU in common, and the last job on each of its GPUs has failed too.
-//! - The array avoids failing places only while it has a *working* one: a place where a job has survived, which is not
-//!   failing and can still be granted.
+//! - So is a machine, if these jobs have no GPU in common, and the last job on each of its GPUs has
+//!   failed too.
+//! - The array avoids failing places only while it has a *working* one: a place where a job has
+//!   survived, which is not failing and can still be granted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -179,7 +182,8 @@ fn trials<'a>(records: impl Iterator<Item = &'a Record> + Clone, now_ms: u64) ->
         record.start.as_ref().filter(|start| match record.state {
             State::Succeeded => true,
             State::Running => run_ms(start, now_ms) >= survival_ms,
-            // The time of a waiting job's record is not that of its end. One that continues has reached its time limit.
+            // The time of a waiting job's record is not that of its end. One that continues has
+            // reached its time limit.
             State::Waiting => record.continuations > 0,
             State::Failed => false,
             State::Stopped | State::Interrupted => {
@@ -199,7 +203,8 @@ fn streak<'a>(trials: impl DoubleEndedIterator<Item = &'a Trial<'a>>) -> Vec<Tri
     trials.rev().take_while(|trial| trial.failed_at_ms.is_some()).copied().collect()
 }
 
-/// Finds the failing places among the trials of one worker. GPUs with the same last failure form one place.
+/// Finds the failing places among the trials of one worker. GPUs with the same last failure form
+/// one place.
 fn failing_places(trials: &[Trial<'_>]) -> Vec<FailingPlace> {
     let indexes = |trial: &Trial<'_>| trial.start.gpus.iter().map(|gpu| gpu.index).collect_vec();
     let place = |streak: &[Trial<'_>], gpus, probe_gpus| {
@@ -242,8 +247,8 @@ mod tests {
 
     use super::*;
 
-    /// Parses jobs such as `w:0,1=fail`, which start at intervals of a second. A failure takes half a second, except for
-    /// a `late` one.
+    /// Parses jobs such as `w:0,1=fail`, which start at intervals of a second. A failure takes half
+    /// a second, except for a `late` one.
     fn records(jobs: &str) -> Vec<Record> {
         let record = |(second, job): (u64, &str)| {
             let (place, result) = job.split_once('=').unwrap();
@@ -265,7 +270,8 @@ mod tests {
         (0..).zip(jobs.split(' ')).map(record).collect()
     }
 
-    /// The places that are avoided when the last job has run for a second, if all workers are usable.
+    /// The places that are avoided when the last job has run for a second, if all workers are
+    /// usable.
     fn avoided(records: &[Record]) -> Vec<FailingPlace> {
         let findings = Findings::of(records.iter(), records.len() as u64 * 1000);
         if findings.survivors.is_empty() { Vec::new() } else { findings.failing }

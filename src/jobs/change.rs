@@ -1,7 +1,8 @@
 //! The changes that `update` makes to waiting jobs.
 //!
-//! The user's own command writes the records, so it reaches each job. An operator's command reaches only the requests in
-//! the queue. The scheduler therefore extends a change of most requests of an array to the jobs behind them.
+//! The user's own command writes the records, so it reaches each job. An operator's command reaches
+//! only the requests in the queue. The scheduler therefore extends a change of most requests of an
+//! array to the jobs behind them.
 
 use std::collections::BTreeMap;
 
@@ -45,10 +46,11 @@ pub(crate) struct RecentChanges {
 }
 
 impl RecentChanges {
-    /// Adds the findings of an audit of `queued` requests. Once half of the requests have the same change, returns that
-    /// change and the last index with it.
+    /// Adds the findings of an audit of `queued` requests. Once half of the requests have the same
+    /// change, returns that change and the last index with it.
     ///
-    /// It cannot require all of them, because requests are granted and added while the command runs.
+    /// It cannot require all of them, because requests are granted and added while the command
+    /// runs.
     pub fn add(&mut self, found: BTreeMap<u32, Update>, queued: usize) -> Option<(Update, u32)> {
         if found.is_empty() || self.by_index.is_empty() {
             *self = RecentChanges { by_index: BTreeMap::new(), queued };

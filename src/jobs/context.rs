@@ -1,5 +1,5 @@
-//! The properties of the submitting shell that a job takes along: the environment, the umask, the soft limits and the
-//! niceness. docs/guides/users.md lists the variables that stay behind.
+//! The properties of the submitting shell that a job takes along: the environment, the umask, the
+//! soft limits and the niceness. docs/guides/users.md lists the variables that stay behind.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -20,25 +20,29 @@ use tracing::warn;
 
 use crate::files::host_name;
 
-/// A job has the id of its submission in this variable, so that the same scheduler starts the jobs that it submits.
+/// A job has the id of its submission in this variable, so that the same scheduler starts the jobs
+/// that it submits.
 pub(crate) const SUBMISSION_VARIABLE: &str = "PORTWARDEN_SUBMISSION";
 
 // In these lists, a final `_` stands for any ending.
 
-/// The variables of a login, which may end before the job. A job has those of the process that starts it.
+/// The variables of a login, which may end before the job. A job has those of the process that
+/// starts it.
 const LOGIN_VARIABLES: &str = "SSH_ XDG_SESSION_ XDG_RUNTIME_DIR XDG_SEAT XDG_VTNR DBUS_ DISPLAY \
-    WAYLAND_DISPLAY XAUTHORITY KRB5CCNAME GPG_TTY TMUX TMUX_ STY VSCODE_ INVOCATION_ID JOURNAL_STREAM NOTIFY_SOCKET";
+                               WAYLAND_DISPLAY XAUTHORITY KRB5CCNAME GPG_TTY TMUX TMUX_ STY \
+                               VSCODE_ INVOCATION_ID JOURNAL_STREAM NOTIFY_SOCKET";
 /// The variables that are valid only on the submitting machine.
 const MACHINE_VARIABLES: &str = "HOSTNAME PORTWARDEN_CLIENT_CONFIG PORTWARDEN_WORKER";
 /// The variables of the grant in which the submitting command runs, apart from its ports.
-const GRANT_VARIABLES: &str = "PORTWARDEN_NAME PORTWARDEN_TOKEN PORTWARDEN_WORKER PORTWARDEN_ADDRESS \
-    PORTWARDEN_ARRAY_INDEX PORTWARDEN_ATTEMPT PORTWARDEN_SUBMISSION";
+const GRANT_VARIABLES: &str = "PORTWARDEN_NAME PORTWARDEN_TOKEN PORTWARDEN_WORKER \
+                               PORTWARDEN_ADDRESS PORTWARDEN_ARRAY_INDEX PORTWARDEN_ATTEMPT \
+                               PORTWARDEN_SUBMISSION";
 /// The variables of a rank, if the submitting command runs in a job with `--nodes`.
 const RANK_VARIABLES: &str =
     "MASTER_ADDR MASTER_PORT NODE_RANK NNODES NPROC_PER_NODE PET_ GLOO_SOCKET_IFNAME";
 /// These belong both to a machine and to a grant.
 const GPU_VARIABLES: &str = "CUDA_VISIBLE_DEVICES NVIDIA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES \
-    HIP_VISIBLE_DEVICES AMD_VISIBLE_DEVICES";
+                             HIP_VISIBLE_DEVICES AMD_VISIBLE_DEVICES";
 
 /// The limits, by their options of `ulimit`.
 const LIMITS: [(char, Resource); 16] = [
@@ -59,7 +63,8 @@ const LIMITS: [(char, Resource); 16] = [
     ('v', Resource::As),
     ('x', Resource::Locks),
 ];
-/// The kernel derives the defaults of these limits from the size of the memory, so they differ between most machines.
+/// The kernel derives the defaults of these limits from the size of the memory, so they differ
+/// between most machines.
 const SIZED_LIMITS: [Resource; 2] = [Resource::Sigpending, Resource::Nproc];
 
 type Variable = (OsString, OsString);
@@ -91,10 +96,12 @@ impl Context {
         })
     }
 
-    /// Gives a command the environment, and this thread the other properties as far as it may have them.
+    /// Gives a command the environment, and this thread the other properties as far as it may have
+    /// them.
     pub fn restore(&self, command: &mut Command) -> io::Result<()> {
         let is_elsewhere = self.is_elsewhere()?;
-        // zsh has the name of the machine in HOST. Any other value is a setting, such as the address of a server.
+        // zsh has the name of the machine in HOST. Any other value is a setting, such as the
+        // address of a server.
         let is_of_machine = |(key, value): &Variable, host_name: &str| {
             is_in(MACHINE_VARIABLES, key)
                 || is_in(GPU_VARIABLES, key)
@@ -135,7 +142,8 @@ impl Context {
             if current != wanted && !(is_elsewhere && SIZED_LIMITS.contains(&resource)) {
                 let (current, wanted) = (text(current), text(wanted));
                 warn!(
-                    "the hard limit of `ulimit -{option}` allows the job only {current}, and not {wanted}"
+                    "the hard limit of `ulimit -{option}` allows the job only {current}, and not \
+                     {wanted}"
                 );
             }
         }
@@ -175,8 +183,9 @@ impl Context {
     }
 }
 
-/// A hash of the restrictions that a scheduler would inherit from this process, and pass on to all its jobs: the hard limits,
-/// the niceness, the groups and the processors. `ulimit -n 256` in one shell must not limit the jobs of another one.
+/// A hash of the restrictions that a scheduler would inherit from this process, and pass on to all
+/// its jobs: the hard limits, the niceness, the groups and the processors. `ulimit -n 256` in one
+/// shell must not limit the jobs of another one.
 pub(crate) fn confinement() -> io::Result<u32> {
     let hard_limits = LIMITS.map(|(_, resource)| getrlimit(resource).maximum);
     let Status { egid, groups, cpus_allowed, .. } = own_status()?;
@@ -213,8 +222,9 @@ fn is_in(list: &str, key: &OsStr) -> bool {
     list.split(' ').any(|name| key == name || name.ends_with('_') && key.starts_with(name))
 }
 
-/// Gives a command the hard limits of time, memory and files as its soft ones. `ulimit -St 1` in the shell that happens to start
-/// the scheduler must not end it, because it also serves the jobs of other shells.
+/// Gives a command the hard limits of time, memory and files as its soft ones. `ulimit -St 1` in
+/// the shell that happens to start the scheduler must not end it, because it also serves the jobs
+/// of other shells.
 pub(crate) fn lift_soft_limits(command: &mut Command) {
     use Resource::{As, Cpu, Data, Fsize, Nofile, Nproc};
     // SAFETY: between fork and exec, the closure only makes system calls.
@@ -230,8 +240,8 @@ pub(crate) fn lift_soft_limits(command: &mut Command) {
     }
 }
 
-/// Starts a process that outlives this one and its terminal. It inherits no descriptor above stderr, and does not ignore the
-/// signals that `nohup` or a shell's `&` ignore.
+/// Starts a process that outlives this one and its terminal. It inherits no descriptor above
+/// stderr, and does not ignore the signals that `nohup` or a shell's `&` ignore.
 pub(crate) fn spawn_detached(command: &mut Command) -> io::Result<()> {
     // SAFETY: between fork and exec, the closure only makes system calls.
     unsafe {

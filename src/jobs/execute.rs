@@ -86,7 +86,8 @@ async fn run_job(
     if is_detached {
         accept(log.as_ref())?;
     }
-    // A rank waits only now, because its worker gets no further order until it has accepted this one.
+    // A rank waits only now, because its worker gets no further order until it has accepted this
+    // one.
     if let Some(rank) = &rank {
         match rank.start(&client, &mut submission, version, grant, &mut signals).await? {
             Some(started) => grant = started,
@@ -120,7 +121,8 @@ async fn run_job(
             let cause = if is_terminated { " after a signal" } else { "" };
             warn!("the job has ended with exit code {code}{cause}");
         }
-        // On NFS, this lets `logs` see all output before the end. The end is also recorded after an error.
+        // On NFS, this lets `logs` see all output before the end. The end is also recorded after an
+        // error.
         let _ = log.sync_data();
     }
     match rank {

@@ -26,7 +26,8 @@ pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
         .map_err(at(file))
 }
 
-/// Like [`create`], but stores the value as the target of a symbolic link. Below 60 bytes, that needs no data block.
+/// Like [`create`], but stores the value as the target of a symbolic link. Below 60 bytes, that
+/// needs no data block.
 pub fn create_link(file: &Path, value: &impl Serialize) -> io::Result<()> {
     std::os::unix::fs::symlink(serde_json::to_string(value)?, file).map_err(at(file))?;
     sync_parent(file)
@@ -71,7 +72,8 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(path.parent().unwrap_or(path))?.sync_all().map_err(at(path))
 }
 
-/// Lists a directory. NFS clients revalidate a directory when it is opened, while a lookup can miss a new file.
+/// Lists a directory. NFS clients revalidate a directory when it is opened, while a lookup can miss
+/// a new file.
 pub fn names_in(dir: &Path) -> io::Result<Vec<String>> {
     let entries = fs::read_dir(dir).map_err(at(dir))?;
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()

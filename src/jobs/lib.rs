@@ -1,19 +1,27 @@
 //! Submitted jobs: a scheduler on top of the cluster, which runs as the user (decision 34).
 //!
-//! 1. `portwarden submit` adds a [`Submission`] to the user's [`Store`]. It has one job, or an array of them.
-//! 2. The [`Service`] of this user and machine runs the scheduler, which keeps the next jobs in the cluster's queue.
-//! 3. After a grant, the scheduler sends an [`Order`] to the granted worker, through `ssh` if that is another machine.
-//! 4. The receiver collects the grant, stores a [`Record`] of the start, runs the program, and records its end.
+//! 1. `portwarden submit` adds a [`Submission`] to the user's [`Store`]. It has one job, or an
+//!    array of them.
+//! 2. The [`Service`] of this user and machine runs the scheduler, which keeps the next jobs in the
+//!    cluster's queue.
+//! 3. After a grant, the scheduler sends an [`Order`] to the granted worker, through `ssh` if that
+//!    is another machine.
+//! 4. The receiver collects the grant, stores a [`Record`] of the start, runs the program, and
+//!    records its end.
 //!
-//! A job with `--nodes` has a grant, an order and a receiver for each rank, and still one record ([`attempt`]).
+//! A job with `--nodes` has a grant, an order and a receiver for each rank, and still one record
+//! ([`attempt`]).
 //!
 //! Invariants:
 //!
-//! - A program starts only after [`Submission::advance`] has durably changed its job from waiting to running.
-//! - A grant is given back only while it is uncollected, or after the same function has made its start impossible.
+//! - A program starts only after [`Submission::advance`] has durably changed its job from waiting
+//!   to running.
+//! - A grant is given back only while it is uncollected, or after the same function has made its
+//!   start impossible.
 //! - Neither a stop nor the return of an uncollected grant needs space on the disk (decision 38).
 //! - A job counts as interrupted only after a check of its process, on its own machine.
-//! - The crate uses the cluster like any other client, and sends it neither arguments nor environments.
+//! - The crate uses the cluster like any other client, and sends it neither arguments nor
+//!   environments.
 
 mod array;
 mod attached;

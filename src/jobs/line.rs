@@ -1,11 +1,11 @@
 //! Keeps the next waiting jobs of one submission in the queue of the cluster.
 //!
-//! The requests wait on one lease. To change their placement, the line revokes that lease and sends them again, so they
-//! stay in order. The holder of a claim names the submission, so a later scheduler recognises the requests and the grants
-//! of an earlier one.
+//! The requests wait on one lease. To change their placement, the line revokes that lease and sends
+//! them again, so they stay in order. The holder of a claim names the submission, so a later
+//! scheduler recognises the requests and the grants of an earlier one.
 //!
-//! The line never asks why a request or a grant has disappeared. It sends the request again, and the cluster refuses it if
-//! the job was stopped.
+//! The line never asks why a request or a grant has disappeared. It sends the request again, and
+//! the cluster refuses it if the job was stopped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,8 @@ use crate::status::{Held, Queue};
 use crate::submission::Submission;
 use crate::window::{Group, Shape};
 
-/// The requests of a dead scheduler leave the queue after this time, or after a shorter `--lease-ttl`.
+/// The requests of a dead scheduler leave the queue after this time, or after a shorter
+/// `--lease-ttl`.
 const LEASE_TTL: Duration = Duration::from_secs(30);
 /// The delay after a refusal, for example because of the quota's limit on waiting requests.
 const REFUSAL_DELAY: Duration = Duration::from_secs(5);
@@ -59,7 +60,8 @@ pub(crate) struct Queued {
     holder: Option<v1::SubmittedJob>,
     /// The terms in the job's record, when it last agreed with the request.
     recorded: Terms,
-    /// The terms of the request at that time. The cluster may have added the time limit of the quota.
+    /// The terms of the request at that time. The cluster may have added the time limit of the
+    /// quota.
     listed: Terms,
 }
 
@@ -98,7 +100,8 @@ impl Line {
         Ok(())
     }
 
-    /// Whether all dependencies have succeeded. If one has ended in another way, the waiting jobs fail.
+    /// Whether all dependencies have succeeded. If one has ended in another way, the waiting jobs
+    /// fail.
     pub fn is_ready(&mut self) -> Result<bool> {
         let Line { submission, dependencies, .. } = self;
         for unread in &submission.spec.after[dependencies.len()..] {
@@ -192,7 +195,8 @@ impl Line {
         }
     }
 
-    /// Fails those of the jobs whose `--wait` is over. The caller must have seen that their shape is not granted now.
+    /// Fails those of the jobs whose `--wait` is over. The caller must have seen that their shape
+    /// is not granted now.
     pub fn fail_overdue(&mut self, indexes: &[u32]) -> Result {
         for &index in indexes {
             let record = &self.submission.jobs[&index];
@@ -275,8 +279,9 @@ impl Line {
         Ok(None)
     }
 
-    /// Takes a job out of the queue, and has an avoided place granted to it, if that is free. A probe never waits
-    /// for its place, and a job that can start elsewhere is no probe. Returns whether a job has left the queue.
+    /// Takes a job out of the queue, and has an avoided place granted to it, if that is free. A
+    /// probe never waits for its place, and a job that can start elsewhere is no probe. Returns
+    /// whether a job has left the queue.
     pub async fn probe(&mut self, client: &Client, place: &FailingPlace) -> Result<bool> {
         // A probe may well fail, so it is never a job that continues earlier work.
         let jobs = &self.submission.jobs;
@@ -301,8 +306,8 @@ impl Line {
         }
     }
 
-    /// Compares the jobs with a listing of the queue, to find the effects of `stop`, `update` and `--wait`. It also removes
-    /// the requests of an earlier scheduler.
+    /// Compares the jobs with a listing of the queue, to find the effects of `stop`, `update` and
+    /// `--wait`. It also removes the requests of an earlier scheduler.
     pub async fn audit(&mut self, client: &Client, queue: &Queue) -> Result {
         let queued = self.queued.len();
         let mut leases = Vec::new();
@@ -351,7 +356,8 @@ impl Line {
         self.queued.insert(index, queued);
     }
 
-    /// Records a stop that the cluster has reported for a job. `name` is that of the job, or that of its array.
+    /// Records a stop that the cluster has reported for a job. `name` is that of the job, or that
+    /// of its array.
     fn record_stop(&mut self, refused: u32, name: &str) -> Result {
         let submission = &mut self.submission;
         let generation = submission.jobs[&refused].generation;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 const CONFIG_DIRS: [&str; 4] =
     ["/usr/lib/systemd", "/usr/local/lib/systemd", "/run/systemd", "/etc/systemd"];
 
-pub const LOGOUT_KILLS: &str = "a logout kills your processes on this machine (KillUserProcesses=yes); \
-    run `loginctl enable-linger` on it";
+pub const LOGOUT_KILLS: &str = "a logout kills your processes on this machine \
+                                (KillUserProcesses=yes); run `loginctl enable-linger` on it";
 
 /// Whether the user's systemd starts at boot, and stays after a logout.
 pub fn lingers(account: &str) -> bool {
@@ -21,7 +21,8 @@ pub fn logout_kills(account: &str) -> bool {
     kills_sessions(account) && !lingers(account)
 }
 
-/// Whether logind kills the processes of a session at its end. Like logind, this skips unreadable files.
+/// Whether logind kills the processes of a session at its end. Like logind, this skips unreadable
+/// files.
 pub(crate) fn kills_sessions(account: &str) -> bool {
     let paths = |name| CONFIG_DIRS.iter().map(move |dir| Path::new(dir).join(name));
     let drop_ins = paths("logind.conf.d").flat_map(fs::read_dir).flatten().flatten();

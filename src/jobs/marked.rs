@@ -5,7 +5,8 @@ use std::io::{self, Write};
 /// A longer line is split, so that binary output cannot fill the memory.
 const LINE_MAX_BYTES: usize = 64 * 1024;
 
-/// Writes only whole lines, so that the lines of several ranks do not mix. A drop completes the last line.
+/// Writes only whole lines, so that the lines of several ranks do not mix. A drop completes the
+/// last line.
 pub struct Marked<W: Write> {
     to: W,
     /// The mark, followed by the incomplete line.

@@ -1,9 +1,12 @@
 //! Makes a worker act on a submission, through `ssh` if it is another machine.
 //!
 //! 1. The [`Sender`] writes an [`Order`] into the directory of the submission.
-//! 2. It runs `portwarden jobs --internal receive FILE` on the worker, which calls [`Order::receive`].
-//! 3. That process starts `portwarden jobs --internal execute FILE` with the environment of the job.
-//! 4. This one runs [`execute`](crate::execute()), which calls [`accept`] or fails. The sender reads until the output is closed.
+//! 2. It runs `portwarden jobs --internal receive FILE` on the worker, which calls
+//!    [`Order::receive`].
+//! 3. That process starts `portwarden jobs --internal execute FILE` with the environment of the
+//!    job.
+//! 4. This one runs [`execute`](crate::execute()), which calls [`accept`] or fails. The sender
+//!    reads until the output is closed.
 
 use std::env;
 use std::fs::{self, File};
@@ -31,13 +34,16 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(45);
 const ACCEPTED: &str = "portwarden has accepted the order";
 /// The exit code of `ssh` for its own errors.
 const SSH_FAILED: i32 = 255;
-/// These options override the user's configuration. A shared connection would end with the login that has opened it.
-const SSH_OPTIONS: &str = "BatchMode=yes StrictHostKeyChecking=yes ForwardAgent=no ControlPath=none \
-    ClearAllForwardings=yes RemoteCommand=none EscapeChar=none LogLevel=ERROR ConnectTimeout=10";
-/// A key below the home directory that `ssh` tries if it exists. Its user need not change any other key or setting for it.
+/// These options override the user's configuration. A shared connection would end with the login
+/// that has opened it.
+const SSH_OPTIONS: &str = "BatchMode=yes StrictHostKeyChecking=yes ForwardAgent=no \
+                           ControlPath=none ClearAllForwardings=yes RemoteCommand=none \
+                           EscapeChar=none LogLevel=ERROR ConnectTimeout=10";
+/// A key below the home directory that `ssh` tries if it exists. Its user need not change any other
+/// key or setting for it.
 const SSH_KEY: &str = ".ssh/portwarden";
 const SSH_ADVICE: &str = "log in with `ssh` once to accept the host key; it must then work without \
-    a prompt (see ssh-copy-id), and for `submit` without an agent";
+                          a prompt (see ssh-copy-id), and for `submit` without an agent";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Action {
@@ -86,7 +92,8 @@ pub struct Sender {
 
 impl Sender {
     pub fn new(Submission { dir, spec, .. }: &Submission, worker: &v1::Worker) -> Sender {
-        // The user's `known_hosts` and `~/.ssh/config` can have the address of the worker, or its name.
+        // The user's `known_hosts` and `~/.ssh/config` can have the address of the worker, or its
+        // name.
         let hosts = worker.spec.iter().map(|spec| &spec.address).chain([&worker.name]).dedup();
         Sender {
             worker: worker.name.clone(),
@@ -97,7 +104,8 @@ impl Sender {
         }
     }
 
-    /// Sends an order, and keeps only the destination that has worked. After an error, the order may still be executed.
+    /// Sends an order, and keeps only the destination that has worked. After an error, the order
+    /// may still be executed.
     pub async fn send(&mut self, action: Action) -> io::Result<()> {
         let files = self.write(action)?;
         let mut errors = Vec::new();
@@ -132,15 +140,18 @@ impl Sender {
         Err(io::Error::other(errors.join("; ")))
     }
 
-    /// Sends an order with the input and the output of this process. The returned files must outlive the start.
+    /// Sends an order with the input and the output of this process. The returned files must
+    /// outlive the start.
     ///
-    /// `ssh` ignores the signals that would end it, because the caller forwards them to the program.
+    /// `ssh` ignores the signals that would end it, because the caller forwards them to the
+    /// program.
     pub fn attach(&self, action: Action, tty: bool) -> io::Result<(Child, Vec<TempPath>)> {
         self.attach_to(action, tty, [(); 3].map(|()| Stdio::inherit()))
     }
 
-    /// Like [`Sender::attach`], with another stdin, stdout and stderr. On this machine, the receiver gets a session of its own.
-    /// So it receives only the forwarded signals, as on any other machine.
+    /// Like [`Sender::attach`], with another stdin, stdout and stderr. On this machine, the
+    /// receiver gets a session of its own. So it receives only the forwarded signals, as on any
+    /// other machine.
     pub fn attach_to(
         &self,
         action: Action,
@@ -202,7 +213,8 @@ impl Sender {
         }
         ssh.args(SSH_OPTIONS.split(' ').map(|option| format!("-o{option}")));
         ssh.args([if tty { "-t" } else { "-T" }, "--", host]);
-        // The login shell may be no POSIX shell, and its PATH may lack a directory such as ~/.cargo/bin.
+        // The login shell may be no POSIX shell, and its PATH may lack a directory such as
+        // ~/.cargo/bin.
         ssh.arg(
             r#"exec sh -c 'PATH=$PATH:${1%/*} exec portwarden jobs --internal receive "$2"' sh"#,
         );
@@ -225,8 +237,8 @@ impl Order {
         Ok((order, Submission::open(dir)?))
     }
 
-    /// Checks this machine, and starts the process that executes the order. For an attached job, that process replaces
-    /// this one.
+    /// Checks this machine, and starts the process that executes the order. For an attached job,
+    /// that process replaces this one.
     pub fn receive(file: &Path, account: &str) -> io::Result<()> {
         let (order, mut submission) = Order::read(file)?;
         let spec = &submission.spec;
@@ -240,7 +252,8 @@ impl Order {
         let mut command = std::process::Command::new(env::current_exe()?);
         let has_systemd = lingers(account) && env::var_os("DBUS_SESSION_BUS_ADDRESS").is_some();
         if has_systemd && !spec.is_attached {
-            // In a scope of its own, the job outlives the session and the scheduler, and gets SIGTERM at a shutdown.
+            // In a scope of its own, the job outlives the session and the scheduler, and gets
+            // SIGTERM at a shutdown.
             command = std::process::Command::new("systemd-run");
             command.args(["--user", "--scope", "--quiet"]).arg(env::current_exe()?);
         } else if order.is_remote && !spec.is_attached && kills_sessions(account) {
@@ -270,7 +283,8 @@ impl Order {
     }
 }
 
-/// Python buffers its output unless that is a terminal, and loses the buffer at SIGTERM. A value of the user stays.
+/// Python buffers its output unless that is a terminal, and loses the buffer at SIGTERM. A value of
+/// the user stays.
 fn unbuffer_python(command: &mut std::process::Command) {
     if !command.get_envs().any(|(key, _)| key == "PYTHONUNBUFFERED") {
         command.env("PYTHONUNBUFFERED", "1");
@@ -282,9 +296,11 @@ fn executable() -> io::Result<PathBuf> {
     Ok(env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").into())
 }
 
-/// Reports success to the sender. With a log, all further output goes there, which ends the connection.
+/// Reports success to the sender. With a log, all further output goes there, which ends the
+/// connection.
 pub(crate) fn accept(log: Option<&File>) -> io::Result<()> {
-    // A job does not depend on its sender, which may be gone. This write bypasses the buffer, so it cannot end in the log.
+    // A job does not depend on its sender, which may be gone. This write bypasses the buffer, so it
+    // cannot end in the log.
     let _ = rustix::io::write(io::stdout(), ACCEPTED.as_bytes());
     let Some(log) = log else { return Ok(()) };
     for output in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {

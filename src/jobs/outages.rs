@@ -11,14 +11,16 @@ use tokio::time::Instant;
 
 use crate::spec::Spec;
 
-/// The delay of the next probe is the age of the outage, within these bounds. Frequent failed logins can lock a user out.
+/// The delay of the next probe is the age of the outage, within these bounds. Frequent failed
+/// logins can lock a user out.
 const PROBE_DELAY_MIN: Duration = Duration::from_secs(15);
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(600);
 /// The number of values that the cluster accepts in one term of a selector.
 const WORKERS_PER_TERM: usize = 32;
 
-/// The outages by worker, for each working directory, program and placement. A loop of `submit` commands therefore shares its probes,
-/// and a directory that one machine lacks does not affect other jobs.
+/// The outages by worker, for each working directory, program and placement. A loop of `submit`
+/// commands therefore shares its probes, and a directory that one machine lacks does not affect
+/// other jobs.
 #[derive(Default)]
 pub(crate) struct Outages(BTreeMap<(PathBuf, String, String), BTreeMap<String, Outage>>);
 
@@ -44,7 +46,8 @@ impl Outages {
     }
 }
 
-/// Returns the placement of a claim without these workers, or `None` if the claim names one of them.
+/// Returns the placement of a claim without these workers, or `None` if the claim names one of
+/// them.
 pub fn excluding<'a>(
     claim: &v1::Claim,
     mut workers: impl Iterator<Item = &'a String>,

@@ -26,7 +26,8 @@ use crate::submission::Submission;
 const PROBES_AT_ONCE: usize = 16;
 /// The TTL of the lease for a dry run, which expires if the command is killed.
 const DRY_RUN_TTL: Duration = Duration::from_secs(60);
-/// An array counts as waiting if this many of its jobs cannot start together. An account can have no larger gang.
+/// An array counts as waiting if this many of its jobs cannot start together. An account can have
+/// no larger gang.
 const TRIAL_JOBS: usize = 16;
 
 /// A job, and the workers on other machines that its claim accepts.
@@ -36,7 +37,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Completes the settings with those of this process, and divides the workers into local and remote ones.
+    /// Completes the settings with those of this process, and divides the workers into local and
+    /// remote ones.
     pub async fn new(client: &Client, mut spec: Spec, anywhere: bool) -> Result<Plan> {
         spec.directory = env::current_dir()?;
         spec.submitted_at_ms = now_ms();
@@ -53,7 +55,8 @@ impl Plan {
             None => list(String::new()).await?.items,
         };
         remote.retain(|worker| spec.claim().gpus.is_none() || !worker.gpus.is_empty());
-        // A worker without an agent has no identity. It counts as this machine if the user has selected it.
+        // A worker without an agent has no identity. It counts as this machine if the user has
+        // selected it.
         let local = remote.extract_if(.., |worker| {
             worker.name == spec.origin || is_on_machine(worker, &here).unwrap_or(!anywhere)
         });
@@ -61,15 +64,18 @@ impl Plan {
         Ok(Plan { spec, remote })
     }
 
-    /// Probes the other machines, and warns of the unusable ones. It is an error if the job can never start.
+    /// Probes the other machines, and warns of the unusable ones. It is an error if the job can
+    /// never start.
     ///
-    /// A machine that does not respond within `limit` may only be slow, so the job can still be placed there.
+    /// A machine that does not respond within `limit` may only be slow, so the job can still be
+    /// placed there.
     pub async fn check(&mut self, client: &Client, store: &Store, limit: Duration) -> Result {
         for lost in self.remote.extract_if(.., |it| it.phase() == v1::WorkerPhase::Lost) {
             warn!("cannot use {} until its agent reports again", lost.name);
         }
         if !self.remote.is_empty() {
-            // This request has neither a priority nor a time limit, for which the cluster could also deny it.
+            // This request has neither a priority nor a time limit, for which the cluster could
+            // also deny it.
             if let Err(error) = client.allocate_dry_run(vec![self.spec.claim().clone()]).await
                 && error.is_denied()
             {
@@ -88,13 +94,15 @@ impl Plan {
                     Ok(Ok(())) => {}
                     Ok(Err(why)) => self.avoid(&worker, &why.to_string()),
                     Err(_) => {
-                        info!(target: SUMMARY_TARGET, "the check of {worker} takes over {limit:?}; the job may still start there")
+                        info!(target: SUMMARY_TARGET, "the check of {worker} takes over {limit:?}; \
+                                                       the job may still start there")
                     }
                 }
             }
         }
         let placement = self.placement()?;
-        // The real request of a `run` follows at once. Unlike a dry run, it can use a hold or the name of a killed `run`.
+        // The real request of a `run` follows at once. Unlike a dry run, it can use a hold or the
+        // name of a killed `run`.
         if self.spec.is_attached {
             return Ok(());
         }
@@ -131,7 +139,8 @@ impl Plan {
         let mut spec = self.spec;
         let here = spec.origin.clone();
         let parent = env::var(SUBMISSION_VARIABLE).ok().and_then(|id| store.open(&id));
-        // The job of a job is stored even while the scheduler is down, because nobody could repeat the command.
+        // The job of a job is stored even while the scheduler is down, because nobody could repeat
+        // the command.
         let needs_scheduler = parent.is_none();
         if let Some(Submission { spec: parent, .. }) = parent
             && parent.connection.elsewhere() == spec.connection.elsewhere()
@@ -164,10 +173,11 @@ impl Plan {
     }
 }
 
-/// Whether a worker is on the machine with the identity `here`. That is unknown for a worker without an agent.
+/// Whether a worker is on the machine with the identity `here`. That is unknown for a worker
+/// without an agent.
 ///
-/// Just after a boot, the worker still has the identity of the last one. A clone of this machine looks the same, but has
-/// another address.
+/// Just after a boot, the worker still has the identity of the last one. A clone of this machine
+/// looks the same, but has another address.
 fn is_on_machine(worker: &v1::Worker, here: &v1::Identity) -> Option<bool> {
     let spec = worker.spec.as_ref()?;
     let there = spec.identity.as_ref()?;

@@ -1,11 +1,13 @@
 //! The steps in which the `run` of a rank differs from that of a whole job (decision 42).
 //!
 //! 1. It settles its ports, and records in the [`Attempt`] that it is ready.
-//! 2. The first rank waits for the others, and changes the job's record to running. The others wait for that record.
+//! 2. The first rank waits for the others, and changes the job's record to running. The others wait
+//!    for that record.
 //! 3. While the program runs, a task reads the attempt, to find the failure of another rank.
 //! 4. It records its own end. The last rank also records that of the job.
 //!
-//! Any other change of the record in step 2 prevents the start on all machines, as it does for a single job.
+//! Any other change of the record in step 2 prevents the start on all machines, as it does for a
+//! single job.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +33,8 @@ use crate::status::read_held;
 use crate::submission::Submission;
 use crate::transitions::RECORD_DELAY;
 
-/// Longest wait for the other ranks. It outlasts an order and an uncollected grant, whose failures have better messages.
+/// Longest wait for the other ranks. It outlasts an order and an uncollected grant, whose failures
+/// have better messages.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// The intervals at which a rank reads the files before and after the start.
 const START_INTERVAL: Duration = Duration::from_millis(100);
@@ -85,7 +88,8 @@ impl Rank {
         }
     }
 
-    /// Takes step 2, and begins step 3. If no rank starts, it gives the grant back and returns `None`.
+    /// Takes step 2, and begins step 3. If no rank starts, it gives the grant back and returns
+    /// `None`.
     pub async fn start(
         &self,
         client: &Client,
@@ -98,7 +102,8 @@ impl Rank {
         let obstacle = tokio::select! {
             waited = self.wait_for_others(submission, version) => waited.err().map(|error| error.to_string()),
             rank = self.find_lost_grant(client, &name) => Some(format!("rank {rank} has lost its grant")),
-            () = sleep(START_TIMEOUT) => Some(format!("some ranks were not ready within {START_TIMEOUT:?}")),
+            () = sleep(START_TIMEOUT) => Some(format!("some ranks were not ready within \
+                                                       {START_TIMEOUT:?}")),
             _ = signals.next_termination() => Some(format!("a signal has ended rank {}", self.number)),
         };
         if submission.jobs.get(&self.index).is_some_and(|record| record.version == version) {

@@ -42,11 +42,14 @@ pub struct Record {
     /// Explains the state to the user. It can be empty.
     pub reason: String,
     pub exit_code: Option<u8>,
-    /// The latest start. A job that waits again keeps it, because that allocation may still have processes.
+    /// The latest start. A job that waits again keeps it, because that allocation may still have
+    /// processes.
     pub start: Option<Start>,
-    /// The running job was asked to stop. Its allocation can end before its `run` has seen the mark.
+    /// The running job was asked to stop. Its allocation can end before its `run` has seen the
+    /// mark.
     pub is_stopping: bool,
-    /// The Unix time at which the user has last submitted the job again, or 0. The cluster remembers a stop for one generation.
+    /// The Unix time at which the user has last submitted the job again, or 0. The cluster
+    /// remembers a stop for one generation.
     pub generation: u64,
     /// The priority and the time limit in milliseconds, if `portwarden update` has changed them.
     pub terms: Option<(i32, u64)>,
@@ -56,7 +59,8 @@ pub struct Record {
     /// How often the job has waited again after its time limit, since it was last submitted.
     #[serde(default)]
     pub continuations: u32,
-    /// The last failure that a retry has replaced: its start, and the Unix time of its end. The array still avoids its place.
+    /// The last failure that a retry has replaced: its start, and the Unix time of its end. The
+    /// array still avoids its place.
     #[serde(default)]
     pub earlier_failure: Option<(Start, u64)>,
 }
@@ -72,12 +76,14 @@ impl Record {
         Record { version, state, at_ms: now_ms(), reason, exit_code: None, starts, ..self.clone() }
     }
 
-    /// The number of the latest start, or that of the next one while the job waits. The first one is 1.
+    /// The number of the latest start, or that of the next one while the job waits. The first one
+    /// is 1.
     pub fn attempt(&self) -> u32 {
         self.starts + u32::from(self.state == State::Waiting)
     }
 
-    /// Returns the next version after a request to stop. A running job continues until its `run` has ended.
+    /// Returns the next version after a request to stop. A running job continues until its `run`
+    /// has ended.
     pub fn stopping(&self) -> Record {
         Record { is_stopping: true, ..self.clone() }.next(self.state, "")
     }
@@ -109,7 +115,8 @@ impl Record {
         earlier.into_iter().chain(latest.map(|start| (start, self.at_ms)))
     }
 
-    /// Whether a claim with this holder was sent since the last retry. The stop of an older one does not stop the job again.
+    /// Whether a claim with this holder was sent since the last retry. The stop of an older one
+    /// does not stop the job again.
     pub fn is_current(&self, holder: Option<&v1::SubmittedJob>) -> bool {
         holder.is_some_and(|job| job.generation == self.generation)
     }
@@ -128,7 +135,8 @@ impl Record {
     }
 }
 
-/// The part of a record that a full disk can still store: the state, the exit code, `is_stopping` and the time.
+/// The part of a record that a full disk can still store: the state, the exit code, `is_stopping`
+/// and the time.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Brief(State, Option<u8>, bool, u64);
 
@@ -201,8 +209,8 @@ impl Start {
         (0..).zip(std::iter::once(self).chain(&self.others))
     }
 
-    /// Whether the process still exists. That is unknown on another host, or in a container, even if a shared `client.toml`
-    /// names the same worker there.
+    /// Whether the process still exists. That is unknown on another host, or in a container, even
+    /// if a shared `client.toml` names the same worker there.
     pub fn is_alive(&self) -> io::Result<Option<bool>> {
         let is_same_boot = boot_id().map_err(io::Error::other)? == self.boot_id;
         match Process::new(self.pid).and_then(|process| process.stat()) {

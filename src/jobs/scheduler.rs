@@ -1,7 +1,7 @@
 //! The loop that starts the jobs of one user and machine.
 //!
-//! Each round reads the user's allocations and then the records, and acts on the differences. So the process can be killed
-//! at any time, and its successor needs no recovery.
+//! Each round reads the user's allocations and then the records, and acts on the differences. So
+//! the process can be killed at any time, and its successor needs no recovery.
 //!
 //! | job | allocation | action |
 //! |---|---|---|
@@ -12,7 +12,8 @@
 //! | cannot be read, or cannot record a start | any | withdraw its request, and give an uncollected grant back |
 //! | runs | none, or one that lingers | check its process |
 //!
-//! A worker gets one order at a time. So its jobs start in order, and a machine that hangs delays no other one.
+//! A worker gets one order at a time. So its jobs start in order, and a machine that hangs delays
+//! no other one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,7 +40,8 @@ use crate::submission::Submission;
 use crate::window::{Admission, Group, Window, may_start_on};
 
 const NOTIFICATION_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest time between two rounds. The end of a job causes no event after its record is written.
+/// The longest time between two rounds. The end of a job causes no event after its record is
+/// written.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// A listing of the queue is expensive, because it has the reason of each request.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
@@ -48,10 +50,11 @@ const PROBE_TTL_MS: u64 = 60_000;
 /// A round sends only this many requests, so that a large array does not delay the starts.
 const REQUESTS_PER_ROUND: usize = 25;
 
-/// Starts the jobs of a service until none is active. Their names begin with `prefix`. Returns at once if another process
-/// does that already.
+/// Starts the jobs of a service until none is active. Their names begin with `prefix`. Returns at
+/// once if another process does that already.
 ///
-/// The runtime should have a single thread. While the disk hangs, the leases then expire, and no job gets a grant.
+/// The runtime should have a single thread. While the disk hangs, the leases then expire, and no
+/// job gets a grant.
 pub async fn schedule(
     service: Service,
     client: Client,
@@ -96,7 +99,8 @@ struct Scheduler {
     keeper: Keeper,
     prefix: String,
     courier: Courier,
-    /// No job is requested until a probe of the disk has succeeded. Each failure of an order or a file sets this.
+    /// No job is requested until a probe of the disk has succeeded. Each failure of an order or a
+    /// file sets this.
     is_disk_suspect: bool,
     outages: Outages,
     /// The orders in flight, and their workers.
@@ -132,7 +136,8 @@ impl Scheduler {
         loop {
             let notification = Some(store.last_notification());
             let round = async {
-                // Rounds can follow each other without a pause, and must not leave a worker busy meanwhile.
+                // Rounds can follow each other without a pause, and must not leave a worker busy
+                // meanwhile.
                 while let Some(sent) = sent.take().or_else(|| self.orders.try_join_next()) {
                     self.complete(lines, sent.expect("an order does not panic"))?;
                 }
@@ -173,8 +178,8 @@ impl Scheduler {
         }
     }
 
-    /// Finds new and deleted submissions, and reads their records. This needs no cluster, so the scheduler also ends
-    /// during an outage once its last job has.
+    /// Finds new and deleted submissions, and reads their records. This needs no cluster, so the
+    /// scheduler also ends during an outage once its last job has.
     fn load(&mut self, lines: &mut Lines) -> io::Result<()> {
         let store = &self.service.store;
         let ids = store.ids()?;
@@ -311,7 +316,8 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Sends a job to each avoided place whose probe is due, unless one of the array's grants is there already.
+    /// Sends a job to each avoided place whose probe is due, unless one of the array's grants is
+    /// there already.
     async fn probe_avoided(&mut self, line: &mut Line, grants: &[v1::Allocation]) -> Result {
         for place in line.submission.avoided.clone() {
             let is_due = place.probe_at_ms <= now_ms()
@@ -337,7 +343,8 @@ impl Scheduler {
             submission.advance(index, record.stopping())?;
         }
         let record = &submission.jobs[&index];
-        // A released grant lingers until the agent frees it, so giving it back would change nothing.
+        // A released grant lingers until the agent frees it, so giving it back would change
+        // nothing.
         let is_released = held
             .stop
             .as_ref()
@@ -437,7 +444,8 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Records why a job cannot join the queue, for `portwarden jobs`. It and the jobs behind it fail at the end of `--wait`.
+    /// Records why a job cannot join the queue, for `portwarden jobs`. It and the jobs behind it
+    /// fail at the end of `--wait`.
     fn record_obstacles(&mut self, line: &mut Line, index: u32, refusal: Option<String>) -> Result {
         let outages = self.outages.of(&line.submission.spec).values().map(|it| &it.why);
         let reason = outages.chain(&refusal).join("; ");

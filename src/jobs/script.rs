@@ -1,6 +1,8 @@
-//! The script of `submit --script`. The jobs run a copy, so the original can change or disappear while they wait.
+//! The script of `submit --script`. The jobs run a copy, so the original can change or disappear
+//! while they wait.
 //!
-//! The command of such a job names the interpreter, because a home directory may forbid the execution of its files.
+//! The command of such a job names the interpreter, because a home directory may forbid the
+//! execution of its files.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -14,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::files;
 
 pub const SCRIPT_MAX_BYTES: u64 = 4 << 20;
-/// The interpreter of a script without `#!`. After a feature that only bash has, `sh` would continue with the next line.
+/// The interpreter of a script without `#!`. After a feature that only bash has, `sh` would
+/// continue with the next line.
 const DEFAULT_INTERPRETER: &str = "bash";
 /// The name of the copy in the directory of its submission.
 const COPY: &str = "script";
@@ -29,7 +32,8 @@ pub struct Script {
 }
 
 impl Script {
-    /// Reads a script to its end. An error is the end of a sentence that begins with the script's name.
+    /// Reads a script to its end. An error is the end of a sentence that begins with the script's
+    /// name.
     pub fn read(source: impl Read) -> Result<Script, String> {
         let mut text = Vec::new();
         let read = source.take(SCRIPT_MAX_BYTES + 1).read_to_end(&mut text);
@@ -66,7 +70,8 @@ impl Script {
     }
 }
 
-/// Splits a `#!` line as Linux does: into a program, and at most one argument, which can contain spaces.
+/// Splits a `#!` line as Linux does: into a program, and at most one argument, which can contain
+/// spaces.
 fn interpreter(first_line: &[u8]) -> Vec<OsString> {
     let line = first_line.strip_prefix(b"#!").unwrap_or_default().trim_ascii();
     if line.is_empty() {

@@ -1,4 +1,5 @@
-//! Starts the process of the scheduler: one for each user, machine, cluster and confinement, while there are active jobs.
+//! Starts the process of the scheduler: one for each user, machine, cluster and confinement, while
+//! there are active jobs.
 //!
 //! The scheduler holds a lock on a file that no other machine opens.
 
@@ -17,7 +18,8 @@ use crate::spec::{Connection, Spec};
 use crate::store::Store;
 use crate::submission::Submission;
 
-/// Starts the schedulers of those submissions that belong to the worker `here`, and deletes its old ones.
+/// Starts the schedulers of those submissions that belong to the worker `here`, and deletes its old
+/// ones.
 pub fn resume(store: &Store, submissions: &[Submission], here: &str, account: &str) {
     let active = submissions.iter().filter(|it| it.is_active()).map(|it| &it.spec);
     let local = active.filter(|it| it.origin == here);
@@ -35,8 +37,8 @@ fn check_outside_run() -> io::Result<()> {
     match std::env::var_os(portwarden_host::TOKEN_VARIABLE) {
         None => Ok(()),
         Some(_) => Err(io::Error::other(
-            "this command is inside a `portwarden run`, whose end would kill the jobs; use another shell, \
-             submit the outer command too, or run `loginctl enable-linger`",
+            "this command is inside a `portwarden run`, whose end would kill the jobs; use another \
+             shell, submit the outer command too, or run `loginctl enable-linger`",
         )),
     }
 }
@@ -89,7 +91,8 @@ impl Service {
         }
     }
 
-    /// Starts the scheduler unless it runs. `expected` is the confinement of the shells that have submitted its jobs.
+    /// Starts the scheduler unless it runs. `expected` is the confinement of the shells that have
+    /// submitted its jobs.
     fn start(&self, account: &str, expected: u32) -> io::Result<()> {
         if self.lock()?.is_none() {
             return Ok(());
@@ -105,8 +108,9 @@ impl Service {
         check_outside_run()?;
         if confinement()? != expected {
             warn!(
-                "the scheduler of your jobs has restarted from this shell, so they get its hard limits, niceness, groups \
-                 and processors, which differ from those of their submission"
+                "the scheduler of your jobs has restarted from this shell, so they get its hard \
+                 limits, niceness, groups and processors, which differ from those of their \
+                 submission"
             );
         }
         lift_soft_limits(&mut command);

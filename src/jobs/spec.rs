@@ -1,5 +1,5 @@
-//! The settings of a submission, as they are stored. Waiting jobs outlive an upgrade of portwarden, and other machines may
-//! have another version.
+//! The settings of a submission, as they are stored. Waiting jobs outlive an upgrade of portwarden,
+//! and other machines may have another version.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +16,8 @@ use crate::files;
 use crate::record::State;
 use crate::script::Script;
 
-/// The version of all files of a submission. A new version must still read those of the earlier ones.
+/// The version of all files of a submission. A new version must still read those of the earlier
+/// ones.
 const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -31,7 +32,8 @@ pub struct Spec {
     /// Its claim has the name of the submission, such as `alice/sweep`.
     pub job: JobSpec,
     pub log: LogSettings,
-    /// The job is that of a `run`. It has the input and the output of that process, and ends with the connection.
+    /// The job is that of a `run`. It has the input and the output of that process, and ends with
+    /// the connection.
     pub is_attached: bool,
     pub array: Option<Array>,
     /// The waiting jobs of the array are stopped once this many have failed.
@@ -47,7 +49,8 @@ pub struct Spec {
     /// The worker of the machine whose scheduler starts the jobs.
     pub origin: String,
     pub connection: Connection,
-    /// Jobs share a scheduler only if they have the same [`confinement`](crate::context::confinement).
+    /// Jobs share a scheduler only if they have the same
+    /// [`confinement`](crate::context::confinement).
     pub confinement: u32,
     /// The workers that are on that machine, and so need no `ssh`.
     pub local: Vec<String>,
@@ -103,8 +106,8 @@ impl Spec {
             },
         };
         Err(io::Error::other(format!(
-            "{} has format {format}, and this portwarden reads format {FORMAT}; use the version that has \
-             submitted it, or delete its directory",
+            "{} has format {format}, and this portwarden reads format {FORMAT}; use the version \
+             that has submitted it, or delete its directory",
             file.display()
         )))
     }

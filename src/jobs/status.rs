@@ -1,7 +1,8 @@
 //! Compares the records of jobs with the cluster.
 //!
-//! A record is only the last state that a process has written, and the machine of that process may be down. So a job
-//! certainly runs only while the cluster has its allocation, and has a live scheduler only while it is in the queue.
+//! A record is only the last state that a process has written, and the machine of that process may
+//! be down. So a job certainly runs only while the cluster has its allocation, and has a live
+//! scheduler only while it is in the queue.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -60,7 +61,8 @@ pub struct Status {
     /// The run time, if it is known.
     pub elapsed_ms: Option<u64>,
     pub log: PathBuf,
-    /// The ranks of a job with `--nodes` that has started. `worker`, `gpus` and `log` above are those of the first.
+    /// The ranks of a job with `--nodes` that has started. `worker`, `gpus` and `log` above are
+    /// those of the first.
     pub ranks: Vec<RankStatus>,
 }
 
@@ -90,7 +92,8 @@ impl Status {
         match self.state {
             State::Waiting => {
                 format!(
-                    "it starts automatically once nothing blocks it; `portwarden stop {name}` cancels it"
+                    "it starts automatically once nothing blocks it; `portwarden stop {name}` \
+                     cancels it"
                 )
             }
             State::Running if self.stale => {
@@ -102,7 +105,8 @@ impl Status {
             State::Succeeded => format!("`portwarden logs {name}` shows its output"),
             State::Stopped => format!("`portwarden jobs {name} --retry=stopped` submits it again"),
             State::Failed | State::Interrupted => format!(
-                "read `portwarden logs {} --tail 20`; `portwarden jobs {name} --retry` submits it again",
+                "read `portwarden logs {} --tail 20`; `portwarden jobs {name} --retry` submits it \
+                 again",
                 self.name
             ),
         }

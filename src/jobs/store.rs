@@ -1,6 +1,7 @@
 //! The directory with all submissions of a user. Several machines can share it.
 //!
-//! A submission appears and disappears by a rename. In a partly deleted one, ended jobs would seem to wait.
+//! A submission appears and disappears by a rename. In a partly deleted one, ended jobs would seem
+//! to wait.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -32,7 +33,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Creates a submission that is deleted with the returned directory, for probes and for `run --anywhere`.
+    /// Creates a submission that is deleted with the returned directory, for probes and for
+    /// `run --anywhere`.
     pub fn draft(&self, spec: &Spec) -> io::Result<(TempDir, Submission)> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         created.map_err(files::at(&self.dir))?;
@@ -44,7 +46,8 @@ impl Store {
         Ok((dir, submission))
     }
 
-    /// Adds a submission durably. Its id begins with the time, so ids have the order of the submissions.
+    /// Adds a submission durably. Its id begins with the time, so ids have the order of the
+    /// submissions.
     pub fn add(&self, spec: &Spec) -> Result<Submission> {
         let (_guard, draft) = self.draft(spec)?;
         // Only one of several simultaneous commands on this machine finds the name unused.
@@ -59,8 +62,8 @@ impl Store {
 
     /// Refuses a name that also stands for an active job.
     ///
-    /// A name means only its latest submission. So that one must repeat the failed jobs of the previous array, or `--after`
-    /// would overlook them.
+    /// A name means only its latest submission. So that one must repeat the failed jobs of the
+    /// previous array, or `--after` would overlook them.
     pub fn check_name(&self, new: &Spec) -> Result {
         let refuse = |why| Err(JobError::Conflict(format!("{why}, or choose another name")));
         let (name, is_new) = (&new.claim().name, |name: &str| !new.select(name).is_empty());
@@ -102,7 +105,8 @@ impl Store {
         Ok(found)
     }
 
-    /// Returns the active jobs that a filter selects, by their name and the claim of their submission.
+    /// Returns the active jobs that a filter selects, by their name and the claim of their
+    /// submission.
     pub fn active(&self, selects: impl Fn(&str, &v1::Claim) -> bool) -> Result<Vec<Submission>> {
         let mut all = self.list()?;
         for found in &mut all {
@@ -116,7 +120,8 @@ impl Store {
         Ok(all.into_iter().filter(Submission::is_active).collect())
     }
 
-    /// Deletes the old submissions of one machine, and the drafts that its killed commands have left.
+    /// Deletes the old submissions of one machine, and the drafts that its killed commands have
+    /// left.
     pub fn expire(&self, origin: &str) -> io::Result<()> {
         let retention = Duration::from_hours(24 * RETENTION_MAX_DAYS);
         let is_old = |id: &&String| {

@@ -13,7 +13,8 @@
 //! gang-UID/       with `--nodes`, the state of the ranks in the grant with this uid
 //! ```
 //!
-//! The record with the highest version counts, and a job without one waits. A single job has the index 0.
+//! The record with the highest version counts, and a job without one waits. A single job has the
+//! index 0.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -70,7 +71,8 @@ impl Submission {
         Ok(Submission { dir: dir.into(), spec, jobs: BTreeMap::new(), avoided })
     }
 
-    /// Changes the avoided places. Only `portwarden jobs` needs the file, so a failure to write it is only logged.
+    /// Changes the avoided places. Only `portwarden jobs` needs the file, so a failure to write it
+    /// is only logged.
     pub(crate) fn set_avoided(&mut self, avoided: Vec<FailingPlace>) {
         if self.avoided != avoided
             && let Err(error) = files::replace(&self.dir.join(AVOIDED), &avoided)
@@ -161,8 +163,8 @@ impl Submission {
         }
     }
 
-    /// Stores the next version of a record. Returns false if another process has stored that version first, and then
-    /// reads the other one.
+    /// Stores the next version of a record. Returns false if another process has stored that
+    /// version first, and then reads the other one.
     pub fn advance(&mut self, index: u32, mut next: Record) -> io::Result<bool> {
         let file = self.record_file(index, next.version);
         let mut created = files::create(&file, &next);
@@ -239,7 +241,8 @@ impl Submission {
 
     /// Returns `None` if the job has no output yet.
     fn read_log(&self, index: u32, rank: u32) -> io::Result<Option<File>> {
-        // An NFS client sees new files after it has opened their directory, and new data after it has opened the file.
+        // An NFS client sees new files after it has opened their directory, and new data after it
+        // has opened the file.
         self.dir.read_dir()?;
         match File::open(self.log_file(index, rank)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -247,7 +250,8 @@ impl Submission {
         }
     }
 
-    /// Appends a message to the output of a job that does not run. Nothing depends on it, so a failure is only logged.
+    /// Appends a message to the output of a job that does not run. Nothing depends on it, so a
+    /// failure is only logged.
     pub fn log(&self, index: u32, text: &str) {
         if let Err(error) =
             self.open_log(index, 0).and_then(|mut log| writeln!(log, "portwarden: {text}"))

@@ -1,6 +1,8 @@
-//! The changes of a job's state that its `run` and the user's commands make. Decision 34 has a table of them.
+//! The changes of a job's state that its `run` and the user's commands make. Decision 34 has a
+//! table of them.
 //!
-//! Each one applies to the jobs in [`Submission::jobs`], and can lose a race against another process.
+//! Each one applies to the jobs in [`Submission::jobs`], and can lose a race against another
+//! process.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,7 +27,8 @@ use crate::submission::Submission;
 pub(crate) const RECORD_DELAY: Duration = Duration::from_secs(10);
 
 impl Submission {
-    /// Collects the offer for a job. A submitted job declines one that was already asked to end, and so waits again.
+    /// Collects the offer for a job. A submitted job declines one that was already asked to end,
+    /// and so waits again.
     pub async fn collect(
         &self,
         client: &Client,
@@ -46,8 +49,8 @@ impl Submission {
         Ok(grant)
     }
 
-    /// Records that this process starts a job, and returns the grant. If the record cannot be stored or no longer has this
-    /// version, it gives the grant back.
+    /// Records that this process starts a job, and returns the grant. If the record cannot be
+    /// stored or no longer has this version, it gives the grant back.
     pub async fn start(
         &mut self,
         client: &Client,
@@ -84,8 +87,9 @@ impl Submission {
         Err(error)
     }
 
-    /// Notes that the program of a job has finished, so that it is not repeated even if [`Submission::end`] never succeeds.
-    /// This only deletes a file, which also makes room for the record of the end.
+    /// Notes that the program of a job has finished, so that it is not repeated even if
+    /// [`Submission::end`] never succeeds. This only deletes a file, which also makes room for the
+    /// record of the end.
     pub fn finish(&self, index: u32) {
         let Some(start) = &self.jobs[&index].start else { return };
         let file = self.unfinished_file(&start.uid);
@@ -103,7 +107,8 @@ impl Submission {
         self.dir.join(format!("unfinished-{uid}"))
     }
 
-    /// Records the interruption of each job whose `run` is gone. The workers must be on this machine.
+    /// Records the interruption of each job whose `run` is gone. The workers must be on this
+    /// machine.
     pub fn reap(&mut self, workers: &[String]) -> io::Result<()> {
         self.reap_if(
             |start| Ok(workers.contains(&start.worker) && start.is_alive()? == Some(false)),
@@ -138,7 +143,8 @@ impl Submission {
         }
     }
 
-    /// Records the end of a job that this process has started. `stop` may have recorded it first, without the exit code.
+    /// Records the end of a job that this process has started. `stop` may have recorded it first,
+    /// without the exit code.
     pub async fn end(&mut self, index: u32, state: State, reason: &str, code: u8) -> Result {
         self.record_end(index, |last| Record { exit_code: Some(code), ..last.next(state, reason) })
             .await
@@ -165,7 +171,8 @@ impl Submission {
     }
 
     async fn record_end(&mut self, index: u32, next: impl Fn(&Record) -> Record) -> Result {
-        // Each conflict reads the next version, so the loop cannot skip one in which the job waits again.
+        // Each conflict reads the next version, so the loop cannot skip one in which the job waits
+        // again.
         while self.jobs[&index].state != State::Waiting {
             match self.advance(index, next(&self.jobs[&index])) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -188,7 +195,8 @@ impl Submission {
         Ok(self.jobs[&0].start.is_none())
     }
 
-    /// Gives back a grant in which the job has not started. A runner that has collected it does that itself.
+    /// Gives back a grant in which the job has not started. A runner that has collected it does
+    /// that itself.
     pub(crate) async fn give_back(
         &mut self,
         client: &Client,
@@ -198,7 +206,8 @@ impl Submission {
         if held.uncollected {
             client.cancel(&[held.into()]).await?;
         } else if held.lease == 0 {
-            // Its runner may only be slow, or a restore has forgotten it. A new version of the record prevents the start.
+            // Its runner may only be slow, or a restore has forgotten it. A new version of the
+            // record prevents the start.
             let record = self.jobs[&index].clone();
             if self.advance(index, Record { version: record.version + 1, ..record })? {
                 let name = held.name.clone();
@@ -216,8 +225,8 @@ impl Submission {
         Ok(())
     }
 
-    /// Stops the waiting jobs, and marks the running ones. None of them starts afterwards, except for those that are
-    /// returned with the error of their record.
+    /// Stops the waiting jobs, and marks the running ones. None of them starts afterwards, except
+    /// for those that are returned with the error of their record.
     pub fn stop(&mut self) -> Vec<(String, io::Error)> {
         let mut unrecorded = Vec::new();
         // The held-back jobs stop first, or the scheduler would refill the queue with them.
@@ -232,7 +241,8 @@ impl Submission {
         unrecorded
     }
 
-    /// Stops the waiting jobs if `--max-fails` jobs have failed. The count starts again with each retry.
+    /// Stops the waiting jobs if `--max-fails` jobs have failed. The count starts again with each
+    /// retry.
     pub(crate) fn stop_after_max_fails(&mut self) -> io::Result<()> {
         let Some(most) = self.spec.max_fails else { return Ok(()) };
         let last_retry_ms = self.jobs.values().map(|job| job.generation).max().unwrap_or(0);
@@ -242,10 +252,12 @@ impl Submission {
         }
         let name = &self.spec.claim().name;
         let why = format!(
-            "not started because of --max-fails {most}; `portwarden jobs {name} --retry=failed,stopped` continues"
+            "not started because of --max-fails {most}; `portwarden jobs {name} \
+             --retry=failed,stopped` continues"
         );
         for index in self.in_state(State::Waiting) {
-            // A job that waits again after its time limit or a preemption has not failed, and is partly done.
+            // A job that waits again after its time limit or a preemption has not failed, and is
+            // partly done.
             if !self.jobs[&index].has_started_since_retry() {
                 self.set(index, State::Stopped, &why)?;
             }
@@ -255,7 +267,8 @@ impl Submission {
 
     /// Changes the records of these jobs, and returns the indexes of those that still wait.
     ///
-    /// It is an error if the user's quota forbids the new values, because the cluster would refuse each later request.
+    /// It is an error if the user's quota forbids the new values, because the cluster would refuse
+    /// each later request.
     pub async fn update(
         &mut self,
         client: &Client,
@@ -290,8 +303,8 @@ impl Submission {
         Ok(())
     }
 
-    /// Continues [`Submission::stop`] without the scheduler, whose machine may be down. It ends the jobs without an
-    /// allocation, and returns the allocations of the others.
+    /// Continues [`Submission::stop`] without the scheduler, whose machine may be down. It ends the
+    /// jobs without an allocation, and returns the allocations of the others.
     pub async fn settle(&mut self, client: &Client) -> Result<Vec<v1::Allocation>> {
         let mut held = read_held(client, &self.spec.claim().name).await?;
         let mut granted = Vec::new();
@@ -299,7 +312,8 @@ impl Submission {
             let found = self.spec.names_of(index).into_iter().filter_map(|name| held.remove(&name));
             let found = found.filter(|it| self.owns(it.job())).collect_vec();
             let settled = self.settle_job(client, index, &found).await;
-            // The stop of the allocations must not depend on the disk. The scheduler completes the records later.
+            // The stop of the allocations must not depend on the disk. The scheduler completes the
+            // records later.
             if !matches!(settled, Err(JobError::Store(_))) {
                 settled?;
             }
@@ -325,7 +339,8 @@ impl Submission {
         Ok(())
     }
 
-    /// Makes the jobs in these final states wait again, and returns their number. `here` is the worker of this machine.
+    /// Makes the jobs in these final states wait again, and returns their number. `here` is the
+    /// worker of this machine.
     pub fn retry(&mut self, states: &[State], update: Update, here: &str) -> Result<usize> {
         let name = &self.spec.claim().name;
         let origin = &self.spec.origin;

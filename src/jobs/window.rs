@@ -1,8 +1,8 @@
 //! Decides which waiting jobs are in the queue of the cluster. The scheduler holds the others back.
 //!
-//! The cluster limits the claims and the waiting shapes of an account, and the user's own `run` needs some of both. But
-//! of a user's requests with one [`Shape`], the queue only ever grants the first. So a job loses nothing outside the
-//! queue while a job of its shape is in it.
+//! The cluster limits the claims and the waiting shapes of an account, and the user's own `run`
+//! needs some of both. But of a user's requests with one [`Shape`], the queue only ever grants the
+//! first. So a job loses nothing outside the queue while a job of its shape is in it.
 //!
 //! # Example
 //!
@@ -12,8 +12,8 @@
 //! large, 10 jobs    4 GPUs   10            0
 //! ```
 //!
-//! If there are too many shapes, those with the highest priority wait in the queue. A job of another shape is sent
-//! when a dry run shows that it would be granted at once.
+//! If there are too many shapes, those with the highest priority wait in the queue. A job of
+//! another shape is sent when a dry run shows that it would be granted at once.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -25,11 +25,14 @@ use portwarden_proto::v1;
 const GROUP_REQUESTS_MAX: usize = 256;
 /// Once the user's jobs have this many claims, only the first job of each shape joins the queue.
 const BACKLOG_CLAIMS_MAX: usize = 1000;
-/// Most claims of the user's jobs, granted or waiting. This leaves a quarter of an account's claims and leases.
+/// Most claims of the user's jobs, granted or waiting. This leaves a quarter of an account's claims
+/// and leases.
 const JOB_CLAIMS_MAX: usize = 1500;
-/// Most jobs of a user that run on one worker. Each has a connection, and this leaves a quarter of an account's.
+/// Most jobs of a user that run on one worker. Each has a connection, and this leaves a quarter of
+/// an account's.
 const RUNNING_PER_WORKER_MAX: usize = 384;
-/// Most shapes that one scheduler keeps in the queue. The schedulers of two machines leave a quarter of an account's.
+/// Most shapes that one scheduler keeps in the queue. The schedulers of two machines leave a
+/// quarter of an account's.
 const QUEUED_SHAPES_MAX: usize = 24;
 
 /// The properties of a request that decide when it is granted.
@@ -50,7 +53,8 @@ impl Shape {
     }
 }
 
-/// The waiting jobs of one submission that have the same shape. A submission has several groups only after an `update`.
+/// The waiting jobs of one submission that have the same shape. A submission has several groups
+/// only after an `update`.
 #[derive(Default)]
 pub(crate) struct Group {
     pub shape: Shape,
@@ -82,8 +86,8 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// `groups` has the oldest submission first. `other_claims` counts the allocations of the user's jobs, and the
-    /// requests from other machines.
+    /// `groups` has the oldest submission first. `other_claims` counts the allocations of the
+    /// user's jobs, and the requests from other machines.
     pub fn new(groups: &[&Group], other_claims: usize) -> Window {
         let in_queue = groups.iter().filter(|group| group.queued > 0);
         let queued = in_queue.map(|group| group.shape.clone()).collect();
@@ -143,7 +147,8 @@ impl Window {
     }
 }
 
-/// Whether a further job may start on a worker, given the allocations of the user's jobs. A started job has a lease.
+/// Whether a further job may start on a worker, given the allocations of the user's jobs. A started
+/// job has a lease.
 pub(crate) fn may_start_on<'a>(
     worker: &str,
     held: impl Iterator<Item = &'a v1::Allocation>,

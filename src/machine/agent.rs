@@ -16,14 +16,16 @@ const HOSTS_DIR: &str = "/var/cache/portwarden/hosts";
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Enforcement {
-    /// Let the kernel deny GPUs and ports to users without a grant; needs root, and lasts until `portwarden unenforce`
+    /// Let the kernel deny GPUs and ports to users without a grant; needs root, and lasts until
+    /// `portwarden unenforce`
     #[arg(long, value_name = "WHAT", num_args = 0..=1, default_missing_value = "all")]
     #[arg(require_equals = true, help_heading = "Enforcement")]
     pub enforce: Option<Scope>,
 }
 
 impl Enforcement {
-    /// With `--enforce`, stores the result of each DNS lookup, and uses it when a later lookup fails.
+    /// With `--enforce`, stores the result of each DNS lookup, and uses it when a later lookup
+    /// fails.
     pub fn remember_hosts(&self) {
         if self.enforce.is_some() {
             hosts::remember_in(HOSTS_DIR.into());
@@ -52,8 +54,8 @@ pub fn classify(error: AgentError) -> anyhow::Error {
         AgentError::NoIdentity(_) => anyhow::anyhow!(text),
         AgentError::NoSuchWorker { .. } | AgentError::Removed { .. } => not_found(text),
         AgentError::OtherMachine { worker, .. } => conflict(format!(
-            "{text}; if that machine is gone, run `portwarden worker remove {worker} --force --reason …`, or start \
-             this agent with --take-over if the worker has no allocations"
+            "{text}; if that machine is gone, run `portwarden worker remove {worker} --force \
+             --reason …`, or start this agent with --take-over if the worker has no allocations"
         )),
         AgentError::Taken { .. } | AgentError::Enforcement(_) => conflict(text),
     }

@@ -1,8 +1,8 @@
-//! `client.toml`: the socket, the endpoints, the credentials and the worker that commands use if neither a flag nor an environment
-//! variable sets them.
+//! `client.toml`: the socket, the endpoints, the credentials and the worker that commands use if
+//! neither a flag nor an environment variable sets them.
 //!
-//! `portwarden up` writes the file, and every command that calls the cluster reads it. Commands that need no cluster, and
-//! `--help`, ignore it, so a broken file does not stop them.
+//! `portwarden up` writes the file, and every command that calls the cluster reads it. Commands
+//! that need no cluster, and `--help`, ignore it, so a broken file does not stop them.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -39,8 +39,8 @@ pub struct ClientConfig {
 }
 
 impl ClientConfig {
-    /// Reads the file that `--client-config` names, or else the first default file that exists. Without any file, the
-    /// result is empty.
+    /// Reads the file that `--client-config` names, or else the first default file that exists.
+    /// Without any file, the result is empty.
     pub fn load(given: Option<&Path>) -> anyhow::Result<ClientConfig> {
         let paths = given.map_or_else(paths::client_configs, |path| vec![path.into()]);
         for path in paths {
@@ -58,8 +58,8 @@ impl ClientConfig {
         Ok(ClientConfig::default())
     }
 
-    /// Returns the settings with which the administrator of a machine reaches the other machines while its socket is down.
-    /// `None` if there is no socket, or if this user cannot read the key.
+    /// Returns the settings with which the administrator of a machine reaches the other machines
+    /// while its socket is down. `None` if there is no socket, or if this user cannot read the key.
     pub fn without_socket(&self) -> Option<ClientConfig> {
         self.socket.as_ref()?;
         fs::File::open(self.key.as_ref()?).ok()?;
@@ -70,7 +70,8 @@ impl ClientConfig {
         self.socket.as_ref().is_some_and(|socket| !paths::is_listening(socket))
     }
 
-    /// Reads a file that `portwarden up` has written. `None`: there is none, or somebody else has written it.
+    /// Reads a file that `portwarden up` has written. `None`: there is none, or somebody else has
+    /// written it.
     pub fn written_by_up(path: &Path) -> Option<ClientConfig> {
         let text = fs::read_to_string(path).ok().filter(|text| text.starts_with(HEADER))?;
         ClientConfig::parse(&text, paths::parent(path)).ok()
@@ -104,8 +105,8 @@ impl ClientConfig {
         Ok(config)
     }
 
-    /// Writes the file, unless it has this content already. A file that somebody else has written is kept as
-    /// `client.toml.old`, and the result is its new path.
+    /// Writes the file, unless it has this content already. A file that somebody else has written
+    /// is kept as `client.toml.old`, and the result is its new path.
     pub fn store(&self, path: &Path) -> io::Result<Option<PathBuf>> {
         let text = format!("{HEADER}{}", toml::to_string(self).map_err(io::Error::other)?);
         if path.exists() && !path.is_file() {

@@ -1,7 +1,7 @@
 //! The preset `dev`: a whole cluster in this process, for `dev` and `demo`.
 //!
-//! The nodes are the same as those of `serve`: they use gRPC on loopback, and write their logs to disk. Node 1 has the
-//! ports of the settings, and each further node has the next ones.
+//! The nodes are the same as those of `serve`: they use gRPC on loopback, and write their logs to
+//! disk. Node 1 has the ports of the settings, and each further node has the next ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -41,15 +41,16 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster that keeps its data and its ports, so that the next start continues with the same state.
-    /// Returns once it has a leader.
+    /// Starts a cluster that keeps its data and its ports, so that the next start continues with
+    /// the same state. Returns once it has a leader.
     pub fn start(mut settings: Settings, nodes: u16) -> Starting {
         settings.data_dir.get_or_insert("portwarden-dev".into());
         settings.listen_http.get_or_insert(HostPort::new(LOOPBACK, PORTS[2]));
         Box::pin(Cluster::start_nodes(settings, nodes))
     }
 
-    /// Starts a cluster in a temporary directory. By default it uses free ports, so it can run beside any other.
+    /// Starts a cluster in a temporary directory. By default it uses free ports, so it can run
+    /// beside any other.
     pub fn start_temporary(mut settings: Settings, nodes: u16) -> Starting {
         Box::pin(async move {
             let dir = tempfile::tempdir()?;
@@ -138,8 +139,8 @@ impl Cluster {
         node::until_stopped(self.servers, None).await
     }
 
-    /// Passes a request to the leader as that of a Unix user, like the socket of `portwarden up`. The nodes have no
-    /// TLS, and so cannot identify users themselves.
+    /// Passes a request to the leader as that of a Unix user, like the socket of `portwarden up`.
+    /// The nodes have no TLS, and so cannot identify users themselves.
     pub(crate) async fn call_as<Req: Message, Res: Message + Default>(
         &self,
         (account, role): (&str, Role),
@@ -157,13 +158,14 @@ impl Cluster {
     }
 }
 
-/// Fails if the nodes had other peer addresses at their last start. They would wait for ever, because a majority of the
-/// voters cannot move at once (decision 19).
+/// Fails if the nodes had other peer addresses at their last start. They would wait for ever,
+/// because a majority of the voters cannot move at once (decision 19).
 fn check_peer_address(file: &Path, address: &str) -> anyhow::Result<()> {
     match fs::read_to_string(file) {
         Ok(earlier) if earlier != address => Err(usage(format!(
-            "--listen-peer: {address} must be {earlier}, because the nodes of an existing cluster cannot all change \
-             their addresses at once; pass that address, or another --data-dir for a new cluster"
+            "--listen-peer: {address} must be {earlier}, because the nodes of an existing cluster \
+             cannot all change their addresses at once; pass that address, or another --data-dir \
+             for a new cluster"
         ))),
         _ => Ok(()),
     }

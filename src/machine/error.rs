@@ -1,6 +1,7 @@
 //! The errors that have an exit code of their own.
 
-/// An error to which a user or a script can react. It travels inside an [`anyhow::Error`], like a `ClientError`.
+/// An error to which a user or a script can react. It travels inside an [`anyhow::Error`], like a
+/// `ClientError`.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
     /// A setting or an input file is invalid.

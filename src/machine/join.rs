@@ -1,7 +1,7 @@
 //! Join tokens, and the first contact of a new machine with its cluster.
 //!
-//! A join token is an access token, which expires soon, and can only get the certificates of a new machine. Its text
-//! also has the SHA-256 fingerprint of the cluster's certificate authority (CA):
+//! A join token is an access token, which expires soon, and can only get the certificates of a new
+//! machine. Its text also has the SHA-256 fingerprint of the cluster's certificate authority (CA):
 //!
 //! ```text
 //! pwt_join_SHA256_SECRET
@@ -48,19 +48,21 @@ pub(crate) async fn serving_member(client: &Client) -> anyhow::Result<v1::Member
     member.with_context(|| format!("node {} is no member of its cluster; try again", status.node))
 }
 
-/// Returns the value of `--join` for the node that serves this client. Fails if other machines cannot reach it.
+/// Returns the value of `--join` for the node that serves this client. Fails if other machines
+/// cannot reach it.
 pub async fn reachable_machine(client: &Client) -> anyhow::Result<String> {
     let endpoint = serving_member(client).await?.endpoint;
     if host_of(&endpoint) == LOOPBACK {
         return Err(conflict(
-            "other machines cannot reach this one: first run `portwarden down`, and then `portwarden up --address \
-             IP_OF_THIS_MACHINE`",
+            "other machines cannot reach this one: first run `portwarden down`, and then \
+             `portwarden up --address IP_OF_THIS_MACHINE`",
         ));
     }
     Ok(machine_at(&endpoint).into())
 }
 
-/// Returns the text before the secret, in the join tokens of the cluster whose CA has this certificate.
+/// Returns the text before the secret, in the join tokens of the cluster whose CA has this
+/// certificate.
 pub fn token_prefix(ca_pem: &str) -> anyhow::Result<String> {
     Ok(format!("{TOKEN_PREFIX}join_{}_", fingerprint(&parse_pem(ca_pem)?)))
 }
@@ -84,7 +86,8 @@ fn parse_pem(pem: &str) -> anyhow::Result<CertificateDer<'static>> {
         .context("the cluster has sent an invalid certificate of its CA")
 }
 
-/// Gets the certificates of this machine from a node of the cluster. `name` is the name of the machine.
+/// Gets the certificates of this machine from a node of the cluster. `name` is the name of the
+/// machine.
 pub(crate) async fn redeem(
     file: &Path,
     member: &HostPort,
@@ -104,8 +107,9 @@ pub(crate) async fn redeem(
     let found = find_authority(&endpoint, ca_sha256, CONNECT_TIMEOUT).await;
     let Some(ca) = found.map_err(|error| cannot_connect(member, &error))? else {
         let text = format!(
-            "the node at {endpoint} does not belong to the cluster that has created the join token: the CA of its \
-             certificate has another SHA-256 than {ca_sha256}; create a token there with `portwarden join-token create`"
+            "the node at {endpoint} does not belong to the cluster that has created the join \
+             token: the CA of its certificate has another SHA-256 than {ca_sha256}; create a token \
+             there with `portwarden join-token create`"
         );
         return Err(conflict(text));
     };
@@ -119,7 +123,8 @@ pub(crate) async fn redeem(
         v1::IssueCertificatesRequest { join_token: join_token.clone(), ..message(name, request) };
     let issued = client.issue_certificates(request).await.map_err(|error| match error.code() {
         Some(Code::Unauthenticated) => conflict(format!(
-            "the join token has expired or was revoked; `portwarden join-token create` on {host} creates another one"
+            "the join token has expired or was revoked; `portwarden join-token create` on {host} \
+             creates another one"
         )),
         _ => error.into(),
     })?;
@@ -150,8 +155,9 @@ fn cannot_connect(HostPort { host, port }: &HostPort, error: &std::io::Error) ->
             "the node at {host} does not use TLS: start it with `portwarden up --address {host}`"
         ),
         _ => format!(
-            "cannot connect to port {port} of {host}: {error}; check that `portwarden up --address {host}` runs \
-             there with this port in --listen, and that no firewall blocks it or the port of --listen-peer"
+            "cannot connect to port {port} of {host}: {error}; check that `portwarden up --address \
+             {host}` runs there with this port in --listen, and that no firewall blocks it or the \
+             port of --listen-peer"
         ),
     })
 }

@@ -1,7 +1,7 @@
 //! Assembles a process of portwarden from nodes, an agent and the local socket (decision 29).
 //!
-//! [`Settings`] has everything that an operator can tune. Three presets fill in its defaults, and decide who the node
-//! is:
+//! [`Settings`] has everything that an operator can tune. Three presets fill in its defaults, and
+//! decide who the node is:
 //!
 //! | preset | runs | id, TLS and membership |
 //! |---|---|---|
@@ -9,12 +9,12 @@
 //! | [`up`] | a node, the agent and the local socket | are managed in the data directory |
 //! | [`dev`] | a whole cluster | are fixed: nodes 1, 2, … on loopback, without TLS |
 //!
-//! Each preset completes a `node::Plan`, so all nodes pass the same checks and start in the same way. [`restore`]
-//! creates the data directory of a new cluster.
+//! Each preset completes a `node::Plan`, so all nodes pass the same checks and start in the same
+//! way. [`restore`] creates the data directory of a new cluster.
 //!
-//! This crate logs, but never prints: the command line decides how a result looks. An error that needs a specific exit
-//! code is a [`MachineError`]. The public functions that start a node return boxed futures, so that their code is
-//! compiled only here (decision 20).
+//! This crate logs, but never prints: the command line decides how a result looks. An error that
+//! needs a specific exit code is a [`MachineError`]. The public functions that start a node return
+//! boxed futures, so that their code is compiled only here (decision 20).
 
 pub mod agent;
 pub mod client_config;

@@ -19,7 +19,8 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 use crate::error::usage;
 use crate::terminal::Escaping;
 
-/// Maximum number of messages from one log statement in each [`LOG_INTERVAL`]. Debug messages do not count.
+/// Maximum number of messages from one log statement in each [`LOG_INTERVAL`]. Debug messages do
+/// not count.
 const LOG_MESSAGES_MAX: u64 = 200;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -69,7 +70,8 @@ impl FormatEvent<Registry, DefaultFields> for Plain {
     }
 }
 
-/// Drops the messages above [`LOG_MESSAGES_MAX`], because users can repeat the causes of many messages without end.
+/// Drops the messages above [`LOG_MESSAGES_MAX`], because users can repeat the causes of many
+/// messages without end.
 #[derive(Default)]
 struct RateLimit(Mutex<HashMap<Identifier, (Instant, u64)>>);
 
@@ -105,21 +107,23 @@ impl<S: Subscriber> Layer<S> for RateLimit {
     }
 }
 
-/// Starts logging to stderr. `filter` is a level such as `info`, or a filter such as `info,portwarden_raft=debug`.
+/// Starts logging to stderr. `filter` is a level such as `info`, or a filter such as
+/// `info,portwarden_raft=debug`.
 ///
 /// Only the subcommands that keep running call this; the others log nothing.
 pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
     let bad = |why: &str| {
         usage(format!(
-            "--log-level: {filter:?} must be error, warn, info, debug or trace, or a filter such as \
-             info,portwarden_raft=debug: {why}"
+            "--log-level: {filter:?} must be error, warn, info, debug or trace, or a filter such \
+             as info,portwarden_raft=debug: {why}"
         ))
     };
     // EnvFilter takes a misspelled level for the name of a target, and then logs nothing else.
     let is_level = |word: &&str| word.parse::<LevelFilter>().is_ok();
     let is_filter = |word: &&str| word.contains('=') || word.contains("::");
     let words: Vec<_> = filter.split(',').map(str::trim).filter(|word| !word.is_empty()).collect();
-    // A filter on the fields of a span, as in `[span{field=value}]`, may contain commas: it is not checked here.
+    // A filter on the fields of a span, as in `[span{field=value}]`, may contain commas: it is not
+    // checked here.
     let mut unknown = words.iter().filter(|word| !is_level(word) && !is_filter(word));
     if let (Some(word), false) = (unknown.next(), filter.contains('[')) {
         return Err(bad(&format!("{word:?} is not a level")));
@@ -127,7 +131,8 @@ pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
     if words.is_empty() {
         return Err(bad("it is empty"));
     }
-    // h2 warns about single frames, so any client could fill the log. A directive of the user replaces this one.
+    // h2 warns about single frames, so any client could fill the log. A directive of the user
+    // replaces this one.
     let filter = format!("h2=off,{}", words.join(","));
     let filter: EnvFilter = filter.parse().map_err(|e| bad(&format!("{e}")))?;
     let log = tracing_subscriber::fmt()

@@ -1,9 +1,10 @@
 //! The start and the end of a node, which are the same for all presets.
 //!
-//! A preset creates a [`Plan`] from its settings, and adds the id, the certificates and the membership of the node.
-//! After [`start`], the node runs in [`until_stopped`]. It ends
+//! A preset creates a [`Plan`] from its settings, and adds the id, the certificates and the
+//! membership of the node. After [`start`], the node runs in [`until_stopped`]. It ends
 //!
-//! - at SIGTERM or SIGINT: a leader first transfers its leadership, and in-flight requests are finished;
+//! - at SIGTERM or SIGINT: a leader first transfers its leadership, and in-flight requests are
+//!   finished;
 //! - if the node fails, or cannot create or join its cluster;
 //! - if the node was removed from the cluster.
 
@@ -24,11 +25,11 @@ use crate::parse::HostPort;
 use crate::service::stop_signals;
 use crate::settings::{LOOPBACK, PORTS, SNAPSHOT_EVERY, Settings};
 
-/// Timeout of a graceful shutdown: transfer the leadership, finish in-flight requests, stop Raft. After that the
-/// process exits anyway.
+/// Timeout of a graceful shutdown: transfer the leadership, finish in-flight requests, stop Raft.
+/// After that the process exits anyway.
 const STOP_MAX: Duration = Duration::from_secs(20);
-/// How long a removed node keeps running. It refuses all requests in this time, so that its clients fail over
-/// to another node.
+/// How long a removed node keeps running. It refuses all requests in this time, so that its clients
+/// fail over to another node.
 const REMOVED_GRACE: Duration = Duration::from_secs(3);
 
 /// A preset that runs until it is stopped.
@@ -46,7 +47,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns the plan of a node that has no id, no addresses in a cluster and no certificates yet.
+    /// Returns the plan of a node that has no id, no addresses in a cluster and no certificates
+    /// yet.
     pub fn new(settings: &Settings) -> anyhow::Result<Plan> {
         let Settings { data_dir, listen, listen_peer, listen_http, allow_origin, .. } = settings;
         let config = NodeConfig {
@@ -104,8 +106,8 @@ pub fn resolve(flag: &str, address: &HostPort) -> anyhow::Result<SocketAddr> {
     found.first().copied().ok_or_else(|| usage(format!("{flag}: {address} resolves to no address")))
 }
 
-/// Starts a node, once it has found its cluster. This can take long, if the node waits for others. `None`: SIGTERM or
-/// SIGINT came first.
+/// Starts a node, once it has found its cluster. This can take long, if the node waits for others.
+/// `None`: SIGTERM or SIGINT came first.
 pub async fn start(node: NodeConfig, listeners: Listeners) -> anyhow::Result<Option<Server>> {
     let stopped = stop_signals(1)?;
     let started = async {
@@ -121,14 +123,16 @@ pub async fn start(node: NodeConfig, listeners: Listeners) -> anyhow::Result<Opt
     }
 }
 
-/// Runs servers until SIGTERM or SIGINT, then stops them in order. `bootstrap_token` is the hash of the first access
-/// token, which the servers create once they are in their cluster.
+/// Runs servers until SIGTERM or SIGINT, then stops them in order. `bootstrap_token` is the hash of
+/// the first access token, which the servers create once they are in their cluster.
 ///
-/// Returns an error if a server fails, or cannot enter its cluster. If a server was removed from its cluster, all
-/// stop after [`REMOVED_GRACE`]; that is an error only if the node has not been a member since it started.
+/// Returns an error if a server fails, or cannot enter its cluster. If a server was removed from
+/// its cluster, all stop after [`REMOVED_GRACE`]; that is an error only if the node has not been a
+/// member since it started.
 ///
-/// A second signal, or a stop that takes longer than [`STOP_MAX`], ends the process immediately. No acknowledged
-/// change is lost then, because a majority has each change on disk before it is acknowledged.
+/// A second signal, or a stop that takes longer than [`STOP_MAX`], ends the process immediately. No
+/// acknowledged change is lost then, because a majority has each change on disk before it is
+/// acknowledged.
 pub async fn until_stopped(
     servers: Vec<Server>,
     bootstrap_token: Option<[u8; 32]>,
@@ -150,7 +154,8 @@ pub async fn until_stopped(
         why = entered => anyhow::bail!(why),
         (why, _, _) = failed => anyhow::bail!(why),
         (why, at, _) = removed => {
-            // The node refuses requests in this time, so that its clients fail over to another node.
+            // The node refuses requests in this time, so that its clients fail over to another
+            // node.
             warn!("{why}; this node stops in {} s", REMOVED_GRACE.as_secs());
             tokio::time::sleep(REMOVED_GRACE).await;
             if !servers[at].node.had_contact_with_leader() {

@@ -1,7 +1,8 @@
 //! Parsers for the values of settings.
 //!
-//! An error is the end of a sentence that the caller begins, such as `invalid value '4' for '--voters <N>':`. So it
-//! starts with "must be", and names the limits: `must be 1, 3, 5 or 7`.
+//! An error is the end of a sentence that the caller begins, such as
+//! `invalid value '4' for '--voters <N>':`. So it starts with "must be", and names the limits:
+//! `must be 1, 3, 5 or 7`.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

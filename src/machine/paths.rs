@@ -1,5 +1,5 @@
-//! The default paths of `client.toml`, of the data and the socket of `portwarden up`, and of the members that clients
-//! save: system-wide for root, and separate for each other user.
+//! The default paths of `client.toml`, of the data and the socket of `portwarden up`, and of the
+//! members that clients save: system-wide for root, and separate for each other user.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -15,8 +15,8 @@ const SYSTEM_DATA: &str = "/var/lib/portwarden";
 const SYSTEM_CLIENT_CONFIG: &str = "/etc/portwarden/client.toml";
 const SYSTEM_CACHE: &str = "/var/cache";
 const SYSTEM_SOCKET_DIR: &str = "/run/portwarden";
-/// The socket of another user is in this directory with the user id as a suffix. Other users cannot enter a home
-/// directory or `XDG_RUNTIME_DIR`.
+/// The socket of another user is in this directory with the user id as a suffix. Other users cannot
+/// enter a home directory or `XDG_RUNTIME_DIR`.
 const USER_SOCKET_DIR: &str = "/tmp/portwarden-";
 const SOCKET: &str = "portwarden.sock";
 
@@ -33,7 +33,8 @@ pub fn data_dir() -> anyhow::Result<PathBuf> {
     dir.ok_or_else(|| usage("--data-dir is required, because HOME is not set"))
 }
 
-/// The paths of `client.toml`. Commands read the first file that exists, and `portwarden up` writes the first path.
+/// The paths of `client.toml`. Commands read the first file that exists, and `portwarden up` writes
+/// the first path.
 pub fn client_configs() -> Vec<PathBuf> {
     let own = user_dir("XDG_CONFIG_HOME", ".config").filter(|_| !is_root());
     let own = own.map(|dir| dir.join("portwarden/client.toml"));
@@ -50,7 +51,8 @@ pub fn socket(client_config: Option<&Path>) -> PathBuf {
     dir.join(SOCKET)
 }
 
-/// Finds the socket of a running `portwarden up` without a `client.toml`: that of root, or else that of any user.
+/// Finds the socket of a running `portwarden up` without a `client.toml`: that of root, or else
+/// that of any user.
 pub fn find_socket() -> Option<PathBuf> {
     let entries = fs::read_dir(parent(Path::new(USER_SOCKET_DIR))).into_iter().flatten().flatten();
     let of_users = entries.map(|entry| entry.path());
@@ -59,11 +61,11 @@ pub fn find_socket() -> Option<PathBuf> {
     dirs.map(|dir| dir.join(SOCKET)).find(|socket| is_running(socket))
 }
 
-/// Returns the path of a symbolic link beside the socket. Its target is the name of the worker, for users who have no
-/// `client.toml`.
+/// Returns the path of a symbolic link beside the socket. Its target is the name of the worker, for
+/// users who have no `client.toml`.
 ///
-/// Clients only read the target and never open it. Otherwise the owner of the link could point it at a user's secret, and
-/// would receive the content as the name of a worker.
+/// Clients only read the target and never open it. Otherwise the owner of the link could point it
+/// at a user's secret, and would receive the content as the name of a worker.
 pub fn worker_link(socket: &Path) -> PathBuf {
     socket.with_extension("worker")
 }
@@ -73,8 +75,8 @@ pub fn is_running(socket: &Path) -> bool {
     !is_forged(socket) && is_listening(socket)
 }
 
-/// Returns true if the socket has the path of one user, and its directory belongs to another. Any user can create that
-/// directory after `/tmp` was emptied.
+/// Returns true if the socket has the path of one user, and its directory belongs to another. Any
+/// user can create that directory after `/tmp` was emptied.
 pub fn is_forged(socket: &Path) -> bool {
     let dir = parent(socket);
     let user = dir.to_str().and_then(|dir| dir.strip_prefix(USER_SOCKET_DIR)?.parse::<u32>().ok());
@@ -82,7 +84,8 @@ pub fn is_forged(socket: &Path) -> bool {
     user.is_some_and(|user| ![0, user].contains(&owner))
 }
 
-/// Returns true if a process accepts connections at the Unix socket. This never waits for the process.
+/// Returns true if a process accepts connections at the Unix socket. This never waits for the
+/// process.
 pub fn is_listening(socket: &Path) -> bool {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let client = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None);
@@ -90,8 +93,8 @@ pub fn is_listening(socket: &Path) -> bool {
     matches!(connected, Ok(()) | Err(rustix::io::Errno::AGAIN))
 }
 
-/// The directory in which clients save the members of their clusters. `XDG_CACHE_HOME` also applies to root, so that a
-/// service or a test can set it.
+/// The directory in which clients save the members of their clusters. `XDG_CACHE_HOME` also applies
+/// to root, so that a service or a test can set it.
 pub fn members_dir() -> Option<PathBuf> {
     let cache = match is_root() {
         true => absolute_path("XDG_CACHE_HOME").or(Some(SYSTEM_CACHE.into())),
@@ -105,7 +108,8 @@ pub fn jobs_dir() -> Option<PathBuf> {
     Some(user_dir("XDG_STATE_HOME", ".local/state")?.join("portwarden/jobs"))
 }
 
-/// A directory of the XDG Base Directory Specification, which requires absolute paths in its variables.
+/// A directory of the XDG Base Directory Specification, which requires absolute paths in its
+/// variables.
 fn user_dir(variable: &str, below_home: &str) -> Option<PathBuf> {
     absolute_path(variable).or_else(|| Some(absolute_path("HOME")?.join(below_home)))
 }
@@ -114,7 +118,8 @@ fn absolute_path(variable: &str) -> Option<PathBuf> {
     env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
-/// Creates a directory that all users can enter, whatever the umask is. An existing one stays as it is.
+/// Creates a directory that all users can enter, whatever the umask is. An existing one stays as it
+/// is.
 pub fn create_public_dir(dir: &Path) -> io::Result<()> {
     if dir.exists() {
         return Ok(());

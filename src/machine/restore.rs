@@ -1,9 +1,11 @@
-//! Creates the data directory of the first node of a new cluster, from a backup or from a surviving node (decision 9).
+//! Creates the data directory of the first node of a new cluster, from a backup or from a surviving
+//! node (decision 9).
 //!
 //! - The new cluster has its own id, so that nodes of the old one cannot connect to it.
-//! - Allocations that were made later are missing. So each worker is `UNVERIFIED`, and grants nothing until its agent
-//!   has reported or an operator has verified it.
-//! - Unless a restore is a rehearsal, the new cluster records the old one as its predecessor (decision 35).
+//! - Allocations that were made later are missing. So each worker is `UNVERIFIED`, and grants
+//!   nothing until its agent has reported or an operator has verified it.
+//! - Unless a restore is a rehearsal, the new cluster records the old one as its predecessor
+//!   (decision 35).
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -67,7 +69,8 @@ impl NewCluster {
         Ok(created)
     }
 
-    /// Creates the cluster from a surviving node. A machine of `up` keeps its settings and its certificates.
+    /// Creates the cluster from a surviving node. A machine of `up` keeps its settings and its
+    /// certificates.
     pub fn recover(&self, survivor: &Survivor) -> anyhow::Result<Created> {
         let created = self.create(&survivor.table.state, Some(survivor.cluster()))?;
         UpToml::copy_with_credentials(survivor.data.path(), &self.data_dir)?;
@@ -85,8 +88,8 @@ impl NewCluster {
         let NewCluster { data_dir, id, initial_cluster } = self;
         if initial_cluster.0.keys().next() != Some(id) {
             return Err(usage(format!(
-                "--id: {id} must be the lowest id in --initial-cluster {initial_cluster}. This node \
-                 creates the cluster; start the others with empty directories"
+                "--id: {id} must be the lowest id in --initial-cluster {initial_cluster}. This \
+                 node creates the cluster; start the others with empty directories"
             )));
         }
         let replaces = replaced.as_ref().map(|old| old.cluster_id.clone());
@@ -119,15 +122,16 @@ fn read(file: &Path) -> anyhow::Result<Backup> {
     Backup::read(file).map_err(|error| usage(error.to_string()))
 }
 
-/// Fails if the agent of this machine has reached a successor of the cluster in its data directory. A start or a second
-/// recovery of that cluster would grant the same ports and GPUs again.
+/// Fails if the agent of this machine has reached a successor of the cluster in its data directory.
+/// A start or a second recovery of that cluster would grant the same ports and GPUs again.
 pub(crate) fn check_not_replaced(data_dir: &Path) -> anyhow::Result<()> {
     let Some(id) = DataDir::cluster_of(data_dir) else { return Ok(()) };
     let file = replaced_clusters_dir(data_dir).join(&id);
     if file.try_exists()? {
         return Err(conflict(format!(
-            "a recovery or a restore has replaced cluster {id}: move {} away, and let this machine join the new cluster. \
-             To use the old one again, stop the new one permanently, and delete {}",
+            "a recovery or a restore has replaced cluster {id}: move {} away, and let this machine \
+             join the new cluster. To use the old one again, stop the new one permanently, and \
+             delete {}",
             data_dir.display(),
             file.display()
         )));
@@ -140,8 +144,8 @@ pub struct Survivor {
     /// Its lock keeps the node from starting during the recovery.
     data: DataDir,
     pub id: NodeId,
-    /// The state after all entries of the log. The last entries may not be committed. They are applied anyway, because
-    /// some of them may have been acknowledged.
+    /// The state after all entries of the log. The last entries may not be committed. They are
+    /// applied anyway, because some of them may have been acknowledged.
     pub table: Table,
 }
 
@@ -166,22 +170,23 @@ impl Survivor {
             && owner != rustix::process::geteuid().as_raw()
         {
             return Err(usage(format!(
-                "{} belongs to the user with the id {owner}, whose node could not use the new files: run this command \
-                 with `sudo -u '#{owner}'`",
+                "{} belongs to the user with the id {owner}, whose node could not use the new \
+                 files: run this command with `sudo -u '#{owner}'`",
                 dir.display()
             )));
         }
         Survivor::read(dir)
     }
 
-    /// Makes this node the only member of a new cluster. It keeps its directory, its id and its address, so the command
-    /// that started the old cluster starts the new one.
+    /// Makes this node the only member of a new cluster. It keeps its directory, its id and its
+    /// address, so the command that started the old cluster starts the new one.
     pub async fn recover_in_place(self) -> anyhow::Result<Created> {
         let id = self.id;
         let data_dir = self.data.path().to_path_buf();
         let Some(member) = self.table.membership.membership().get_node(&id) else {
             return Err(conflict(format!(
-                "{} does not belong to a member of a cluster: run this command on a machine with a node",
+                "{} does not belong to a member of a cluster: run this command on a machine with a \
+                 node",
                 data_dir.display()
             )));
         };
@@ -200,14 +205,16 @@ impl Survivor {
         predecessor(self.table.membership.nodes().map(|(_, member)| member))
     }
 
-    /// Fails if a majority of the old voters could still be alive, because starting them would lose nothing.
+    /// Fails if a majority of the old voters could still be alive, because starting them would lose
+    /// nothing.
     pub async fn check_quorum_is_lost(&self) -> anyhow::Result<()> {
         let others = voters_maybe_alive(self.id, &self.table).await;
         let voters = self.table.membership.voter_ids().count();
         if !others.is_empty() && (others.len() + 1) * 2 > voters {
             return Err(conflict(format!(
-                "a majority of the {voters} voters may be alive: {}. Start them and node {} with their own \
-                 directories: then nothing is lost. If they are gone permanently, use --force",
+                "a majority of the {voters} voters may be alive: {}. Start them and node {} with \
+                 their own directories: then nothing is lost. If they are gone permanently, use \
+                 --force",
                 others.join(", "),
                 self.id
             )));
@@ -218,8 +225,8 @@ impl Survivor {
 
 /// Connects to the other voters, and returns a description of each that may be alive.
 ///
-/// Only a refused connection proves that a node is down. A timeout may also mean that its host is unreachable
-/// from here.
+/// Only a refused connection proves that a node is down. A timeout may also mean that its host is
+/// unreachable from here.
 async fn voters_maybe_alive(survivor: NodeId, table: &Table) -> Vec<String> {
     let membership = table.membership.membership();
     let mut alive = Vec::new();

@@ -1,10 +1,11 @@
 //! `portwarden dev --sample`: plays the users and the agents of an invented fleet.
 //!
-//! The cluster is real, and so are its queue and its history. To give it a past, the sample first plays one day in a
-//! few seconds, while the leader backdates its log entries. It then continues in real time.
+//! The cluster is real, and so are its queue and its history. To give it a past, the sample first
+//! plays one day in a few seconds, while the leader backdates its log entries. It then continues in
+//! real time.
 //!
-//! Each round lists the table and makes the changes that are due. So the next round repeats a request that has failed,
-//! and the sample reacts to the actions of the console.
+//! Each round lists the table and makes the changes that are due. So the next round repeats a
+//! request that has failed, and the sample reacts to the actions of the console.
 
 mod fleet;
 
@@ -31,8 +32,8 @@ const PAST_STEPS_MINUTES: [u64; 5] = [35, 55, 25, 45, 40];
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 const LEASE_TTL: Duration = Duration::from_secs(600);
 
-/// Sets the time of the cluster to the beginning of the past, and fills in the timeout that the sample needs. Call it
-/// before the nodes start.
+/// Sets the time of the cluster to the beginning of the past, and fills in the timeout that the
+/// sample needs. Call it before the nodes start.
 pub fn prepare(settings: &mut Settings) {
     backdate_entries(PAST);
     settings.worker_lost_after.get_or_insert(5 * ROUND_INTERVAL);

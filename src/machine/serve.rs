@@ -22,8 +22,9 @@ use crate::settings::Settings;
 
 /// Everything at `info`, but little from openraft.
 ///
-/// openraft's own `info` messages only help its developers. Its warnings repeat several times a second while a
-/// member is unreachable. portwarden logs once when a member becomes unreachable, and once when it is back.
+/// openraft's own `info` messages only help its developers. Its warnings repeat several times a
+/// second while a member is unreachable. portwarden logs once when a member becomes unreachable,
+/// and once when it is back.
 const DEFAULT_LOG_LEVEL: &str = "info,openraft=warn,openraft::core::heartbeat=error,\
                                  openraft::core::raft_core=error,\
                                  openraft::replication=error,\
@@ -31,21 +32,24 @@ const DEFAULT_LOG_LEVEL: &str = "info,openraft=warn,openraft::core::heartbeat=er
 /// Minimum length of the token in `--bootstrap-token-file`, because a short one can be guessed.
 const BOOTSTRAP_TOKEN_MIN_BYTES: usize = 32;
 
-// The flags that only `serve` takes. `up` and `dev` decide these things themselves, and refuse them.
+// The flags that only `serve` takes. `up` and `dev` decide these things themselves, and refuse
+// them.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Options {
-    /// Id of this node, 1 or more; the id of a removed node cannot be reused [default: the one in the data directory]
+    /// Id of this node, 1 or more; the id of a removed node cannot be reused [default: the one in
+    /// the data directory]
     #[arg(long, value_parser = value_parser!(u64).range(1..), conflicts_with = "expect")]
     id: Option<NodeId>,
-    /// Nodes that bootstrap the cluster; ids and peer addresses, as in 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT
+    /// Nodes that bootstrap the cluster; ids and peer addresses, as in
+    /// 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT
     #[arg(long, value_name = "LIST", conflicts_with_all = ["join", "expect"])]
     initial_cluster: Option<InitialCluster>,
-    /// Peer address of a member to join through; the node joins as a learner. With --expect, a list of addresses,
-    /// separated by commas
+    /// Peer address of a member to join through; the node joins as a learner. With --expect, a list
+    /// of addresses, separated by commas
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     join: Vec<HostPort>,
-    /// Bootstrap a new cluster if --join finds none: when all addresses in --join respond, and belong to this many
-    /// empty nodes with the same list. The nodes choose their ids
+    /// Bootstrap a new cluster if --join finds none: when all addresses in --join respond, and
+    /// belong to this many empty nodes with the same list. The nodes choose their ids
     #[arg(long, value_name = "NODES", help_heading = "Voters")]
     #[arg(value_parser = value_parser!(u32).range(1..=INITIAL_NODES_MAX as i64))]
     expect: Option<u32>,
@@ -58,8 +62,8 @@ pub struct Options {
     /// Allow non-loopback addresses without TLS: everybody who reaches them can change the cluster
     #[arg(long, value_parser = BoolishValueParser::new(), help_heading = "Security")]
     insecure: bool,
-    /// File with the first access token of a new cluster, which gets the role admin; all nodes can have the same
-    /// file. It needs at least 32 random characters
+    /// File with the first access token of a new cluster, which gets the role admin; all nodes can
+    /// have the same file. It needs at least 32 random characters
     #[arg(long, value_name = "FILE", help_heading = "Security")]
     bootstrap_token_file: Option<PathBuf>,
     /// The global flags `--ca`, `--cert` and `--key`.
@@ -76,11 +80,12 @@ pub fn run(settings: Settings, options: Options) -> Running<'static> {
         let listeners = plan.listen().await?;
         if plan.tls.is_none() {
             warn!(
-                "this node has no TLS: everybody who reaches it can change everything, also every local user"
+                "this node has no TLS: everybody who reaches it can change everything, also every \
+                 local user"
             );
         }
-        // The node may still wait for the others. `systemctl start` must not wait with it, because the others may be
-        // started after it.
+        // The node may still wait for the others. `systemctl start` must not wait with it, because
+        // the others may be started after it.
         notify_ready();
         match node::start(plan.config, listeners).await? {
             Some(server) => node::until_stopped(vec![server], bootstrap_token).await,
@@ -114,7 +119,8 @@ impl Options {
         }
         if settings.has_sizing() && self.expect.is_none() {
             return Err(usage(
-                "--voters and --replace-after need --expect; in a running cluster, use `portwarden member size`",
+                "--voters and --replace-after need --expect; in a running cluster, use `portwarden \
+                 member size`",
             ));
         }
         plan.config.initial_sizing = self.expect.map(|nodes| settings.sizing(nodes)).transpose()?;
@@ -134,8 +140,8 @@ impl Options {
             // The node gets the host of its address in --join.
             None if self.expect.is_some() => Ok(String::new()),
             None => Err(usage(format!(
-                "--listen: {clients} means all addresses of this host; set --advertise to the one that clients \
-                 connect to"
+                "--listen: {clients} means all addresses of this host; set --advertise to the one \
+                 that clients connect to"
             ))),
         }
     }
@@ -154,15 +160,16 @@ impl Options {
             let file = file.display();
             let length = token.len();
             return Err(bad(format!(
-                "the token in {file} has {length} characters, and must have {BOOTSTRAP_TOKEN_MIN_BYTES} or \
-                 more; create it for example with `openssl rand -hex 32`"
+                "the token in {file} has {length} characters, and must have \
+                 {BOOTSTRAP_TOKEN_MIN_BYTES} or more; create it for example with `openssl rand \
+                 -hex 32`"
             )));
         }
         Ok(Some(Sha256::digest(token).into()))
     }
 
-    /// Decides whether the node creates a cluster, joins one, or continues in its own. Also returns the address
-    /// at which the other nodes reach this one.
+    /// Decides whether the node creates a cluster, joins one, or continues in its own. Also returns
+    /// the address at which the other nodes reach this one.
     fn entry(&self, plan: &Plan) -> anyhow::Result<(ClusterStart, String)> {
         let peers = plan.peers;
         let data_dir = &plan.config.data_dir;
@@ -171,19 +178,20 @@ impl Options {
             let own = own_address(nodes, plan.config.id, &reached)?;
             return Ok((ClusterStart::Create(nodes.0.clone()), own));
         }
-        // If it listens on all addresses, the node keeps the peer address that it has registered before.
+        // If it listens on all addresses, the node keeps the peer address that it has registered
+        // before.
         let is_unknown = self.advertise_peer.is_none() && peers.ip().is_unspecified();
         let entry = match (self.expect, &self.join[..]) {
             (Some(_), _) | (None, []) if DataDir::has_cluster(data_dir) => Ok(ClusterStart::Resume),
             (Some(expected), _) => self.seeds(expected).map(ClusterStart::Find),
             (None, []) => Err(format!(
-                "--initial-cluster or --join is required, because {} contains no data of a cluster yet (see \
-                 portwarden serve --help)",
+                "--initial-cluster or --join is required, because {} contains no data of a cluster \
+                 yet (see portwarden serve --help)",
                 data_dir.display()
             )),
             (None, _) if is_unknown => Err(format!(
-                "--listen-peer: {peers} means all addresses of this host; set --advertise-peer to the one that the \
-                 other nodes connect to"
+                "--listen-peer: {peers} means all addresses of this host; set --advertise-peer to \
+                 the one that the other nodes connect to"
             )),
             (None, [member]) => Ok(ClusterStart::Join(member.to_string())),
             (None, _) => Err("--join: must be one address, unless --expect is set".into()),
@@ -204,8 +212,8 @@ impl Options {
     }
 }
 
-/// Checks that `--initial-cluster` contains this node, with an address at which it listens. Returns the address
-/// as it is written in the list.
+/// Checks that `--initial-cluster` contains this node, with an address at which it listens. Returns
+/// the address as it is written in the list.
 fn own_address(nodes: &InitialCluster, id: NodeId, reached: &str) -> anyhow::Result<String> {
     let Some(own) = nodes.0.get(&id) else {
         return Err(usage(format!(
@@ -390,8 +398,8 @@ mod tests {
     fn upkeep_settings_have_defaults_and_limits() {
         let config = plan(FIRST).unwrap().config;
         assert_eq!((config.snapshot_every, config.upkeep), (SNAPSHOT_EVERY, Upkeep::default()));
-        let flags = "--snapshot-every 10 --snapshot-every-bytes 1MiB --checkpoint-every 0 --low-space 8MiB \
-                     --history-age 1m --history-size 0";
+        let flags = "--snapshot-every 10 --snapshot-every-bytes 1MiB --checkpoint-every 0 \
+                     --low-space 8MiB --history-age 1m --history-size 0";
         let config = plan(&format!("{FIRST} {flags}")).unwrap().config;
         let upkeep = Upkeep {
             snapshot_every_bytes: 1 << 20,

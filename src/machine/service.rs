@@ -1,4 +1,5 @@
-//! The interface to a service manager: the readiness notification, and the signals that stop the process.
+//! The interface to a service manager: the readiness notification, and the signals that stop the
+//! process.
 
 use std::io;
 use std::sync::LazyLock;
@@ -8,15 +9,17 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch::Sender;
 use tracing::warn;
 
-/// Reports to systemd that this process has started. Does nothing outside a unit with `Type=notify`.
+/// Reports to systemd that this process has started. Does nothing outside a unit with
+/// `Type=notify`.
 pub fn notify_ready() {
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         warn!("cannot report to systemd that this process has started: {error}");
     }
 }
 
-/// Returns a future that resolves once this process has received `count` signals of the kinds SIGTERM and SIGINT. As
-/// soon as this function has returned, they no longer terminate the process. Signals also count while nobody waits.
+/// Returns a future that resolves once this process has received `count` signals of the kinds
+/// SIGTERM and SIGINT. As soon as this function has returned, they no longer terminate the process.
+/// Signals also count while nobody waits.
 pub fn stop_signals(count: usize) -> anyhow::Result<impl Future<Output = ()>> {
     static RECEIVED: LazyLock<io::Result<Sender<usize>>> = LazyLock::new(|| {
         let mut terminate = signal(SignalKind::terminate())?;

@@ -1,7 +1,7 @@
 //! The settings that `up`, `serve` and `dev` share.
 //!
-//! Each field is a flag, an environment variable and a key of the file of `--config`, and its doc comment is the help
-//! text. `None` stands for the default, which can depend on the preset.
+//! Each field is a flag, an environment variable and a key of the file of `--config`, and its doc
+//! comment is the help text. `None` stands for the default, which can depend on the preset.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,8 +20,8 @@ pub const LOOPBACK: &str = "127.0.0.1";
 /// The default ports of a node: for clients, for other nodes, and for HTTP.
 pub const PORTS: [u16; 3] = [7601, 7701, 7801];
 pub const SNAPSHOT_EVERY: u64 = 20_000;
-/// The minimums of `--snapshot-every` and `--snapshot-every-bytes`. With less, a node would write snapshots all the
-/// time.
+/// The minimums of `--snapshot-every` and `--snapshot-every-bytes`. With less, a node would write
+/// snapshots all the time.
 const SNAPSHOT_EVERY_MIN: u64 = 10;
 const SNAPSHOT_EVERY_BYTES_MIN: u64 = 1 << 20;
 const BACKUP_EVERY: Duration = Duration::from_secs(3600);
@@ -30,8 +30,8 @@ const BACKUP_KEEP: u32 = 24;
 // A doc comment on a struct of flags would replace the description of the subcommand.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Settings {
-    /// Directory for the data; locked while the node runs [default of up: /var/lib/portwarden for root, otherwise
-    /// ~/.local/share/portwarden; of dev: portwarden-dev]
+    /// Directory for the data; locked while the node runs [default of up: /var/lib/portwarden for
+    /// root, otherwise ~/.local/share/portwarden; of dev: portwarden-dev]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// TOML file with settings; its keys are the names of these flags, which override it
@@ -47,60 +47,67 @@ pub struct Settings {
     /// Address of /metrics, /healthz and /readyz [default: 127.0.0.1:7801; of serve: none]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Network")]
     pub listen_http: Option<HostPort>,
-    /// Allow cross-origin requests from this origin, such as `https://console.example.com`; can be repeated
+    /// Allow cross-origin requests from this origin, such as `https://console.example.com`; can be
+    /// repeated
     #[arg(long, value_name = "ORIGIN", value_parser = origin, value_delimiter = ',', help_heading = "Network")]
     pub allow_origin: Vec<String>,
 
-    /// Number of voters that a new cluster maintains: 1, 3, 5 or 7. Further nodes are spares [default of up: 3; of
-    /// serve: --expect, or the next odd number]
+    /// Number of voters that a new cluster maintains: 1, 3, 5 or 7. Further nodes are spares
+    /// [default of up: 3; of serve: --expect, or the next odd number]
     #[arg(long, value_name = "N", value_parser = voters, help_heading = "Voters")]
     pub voters: Option<u32>,
-    /// In a new cluster, replace a voter with a spare after it has been unreachable for this long; 0: never [default:
-    /// 10m]
+    /// In a new cluster, replace a voter with a spare after it has been unreachable for this long;
+    /// 0: never [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = replace_after, help_heading = "Voters")]
     pub replace_after: Option<Duration>,
 
-    /// Reclaim an allocation that is not confirmed within this time, unless its claim sets another [default: 10m]
+    /// Reclaim an allocation that is not confirmed within this time, unless its claim sets another
+    /// [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Timeouts")]
     pub confirm_within: Option<Duration>,
-    /// Reclaim a confirmed allocation without a liveness handle once its ports have been closed for this long, as the
-    /// agent reports them [default: 10m]
+    /// Reclaim a confirmed allocation without a liveness handle once its ports have been closed for
+    /// this long, as the agent reports them [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Timeouts")]
     pub zombie_after: Option<Duration>,
-    /// Mark a worker as LOST after its agent has not reported for this long; it gets no new allocations until the
-    /// agent reports again [default: 30s]
+    /// Mark a worker as LOST after its agent has not reported for this long; it gets no new
+    /// allocations until the agent reports again [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Timeouts")]
     pub worker_lost_after: Option<Duration>,
     /// How long to quarantine a conflicting port on a worker without an agent [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Timeouts")]
     pub quarantine: Option<Duration>,
 
-    /// Write a snapshot after this many log entries; the log keeps about twice as many [default: 20000]
+    /// Write a snapshot after this many log entries; the log keeps about twice as many [default:
+    /// 20000]
     #[arg(long, value_name = "N", help_heading = "Storage")]
     #[arg(value_parser = value_parser!(u64).range(SNAPSHOT_EVERY_MIN..))]
     pub snapshot_every: Option<u64>,
-    /// Write a snapshot after this many bytes of log entries, even before --snapshot-every is reached [default: 64MiB]
+    /// Write a snapshot after this many bytes of log entries, even before --snapshot-every is
+    /// reached [default: 64MiB]
     #[arg(long, value_name = "SIZE", value_parser = snapshot_size, help_heading = "Storage")]
     pub snapshot_every_bytes: Option<u64>,
-    /// Compare the state of all replicas after this many log entries, and once a minute if anything changed; 0
-    /// disables the comparison [default: 10000]
+    /// Compare the state of all replicas after this many log entries, and once a minute if anything
+    /// changed; 0 disables the comparison [default: 10000]
     #[arg(long, value_name = "ENTRIES", help_heading = "Storage")]
     pub checkpoint_every: Option<u64>,
-    /// Refuse new allocations and workers unless a majority of the voters has this much free disk space; each node
-    /// reserves a quarter of it in a file; 0 disables both [default: 256MiB]
+    /// Refuse new allocations and workers unless a majority of the voters has this much free disk
+    /// space; each node reserves a quarter of it in a file; 0 disables both [default: 256MiB]
     #[arg(long, value_name = "SIZE", value_parser = size, help_heading = "Storage")]
     pub low_space: Option<u64>,
     /// Delete records of the history after this time [default: 90d]
     #[arg(long, value_name = "DURATION", value_parser = long_duration, help_heading = "Storage")]
     pub history_age: Option<Duration>,
-    /// Delete the oldest records of the history above this size; 0 disables the history [default: 1GiB]
+    /// Delete the oldest records of the history above this size; 0 disables the history [default:
+    /// 1GiB]
     #[arg(long, value_name = "SIZE", value_parser = size, help_heading = "Storage")]
     pub history_size: Option<u64>,
 
-    /// Write regular backups to this directory; they lack the history [default of up: backups, in the data directory]
+    /// Write regular backups to this directory; they lack the history [default of up: backups, in
+    /// the data directory]
     #[arg(long, value_name = "DIR", help_heading = "Backups")]
     pub backup_dir: Option<PathBuf>,
-    /// Time between two backups; a backup is skipped if nothing has changed since the last [default: 1h]
+    /// Time between two backups; a backup is skipped if nothing has changed since the last
+    /// [default: 1h]
     #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Backups")]
     pub backup_every: Option<Duration>,
     /// Number of backups to keep [default: 24]
@@ -150,7 +157,8 @@ impl Settings {
                 _ => Err(usage("--backup-every and --backup-keep need --backup-dir")),
             };
         };
-        // A missing directory is no error: it may be mounted later, and the node must not wait for it.
+        // A missing directory is no error: it may be mounted later, and the node must not wait for
+        // it.
         if dir.exists() && !dir.is_dir() {
             return Err(usage(format!("--backup-dir: {} is not a directory", dir.display())));
         }
@@ -167,7 +175,8 @@ impl Settings {
         let voters = self.voters.unwrap_or(nodes | 1);
         if voters < nodes {
             return Err(usage(format!(
-                "--voters: {voters} must be at least {nodes}, because all nodes of a new cluster begin as voters"
+                "--voters: {voters} must be at least {nodes}, because all nodes of a new cluster \
+                 begin as voters"
             )));
         }
         let replace_after = self.replace_after.map(|after| Millis(ms(after)));

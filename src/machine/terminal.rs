@@ -1,13 +1,14 @@
 //! Keeps the text of other users from controlling a terminal.
 //!
-//! Names of processes, labels and reasons can appear in any result, error or log line. So the code that builds a text
-//! does not clean it: stdout and stderr are written through [`Escaping`]. Only a layout calls [`printable`] earlier,
-//! because it measures its cells and must keep each on one line.
+//! Names of processes, labels and reasons can appear in any result, error or log line. So the code
+//! that builds a text does not clean it: stdout and stderr are written through [`Escaping`]. Only a
+//! layout calls [`printable`] earlier, because it measures its cells and must keep each on one
+//! line.
 
 use std::io::{self, Write};
 
-/// Escapes control characters, and the characters that reorder the following text. The escapes are those of JSON, such
-/// as `\u001b`, so a JSON document keeps its value.
+/// Escapes control characters, and the characters that reorder the following text. The escapes are
+/// those of JSON, such as `\u001b`, so a JSON document keeps its value.
 pub fn printable(text: &str) -> String {
     escape(text, &[])
 }
@@ -24,7 +25,8 @@ fn escape(text: &str, allowed: &[char]) -> String {
     escaped
 }
 
-/// A writer that makes its text [`printable`], except for line breaks and tabs. Each write must have whole characters.
+/// A writer that makes its text [`printable`], except for line breaks and tabs. Each write must
+/// have whole characters.
 pub struct Escaping<W>(pub W);
 
 impl<W: Write> Write for Escaping<W> {

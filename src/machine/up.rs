@@ -1,16 +1,18 @@
 //! The preset `up`: runs portwarden on one machine, or on several that form a cluster.
 //!
-//! The process contains a node and the agent of this host. They are the same as those of `serve` and `agent`. The
-//! command also writes `client.toml`, so that other commands need no flags either.
+//! The process contains a node and the agent of this host. They are the same as those of `serve`
+//! and `agent`. The command also writes `client.toml`, so that other commands need no flags either.
 //!
-//! The first machine bootstraps a cluster. It listens on loopback, or with `--address` on a real address, and always
-//! uses TLS (`src/server/credentials.rs`). Local users connect to a Unix socket instead (`up/socket.rs`).
+//! The first machine bootstraps a cluster. It listens on loopback, or with `--address` on a real
+//! address, and always uses TLS (`src/server/credentials.rs`). Local users connect to a Unix socket
+//! instead (`up/socket.rs`).
 //!
-//! Further machines join it with a join token (`join.rs`). With a token for workers, they run no node
-//! (`up/worker.rs`). Later starts need no flags, because the data directory has their settings (`up_toml.rs`).
+//! Further machines join it with a join token (`join.rs`). With a token for workers, they run no
+//! node (`up/worker.rs`). Later starts need no flags, because the data directory has their settings
+//! (`up_toml.rs`).
 //!
-//! The data directory is locked while the process runs. So a second `up` finds the first one, and `down` finds the
-//! process to stop. A start after a crash continues with the same data.
+//! The data directory is locked while the process runs. So a second `up` finds the first one, and
+//! `down` finds the process to stop. A start after a crash continues with the same data.
 
 mod accounts;
 mod install;
@@ -61,13 +63,14 @@ const HOLDER_CHECKS: u32 = 10;
 
 /// A result of `up` that its user should see.
 pub enum Event<'a> {
-    /// Another `up` has the same data directory. This is no error, because portwarden runs as requested.
+    /// Another `up` has the same data directory. This is no error, because portwarden runs as
+    /// requested.
     AlreadyRuns {
         pid: u32,
         data_dir: &'a Path,
     },
-    /// An `up` with other data runs, usually for another user. A machine needs only one. Commands reach it once the
-    /// stale `client.toml` of this user is deleted.
+    /// An `up` with other data runs, usually for another user. A machine needs only one. Commands
+    /// reach it once the stale `client.toml` of this user is deleted.
     RunsForAnother {
         socket: &'a Path,
         stale_config: Option<PathBuf>,
@@ -89,7 +92,8 @@ pub struct Ready<'a> {
 
 pub type Report<'a> = &'a dyn Fn(Event<'_>) -> anyhow::Result<()>;
 
-/// Runs the machine until it is stopped. Returns earlier if it runs already, or was installed as a service.
+/// Runs the machine until it is stopped. Returns earlier if it runs already, or was installed as a
+/// service.
 pub fn run<'a>(settings: &'a Settings, options: &'a Options, report: Report<'a>) -> Running<'a> {
     Box::pin(start(settings, options, report))
 }
@@ -103,13 +107,15 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     if let Some(pid) = DataDir::holder(data_dir) {
         if options.differ_from(&UpToml::load(data_dir)?) {
             return Err(conflict(format!(
-                "portwarden is already running with other settings (process {pid}): first run `portwarden down`"
+                "portwarden is already running with other settings (process {pid}): first run \
+                 `portwarden down`"
             )));
         }
         return report(Event::AlreadyRuns { pid, data_dir });
     }
     let socket_path = std::path::absolute(paths::socket(options.client_config.as_deref()))?;
-    // Any user can create a socket that `find_socket` finds, and that must not keep root from starting.
+    // Any user can create a socket that `find_socket` finds, and that must not keep root from
+    // starting.
     let find_other = || options.client_config.is_none().then(paths::find_socket).flatten();
     let running = Some(socket_path.clone()).filter(|path| paths::is_running(path));
     if let Some(socket) = running.or_else(|| find_other().filter(|_| !paths::is_root())) {
@@ -167,15 +173,16 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
 
 /// Makes this machine the first one of a new cluster, with the table and the history of a backup.
 ///
-/// The start that follows creates a new CA, so no machine and no certificate of the old cluster has access.
+/// The start that follows creates a new CA, so no machine and no certificate of the old cluster has
+/// access.
 fn restore(backup: &Path, replaces: bool, machine: &Machine) -> anyhow::Result<Created> {
     let [_, peer, _] = machine.addresses();
     let initial_cluster = InitialCluster([(1, peer)].into());
     let cluster = NewCluster { data_dir: machine.data_dir.clone(), id: 1, initial_cluster };
     cluster.restore(backup, replaces).map_err(|error| match error.downcast_ref() {
         Some(MachineError::Conflict(_)) => conflict(format!(
-            "--restore: {dir} is not empty. If it has the restored cluster already, omit --restore. Otherwise move it \
-             away first: mv {dir} {dir}.old",
+            "--restore: {dir} is not empty. If it has the restored cluster already, omit \
+             --restore. Otherwise move it away first: mv {dir} {dir}.old",
             dir = machine.data_dir.display()
         )),
         _ => error,
@@ -184,8 +191,8 @@ fn restore(backup: &Path, replaces: bool, machine: &Machine) -> anyhow::Result<C
 
 /// Serves the socket, and writes `client.toml`.
 ///
-/// At the first start, both appear only once the worker exists, and the file comes first. Commands that have started
-/// earlier rely on this (`wait_for_up` in `src/cli/globals.rs`).
+/// At the first start, both appear only once the worker exists, and the file comes first. Commands
+/// that have started earlier rely on this (`wait_for_up` in `src/cli/globals.rs`).
 async fn serve_users(
     machine: &Machine,
     own: Option<OwnNode>,
@@ -210,11 +217,13 @@ async fn serve_users(
     // The system-wide `client.toml` takes precedence over the search for an ordinary user's socket.
     let shared = paths::client_configs().into_iter().skip(1).find(|path| path.exists());
     if let Some(shared) = shared.filter(|_| socket == paths::socket(None)) {
-        warn!(file = %shared.display(), "other users find this socket only after root has deleted this file");
+        warn!(file = %shared.display(), "other users find this socket only after root has deleted \
+                                         this file");
     }
     let socket = LocalSocket::bind(socket, &machine.worker())?;
     let mut tasks = socket.serve(own, client.clone(), machine.client_tls()?);
-    // `systemctl start` must not wait for a quorum, because the other machines may be started after it.
+    // `systemctl start` must not wait for a quorum, because the other machines may be started after
+    // it.
     notify_ready();
     let announce = async {
         use v1::WorkerPhase::{Lost, Unverified};
@@ -262,8 +271,8 @@ async fn run_until_stopped(
 fn runs_for_another<'a>(socket: &'a Path, options: &Options) -> anyhow::Result<Event<'a>> {
     if options.differ_from(&UpToml::default()) {
         return Err(conflict(format!(
-            "portwarden is already running, with the socket {}: to change its settings, its user must first run \
-             `portwarden down`",
+            "portwarden is already running, with the socket {}: to change its settings, its user \
+             must first run `portwarden down`",
             socket.display()
         )));
     }
@@ -274,8 +283,8 @@ fn runs_for_another<'a>(socket: &'a Path, options: &Options) -> anyhow::Result<E
     Ok(Event::RunsForAnother { socket, stale_config: is_stale.then_some(own) })
 }
 
-/// Returns the process that has the data directory open. Another `up` that has started at the same time opens its ports
-/// first, and the directory a moment later.
+/// Returns the process that has the data directory open. Another `up` that has started at the same
+/// time opens its ports first, and the directory a moment later.
 async fn wait_for_holder(data_dir: &Path) -> Option<u32> {
     for _ in 0..HOLDER_CHECKS {
         if let Some(pid) = DataDir::holder(data_dir).filter(|pid| *pid != std::process::id()) {
@@ -297,14 +306,16 @@ fn name_port_owner(error: anyhow::Error, machine: &Machine) -> anyhow::Error {
     }
     let owner = machine.ports().into_iter().map(describe_owner).find(|owner| !owner.is_empty());
     conflict(format!(
-        "{error}{}; stop that program first, or choose other ports with --listen, --listen-peer and --listen-http",
+        "{error}{}; stop that program first, or choose other ports with --listen, --listen-peer \
+         and --listen-http",
         owner.unwrap_or_default()
     ))
 }
 
 /// Runs the agent. Returns only if it cannot work on this host.
 ///
-/// If somebody removes the worker, or moves it to another machine, the rest continues without the agent.
+/// If somebody removes the worker, or moves it to another machine, the rest continues without the
+/// agent.
 async fn agent_failure(agent: impl Future<Output = Result<(), AgentError>>) -> anyhow::Error {
     match agent.await {
         Ok(()) => {}
@@ -316,7 +327,8 @@ async fn agent_failure(agent: impl Future<Output = Result<(), AgentError>>) -> a
     pending().await
 }
 
-/// Waits until the agent has registered this host, with its `--address`, and the worker has none of these phases.
+/// Waits until the agent has registered this host, with its `--address`, and the worker has none of
+/// these phases.
 async fn wait_for_worker(
     client: &Client,
     machine: &Machine,
@@ -358,8 +370,8 @@ fn why_not_ready(name: &str, worker: Option<&v1::Worker>) -> String {
     }
 }
 
-/// Keeps the members in `client.toml` up to date, so that the commands on this machine find the others if its own node
-/// fails. Leaves the file alone once somebody else has changed it.
+/// Keeps the members in `client.toml` up to date, so that the commands on this machine find the
+/// others if its own node fails. Leaves the file alone once somebody else has changed it.
 async fn follow_members(
     client: &Client,
     machine: &Machine,
@@ -384,8 +396,8 @@ fn store(config: &ClientConfig, path: &Path) {
         Ok(None) => {}
         Ok(Some(old)) => warn!("replaced {shown}; the earlier file is {}", old.display()),
         Err(error) => warn!(
-            "cannot write {shown}, from which all commands take their defaults: {error}; pass another path to all \
-             of them with --client-config or PORTWARDEN_CLIENT_CONFIG"
+            "cannot write {shown}, from which all commands take their defaults: {error}; pass \
+             another path to all of them with --client-config or PORTWARDEN_CLIENT_CONFIG"
         ),
     }
 }

@@ -1,4 +1,5 @@
-//! `up.toml`: the file in the data directory with the settings that later starts of `portwarden up` keep.
+//! `up.toml`: the file in the data directory with the settings that later starts of `portwarden up`
+//! keep.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -21,10 +22,12 @@ pub struct UpToml {
     pub address: Option<String>,
     /// The ports for clients, for other nodes and for HTTP. `None`: the default ones.
     pub ports: Option<[u16; 3]>,
-    /// The machine through which this one joins its cluster. `None`: this machine has bootstrapped the cluster.
+    /// The machine through which this one joins its cluster. `None`: this machine has bootstrapped
+    /// the cluster.
     pub join: Option<String>,
     pub worker: Option<String>,
-    /// The cluster has not accepted the name of the worker yet, so a later start can have another one.
+    /// The cluster has not accepted the name of the worker yet, so a later start can have another
+    /// one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_name_tentative: bool,
     pub backup_dir: Option<PathBuf>,
@@ -32,8 +35,8 @@ pub struct UpToml {
     /// The endpoints of all nodes, on a machine that has no node itself.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
-    /// The settings of the node at the last start. Later starts do not keep them, but a second `up` compares them with
-    /// its own.
+    /// The settings of the node at the last start. Later starts do not keep them, but a second `up`
+    /// compares them with its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub flags: Vec<String>,
 }
@@ -67,8 +70,9 @@ impl UpToml {
         data_dir.join(FILE).exists()
     }
 
-    /// Keeps the agent of a recovered machine from calling the old machine of `--join`. The setting then names this
-    /// machine itself: without it, a unit that still passes `--join` would be refused.
+    /// Keeps the agent of a recovered machine from calling the old machine of `--join`. The setting
+    /// then names this machine itself: without it, a unit that still passes `--join` would be
+    /// refused.
     pub fn forget_other_machines(data_dir: &Path) -> anyhow::Result<()> {
         UpToml::update(data_dir, |file| {
             let [port, ..] = file.ports.unwrap_or(PORTS);
@@ -79,7 +83,8 @@ impl UpToml {
         })
     }
 
-    /// Copies the file and the credentials to another data directory, if `portwarden up` has created this one.
+    /// Copies the file and the credentials to another data directory, if `portwarden up` has
+    /// created this one.
     pub fn copy_with_credentials(from: &Path, to: &Path) -> io::Result<()> {
         if !UpToml::exists(from) {
             return Ok(());

@@ -1,16 +1,18 @@
-//! Counts how much of a node each caller uses at the same time, so that enough is left for the others.
+//! Counts how much of a node each caller uses at the same time, so that enough is left for the
+//! others.
 //!
-//! [`Caps`] limits the calls of a caller. That does not bound the memory of a node, because a message of a scheduler can have
-//! megabytes. So requests and responses also count by their bytes.
+//! [`Caps`] limits the calls of a caller. That does not bound the memory of a node, because a
+//! message of a scheduler can have megabytes. So requests and responses also count by their bytes.
 //!
-//! All connections with the same name in their certificate or access token belong to one caller. Without TLS callers
-//! have no names, so each connection is a caller of its own.
-//! A call of an ordinary Unix account counts for the account, and for all accounts of its machine.
+//! All connections with the same name in their certificate or access token belong to one caller.
+//! Without TLS callers have no names, so each connection is a caller of its own. A call of an
+//! ordinary Unix account counts for the account, and for all accounts of its machine.
 //!
-//! - A request above a limit fails with `OVERLOADED`. A large response waits until the deadline of its call. A call
-//!   of `Await` is answered at once.
-//! - A finished response cannot be refused, because the change that it reports is made. If clients do not read their
-//!   responses, the node closes the connection with the most bytes, of the caller with the most bytes.
+//! - A request above a limit fails with `OVERLOADED`. A large response waits until the deadline of
+//!   its call. A call of `Await` is answered at once.
+//! - A finished response cannot be refused, because the change that it reports is made. If clients
+//!   do not read their responses, the node closes the connection with the most bytes, of the caller
+//!   with the most bytes.
 //! - Messages up to [`UNCOUNTED_MAX_BYTES`] do not count, except for the responses to an account.
 
 use std::collections::BTreeMap;
@@ -36,7 +38,8 @@ pub const REQUESTS_PER_CONNECTION_MAX_BYTES: usize = 24 << 20;
 pub const REQUESTS_PER_CALLER_MAX_BYTES: usize = 96 << 20;
 /// Maximum size of all requests in progress on one node.
 pub const REQUESTS_MAX_BYTES: usize = 256 << 20;
-/// Maximum number of calls with large responses that one connection can have, from the queue until the response is sent.
+/// Maximum number of calls with large responses that one connection can have, from the queue until
+/// the response is sent.
 pub const LARGE_PER_CONNECTION_MAX: usize = 4;
 /// Maximum number of held calls on one node.
 pub const HELD_MAX: usize = 65_536;
@@ -58,7 +61,8 @@ pub struct NodeBudget {
     unsent: Mutex<Unsent>,
 }
 
-/// The budgets of the callers that have a name. A budget exists as long as the caller has a connection.
+/// The budgets of the callers that have a name. A budget exists as long as the caller has a
+/// connection.
 #[derive(Default)]
 struct Callers {
     by_name: BTreeMap<Arc<str>, Weak<CallerBudget>>,
@@ -123,11 +127,13 @@ impl CallerBudget {
 /// The budget of one connection, and of the caller and the node to which it belongs.
 pub struct ConnectionBudget {
     node: Arc<NodeBudget>,
-    /// The caps of the client that has connected. An access token in a request does not change them.
+    /// The caps of the client that has connected. An access token in a request does not change
+    /// them.
     caps: &'static Caps,
     /// Set by the first request.
     caller: OnceLock<Arc<CallerBudget>>,
-    /// Set if the client is an ordinary Unix user. `caller` then stands for all such users of its machine.
+    /// Set if the client is an ordinary Unix user. `caller` then stands for all such users of its
+    /// machine.
     account: OnceLock<Arc<CallerBudget>>,
     id: u64,
     closing: Arc<CloseSignal>,
@@ -157,8 +163,9 @@ impl ConnectionBudget {
         })
     }
 
-    /// Sets the caller that uses the connection. Only the first call has an effect: a connection with several access
-    /// tokens counts for the owner of the first one. `machine` is the name in the certificate of the connection.
+    /// Sets the caller that uses the connection. Only the first call has an effect: a connection
+    /// with several access tokens counts for the owner of the first one. `machine` is the name in
+    /// the certificate of the connection.
     pub fn set_caller(&self, caller: &Caller, machine: &str) {
         let mut callers = guard(&self.node.callers);
         self.caller.get_or_init(|| match caller.principal() {
@@ -187,7 +194,8 @@ impl ConnectionBudget {
         guard(&self.node.unauthenticated).add_request(self.id);
     }
 
-    /// The turns of the account, or else those that all unauthenticated clients share. Other callers need no turns.
+    /// The turns of the account, or else those that all unauthenticated clients share. Other
+    /// callers need no turns.
     pub fn turns(&self) -> &Turns {
         self.account_share().map_or(&self.node.turns_of_unauthenticated, |share| &share.turns)
     }
@@ -197,7 +205,8 @@ impl ConnectionBudget {
         self.activity.busy()
     }
 
-    /// Records that the connection uses HTTP/2. With HTTP/1, a large write is a response, which is counted already.
+    /// Records that the connection uses HTTP/2. With HTTP/1, a large write is a response, which is
+    /// counted already.
     pub fn set_http2(&self) {
         self.is_http2.store(true, Relaxed);
     }
@@ -224,7 +233,8 @@ impl ConnectionBudget {
         self.caller().connections.load(Relaxed)
     }
 
-    /// Starts a call, which lasts until the permit is dropped. Returns `None` if the caller has too many calls.
+    /// Starts a call, which lasts until the permit is dropped. Returns `None` if the caller has too
+    /// many calls.
     pub fn start_call(&self, is_urgent: bool) -> Option<impl Sized> {
         self.acquire(move |caller| {
             let urgent = if is_urgent { caller.caps.urgent_calls } else { 0 };
@@ -249,8 +259,8 @@ impl ConnectionBudget {
         self.account.get().into_iter().chain([self.caller()])
     }
 
-    /// Starts a long poll, which counts against its own limits and not those of ordinary calls. Returns `None` if there
-    /// are too many.
+    /// Starts a long poll, which counts against its own limits and not those of ordinary calls.
+    /// Returns `None` if there are too many.
     pub fn hold_call(&self) -> Option<impl Sized> {
         Some((
             CallPermit::acquire(&self.held_calls, self.caps.held_calls_per_connection)?,
@@ -264,7 +274,8 @@ impl ConnectionBudget {
         once(&self.large_responses).chain(self.callers().map(|it| &it.large_responses)).collect()
     }
 
-    /// Starts a stream, which lasts until the permits are dropped. Returns `None` if there are too many.
+    /// Starts a stream, which lasts until the permits are dropped. Returns `None` if there are too
+    /// many.
     pub fn start_stream(&self) -> Option<Vec<OwnedSemaphorePermit>> {
         let levels = once(&self.streams).chain(self.callers().map(|caller| &caller.streams));
         levels.map(|level| level.clone().try_acquire_owned().ok()).collect()
@@ -280,7 +291,8 @@ impl ConnectionBudget {
         poll_fn(|cx| self.closing.poll_closed(cx)).await;
     }
 
-    /// The size of all requests in progress, with its limit: of the connection, of the caller, and of the node.
+    /// The size of all requests in progress, with its limit: of the connection, of the caller, and
+    /// of the node.
     fn request_bytes(&self) -> [(&AtomicUsize, usize); 3] {
         [
             (&self.request_bytes, REQUESTS_PER_CONNECTION_MAX_BYTES),
@@ -358,7 +370,8 @@ impl RequestBytes {
         }
         let more = self.received - self.counted;
         self.counted = self.received;
-        // Every level counts the bytes, also after one has refused them, because `drop` subtracts them from all.
+        // Every level counts the bytes, also after one has refused them, because `drop` subtracts
+        // them from all.
         let mut fits = true;
         for (used, max) in self.budget.request_bytes() {
             fits &= used.fetch_add(more, Relaxed) + more <= max;
@@ -398,8 +411,8 @@ impl<T> Drop for Counted<T> {
     }
 }
 
-/// The responses that are not sent yet. They are in the buffers of the HTTP library, because their clients do not read
-/// them.
+/// The responses that are not sent yet. They are in the buffers of the HTTP library, because their
+/// clients do not read them.
 #[derive(Default)]
 struct Unsent {
     /// The bytes of all connections except those that are closing.
@@ -450,15 +463,15 @@ impl Unsent {
         }
     }
 
-    /// Closes the connection with the most unsent bytes, of the caller with the most among the selected ones. Of equal
-    /// ones it closes the oldest.
+    /// Closes the connection with the most unsent bytes, of the caller with the most among the
+    /// selected ones. Of equal ones it closes the oldest.
     fn close_largest(&mut self, selects: impl Fn(&Arc<CallerBudget>) -> bool) {
         let open = self.connections.values_mut().filter(|it| !it.is_closing && selects(&it.caller));
         let largest = open.rev().max_by_key(|connection| {
             (connection.caller.unsent_bytes.load(Relaxed), connection.bytes)
         });
-        // `bytes` counts only connections that are not closing, so one exists. Otherwise the reset ends the loop of the
-        // caller.
+        // `bytes` counts only connections that are not closing, so one exists. Otherwise the reset
+        // ends the loop of the caller.
         let Some(largest) = largest else {
             self.bytes = 0;
             return;
@@ -603,7 +616,8 @@ mod tests {
         let count = |budget: &Arc<ConnectionBudget>, parts| {
             (0..parts).map(|_| budget.count_unsent(part.clone(), ())).collect::<Vec<_>>()
         };
-        // The caller with the most bytes has two connections. Another caller has the largest connection.
+        // The caller with the most bytes has two connections. Another caller has the largest
+        // connection.
         let opened = ["a", "a", "b"].map(|name| connections.open(name));
         let parts = [5, 4, 7];
         let mut held: Vec<_> =

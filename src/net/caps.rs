@@ -1,7 +1,8 @@
 //! The caps on what one caller can use of a node, and the choice between them ([`Caps::of`]).
 //!
-//! A scheduler, an agent or an operator may serve a whole fleet, so its caps are large. Any user of a machine has an ordinary Unix
-//! account, so the caps of an account are small enough that the worst case is their product (decision 32):
+//! A scheduler, an agent or an operator may serve a whole fleet, so its caps are large. Any user of
+//! a machine has an ordinary Unix account, so the caps of an account are small enough that the
+//! worst case is their product (decision 32):
 //!
 //! | an account can fill | with | MiB |
 //! |---|---|---|
@@ -10,19 +11,23 @@
 //! | the bodies of requests | (512 + 128 calls, 512 held calls, 512 watches) × 64 KiB | 104 |
 //! | unsent responses and events | | 32 |
 //!
-//! The sum is [`ACCOUNT_WORST_CASE_BYTES`]. A message is larger while it is decoded or built, but the node works on only two messages of an
-//! account at a time: one [in its turn](crate::turns), and one on a thread for large responses. The table has its own caps.
+//! The sum is [`ACCOUNT_WORST_CASE_BYTES`]. A message is larger while it is decoded or built, but
+//! the node works on only two messages of an account at a time: one [in its turn](crate::turns),
+//! and one on a thread for large responses. The table has its own caps.
 
 use portwarden_identity::Principal;
 
 /// Connections of an account to the socket of one machine. Each `run` has one.
 pub const ACCOUNT_CONNECTIONS_MAX: usize = 512;
-/// Streams on each of them. Clients assume 100 until they have received the settings of the server (RFC 9113, section 6.5.2).
+/// Streams on each of them. Clients assume 100 until they have received the settings of the server
+/// (RFC 9113, section 6.5.2).
 const ACCOUNT_STREAMS_PER_CONNECTION_MAX: u32 = 100;
-/// Concurrent calls of an account: one for each connection. It can also have this many held calls, and this many watches.
+/// Concurrent calls of an account: one for each connection. It can also have this many held calls,
+/// and this many watches.
 const ACCOUNT_CALLS_MAX: usize = 512;
 const ACCOUNT_URGENT_CALLS_MAX: usize = 128;
-/// Watches on one connection, and also held calls. A third of the streams stays free for renewals and other calls.
+/// Watches on one connection, and also held calls. A third of the streams stays free for renewals
+/// and other calls.
 const ACCOUNT_WATCHES_PER_CONNECTION_MAX: usize = 32;
 const ACCOUNT_LARGE_MAX: usize = 2;
 const ACCOUNT_HEADERS_MAX_BYTES: u32 = 4 << 10;
@@ -31,7 +36,8 @@ const ACCOUNT_REQUEST_MAX_BYTES: usize = 64 << 10;
 pub const ACCOUNT_BATCH_RESPONSE_MAX_BYTES: usize = 1 << 20;
 /// Responses, errors and events that the clients of an account have not read yet.
 pub const ACCOUNT_UNSENT_MAX_BYTES: usize = 32 << 20;
-/// The write buffer of one connection. h2 has no limit for it, and the headers of unread errors let it grow.
+/// The write buffer of one connection. h2 has no limit for it, and the headers of unread errors let
+/// it grow.
 pub const ACCOUNT_WRITE_BUFFER_MAX_BYTES: usize = 256 << 10;
 /// Unfinished listings. Each keeps an old version of the table in memory.
 pub const ACCOUNT_VIEWS_MAX: usize = 4;
@@ -49,7 +55,8 @@ pub const ACCOUNT_WORST_CASE_BYTES: usize = {
     ACCOUNT_CONNECTIONS_MAX * (heads + buffers) + bodies + ACCOUNT_UNSENT_MAX_BYTES
 };
 
-/// Maximum size of a request, as protobuf or as JSON. The largest valid request has two thirds of this size.
+/// Maximum size of a request, as protobuf or as JSON. The largest valid request has two thirds of
+/// this size.
 pub const REQUEST_MAX_BYTES: usize = 1 << 20;
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
 const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
@@ -114,7 +121,8 @@ impl Caps {
         large_responses: LARGE_PER_CALLER_MAX,
     };
 
-    /// The caps of all accounts of one machine together, because its root user can create any number of them.
+    /// The caps of all accounts of one machine together, because its root user can create any
+    /// number of them.
     pub const MACHINE: Caps = Caps { watches: WATCHES_PER_MACHINE_MAX, ..Caps::FLEET };
 
     pub fn of(caller: Option<&Principal>) -> &'static Caps {

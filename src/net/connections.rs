@@ -1,28 +1,31 @@
 //! Accepts connections, and limits how many can be open.
 //!
-//! Each connection needs a file descriptor. A node without a free descriptor could no longer write its log, so each
-//! kind of connection has a limit. A client that opens connections and does not use them must not lock out others:
+//! Each connection needs a file descriptor. A node without a free descriptor could no longer write
+//! its log, so each kind of connection has a limit. A client that opens connections and does not
+//! use them must not lock out others:
 //!
-//! 1. With TLS, a connection first gets a slot among the TLS handshakes. If there is none, it gets the
-//!    slot of the oldest handshake.
+//! 1. With TLS, a connection first gets a slot among the TLS handshakes. If there is none, it gets
+//!    the slot of the oldest handshake.
 //! 2. Then it gets a slot of its kind. If there is none, the oldest connection that has not
-//!    [proven](ConnectInfo::set_proven) itself is closed for it. If all have, the new connection is closed, and the
-//!    client tries another node. Only the connections of a caller up to half of the slots are protected in this way.
-//!    Without TLS, callers have no names, so [the address with the most connections](super::pool) loses an idle one.
-//! 3. A connection that sends nothing is closed after some time. A client without a certificate must show a valid access
-//!    token within 10 s.
+//!    [proven](ConnectInfo::set_proven) itself is closed for it. If all have, the new connection is
+//!    closed, and the client tries another node. Only the connections of a caller up to half of the
+//!    slots are protected in this way. Without TLS, callers have no names, so [the address with the
+//!    most connections](super::pool) loses an idle one.
+//! 3. A connection that sends nothing is closed after some time. A client without a certificate
+//!    must show a valid access token within 10 s.
 //!
-//! A node needs few connections to another one, and each has large buffers for messages whose sender is not checked
-//! yet. So the listener for nodes also limits the connections with the same certificate: the next one evicts the
-//! oldest.
+//! A node needs few connections to another one, and each has large buffers for messages whose
+//! sender is not checked yet. So the listener for nodes also limits the connections with the same
+//! certificate: the next one evicts the oldest.
 //!
-//! Requests for metrics and health checks take milliseconds. So on the HTTP listener, a new connection can always evict
-//! the oldest one. A source address has at most an eighth of these connections, so a flood evicts only its own.
+//! Requests for metrics and health checks take milliseconds. So on the HTTP listener, a new
+//! connection can always evict the oldest one. A source address has at most an eighth of these
+//! connections, so a flood evicts only its own.
 //!
 //! After a failure to accept a connection, the next attempt waits for 100 ms.
 //!
-//! Metrics show the open connections of each kind, and those that were closed because of the limit. The log has the latter
-//! at most once a minute.
+//! Metrics show the open connections of each kind, and those that were closed because of the limit.
+//! The log has the latter at most once a minute.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -60,18 +63,19 @@ use super::refusal::refuse;
 use super::relay::{ByteStream, serve_tunnels};
 use super::tls::{ServerTls, Socket, id_of};
 
-/// Maximum number of open client connections. If the process can open fewer than twice as many files, the limit is
-/// half of those.
+/// Maximum number of open client connections. If the process can open fewer than twice as many
+/// files, the limit is half of those.
 pub const CONNECTIONS_MAX: usize = 8192;
 /// Maximum number of open connections from other members. Each member has a few.
 pub const PEER_CONNECTIONS_MAX: usize = 1024;
-/// Maximum number of open connections from other nodes with the same certificate. A node needs three, and more for a
-/// moment after a restart.
+/// Maximum number of open connections from other nodes with the same certificate. A node needs
+/// three, and more for a moment after a restart.
 const CONNECTIONS_PER_NODE_MAX: usize = 16;
 /// Maximum number of open connections to the HTTP listener, for metrics and health checks.
 pub const HTTP_CONNECTIONS_MAX: usize = 256;
-/// Length of the HTTP/2 connection preface. After it, HTTP/2 pings detect a dead client. HTTP/1 has no pings. On the
-/// listener for clients, hyper closes an HTTP/1 connection that has had no request for 30 s.
+/// Length of the HTTP/2 connection preface. After it, HTTP/2 pings detect a dead client. HTTP/1 has
+/// no pings. On the listener for clients, hyper closes an HTTP/1 connection that has had no request
+/// for 30 s.
 const PREFACE_BYTES: usize = 24;
 /// How long a new connection can take to send the preface.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -81,10 +85,11 @@ const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
 const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Idle time after which the kernel checks a connection with TCP keepalive.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-/// The kernel ends a connection whose client accepts no data for this long. HTTP/2 pings cannot detect such a client,
-/// because they would have to be sent after the data.
+/// The kernel ends a connection whose client accepts no data for this long. HTTP/2 pings cannot
+/// detect such a client, because they would have to be sent after the data.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause after a failure to accept a connection. The usual reason is a lack of descriptors or memory.
+/// Pause after a failure to accept a connection. The usual reason is a lack of descriptors or
+/// memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval of the log messages about the limit.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -109,8 +114,8 @@ impl Kind {
         }
     }
 
-    /// Maximum number of open connections of this kind. All kinds together can use 11/16 of the file descriptors, and the
-    /// handshakes of the three listeners 3/32. The rest is for the log.
+    /// Maximum number of open connections of this kind. All kinds together can use 11/16 of the
+    /// file descriptors, and the handshakes of the three listeners 3/32. The rest is for the log.
     fn limit(self) -> usize {
         let files = raise_file_limit();
         match self {
@@ -121,8 +126,8 @@ impl Kind {
     }
 }
 
-/// Raises the limit of open files to the maximum for this process, and returns it. The usual default of 1024 is too
-/// low.
+/// Raises the limit of open files to the maximum for this process, and returns it. The usual
+/// default of 1024 is too low.
 pub fn raise_file_limit() -> usize {
     let limit = getrlimit(Resource::Nofile);
     // If this fails, the current limit applies.
@@ -130,8 +135,9 @@ pub fn raise_file_limit() -> usize {
     getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize)
 }
 
-/// Accepts TCP connections up to the limit of their kind. With `tls`, a connection counts as accepted after its TLS
-/// handshake, and connections from other nodes need the certificate of a node.
+/// Accepts TCP connections up to the limit of their kind. With `tls`, a connection counts as
+/// accepted after its TLS handshake, and connections from other nodes need the certificate of a
+/// node.
 pub fn tcp_incoming(
     listener: TcpListener,
     kind: Kind,
@@ -157,14 +163,16 @@ fn limited_incoming(
     stream::select(listener, tunnels).map(Ok)
 }
 
-/// Creates a listener within this process, for the Unix users of its machine. It shares no limit with the TCP listeners.
+/// Creates a listener within this process, for the Unix users of its machine. It shares no limit
+/// with the TCP listeners.
 pub fn local_incoming() -> (Entrance, impl Stream<Item = io::Result<Connection>>) {
     let limits = Arc::new(Limits::new(CONNECTIONS_MAX, 1, Kind::Client, None));
     let (queue, connections) = unbounded();
     (Entrance { limits, queue }, connections.map(Ok))
 }
 
-/// Adds the connections of Unix users to a listener. They are identified already, and so need no handshake.
+/// Adds the connections of Unix users to a listener. They are identified already, and so need no
+/// handshake.
 #[derive(Clone)]
 pub struct Entrance {
     limits: Arc<Limits>,
@@ -173,8 +181,9 @@ pub struct Entrance {
 }
 
 impl Entrance {
-    /// Adds a connection of a user of the machine with this certificate. It is closed if the listener is full or has stopped.
-    /// `carrier` is the connection of the machine, if the stream is a tunnel in it.
+    /// Adds a connection of a user of the machine with this certificate. It is closed if the
+    /// listener is full or has stopped. `carrier` is the connection of the machine, if the stream
+    /// is a tunnel in it.
     pub fn admit(
         &self,
         stream: Box<dyn ByteStream>,
@@ -200,12 +209,14 @@ impl Entrance {
 
 /// Accepts TCP connections, and continues after errors.
 fn accept(listener: TcpListener, kind: Kind) -> impl Stream<Item = TcpStream> {
-    // Without TCP_NODELAY, the kernel would delay a small response until the previous one is acknowledged.
+    // Without TCP_NODELAY, the kernel would delay a small response until the previous one is
+    // acknowledged.
     let incoming =
         TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE_IDLE));
     stream::unfold(incoming, move |mut incoming| async move {
         loop {
-            // During a flood, this task would otherwise accept and refuse a hundred connections before any other task runs.
+            // During a flood, this task would otherwise accept and refuse a hundred connections
+            // before any other task runs.
             tokio::task::yield_now().await;
             match incoming.next().await? {
                 Ok(tcp) => {
@@ -227,17 +238,19 @@ struct Limits {
     kind: Kind,
     tls: Option<ServerTls>,
     handshakes: Handshakes,
-    /// Bounds the refused connections that wait for the reason. They use the descriptors that handshakes would need with TLS.
+    /// Bounds the refused connections that wait for the reason. They use the descriptors that
+    /// handshakes would need with TLS.
     refusals: Arc<Semaphore>,
     pool: Arc<SlotPool>,
-    /// The smaller pools: for each certificate of another node, or for each source of HTTP connections.
+    /// The smaller pools: for each certificate of another node, or for each source of HTTP
+    /// connections.
     origins: Mutex<BTreeMap<Arc<str>, Weak<SlotPool>>>,
     closed: Mutex<ClosedLog>,
     budget: Arc<NodeBudget>,
 }
 
-/// Identifies the client of a new connection, and gives the connection a slot. Returns `None` if it is refused, or if
-/// it only carries tunnels.
+/// Identifies the client of a new connection, and gives the connection a slot. Returns `None` if it
+/// is refused, or if it only carries tunnels.
 async fn admit(entrance: Entrance, tcp: TcpStream) -> Option<Connection> {
     let kind = entrance.limits.kind;
     let from = tcp.peer_addr().ok();
@@ -310,7 +323,8 @@ impl Limits {
         }
     }
 
-    /// Takes a slot for a connection. If none is free, this closes an older connection, or refuses the new one.
+    /// Takes a slot for a connection. If none is free, this closes an older connection, or refuses
+    /// the new one.
     fn enter(&self, caller: &Caller, from: Option<SocketAddr>) -> Option<OpenConnection> {
         let source =
             from.filter(|_| self.serves_clients_without_tls()).map(|from| source_of(from.ip()));
@@ -474,7 +488,8 @@ impl Drop for OpenConnection {
 #[derive(Clone)]
 pub struct ConnectInfo {
     pub tcp: TcpConnectInfo,
-    /// The identity in the certificate of the client, or the Unix user for whom the client [relays](super::relay).
+    /// The identity in the certificate of the client, or the Unix user for whom the client
+    /// [relays](super::relay).
     pub caller: Caller,
     /// The certificate of the client. The cluster can revoke it while the connection is open.
     pub certificate: Option<CertificateId>,
@@ -488,8 +503,9 @@ pub struct ConnectInfo {
 }
 
 impl ConnectInfo {
-    /// Records that a request of this connection was authenticated, or did not need to be. From then on, the connection
-    /// cannot be evicted, unless its caller has more than half of the slots, it is on the HTTP listener, or it is idle and has no TLS.
+    /// Records that a request of this connection was authenticated, or did not need to be. From
+    /// then on, the connection cannot be evicted, unless its caller has more than half of the
+    /// slots, it is on the HTTP listener, or it is idle and has no TLS.
     pub fn set_proven(&self, caller: &Caller) {
         self.open.set_proven(caller, self.certificate.as_ref());
         if let Some(carrier) = &self.carrier {
@@ -548,8 +564,8 @@ impl Connection {
     }
 
     fn over(socket: Box<dyn ByteStream>, info: ConnectInfo) -> Connection {
-        // The HTTP listener has no deadline for authentication: health checks need no credential, and their connections
-        // can always be evicted.
+        // The HTTP listener has no deadline for authentication: health checks need no credential,
+        // and their connections can always be evicted.
         let is_anonymous = info.caller == Caller::Anonymous && info.open.kind != Kind::Http;
         let limit = if is_anonymous { AUTHENTICATION_TIMEOUT } else { PREFACE_TIMEOUT };
         let until = Instant::now() + limit;
@@ -567,8 +583,8 @@ impl Connection {
         self.info.open.kind == Kind::Http
     }
 
-    /// Replaces the initial timeout once the connection is in use. The HTTP listener gets an idle timeout, and the
-    /// others need none.
+    /// Replaces the initial timeout once the connection is in use. The HTTP listener gets an idle
+    /// timeout, and the others need none.
     fn extend_limit(&mut self) {
         if !self.is_http() {
             self.idle_limit = None;
@@ -591,7 +607,8 @@ impl Connection {
         }
     }
 
-    /// Lifts the deadline for authentication if the connection has authenticated since. Returns whether it did.
+    /// Lifts the deadline for authentication if the connection has authenticated since. Returns
+    /// whether it did.
     fn takes_proof(&mut self) -> bool {
         if self.prove_until.is_none() || !self.info.is_proven() {
             return false;
@@ -614,7 +631,8 @@ impl Connection {
         closed.map(|()| io::ErrorKind::ConnectionAborted.into())
     }
 
-    /// Returns the result of a write. If it has none yet, returns an error once the connection must be closed.
+    /// Returns the result of a write. If it has none yet, returns an error once the connection must
+    /// be closed.
     fn written<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -643,8 +661,8 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         let filled = buf.filled().len();
-        // An unknown client that sends without a pause would keep its turn for megabytes, and escape its deadline. So
-        // each of its reads is followed by a pending one.
+        // An unknown client that sends without a pause would keep its turn for megabytes, and
+        // escape its deadline. So each of its reads is followed by a pending one.
         if std::mem::take(&mut this.has_just_read) && this.prove_until.is_some() {
             this.takes_proof();
             cx.waker().wake_by_ref();

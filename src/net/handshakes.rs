@@ -1,19 +1,21 @@
 //! Limits the TLS handshakes that a listener performs at the same time.
 //!
-//! Any client can start a handshake, so the limit is small. A client that does not finish its handshake must not lock
-//! out others. So if all slots are taken, the next connection gets the slot of the oldest handshake:
+//! Any client can start a handshake, so the limit is small. A client that does not finish its
+//! handshake must not lock out others. So if all slots are taken, the next connection gets the slot
+//! of the oldest handshake:
 //!
-//! - A client keeps its slot for at least [`EVICTION_DELAY`]. If many legitimate clients connect at the same time, they
-//!   wait for each other instead of ending each other's handshakes.
-//! - The share of a source address is an eighth of the slots. A connection beyond that share has no such protection
-//!   until it has sent its first byte, because legitimate clients begin the handshake when they connect.
+//! - A client keeps its slot for at least [`EVICTION_DELAY`]. If many legitimate clients connect at
+//!   the same time, they wait for each other instead of ending each other's handshakes.
+//! - The share of a source address is an eighth of the slots. A connection beyond that share has no
+//!   such protection until it has sent its first byte, because legitimate clients begin the
+//!   handshake when they connect.
 //!
-//! While a connection waits for a slot, the listener accepts no others. So a source that stalls its handshakes would slow
-//! down every client. If no slot is free, a connection beyond the share is closed at once if the oldest handshake of its
-//! source has taken longer than [`EVICTION_DELAY`].
+//! While a connection waits for a slot, the listener accepts no others. So a source that stalls its
+//! handshakes would slow down every client. If no slot is free, a connection beyond the share is
+//! closed at once if the oldest handshake of its source has taken longer than [`EVICTION_DELAY`].
 //!
-//! The handshakes of all listeners are computed on one thread of their own. So a flood of them delays neither Raft nor the
-//! requests on open connections.
+//! The handshakes of all listeners are computed on one thread of their own. So a flood of them
+//! delays neither Raft nor the requests on open connections.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,8 +34,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::tls::{ServerTls, Socket};
 
-/// Maximum number of concurrent TLS handshakes on one listener. If the process can open fewer than 32 times as many
-/// files, the limit is a 32nd of those.
+/// Maximum number of concurrent TLS handshakes on one listener. If the process can open fewer than
+/// 32 times as many files, the limit is a 32nd of those.
 pub const HANDSHAKES_MAX: usize = 256;
 /// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,19 +45,20 @@ const EVICTION_DELAY: Duration = Duration::from_millis(250);
 /// The first byte of every TLS connection: the type of a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// The runtime of the thread for handshakes. It needs no I/O driver, because each socket stays registered with the runtime
-/// that has accepted it.
+/// The runtime of the thread for handshakes. It needs no I/O driver, because each socket stays
+/// registered with the runtime that has accepted it.
 static RUNTIME: LazyLock<io::Result<Runtime>> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).thread_name("tls").build());
 
-/// A connection after its handshake, with the identity in the certificate of the client, or the Unix user for whom the
-/// client relays the connection.
+/// A connection after its handshake, with the identity in the certificate of the client, or the
+/// Unix user for whom the client relays the connection.
 type Accepted = (Socket, Option<Principal>);
 
 /// The slots for handshakes on one listener.
 pub struct Handshakes {
     free: Semaphore,
-    /// Has a permit for each connection that waits for a slot. A handshake that acquires a permit must end.
+    /// Has a permit for each connection that waits for a slot. A handshake that acquires a permit
+    /// must end.
     newcomers: Semaphore,
     /// The number of handshakes that a source can always have.
     source_share: usize,
@@ -84,8 +87,8 @@ impl Drop for Running<'_> {
     }
 }
 
-/// The source for which a connection counts: an IPv4 address, or the /64 network of an IPv6 address. A host can use
-/// all addresses of its network, and a local user all loopback addresses.
+/// The source for which a connection counts: an IPv4 address, or the /64 network of an IPv6
+/// address. A host can use all addresses of its network, and a local user all loopback addresses.
 pub(super) fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         address if address.is_loopback() => Ipv6Addr::LOCALHOST.into(),
@@ -105,8 +108,8 @@ impl Handshakes {
         }
     }
 
-    /// Counts a new handshake for its source address. Returns `None` if no slot is free, and the source is beyond its
-    /// share and has a handshake that is stalling.
+    /// Counts a new handshake for its source address. Returns `None` if no slot is free, and the
+    /// source is beyond its share and has a handshake that is stalling.
     fn admit(&self, source: IpAddr) -> Option<Running<'_>> {
         let (now, mut running) = (Instant::now(), guard(&self.running));
         let mut earlier = running.iter().filter(|(from, ..)| *from == source).peekable();
@@ -126,8 +129,8 @@ impl Handshakes {
         let running = self.admit(source_of(tcp.peer_addr()?.ip())).ok_or_else(stalling)?;
         let _slot = self.enter().await;
         let handshake = async {
-            // `peek` really waits for the first byte. A check for readability would not, because a new socket counts as
-            // readable until the first read.
+            // `peek` really waits for the first byte. A check for readability would not, because a
+            // new socket counts as readable until the first read.
             let mut first = [0];
             tokio::select! {
                 biased;
@@ -152,15 +155,16 @@ impl Handshakes {
         }
         self.newcomers.add_permits(1);
         let slot = self.free.acquire().await.expect("the semaphore is never closed");
-        // If the slot came from a handshake that finished normally, the request for an eviction is withdrawn.
+        // If the slot came from a handshake that finished normally, the request for an eviction is
+        // withdrawn.
         if let Ok(unused) = self.newcomers.try_acquire() {
             unused.forget();
         }
         slot
     }
 
-    /// Returns when the handshake must end for a newer connection, but not before the time `protected` has passed.
-    /// Semaphores of tokio are fair, so the oldest handshake ends first.
+    /// Returns when the handshake must end for a newer connection, but not before the time
+    /// `protected` has passed. Semaphores of tokio are fair, so the oldest handshake ends first.
     async fn evicted(&self, protected: Duration) {
         if !protected.is_zero() {
             sleep(protected).await;
@@ -225,7 +229,8 @@ mod tests {
         assert!(admit("fd00::1").is_some());
     }
 
-    /// The first packet of a legitimate client can arrive after the node has accepted the connection.
+    /// The first packet of a legitimate client can arrive after the node has accepted the
+    /// connection.
     #[tokio::test(start_paused = true)]
     async fn flood_of_another_source_does_not_evict_a_client_before_its_first_byte() {
         let handshakes = Handshakes::new(16);

@@ -1,9 +1,11 @@
 //! The listeners of a node: code that the client listener and the peer listener share.
 //!
-//! - [`connections`] accepts connections and limits their number. `handshakes` and [`pool`] decide which connection must
-//!   close when there are too many.
-//! - [`caps`] says how much of a node one caller can use, [`budget`] counts it, and [`turns`] shares the processor.
-//! - [`tls`] accepts TLS connections, identifies callers by their certificates, and signs certificates.
+//! - [`connections`] accepts connections and limits their number. `handshakes` and [`pool`] decide
+//!   which connection must close when there are too many.
+//! - [`caps`] says how much of a node one caller can use, [`budget`] counts it, and [`turns`]
+//!   shares the processor.
+//! - [`tls`] accepts TLS connections, identifies callers by their certificates, and signs
+//!   certificates.
 //! - [`relay`] carries the connections of Unix users from their machine to a node.
 //! - [`request_id`] keeps the id of the current request, for the logs.
 

@@ -1,16 +1,17 @@
 //! A limited number of slots for connections, in which a new connection can evict an older one.
 //!
-//! Any client that reaches a listener can open connections and keep them open. If a full pool only refused new
-//! connections, a few idle ones would lock out all other clients. So a connection can be evicted until it has
-//! [proven](Slot::keep) that it is in use. A full pool closes the oldest connection that can be evicted, and gives its
-//! slot to the new one.
+//! Any client that reaches a listener can open connections and keep them open. If a full pool only
+//! refused new connections, a few idle ones would lock out all other clients. So a connection can
+//! be evicted until it has [proven](Slot::keep) that it is in use. A full pool closes the oldest
+//! connection that can be evicted, and gives its slot to the new one.
 //!
-//! Legitimate clients prove themselves within milliseconds. So they are only evicted if an attacker opens as many
-//! connections as the pool has slots within this time.
+//! Legitimate clients prove themselves within milliseconds. So they are only evicted if an attacker
+//! opens as many connections as the pool has slots within this time.
 //!
-//! Without TLS, any request proves a connection, so a client that leaks connections could keep all slots. Such connections are
-//! therefore grouped by their source address, and the unproven ones are one more group. The largest group that has an idle
-//! connection loses one. For example, with 512 slots:
+//! Without TLS, any request proves a connection, so a client that leaks connections could keep all
+//! slots. Such connections are therefore grouped by their source address, and the unproven ones are
+//! one more group. The largest group that has an idle connection loses one. For example, with 512
+//! slots:
 //!
 //! ```text
 //! 10.0.0.1 has 300 connections, each with a watch      none is idle
@@ -39,7 +40,8 @@ pub struct SlotPool {
 
 #[derive(Debug, Default)]
 struct Slots {
-    /// The number of open connections. It exceeds the maximum until the evicted connections have closed.
+    /// The number of open connections. It exceeds the maximum until the evicted connections have
+    /// closed.
     open: usize,
     next_id: u64,
     /// The connections that a new one can evict, oldest first.
@@ -93,14 +95,14 @@ impl SlotPool {
         self.max
     }
 
-    /// Takes a slot for a new connection. If none is free, this evicts another connection, or returns `None`.
-    /// A connection with a `source` can be evicted whenever it is idle.
+    /// Takes a slot for a new connection. If none is free, this evicts another connection, or
+    /// returns `None`. A connection with a `source` can be evicted whenever it is idle.
     pub fn enter(self: &Arc<SlotPool>, source: Option<IpAddr>) -> Option<Slot> {
         let mut slots = guard(&self.slots);
         let has_evicted = slots.open >= self.max;
         if has_evicted {
-            // Evicted connections take a moment to close. This bounds how far the number of open ones can exceed the
-            // maximum meanwhile.
+            // Evicted connections take a moment to close. This bounds how far the number of open
+            // ones can exceed the maximum meanwhile.
             if slots.open >= self.max + (self.max / 16).max(1) {
                 return None;
             }
@@ -175,7 +177,8 @@ impl Drop for Slot {
     }
 }
 
-/// Records whether a connection is idle: it has had a call, and has no call and no unsent response now.
+/// Records whether a connection is idle: it has had a call, and has no call and no unsent response
+/// now.
 #[derive(Debug, Default)]
 pub struct Activity(Mutex<Uses>);
 

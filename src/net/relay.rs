@@ -1,7 +1,9 @@
-//! Connections that a machine of `portwarden up` relays for its Unix users to a node on another machine (decision 23).
+//! Connections that a machine of `portwarden up` relays for its Unix users to a node on another
+//! machine (decision 23).
 //!
-//! The machine keeps one HTTP/2 connection open, with its own certificate and [`TUNNEL_PROTOCOL`]. Each connection of a
-//! user is a `CONNECT` tunnel in it (RFC 9113, section 8.5), and so needs no handshake. A header names the user:
+//! The machine keeps one HTTP/2 connection open, with its own certificate and [`TUNNEL_PROTOCOL`].
+//! Each connection of a user is a `CONNECT` tunnel in it (RFC 9113, section 8.5), and so needs no
+//! handshake. A header names the user:
 //!
 //! ```text
 //! portwarden-user: scheduler unix:alice
@@ -26,13 +28,14 @@ use tokio::net::TcpStream;
 use super::host_of;
 
 const USER_HEADER: &str = "portwarden-user";
-/// The flow-control windows. That of the connection exceeds those of all tunnels together, so a user who does not read
-/// cannot block the others.
+/// The flow-control windows. That of the connection exceeds those of all tunnels together, so a
+/// user who does not read cannot block the others.
 const TUNNEL_WINDOW_BYTES: u32 = 32 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The connection is replaced if a ping has no response within this time. TCP's exponential backoff would delay it for
-/// too long after an outage: a waiting request keeps its place for only 10 s after the agent has reconnected.
+/// The connection is replaced if a ping has no response within this time. TCP's exponential backoff
+/// would delay it for too long after an outage: a waiting request keeps its place for only 10 s
+/// after the agent has reconnected.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection of any kind: TCP, TLS, a tunnel, or a pipe within this process.
@@ -80,7 +83,8 @@ impl Tunnels {
     }
 }
 
-/// Serves the connection of a machine until it ends, and passes each tunnel with its user to `admit`.
+/// Serves the connection of a machine until it ends, and passes each tunnel with its user to
+/// `admit`.
 pub(super) async fn serve_tunnels(
     connection: impl ByteStream,
     machine: Principal,
@@ -106,7 +110,8 @@ pub(super) async fn serve_tunnels(
         .await
 }
 
-/// Parses the role and the name of a user. `machine` is the identity in the certificate of the client.
+/// Parses the role and the name of a user. `machine` is the identity in the certificate of the
+/// client.
 fn parse_user(text: Option<&str>, machine: &Principal) -> io::Result<Principal> {
     let user = text.and_then(|text| text.split_once(' '));
     let user = user.and_then(|(role, name)| machine.user(name, role == Role::Admin.name()));

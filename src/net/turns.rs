@@ -1,7 +1,8 @@
 //! Lets many tasks together use the runtime like one task.
 //!
-//! The runtime is fair between tasks, and each request is a task. So a client with 1 000 requests would get 1 000 turns
-//! before the one request of another client. With [`Turns`], only one of its requests is runnable at a time.
+//! The runtime is fair between tasks, and each request is a task. So a client with 1 000 requests
+//! would get 1 000 turns before the one request of another client. With [`Turns`], only one of its
+//! requests is runnable at a time.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,13 +20,14 @@ pub struct Turns {
 }
 
 impl Turns {
-    /// Delays the next turn until the guard is dropped. One turn of a connection can spawn 1 000 tasks, and those of many
-    /// connections must not pile up in the queue of the runtime.
+    /// Delays the next turn until the guard is dropped. One turn of a connection can spawn 1 000
+    /// tasks, and those of many connections must not pile up in the queue of the runtime.
     pub fn delay_next(&self) -> Option<OwnedRwLockReadGuard<()>> {
         self.unstarted.clone().try_read_owned().ok()
     }
 
-    /// Runs a future, and waits for a turn before each poll. The future holds no turn while it waits.
+    /// Runs a future, and waits for a turn before each poll. The future holds no turn while it
+    /// waits.
     pub async fn run<F: Future>(&self, future: F) -> F::Output {
         self.run_while(|| true, future).await
     }

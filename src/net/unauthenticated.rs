@@ -1,8 +1,9 @@
 //! Caps the clients that have shown neither a certificate nor a valid access token so far.
 //!
-//! Such a client may turn out to be a scheduler, so its connection has the settings of one. Until then, all of them together
-//! have 512 connections, and 4 096 requests × 16 KiB of headers = 64 MiB. A request counts until its connection authenticates or
-//! closes, because the client may never read the refusal. A legitimate client authenticates with its first request.
+//! Such a client may turn out to be a scheduler, so its connection has the settings of one. Until
+//! then, all of them together have 512 connections, and 4 096 requests × 16 KiB of headers =
+//! 64 MiB. A request counts until its connection authenticates or closes, because the client may
+//! never read the refusal. A legitimate client authenticates with its first request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

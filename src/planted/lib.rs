@@ -1,8 +1,9 @@
-//! Known bugs that tests enable, to prove that the other tests would find them (docs/internals/testing.md, `scripts/planted`).
+//! Known bugs that tests enable, to prove that the other tests would find them
+//! (docs/internals/testing.md, `scripts/planted`).
 //!
-//! Each bug is a branch on [`is`], next to the code that it breaks. In the builds of `cargo test`, the environment
-//! variable [`CHOSEN`] enables one bug for a process. In all other builds [`is`] is the constant `false`, so the compiler
-//! removes the branch.
+//! Each bug is a branch on [`is`], next to the code that it breaks. In the builds of `cargo test`,
+//! the environment variable [`CHOSEN`] enables one bug for a process. In all other builds [`is`] is
+//! the constant `false`, so the compiler removes the branch.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -12,7 +13,8 @@ use std::sync::LazyLock;
 pub const CHOSEN: &str = "PORTWARDEN_PLANTED";
 
 /// Whether this build contains the bugs. The feature alone is not enough, because `cargo bench` and
-/// `cargo build --release --all-targets` also build the program with the features of the dev-dependencies.
+/// `cargo build --release --all-targets` also build the program with the features of the
+/// dev-dependencies.
 const HAS_BUGS: bool = cfg!(all(feature = "testing", debug_assertions));
 
 macro_rules! bugs {
@@ -33,16 +35,20 @@ bugs! {
     ReadWithoutRound = "read-without-round": "a leader answers reads without asking a quorum";
     ReadJoinsRound = "read-joins-round": "a read joins a quorum check that began before it";
     ReadFromFollower = "read-from-follower": "any node answers reads from its own copy";
-    ReadBeforeApply = "read-before-apply": "a follower answers a read before it has applied the read index";
+    ReadBeforeApply = "read-before-apply": "a follower answers a read before it has applied the \
+                                            read index";
     ReleaseIgnoresToken = "release-ignores-token": "a release ignores the fencing token";
-    TakeoverKeepsToken = "takeover-keeps-token": "a takeover leaves the token of the former holder valid";
+    TakeoverKeepsToken = "takeover-keeps-token": "a takeover leaves the token of the former holder \
+                                                  valid";
     ExpiryOutsideLog = "expiry-outside-log": "a leader expires leases outside of the log";
     DeposedExpiry = "deposed-expiry": "commands from the timers of a former leader are applied";
     RenewedTooLate = "renewed-too-late": "a keepalive succeeds after the expiry was proposed";
     SweepWithoutEvidence = "sweep-without-evidence": "ports count as closed without evidence";
     LeaseLossFrees = "lease-loss-frees": "an expired lease frees ports despite an agent";
-    ReleaseFreesBusyGpu = "release-frees-busy-gpu": "a release frees a GPU while its holder may run";
-    ReleaseIgnoresHandle = "release-ignores-handle": "a plain release frees the GPU of a live handle";
+    ReleaseFreesBusyGpu = "release-frees-busy-gpu": "a release frees a GPU while its holder may \
+                                                     run";
+    ReleaseIgnoresHandle = "release-ignores-handle": "a plain release frees the GPU of a live \
+                                                      handle";
     SnapshotWithoutQuarantines = "snapshot-without-quarantines": "a snapshot has no quarantines";
     AppliedTwice = "applied-twice": "after a restart the last entry is applied a second time";
     HashOrder = "hash-order": "workers are tried in the order of a hash map";
@@ -52,10 +58,14 @@ bugs! {
     RestoreReusesTokens = "restore-reuses-tokens": "a restored table continues at the old revision";
     RecoveredEarly = "recovered-early": "a restarted node counts as recovered too early";
     WipedNodeVotes = "wiped-node-votes": "a node without its data takes part under its old id";
-    MovedNodeVotesEarly = "moved-node-votes-early": "a moved node takes part before its new address is committed";
-    MoveWithOldSelfAlive = "move-with-old-self-alive": "a node moves although its old process still runs";
-    MoveOfOutdatedCopy = "move-of-outdated-copy": "a node moves with an outdated copy of its data directory";
-    ReplacedWhileHealthy = "replaced-while-healthy": "a voter that responds again still counts as gone";
+    MovedNodeVotesEarly = "moved-node-votes-early": "a moved node takes part before its new \
+                                                     address is committed";
+    MoveWithOldSelfAlive = "move-with-old-self-alive": "a node moves although its old process \
+                                                        still runs";
+    MoveOfOutdatedCopy = "move-of-outdated-copy": "a node moves with an outdated copy of its data \
+                                                   directory";
+    ReplacedWhileHealthy = "replaced-while-healthy": "a voter that responds again still counts as \
+                                                      gone";
     SecondReplacementEarly = "second-replacement-early": "a voter is replaced while another one is down";
     PriorityIgnored = "priority-ignored": "the queue ignores priorities";
     TurnsIgnored = "turns-ignored": "an owner keeps its turn after a grant";
@@ -64,9 +74,11 @@ bugs! {
     CancelledRequestReturns = "cancelled-request-returns": "a late copy queues a cancelled request again";
     QuotaForgetsHoldings = "quota-forgets-holdings": "a quota ignores what its owner holds";
     NeedlessVictims = "needless-victims": "more allocations are preempted than needed";
-    VictimsPlaceIsLent = "victims-place-is-lent": "the place of a victim goes to a preemptible request";
+    VictimsPlaceIsLent = "victims-place-is-lent": "the place of a victim goes to a preemptible \
+                                                   request";
     EndsEarly = "ends-early": "a time limit also counts time from before its grant";
-    BacklogAbandoned = "backlog-abandoned": "the leader does not serve the queue beyond the budget of an entry";
+    BacklogAbandoned = "backlog-abandoned": "the leader does not serve the queue beyond the budget \
+                                             of an entry";
     UncollectedGrantLingers = "uncollected-grant-lingers": "a grant that nobody has collected waits for evidence";
     StartNotRecorded = "start-not-recorded": "the start of a submitted job is not stored";
     DependsOnProcess = "depends-on-process": "a stored reason contains the process id";
@@ -85,7 +97,8 @@ fn chosen() -> Option<Bug> {
     Some(found.unwrap_or_else(|| panic!("{CHOSEN}={name:?}: no such bug")).0)
 }
 
-/// Returns the items in their order, or with [`Bug::HashOrder`] in an order that differs between processes.
+/// Returns the items in their order, or with [`Bug::HashOrder`] in an order that differs between
+/// processes.
 pub fn in_hash_order<T: Hash + Eq>(all: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
     let mut all = all.fuse();
     let shuffled: Option<HashSet<T>> = is(Bug::HashOrder).then(|| all.by_ref().collect());

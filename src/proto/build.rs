@@ -1,4 +1,5 @@
-//! Generates the Rust code of `proto/`. It uses a compiler written in Rust, so the build does not need `protoc`.
+//! Generates the Rust code of `proto/`. It uses a compiler written in Rust, so the build does not
+//! need `protoc`.
 
 use std::path::PathBuf;
 
@@ -28,7 +29,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         descriptors.file.into_iter().partition(|file| file.package() == "portwarden.peer.v1");
     let config = || tonic_prost_build::configure().btree_map(".");
     config().bytes(".").compile_fds(FileDescriptorSet { file: peer })?;
-    // Nodes serve the API for clients through their own list of methods, so it needs no generated server.
+    // Nodes serve the API for clients through their own list of methods, so it needs no generated
+    // server.
     let mut config = config().build_server(false);
     if cfg!(feature = "serde") {
         // A field that is missing in the JSON gets its default value.

@@ -1,14 +1,15 @@
 //! A codec for messages that are already encoded.
 //!
-//! The code of a gRPC call is generic over the types of its messages, and the compiler generates it for each method
-//! again. With this codec it does so only once, because all messages have the same type: [`Bytes`].
+//! The code of a gRPC call is generic over the types of its messages, and the compiler generates it
+//! for each method again. With this codec it does so only once, because all messages have the same
+//! type: [`Bytes`].
 
 use prost::bytes::{Buf as _, BufMut as _, Bytes};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// The initial size of the buffers of a call, which grow on demand. Most messages have a few hundred bytes. tonic's
-/// default is 8 KiB, which the allocator serves on its slow path.
+/// The initial size of the buffers of a call, which grow on demand. Most messages have a few
+/// hundred bytes. tonic's default is 8 KiB, which the allocator serves on its slow path.
 const BUFFER_BYTES: usize = 512;
 /// A stream sends its messages once this many bytes are ready. This is tonic's default.
 const YIELD_BYTES: usize = 32 << 10;

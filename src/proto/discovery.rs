@@ -15,11 +15,13 @@ impl Allocation {
         self.labels.get(PRIVATE_LABEL).is_some_and(|value| value == "true")
     }
 
-    /// Returns the port to which clients should connect: the first one with this name, or the first of all.
+    /// Returns the port to which clients should connect: the first one with this name, or the first
+    /// of all.
     ///
-    /// Returns `None` if the instance is not discoverable: it is not `BOUND`, was asked to stop, is private, has no
-    /// such port, or listens on it only at a loopback address that is not the worker's. A hold is discoverable only
-    /// while it has a lease, which `run` attaches when its program is ready.
+    /// Returns `None` if the instance is not discoverable: it is not `BOUND`, was asked to stop, is
+    /// private, has no such port, or listens on it only at a loopback address that is not the
+    /// worker's. A hold is discoverable only while it has a lease, which `run` attaches when its
+    /// program is ready.
     pub fn discoverable_port(&self, name: Option<&str>) -> Option<&Port> {
         let is_ready = self.phase() == Phase::Bound && !(self.is_hold() && self.lease == 0);
         let is_serving = is_ready && self.stop.is_none() && !self.is_private();

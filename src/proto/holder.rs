@@ -44,7 +44,8 @@ impl Allocation {
         self.holder.as_ref()?.array()
     }
 
-    /// The `run` that has requested the allocation. With `--anywhere`, another process may supervise the program.
+    /// The `run` that has requested the allocation. With `--anywhere`, another process may
+    /// supervise the program.
     pub fn requester(&self) -> Option<&Runner> {
         match &self.holder.as_ref()?.kind {
             Some(Kind::Run(requester)) => Some(requester),

@@ -1,5 +1,5 @@
-//! The Rust code that the build generates from `proto/`: the API for clients (`v1`) and the protocol between members
-//! (`peer`). Also the constants that both sides of the API use.
+//! The Rust code that the build generates from `proto/`: the API for clients (`v1`) and the
+//! protocol between members (`peer`). Also the constants that both sides of the API use.
 
 #![allow(missing_docs, clippy::all)]
 
@@ -39,8 +39,8 @@ pub fn ms(duration: std::time::Duration) -> u64 {
 /// Maximum number of leases in a `KeepAlive` request.
 pub const KEEP_ALIVE_LEASES_MAX: usize = 1024;
 
-/// Limits for a `Batch` request. The node rejects larger requests, and the client library splits its commands into
-/// requests that fit.
+/// Limits for a `Batch` request. The node rejects larger requests, and the client library splits
+/// its commands into requests that fit.
 pub mod batch {
     use super::v1::batch_command::Command;
     use super::v1::port_request::Ports;
@@ -49,8 +49,8 @@ pub mod batch {
     pub const BATCH_CLAIMS_MAX: usize = 1024;
     /// The largest possible gang requests this number of ports.
     pub const BATCH_PORTS_MAX: u64 = 16_384;
-    /// Maximum size of the commands that the client library puts into one request. It is below the 64 KiB that an
-    /// ordinary Unix account can send.
+    /// Maximum size of the commands that the client library puts into one request. It is below the
+    /// 64 KiB that an ordinary Unix account can send.
     pub const BATCH_MAX_BYTES: usize = 60_000;
     /// Maximum size of the tags and length prefixes of one command.
     const COMMAND_OVERHEAD_BYTES: usize = 12;
@@ -108,8 +108,8 @@ pub mod batch {
     }
 }
 
-/// The header with the ids of replaced clusters, separated by commas. A cluster lists its predecessors in each response,
-/// and refuses a request that lists the cluster itself.
+/// The header with the ids of replaced clusters, separated by commas. A cluster lists its
+/// predecessors in each response, and refuses a request that lists the cluster itself.
 pub const REPLACED_HEADER: &str = "portwarden-replaced";
 /// The key in the `ErrorInfo` of that refusal. Its value is the id of the cluster.
 pub const REPLACED_FACT: &str = "replaced_cluster";

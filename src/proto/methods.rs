@@ -1,7 +1,7 @@
 //! The table of all gRPC methods in `portwarden.v1`.
 //!
-//! Nodes use it to authorize, route and admit requests, and clients use it to decide about retries. A new
-//! method needs a row here and a handler in `grpc`.
+//! Nodes use it to authorize, route and admit requests, and clients use it to decide about retries.
+//! A new method needs a row here and a handler in `grpc`.
 //!
 //! Each method has exactly one row. If a field of the request changes the [`Effect`], the row has
 //! the effect of a request without that field. A variant below the table has the other effect, and
@@ -106,7 +106,8 @@ methods! {
     COLLECT: Fenced, Urgent, Scheduler, "Allocator/Collect", CollectRequest => AttachResponse;
     RELEASE: Fenced, Urgent, Scheduler, "Allocator/Release", ReleaseRequest => ReleaseResponse;
     STOP: Fenced, Urgent, Scheduler, "Allocator/Stop", StopRequest => StopResponse;
-    // A refused retry proves nothing: the first attempt may have let a request start, which replaces its ticket.
+    // A refused retry proves nothing: the first attempt may have let a request start, which
+    // replaces its ticket.
     UPDATE: Idempotent, Urgent, Scheduler, "Allocator/Update", UpdateAllocationRequest => UpdateAllocationResponse;
     UNLIST: Fenced, Urgent, Scheduler, "Allocator/Unlist", StopRequest => StopResponse;
     SET_LOOPBACK_PORTS: Fenced, Urgent, Scheduler, "Allocator/SetLoopbackPorts",
@@ -184,7 +185,8 @@ methods! {
     TOKEN_LIST: Read, Normal, Admin, "Tokens/List", ListTokensRequest => ListTokensResponse;
 }
 
-/// The request for the newest revision, which nodes send to the leader for reads and watches. Clients cannot call it.
+/// The request for the newest revision, which nodes send to the leader for reads and watches.
+/// Clients cannot call it.
 pub const NEWEST_REVISION: Method<super::peer::RevisionRequest, super::peer::RevisionResponse> =
     Method {
         info: MethodInfo {

@@ -1,16 +1,19 @@
 //! Backups of the table, and new clusters from a backup.
 //!
-//! A backup is a snapshot file: it has the same blocks and checksums, and the membership of its cluster.
+//! A backup is a snapshot file: it has the same blocks and checksums, and the membership of its
+//! cluster.
 //!
-//! [`restore`] turns a table into the data directory of the first node of a new cluster. The directory has:
+//! [`restore`] turns a table into the data directory of the first node of a new cluster. The
+//! directory has:
 //!
 //! - a new cluster id,
-//! - a snapshot of the table, which the caller has prepared for a [new cluster](table::State::restored),
+//! - a snapshot of the table, which the caller has prepared for a [new
+//!   cluster](table::State::restored),
 //! - an empty log that continues after the snapshot,
 //! - the members of the new cluster. All except this node are pending until they join.
 //!
-//! If a cluster has permanently lost most of its nodes, [`salvage`] reads the table from the data directory of a
-//! survivor.
+//! If a cluster has permanently lost most of its nodes, [`salvage`] reads the table from the data
+//! directory of a survivor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -29,7 +32,8 @@ use super::convert;
 use super::state_machine::{ApplyObserver, StateMachine, Table};
 use super::types::{NodeId, SnapshotMeta};
 
-/// Writes a backup of the table to `out`, with the membership of its cluster, and with these blocks of the history.
+/// Writes a backup of the table to `out`, with the membership of its cluster, and with these blocks
+/// of the history.
 pub fn write_backup(
     table: &Table,
     history: impl Iterator<Item = io::Result<Vec<u8>>>,
@@ -65,7 +69,8 @@ impl Backup {
     }
 }
 
-/// Describes the cluster with these members, for the table of its [successor](table::State::successor).
+/// Describes the cluster with these members, for the table of its
+/// [successor](table::State::successor).
 pub fn predecessor<'a>(members: impl Iterator<Item = &'a Member>) -> Predecessor {
     let mut members = members.peekable();
     let cluster_id = members.peek().map(|member| member.cluster_id.clone()).unwrap_or_default();
@@ -91,9 +96,10 @@ pub enum RestoreError {
     Io { path: PathBuf, what: &'static str, source: io::Error },
 }
 
-/// Creates the data directory `dir` for node `id`, which can bootstrap a new cluster with this table. `members` are the
-/// peer addresses of all nodes of the new cluster. The caller must have prepared the table for a [new
-/// cluster](table::State::restored). Returns the id of the new cluster.
+/// Creates the data directory `dir` for node `id`, which can bootstrap a new cluster with this
+/// table. `members` are the peer addresses of all nodes of the new cluster. The caller must have
+/// prepared the table for a [new cluster](table::State::restored). Returns the id of the new
+/// cluster.
 pub fn restore(
     state: table::State,
     dir: &Path,
@@ -195,9 +201,9 @@ impl ApplyObserver for NoObserver {
     fn applied(&self, _: &Origin, _: &Command, _: &Applied, _: &[Event]) {}
 }
 
-/// Reads the table from the data directory of a stopped node. It has the newest snapshot and every log entry,
-/// including those that were not committed. So it has every acknowledged change that this node received, but none
-/// that only other nodes have.
+/// Reads the table from the data directory of a stopped node. It has the newest snapshot and every
+/// log entry, including those that were not committed. So it has every acknowledged change that
+/// this node received, but none that only other nodes have.
 pub fn salvage(data: &DataDir) -> Result<Table, StoreError> {
     let log = data.log()?;
     let (mut machine, view) = StateMachine::open(data.snapshots()?, Arc::new(NoObserver))?;

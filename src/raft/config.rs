@@ -1,28 +1,32 @@
-//! The configuration of openraft and the size limits of peer messages, with the reasons for each value.
+//! The configuration of openraft and the size limits of peer messages, with the reasons for each
+//! value.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use openraft::{Config, SnapshotPolicy};
 
-/// Maximum size of a message between members, in bytes: the largest log entry, with 8 MiB for everything around it.
+/// Maximum size of a message between members, in bytes: the largest log entry, with 8 MiB for
+/// everything around it.
 pub const PEER_MESSAGE_MAX_BYTES: usize = portwarden_storage::ENTRY_MAX_BYTES + (8 << 20);
-/// Maximum size of a request without log entries, in bytes. The request of a client, which a node can forward, has at
-/// most 1 MiB.
+/// Maximum size of a request without log entries, in bytes. The request of a client, which a node
+/// can forward, has at most 1 MiB.
 pub const CALL_MAX_BYTES: usize = 2 << 20;
 
 /// Interval of the leader's heartbeats.
 const HEARTBEAT_MS: u64 = 150;
-/// Range of the random election timeout. A follower waits for the maximum, which is the leader's lease, and then for
-/// a random time from this range. So a leader that stops is replaced after 1.2 to 1.6 s.
+/// Range of the random election timeout. A follower waits for the maximum, which is the leader's
+/// lease, and then for a random time from this range. So a leader that stops is replaced after 1.2
+/// to 1.6 s.
 const ELECTION_MS: RangeInclusive<u64> = 400..=800;
 /// Maximum number of entries in one append request. The log reader limits the size in bytes.
 const APPEND_ENTRIES_MAX: u64 = 1024;
-/// openraft aborts a snapshot transfer without progress after this time. The peer client measures the progress.
+/// openraft aborts a snapshot transfer without progress after this time. The peer client measures
+/// the progress.
 const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
 
-/// `snapshot_every_entries` is the number of log entries after which a new snapshot is written. Fails if the values
-/// do not fit together.
+/// `snapshot_every_entries` is the number of log entries after which a new snapshot is written.
+/// Fails if the values do not fit together.
 pub fn raft_config(snapshot_every_entries: u64) -> Result<Arc<Config>, String> {
     if snapshot_every_entries == 0 {
         return Err("snapshot_every_entries must be at least 1".into());
@@ -37,12 +41,13 @@ pub fn raft_config(snapshot_every_entries: u64) -> Result<Arc<Config>, String> {
         max_payload_entries: APPEND_ENTRIES_MAX,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_every_entries),
-        // About as much as the log store keeps: it purges only up to the older of two snapshots. A member that is
-        // behind by less receives entries, and no snapshot.
+        // About as much as the log store keeps: it purges only up to the older of two snapshots. A
+        // member that is behind by less receives entries, and no snapshot.
         max_in_snapshot_log_to_keep: snapshot_every_entries,
         purge_batch_size: (snapshot_every_entries / 8).clamp(1, 1024),
         backoff: Some("50ms 100ms 200ms ..1s".into()),
-        // A member whose log has reverted has lost data and must not count. This is the default, stated for safety.
+        // A member whose log has reverted has lost data and must not count. This is the default,
+        // stated for safety.
         allow_log_reversion: Some(false),
         // The default would let a restarted leader continue without an election.
         enable_leader_restore: Some(false),

@@ -1,14 +1,18 @@
 //! Flow control for the stream of append requests to one follower.
 //!
-//! openraft produces a request whenever it is asked for one, and the peer client sends it. This module decides when
-//! openraft is asked:
+//! openraft produces a request whenever it is asked for one, and the peer client sends it. This
+//! module decides when openraft is asked:
 //!
-//! - While a request is in flight, openraft is not asked for the next one. So new entries accumulate, and share a request.
-//! - If the response takes longer than [`PIPELINE_DELAY`], openraft is asked anyway, up to [`IN_FLIGHT_MAX_BYTES`] in
-//!   flight. The limit matters because HTTP/2 cannot end or reset a request that waits for the flow-control window.
-//! - Under load, new entries follow a commit at once, and they carry the new commit index too. So a request without
-//!   entries waits for up to [`COMMIT_DELAY`], and is dropped if entries follow. This halves the number of messages.
-//! - When the reader of the responses is dropped, the requests end at once, also while they wait for a response.
+//! - While a request is in flight, openraft is not asked for the next one. So new entries
+//!   accumulate, and share a request.
+//! - If the response takes longer than [`PIPELINE_DELAY`], openraft is asked anyway, up to
+//!   [`IN_FLIGHT_MAX_BYTES`] in flight. The limit matters because HTTP/2 cannot end or reset a
+//!   request that waits for the flow-control window.
+//! - Under load, new entries follow a commit at once, and they carry the new commit index too. So a
+//!   request without entries waits for up to [`COMMIT_DELAY`], and is dropped if entries follow.
+//!   This halves the number of messages.
+//! - When the reader of the responses is dropped, the requests end at once, also while they wait
+//!   for a response.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -28,8 +32,8 @@ use super::types::{Entry, EntryPayload, TypeConfig};
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// If the last request has had no response for this time, openraft is asked for another one.
 const PIPELINE_DELAY: Duration = Duration::from_millis(5);
-/// Maximum size of the entries in flight, after which openraft is not asked for more. The follower's HTTP/2 window
-/// has room for this and for one more read of the log.
+/// Maximum size of the entries in flight, after which openraft is not asked for more. The
+/// follower's HTTP/2 window has room for this and for one more read of the log.
 const IN_FLIGHT_MAX_BYTES: usize = 3 << 20;
 /// Estimated encoding overhead of each entry.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
@@ -37,7 +41,8 @@ const _: () = assert!(IN_FLIGHT_MAX_BYTES + READ_BYTES < STREAM_WINDOW_BYTES as 
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// The state of one append stream, for the reader of its responses. The module documentation has the rules.
+/// The state of one append stream, for the reader of its responses. The module documentation has
+/// the rules.
 pub(super) struct Flow(Arc<Mutex<InFlight>>);
 
 /// The state that the sender of the requests and the reader of the responses share.
@@ -111,7 +116,8 @@ impl Flow {
         !guard(&self.0).sent.is_empty()
     }
 
-    /// Records that the next response has arrived, and returns its request. `None`: no request was waiting for one.
+    /// Records that the next response has arrived, and returns its request. `None`: no request was
+    /// waiting for one.
     pub fn on_response(&self) -> Option<Sent> {
         let mut in_flight = guard(&self.0);
         let sent = in_flight.sent.pop_front()?;
@@ -124,7 +130,8 @@ impl Flow {
     }
 }
 
-/// Runs when the reader of the responses is dropped: drops openraft's requests, and ends the sending side.
+/// Runs when the reader of the responses is dropped: drops openraft's requests, and ends the
+/// sending side.
 impl Drop for Flow {
     fn drop(&mut self) {
         let (requests, sender) = {
@@ -144,8 +151,8 @@ enum Pull {
     Next(Poll<Option<Request>>),
 }
 
-/// Applies the rules of this module to openraft's requests. Returns the requests to send, and the [`Flow`] for their
-/// responses. The requests end when the `Flow` is dropped.
+/// Applies the rules of this module to openraft's requests. Returns the requests to send, and the
+/// [`Flow`] for their responses. The requests end when the `Flow` is dropped.
 pub(super) fn paced(
     requests: impl Stream<Item = Request> + Send + 'static,
 ) -> (impl Stream<Item = Request> + Unpin, Flow) {
@@ -208,8 +215,8 @@ mod tests {
         LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index }
     }
 
-    /// A request with `entries` entries after index `prev`. It announces that everything up to `committed` is
-    /// committed.
+    /// A request with `entries` entries after index `prev`. It announces that everything up to
+    /// `committed` is committed.
     fn request(committed: u64, prev: u64, entries: u64) -> Request {
         let entry = |index| Entry { log_id: at(index), payload: EntryPayload::Blank };
         AppendEntriesRequest {

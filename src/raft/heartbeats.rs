@@ -1,11 +1,13 @@
 //! A follower responds to heartbeats without waiting for its disk.
 //!
-//! openraft responds to a request only after all earlier entries are synced, and its leader waits for the response to
-//! a heartbeat for one heartbeat interval. So all heartbeats to a busy follower with a slower disk would time out. If a
-//! quorum needs this follower, reads and keepalives would fail, and the leader would refuse writes.
+//! openraft responds to a request only after all earlier entries are synced, and its leader waits
+//! for the response to a heartbeat for one heartbeat interval. So all heartbeats to a busy follower
+//! with a slower disk would time out. If a quorum needs this follower, reads and keepalives would
+//! fail, and the leader would refuse writes.
 //!
-//! The response to a heartbeat confirms two things: the follower has not voted for a later leader, and the entry that
-//! the heartbeat names is on its disk. The log store can confirm both while it syncs later entries.
+//! The response to a heartbeat confirms two things: the follower has not voted for a later leader,
+//! and the entry that the heartbeat names is on its disk. The log store can confirm both while it
+//! syncs later entries.
 
 use futures::{Stream, StreamExt as _, stream};
 use openraft::errors::Fatal;
@@ -20,7 +22,8 @@ use super::types::TypeConfig;
 type Request = AppendEntriesRequest<TypeConfig>;
 type Response = Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>;
 
-/// Passes the requests of one stream to Raft, and returns the responses. A heartbeat is the only request of its stream.
+/// Passes the requests of one stream to Raft, and returns the responses. A heartbeat is the only
+/// request of its stream.
 pub(super) async fn respond(
     raft: Raft,
     log: LogStore,

@@ -1,17 +1,17 @@
-//! Identities of the members: every call between them names its sender and its receiver, and is refused if they are
-//! wrong.
+//! Identities of the members: every call between them names its sender and its receiver, and is
+//! refused if they are wrong.
 //!
-//! Node ids and addresses are not enough, because an operator can lose or copy a data directory. So two more ids
-//! exist:
+//! Node ids and addresses are not enough, because an operator can lose or copy a data directory. So
+//! two more ids exist:
 //!
-//! - The *incarnation* is the random id of a data directory. The membership binds each node id to one incarnation.
-//!   The binding is in the log, so it survives restarts and changes of the leader, and the table keeps it after the
-//!   member was removed. A node that has lost its data has a new incarnation. It can neither vote nor receive entries
-//!   under its old id, and must join under a new one. Otherwise it could help to elect a leader without acknowledged
-//!   writes.
-//! - The *session* is the random id of a process. It detects two processes on copies of one data directory, because
-//!   these have the same incarnation. The right process is the one that responds at the member's address
-//!   ([`Sessions`]).
+//! - The *incarnation* is the random id of a data directory. The membership binds each node id to
+//!   one incarnation. The binding is in the log, so it survives restarts and changes of the leader,
+//!   and the table keeps it after the member was removed. A node that has lost its data has a new
+//!   incarnation. It can neither vote nor receive entries under its old id, and must join under a
+//!   new one. Otherwise it could help to elect a leader without acknowledged writes.
+//! - The *session* is the random id of a process. It detects two processes on copies of one data
+//!   directory, because these have the same incarnation. The right process is the one that responds
+//!   at the member's address ([`Sessions`]).
 //!
 //! A node refuses a call in these cases, with a text that names both sides:
 //!
@@ -20,14 +20,15 @@
 //! - The sender is not the process that responds at the member's address.
 //! - With TLS: the caller's certificate does not belong to the sender.
 //!
-//! Raft's own calls and forwarded calls must have all these ids. Probes and joins can leave out those that the sender
-//! does not know yet.
+//! Raft's own calls and forwarded calls must have all these ids. Probes and joins can leave out
+//! those that the sender does not know yet.
 //!
-//! With TLS, the membership also binds each node id to the name in one certificate. Ids and incarnations are no
-//! secrets, but only the node itself has the key of its certificate. A member is not bound yet if an operator has
-//! just added it, or if the cluster has just begun to use TLS. Its calls are then accepted if its address shows the
-//! same certificate as the caller. A certificate that belongs to no member only permits joining, and a probe without
-//! effect. In a cluster that records its certificates, the membership also has the key of each member.
+//! With TLS, the membership also binds each node id to the name in one certificate. Ids and
+//! incarnations are no secrets, but only the node itself has the key of its certificate. A member
+//! is not bound yet if an operator has just added it, or if the cluster has just begun to use TLS.
+//! Its calls are then accepted if its address shows the same certificate as the caller. A
+//! certificate that belongs to no member only permits joining, and a probe without effect. In a
+//! cluster that records its certificates, the membership also has the key of each member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -48,11 +49,12 @@ use super::types::{LeaderId, LogId, Member, Membership, Metrics, NodeId, TypeCon
 
 /// How far the term of a vote can be above the term of this node.
 ///
-/// Each election raises the term by one, so a node never misses that many. Without a limit, a single false vote could
-/// raise the term to its maximum, and then no election would be possible any more.
+/// Each election raises the term by one, so a node never misses that many. Without a limit, a
+/// single false vote could raise the term to its maximum, and then no election would be possible
+/// any more.
 const TERM_JUMP_MAX: u64 = 1 << 32;
-/// The highest term that a node accepts before it has a term of its own. The node cannot tell how many elections there
-/// were before.
+/// The highest term that a node accepts before it has a term of its own. The node cannot tell how
+/// many elections there were before.
 const FIRST_TERM_MAX: u64 = 1 << 62;
 /// Maximum length of each text in a header. The longest one is an address.
 const HEADER_TEXT_MAX_BYTES: usize = 512;
@@ -134,7 +136,8 @@ impl RefusalKind {
         }
     }
 
-    /// The demand that a refusal with this name contains, if the node that receives it must shut down.
+    /// The demand that a refusal with this name contains, if the node that receives it must shut
+    /// down.
     pub fn demand(name: &str) -> Option<ShutdownDemand> {
         let demands = [
             (RefusalKind::SenderIncarnation, ShutdownDemand::Replaced),
@@ -207,7 +210,8 @@ impl Roster {
         })
     }
 
-    /// Whether this id was a member, and is in neither the applied membership nor the last one in the log.
+    /// Whether this id was a member, and is in neither the applied membership nor the last one in
+    /// the log.
     fn was_removed(&self, id: NodeId) -> bool {
         let gone = self.view.with_table(|table| {
             table.state.member_incarnation(id).is_some()
@@ -229,25 +233,28 @@ pub(super) struct Identities {
     pub local: LocalIdentity,
     pub cluster: ClusterCell,
     roster: Arc<OnceLock<Roster>>,
-    /// Incarnations from the calls of other members. Used only for ids that the membership has not bound yet.
+    /// Incarnations from the calls of other members. Used only for ids that the membership has not
+    /// bound yet.
     learned: Arc<Mutex<BTreeMap<NodeId, String>>>,
     sessions: Sessions,
     /// The nodes through which this node enters a cluster, see [`Identities::enter_through`].
     entry: Arc<OnceLock<BTreeMap<NodeId, String>>>,
-    /// The certificates of voters that this node's log does not have as voters yet. Another voter has confirmed them.
+    /// The certificates of voters that this node's log does not have as voters yet. Another voter
+    /// has confirmed them.
     confirmed: Arc<Mutex<BTreeMap<NodeId, CertificateId>>>,
 }
 
 /// The verified process of each member: the one that responded at the member's address.
 ///
-/// When a new process calls, this node first sends a probe to the member's address. If many calls arrive at once,
-/// only the first one sends a probe, and the others wait for its result.
+/// When a new process calls, this node first sends a probe to the member's address. If many calls
+/// arrive at once, only the first one sends a probe, and the others wait for its result.
 ///
 /// Certificates are empty without TLS.
 #[derive(Debug, Clone, Default)]
 struct Sessions {
     verified: Arc<Mutex<BTreeMap<NodeId, Verified>>>,
-    /// Each member has an entry for each certificate, so that a hostile caller does not delay the real member.
+    /// Each member has an entry for each certificate, so that a hostile caller does not delay the
+    /// real member.
     turns: Arc<Mutex<TurnsByCaller>>,
 }
 
@@ -257,7 +264,8 @@ struct Verified {
     session: String,
     /// The name in the certificate with which it calls.
     certificate: String,
-    /// The address that this node's log had for the member. If the member has moved since, the process is another one.
+    /// The address that this node's log had for the member. If the member has moved since, the
+    /// process is another one.
     recorded: Option<String>,
 }
 
@@ -283,13 +291,15 @@ impl Identities {
         Identities { local, cluster, roster, learned, sessions, entry, confirmed }
     }
 
-    /// Sets the peer addresses of the nodes through which this node enters a cluster, for the time before it has a
-    /// membership. The id 0 stands for the member to which a joining node sends its request.
+    /// Sets the peer addresses of the nodes through which this node enters a cluster, for the time
+    /// before it has a membership. The id 0 stands for the member to which a joining node sends its
+    /// request.
     pub fn enter_through(&self, entry: BTreeMap<NodeId, String>) {
         let _ = self.entry.set(entry);
     }
 
-    /// From now on, the log and the table are the source for the members. Raft must have read its log before.
+    /// From now on, the log and the table are the source for the members. Raft must have read its
+    /// log before.
     pub fn follow(&self, metrics: WatchReceiverOf<TypeConfig, Metrics>, view: TableView) {
         let _ = self.roster.set(Roster { metrics, view });
     }
@@ -322,8 +332,9 @@ impl Identities {
         }
     }
 
-    /// Remembers the incarnation of another node, unless one is known already. Forged sender ids must not use memory.
-    /// So this only works for members, and for a few nodes before there is a membership.
+    /// Remembers the incarnation of another node, unless one is known already. Forged sender ids
+    /// must not use memory. So this only works for members, and for a few nodes before there is a
+    /// membership.
     pub fn learn(&self, node: NodeId, incarnation: &str) {
         if incarnation.is_empty() || node == self.local.node_id {
             return;
@@ -356,8 +367,8 @@ impl Identities {
         guard(&self.sessions.verified).insert(node, verified);
     }
 
-    /// Waits until this task can probe the member. If `others_probed` is set in the result, another task has finished
-    /// a probe in the meantime. The turn ends when the result is dropped.
+    /// Waits until this task can probe the member. If `others_probed` is set in the result, another
+    /// task has finished a probe in the meantime. The turn ends when the result is dropped.
     pub async fn wait_for_turn(&self, node: NodeId, certificate: &str) -> ProbeTurn {
         let turns = (node, certificate.to_string());
         let turns = guard(&self.sessions.turns).entry(turns).or_default().clone();
@@ -399,7 +410,8 @@ impl Identities {
         })
     }
 
-    /// The ids of all other voters. `None` if this node has no membership yet. Empty until Raft has read the log.
+    /// The ids of all other voters. `None` if this node has no membership yet. Empty until Raft has
+    /// read the log.
     pub fn other_voters(&self) -> Option<BTreeSet<NodeId>> {
         let Some(roster) = self.roster.get() else { return Some(BTreeSet::new()) };
         roster.with_members(|members| {
@@ -422,8 +434,8 @@ impl Identities {
         roster.with_members(|members| members.voter_ids().any(|voter| voter == id))
     }
 
-    /// The committed peer address of a voter, and the log entry of the membership that has it. The address is empty if the
-    /// node is no voter.
+    /// The committed peer address of a voter, and the log entry of the membership that has it. The
+    /// address is empty if the node is no voter.
     pub fn voter_address(&self, id: NodeId) -> (String, Option<LogId>) {
         let Some(roster) = self.roster.get() else { return Default::default() };
         roster.view.with_table(|table| {
@@ -440,14 +452,15 @@ impl Identities {
         *self.roster.get()?.metrics.borrow_watched().membership_config.log_id()
     }
 
-    /// The name in the certificate of a voter, and its fingerprint. The name is empty if the node is no voter, or if no
-    /// certificate is bound to it yet.
+    /// The name in the certificate of a voter, and its fingerprint. The name is empty if the node
+    /// is no voter, or if no certificate is bound to it yet.
     pub fn voter_certificate(&self, id: NodeId) -> (String, Option<KeyFingerprint>) {
         let member = self.member(id).filter(|_| self.is_voter(id));
         member.map(|member| (member.certificate, member.fingerprint)).unwrap_or_default()
     }
 
-    /// Whether a member can have this certificate. The answer is certain once the membership has the fingerprints of all.
+    /// Whether a member can have this certificate. The answer is certain once the membership has
+    /// the fingerprints of all.
     pub fn may_be_member(&self, certificate: &CertificateId) -> bool {
         let may_have =
             |member: &Member| member.fingerprint.is_none_or(|held| held == certificate.fingerprint);
@@ -455,7 +468,8 @@ impl Identities {
         self.roster.get().is_none_or(|roster| roster.with_members(has_holder))
     }
 
-    /// Refuses a certificate that has the name of a member and another key. The holder of the key of the CA can sign one.
+    /// Refuses a certificate that has the name of a member and another key. The holder of the key
+    /// of the CA can sign one.
     pub fn check_key(
         &self,
         CertificateId { name, fingerprint }: &CertificateId,
@@ -493,7 +507,8 @@ impl Identities {
         guard(&self.confirmed).insert(id, certificate.clone());
     }
 
-    /// The peer address at which a node must run that calls with this id. `None` if this node does not know one.
+    /// The peer address at which a node must run that calls with this id. `None` if this node does
+    /// not know one.
     pub fn address(&self, id: NodeId) -> Option<String> {
         match self.member(id) {
             Some(member) => Some(member.peer),
@@ -510,7 +525,8 @@ impl Identities {
         self.roster.get().is_some_and(|roster| roster.with_members(is_bound))
     }
 
-    /// Whether the membership binds the certificate to the node. Fails if it binds one of them to something else.
+    /// Whether the membership binds the certificate to the node. Fails if it binds one of them to
+    /// something else.
     pub fn is_bound(&self, id: NodeId, certificate: &str) -> Result<bool, Refusal> {
         match self.roster.get() {
             Some(roster) => roster.with_members(|members| is_bound(members, id, certificate)),
@@ -546,7 +562,8 @@ impl Identities {
         let texts = [cluster, from_incarnation, to_incarnation, from_session, peer];
         if texts.iter().any(|text| text.len() > HEADER_TEXT_MAX_BYTES) {
             let why = format!(
-                "a text in the header of the call from node {from} is longer than {HEADER_TEXT_MAX_BYTES} bytes"
+                "a text in the header of the call from node {from} is longer than \
+                 {HEADER_TEXT_MAX_BYTES} bytes"
             );
             return refuse(RefusalKind::Incomplete, why);
         }
@@ -591,8 +608,8 @@ impl Identities {
         }
         if self.was_removed(*from) {
             let why = format!(
-                "node {from} was removed from the cluster{}, and its id is never used again: a node \
-                 that is to join needs an empty data directory and a new id",
+                "node {from} was removed from the cluster{}, and its id is never used again: a \
+                 node that is to join needs an empty data directory and a new id",
                 self.cluster().map(|id| format!(" ({id})")).unwrap_or_default()
             );
             return refuse(RefusalKind::SenderRemoved, why);
@@ -616,28 +633,30 @@ impl Identities {
     }
 }
 
-/// Whether the membership binds the certificate to the node. Fails if it binds one of them to something else.
+/// Whether the membership binds the certificate to the node. Fails if it binds one of them to
+/// something else.
 fn is_bound(members: &Membership, id: NodeId, certificate: &str) -> Result<bool, Refusal> {
     let expected = members.get_node(&id).map_or("", |member| &member.certificate);
     if expected == certificate {
         return Ok(true);
     }
-    // The log can be behind: an earlier member may have had this certificate. The certificate at the node's address decides.
+    // The log can be behind: an earlier member may have had this certificate. The certificate at
+    // the node's address decides.
     if expected.is_empty() {
         return Ok(false);
     }
     let mut others = members.nodes().filter(|(_, member)| member.certificate == certificate);
     if let Some((owner, _)) = others.next() {
         let why = format!(
-            "the certificate {certificate} belongs to member {owner}, and node {id} calls with it: create \
-             another certificate for node {id} (portwarden certs node NAME HOST), or remove member {owner} \
-             first if it is permanently gone (portwarden member remove {owner})"
+            "the certificate {certificate} belongs to member {owner}, and node {id} calls with it: \
+             create another certificate for node {id} (portwarden certs node NAME HOST), or remove \
+             member {owner} first if it is permanently gone (portwarden member remove {owner})"
         );
         return refuse(RefusalKind::SenderCertificate, why);
     }
     let why = format!(
-        "node {id} has the certificate {expected}, and calls with the certificate {certificate}: start it \
-         with a certificate that has the old name (portwarden certs node {expected} HOST)"
+        "node {id} has the certificate {expected}, and calls with the certificate {certificate}: \
+         start it with a certificate that has the old name (portwarden certs node {expected} HOST)"
     );
     refuse(RefusalKind::SenderCertificate, why)
 }

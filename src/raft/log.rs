@@ -50,8 +50,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         read(self, start..end, READ_BYTES)
     }
 
-    /// Reads the entries in parts, so that a long range does not fill the memory. openraft calls it only for
-    /// committed entries, which never change.
+    /// Reads the entries in parts, so that a long range does not fill the memory. openraft calls it
+    /// only for committed entries, which never change.
     async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
@@ -100,8 +100,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        // After a crash, the end of the log can be older than the saved commit index. Return at most the end of the
-        // log.
+        // After a crash, the end of the log can be older than the saved commit index. Return at
+        // most the end of the log.
         let (_, last) = self.bounds();
         Ok(self.committed().min(last).as_ref().map(convert::log_id))
     }
@@ -118,9 +118,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let records = entries.into_iter().map(|entry| convert::record(&entry)).collect();
         let done = Box::new(move || callback.io_completed(Ok(())));
         LogStore::append(self, records, done)?;
-        // Waits while too many entries are queued for a slow disk. Raft on this node is then blocked. If this node is
-        // the leader, it sends no heartbeats, and the others elect a new leader. They can commit entries in the
-        // meantime.
+        // Waits while too many entries are queued for a slow disk. Raft on this node is then
+        // blocked. If this node is the leader, it sends no heartbeats, and the others elect a new
+        // leader. They can commit entries in the meantime.
         self.wait_for_capacity().await;
         Ok(())
     }

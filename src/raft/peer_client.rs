@@ -1,21 +1,24 @@
 //! The client side of the protocol between members: Raft messages, probes and forwarded calls.
 //!
-//! Each peer address has up to three HTTP/2 connections, one for each [`Lane`]: Raft, forwarded calls, and probes. A
-//! connection is made for the first call, and made again after it breaks. The lanes are separate because client calls
-//! come in bursts. A burst must not delay heartbeats, and a broken connection must not affect the other lanes.
+//! Each peer address has up to three HTTP/2 connections, one for each [`Lane`]: Raft, forwarded
+//! calls, and probes. A connection is made for the first call, and made again after it breaks. The
+//! lanes are separate because client calls come in bursts. A burst must not delay heartbeats, and a
+//! broken connection must not affect the other lanes.
 //!
-//! Raft's log entries use one long stream to each follower. The requests go out as openraft produces them, and the
-//! responses arrive in the same order. [`super::flow`] decides when openraft is asked for the next request. A
-//! snapshot is read from its file in chunks while it is sent.
+//! Raft's log entries use one long stream to each follower. The requests go out as openraft
+//! produces them, and the responses arrive in the same order. [`super::flow`] decides when openraft
+//! is asked for the next request. A snapshot is read from its file in chunks while it is sent.
 //!
 //! Errors:
 //!
 //! - `Unreachable`: the peer cannot be reached, or refuses the call. openraft retries with backoff.
 //! - `NetworkError`: the connection broke during the call. openraft retries soon.
-//! - Every wait has a timeout: for the connection, for each response, and for each chunk of a snapshot.
-//! - A forwarded call fails with [`ForwardError::NotSent`] only if the peer certainly did not start it. In all other
-//!   cases it fails with [`ForwardError::Broken`], and its outcome is unknown.
-//! - If a caller stops waiting, its call continues in the background for a few seconds, see [`calls`].
+//! - Every wait has a timeout: for the connection, for each response, and for each chunk of a
+//!   snapshot.
+//! - A forwarded call fails with [`ForwardError::NotSent`] only if the peer certainly did not start
+//!   it. In all other cases it fails with [`ForwardError::Broken`], and its outcome is unknown.
+//! - If a caller stops waiting, its call continues in the background for a few seconds, see
+//!   [`calls`].
 
 mod calls;
 mod links;
@@ -54,26 +57,30 @@ use super::types::{LeaderId, LogId, Metrics, NodeId, TypeConfig};
 
 /// Timeout of a new TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval of HTTP/2 pings. A connection is closed if a ping has no response within [`KEEPALIVE_TIMEOUT`].
+/// Interval of HTTP/2 pings. A connection is closed if a ping has no response within
+/// [`KEEPALIVE_TIMEOUT`].
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a follower can take to write entries to its disk. openraft's own timeout is one heartbeat interval, which
-/// is too short for a slow disk. The HTTP/2 pings detect a dead peer earlier.
+/// How long a follower can take to write entries to its disk. openraft's own timeout is one
+/// heartbeat interval, which is too short for a slow disk. The HTTP/2 pings detect a dead peer
+/// earlier.
 pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of different reasons that are logged for a member that accepts no entries, until it accepts some.
+/// Maximum number of different reasons that are logged for a member that accepts no entries, until
+/// it accepts some.
 const REASONS_MAX: usize = 8;
-/// `status` reports a member that has accepted no entries for this time. With a shorter time it would report every
-/// restart and every change of the leader.
+/// `status` reports a member that has accepted no entries for this time. With a shorter time it
+/// would report every restart and every change of the leader.
 const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// How long a node can take to show its certificate.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout and interval of the probes that check a demand.
 const DEMAND_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const DEMAND_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A demand also takes effect if no member has contradicted it for this time. The voters that this node knows may all have
-/// been replaced.
+/// A demand also takes effect if no member has contradicted it for this time. The voters that this
+/// node knows may all have been replaced.
 const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// HTTP/2 flow control: the bytes that one stream can have in flight. It has room for several append requests.
+/// HTTP/2 flow control: the bytes that one stream can have in flight. It has room for several
+/// append requests.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// Maximum size of an HTTP/2 frame. A chunk of a snapshot fits in one frame, in place of sixteen.
@@ -86,8 +93,8 @@ pub(super) const REFUSAL_KEY: &str = "portwarden-refusal";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
     Raft,
-    /// Client calls that are forwarded to the leader, the checks of this link, requests to join the cluster, and copies
-    /// of the history.
+    /// Client calls that are forwarded to the leader, the checks of this link, requests to join the
+    /// cluster, and copies of the history.
     Calls,
     Probes,
 }
@@ -96,7 +103,8 @@ type Rejected = RPCError<TypeConfig>;
 /// A follower's response to an append request.
 type AppendReply = Result<AppendResult<TypeConfig>, Rejected>;
 
-/// The new address of a member, and the leader and the term in which it counts, see [`PeerNetwork::relocate`].
+/// The new address of a member, and the leader and the term in which it counts, see
+/// [`PeerNetwork::relocate`].
 pub type Relocation = (LeaderId, String);
 
 /// A member that accepts no entries from this leader.
@@ -164,14 +172,15 @@ impl PeerNetwork {
         &self.links
     }
 
-    /// Suspends the heartbeats, entries and snapshots of this term, so that the followers can elect another leader.
-    /// `None` resumes them. Returns the previous value.
+    /// Suspends the heartbeats, entries and snapshots of this term, so that the followers can elect
+    /// another leader. `None` resumes them. Returns the previous value.
     pub fn suspend_replication(&self, term: Option<u64>) -> Option<u64> {
         std::mem::replace(&mut guard(&self.suspended_term), term)
     }
 
-    /// Raft connects only to the keys of members. Otherwise a former voter with the key of the CA could take the address of
-    /// a member, and acknowledge entries in its name. The other lanes must also reach nodes that are no members yet.
+    /// Raft connects only to the keys of members. Otherwise a former voter with the key of the CA
+    /// could take the address of a member, and acknowledge entries in its name. The other lanes
+    /// must also reach nodes that are no members yet.
     fn dial_for(&self, lane: Lane) -> Dial {
         let Some(tls) = self.dial.tls.clone().filter(|_| lane == Lane::Raft) else {
             return self.dial.clone();
@@ -183,8 +192,9 @@ impl PeerNetwork {
         Dial::tcp(Some(NodeTls { client, ..tls }))
     }
 
-    /// Records that a member did not accept entries. Logs each reason once, because Raft retries several times a
-    /// second. A member that starts accepts none for a moment, so this is logged only after [`FAILURE_REPORT_DELAY`].
+    /// Records that a member did not accept entries. Logs each reason once, because Raft retries
+    /// several times a second. A member that starts accepts none for a moment, so this is logged
+    /// only after [`FAILURE_REPORT_DELAY`].
     fn append_failed(&self, member: NodeId, why: &Rejected) {
         let why = why.to_string();
         let mut failing = guard(&self.failing);
@@ -204,8 +214,9 @@ impl PeerNetwork {
         }
     }
 
-    /// The members that have accepted no entries from this node for [`FAILURE_REPORT_DELAY`]. Each has the time since
-    /// the first failed attempt, and the latest reason. Empty if this node is not the leader.
+    /// The members that have accepted no entries from this node for [`FAILURE_REPORT_DELAY`]. Each
+    /// has the time since the first failed attempt, and the latest reason. Empty if this node is
+    /// not the leader.
     pub fn failing(&self) -> Vec<(NodeId, Duration, String)> {
         let failing = guard(&self.failing);
         let lasting =
@@ -213,21 +224,23 @@ impl PeerNetwork {
         lasting.map(|(member, held)| (*member, held.since.elapsed(), held.why.clone())).collect()
     }
 
-    /// From now on, calls are checked against the membership in the log. The caller must call this after Raft has
-    /// read its log, and before other members can call this node.
+    /// From now on, calls are checked against the membership in the log. The caller must call this
+    /// after Raft has read its log, and before other members can call this node.
     pub fn follow(&self, metrics: WatchReceiverOf<TypeConfig, Metrics>, view: TableView) {
         self.identities.follow(metrics, view);
     }
 
-    /// Sets the nodes through which this node enters a cluster: those of `--initial-cluster` with their ids, or the
-    /// one of `--join` with the id 0. With TLS, this node accepts only their calls until it has a membership.
+    /// Sets the nodes through which this node enters a cluster: those of `--initial-cluster` with
+    /// their ids, or the one of `--join` with the id 0. With TLS, this node accepts only their
+    /// calls until it has a membership.
     pub fn enter_through(&self, entry: BTreeMap<NodeId, String>) {
         if self.dial.tls.is_some() {
             self.identities.enter_through(entry);
         }
     }
 
-    /// Returns the name in the certificate of a node, as its peer address shows it. Empty if this cluster has no TLS.
+    /// Returns the name in the certificate of a node, as its peer address shows it. Empty if this
+    /// cluster has no TLS.
     pub async fn certificate_of(&self, id: NodeId, peer_addr: &str) -> Result<String, String> {
         let Some(tls) = &self.dial.tls else { return Ok(String::new()) };
         if id == self.identities.local.node_id {
@@ -247,21 +260,25 @@ impl PeerNetwork {
         }
     }
 
-    /// Changes when the other members refuse the identity of this node. The text names both sides. This happens if the
-    /// node has lost its data directory, or runs on a copy of another one. Its process must then exit.
+    /// Changes when the other members refuse the identity of this node. The text names both sides.
+    /// This happens if the node has lost its data directory, or runs on a copy of another one. Its
+    /// process must then exit.
     pub fn refusals(&self) -> watch::Receiver<Option<String>> {
         self.refusal.subscribe()
     }
 
-    /// Becomes true when the other members have informed this node that it was removed from the cluster.
+    /// Becomes true when the other members have informed this node that it was removed from the
+    /// cluster.
     pub fn removed(&self) -> watch::Receiver<bool> {
         self.removed.subscribe()
     }
 
-    /// From now on, this leader contacts a member at another address. Its messages to the old one no longer count.
+    /// From now on, this leader contacts a member at another address. Its messages to the old one
+    /// no longer count.
     ///
-    /// The leader calls this before it proposes the new address, because openraft keeps its streams to a member when the
-    /// address changes. Returns the earlier value, with which the leader can undo the call.
+    /// The leader calls this before it proposes the new address, because openraft keeps its streams
+    /// to a member when the address changes. Returns the earlier value, with which the leader can
+    /// undo the call.
     pub fn relocate(&self, member: NodeId, to: Option<Relocation>) -> Option<Relocation> {
         let mut relocated = guard(&self.relocated);
         match to {
@@ -270,7 +287,8 @@ impl PeerNetwork {
         }
     }
 
-    /// The highest log entry that a member has acknowledged to this node, while this node was the leader.
+    /// The highest log entry that a member has acknowledged to this node, while this node was the
+    /// leader.
     pub fn acknowledged(&self, member: NodeId) -> Option<LogId> {
         guard(&self.acknowledged).get(&member).copied()
     }
@@ -281,7 +299,8 @@ impl PeerNetwork {
         *highest = at.max(*highest);
     }
 
-    /// The node that last sent entries or a heartbeat to this node, as only a leader does, and when.
+    /// The node that last sent entries or a heartbeat to this node, as only a leader does, and
+    /// when.
     pub fn last_led(&self) -> Option<(NodeId, Instant)> {
         *guard(&self.led)
     }
@@ -292,8 +311,9 @@ impl PeerNetwork {
         guard(&self.failing).clear();
     }
 
-    /// From now on, a member that lacks an entry before `index` gets a snapshot in place of the log entries. Without
-    /// this, openraft keeps the log for as long as a slow member is still receiving it.
+    /// From now on, a member that lacks an entry before `index` gets a snapshot in place of the log
+    /// entries. Without this, openraft keeps the log for as long as a slow member is still
+    /// receiving it.
     pub fn send_snapshot_before(&self, index: u64) {
         self.left_behind.fetch_max(index, Ordering::Relaxed);
     }
@@ -306,8 +326,9 @@ impl PeerNetwork {
         matched < self.left_behind.load(Ordering::Relaxed)
     }
 
-    /// Returns when this node should check whether the leader is still alive. The reason is that a stream of entries
-    /// has broken, or that another member requests a pre-vote. Only one task can wait at a time.
+    /// Returns when this node should check whether the leader is still alive. The reason is that a
+    /// stream of entries has broken, or that another member requests a pre-vote. Only one task can
+    /// wait at a time.
     pub async fn leader_suspected(&self) {
         self.leader_suspected.notified().await;
     }
@@ -329,7 +350,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Records the demand of another member that this node shuts down. `why` has the reason. See [`ShutdownDemands`].
+    /// Records the demand of another member that this node shuts down. `why` has the reason. See
+    /// [`ShutdownDemands`].
     pub(super) fn note_demand(&self, demand: ShutdownDemand, by: NodeId, why: &str) {
         let voters = self.identities.other_voters();
         let reaction = guard(&self.demands).add(demand, by, voters.as_ref());
@@ -362,7 +384,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Sends probes to all other members while there are demands. A refusal of a probe is a demand too.
+    /// Sends probes to all other members while there are demands. A refusal of a probe is a demand
+    /// too.
     async fn ask_about_demands(&self) {
         let mut contradicted_at = Instant::now();
         loop {
@@ -385,8 +408,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Describes an error of a peer for the log. If the peer has refused this node because of its identity or its
-    /// removal, this function also records that.
+    /// Describes an error of a peer for the log. If the peer has refused this node because of its
+    /// identity or its removal, this function also records that.
     fn note_error(&self, to: NodeId, peer_addr: &str, status: &Status) -> String {
         let why = format!("node {to} at {peer_addr}: {}", describe(status));
         let kind = status.metadata().get(REFUSAL_KEY).and_then(|kind| kind.to_str().ok());
@@ -402,7 +425,8 @@ impl PeerNetwork {
         why
     }
 
-    /// Closes every connection. Otherwise two nodes in one process would keep each other's connections open.
+    /// Closes every connection. Otherwise two nodes in one process would keep each other's
+    /// connections open.
     pub fn close(&self) {
         self.closed.send_replace(true);
         guard(&self.channels).clear();

@@ -1,11 +1,11 @@
 //! The server side of the protocol between members.
 //!
-//! The listener starts before Raft does. A node without a running Raft responds to probes, and to Raft's own calls
-//! with UNAVAILABLE.
+//! The listener starts before Raft does. A node without a running Raft responds to probes, and to
+//! Raft's own calls with UNAVAILABLE.
 //!
-//! The service first checks the header of every call, and with TLS the certificate of the caller (see [`admission`]).
-//! If the header is not for this node, or the sender is not who it claims to be, the call fails with
-//! FAILED_PRECONDITION. Apart from that, only `join` returns this status.
+//! The service first checks the header of every call, and with TLS the certificate of the caller
+//! (see [`admission`]). If the header is not for this node, or the sender is not who it claims to
+//! be, the call fails with FAILED_PRECONDITION. Apart from that, only `join` returns this status.
 //!
 //! With TLS, the callers have these rights:
 //!
@@ -85,7 +85,8 @@ pub trait PeerHooks: Send + Sync + 'static {
         came: Instant,
     ) -> proto::ForwardResponse;
 
-    /// Cancels a forwarded call whose client no longer waits. The call itself can also arrive later.
+    /// Cancels a forwarded call whose client no longer waits. The call itself can also arrive
+    /// later.
     fn give_up(&self, request: &proto::GiveUpRequest);
 
     /// Returns the state of this node.
@@ -98,8 +99,8 @@ pub trait PeerHooks: Send + Sync + 'static {
         certificate: Option<&CertificateId>,
     ) -> Result<proto::JoinResponse, Status>;
 
-    /// Signs new certificates for the calling member, whose certificate has this name. The response has the key of the CA
-    /// only if the member is a voter.
+    /// Signs new certificates for the calling member, whose certificate has this name. The response
+    /// has the key of the CA only if the member is a voter.
     async fn certify(
         &self,
         request: proto::CertifyRequest,
@@ -149,7 +150,8 @@ impl PeerService {
         raft.ok_or_else(|| Status::unavailable("this node is not part of a cluster yet"))
     }
 
-    /// Returns the certificate of the caller, unless it is forged. `None` if the listener has no TLS.
+    /// Returns the certificate of the caller, unless it is forged. `None` if the listener has no
+    /// TLS.
     fn certificate_of<T>(&self, request: &Request<T>) -> Result<Option<CertificateId>, Status> {
         let connection = request.extensions().get::<ConnectInfo>();
         let Some(connection) =
@@ -199,8 +201,8 @@ impl Peer for PeerService {
         let last_log = read_log_id(message.last_log).map_err(malformed)?;
         let mut request = VoteRequest::new(vote, last_log);
         if message.leadership_transfer {
-            // The message does not name the leader that has authorised the transfer, so it ends the lease of any leader.
-            // That is safe, because no read relies on a lease.
+            // The message does not name the leader that has authorised the transfer, so it ends the
+            // lease of any leader. That is safe, because no read relies on a lease.
             request.leadership_transfer_from = Some(raft.metrics().borrow_watched().vote);
         }
         if message.pre_vote {
@@ -222,13 +224,15 @@ impl Peer for PeerService {
 
     type AppendStream = BoxStream<'static, Result<proto::AppendResponse, Status>>;
 
-    /// The response stream starts before the first request arrives, because the leader may have no entries yet.
+    /// The response stream starts before the first request arrives, because the leader may have no
+    /// entries yet.
     async fn append(
         &self,
         request: Request<Streaming<proto::AppendRequest>>,
     ) -> Reply<Self::AppendStream> {
         let raft = self.raft()?;
-        // End the stream with Raft. A stream without requests would otherwise keep its connection open.
+        // End the stream with Raft. A stream without requests would otherwise keep its connection
+        // open.
         let end = raft_stopped(raft.clone());
         let (network, log) = (self.network.clone(), self.log.clone());
         let first_messages = self.first_messages.clone();

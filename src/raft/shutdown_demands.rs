@@ -1,8 +1,9 @@
 //! Shutdown demands: messages of other members that this node must shut down.
 //!
-//! A member can inform this node that it was removed from the cluster, or that its id belongs to another data
-//! directory. If one such message ended the process, a single faulty or hostile member could stop all others, again
-//! after each restart. So a demand takes effect only after more than half of the other voters have made it:
+//! A member can inform this node that it was removed from the cluster, or that its id belongs to
+//! another data directory. If one such message ended the process, a single faulty or hostile member
+//! could stop all others, again after each restart. So a demand takes effect only after more than
+//! half of the other voters have made it:
 //!
 //! | other voters | demands that are needed |
 //! |---|---|
@@ -12,9 +13,11 @@
 //!
 //! A node that has no membership yet has no data to lose. It shuts down after one demand.
 //!
-//! After the first demand, the node asks all other members at once (see `PeerNetwork::note_demand`). So a justified demand
-//! takes effect within a second or two. If too few of the other voters respond, the node continues to ask. A demand that no
-//! member contradicts for a minute takes effect too, because the voters that this node knows may all have been replaced.
+//! After the first demand, the node asks all other members at once (see
+//! `PeerNetwork::note_demand`). So a justified demand takes effect within a second or two. If too
+//! few of the other voters respond, the node continues to ask. A demand that no member contradicts
+//! for a minute takes effect too, because the voters that this node knows may all have been
+//! replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,8 +53,8 @@ pub(super) enum Reaction {
 pub(super) struct ShutdownDemands(BTreeMap<(ShutdownDemand, NodeId), Instant>);
 
 impl ShutdownDemands {
-    /// Records a demand. `voters` are the other voters of the cluster, or `None` if this node has no membership.
-    /// Demands of other nodes are ignored.
+    /// Records a demand. `voters` are the other voters of the cluster, or `None` if this node has
+    /// no membership. Demands of other nodes are ignored.
     pub fn add(
         &mut self,
         demand: ShutdownDemand,
@@ -75,7 +78,8 @@ impl ShutdownDemands {
         }
     }
 
-    /// Removes old demands. Returns one of the others: while there are any, this node must continue to ask.
+    /// Removes old demands. Returns one of the others: while there are any, this node must continue
+    /// to ask.
     pub fn current(&mut self) -> Option<ShutdownDemand> {
         self.0.retain(|_, made_at| made_at.elapsed() < DEMAND_TTL);
         self.0.keys().next().map(|(demand, _)| *demand)

@@ -1,21 +1,23 @@
 //! The state machine that openraft drives: it applies committed log entries to the table.
 //!
-//! openraft calls [`StateMachine::apply`](RaftStateMachine::apply) with a stream of committed entries. For each entry,
-//! the state machine runs every command on the table and reports it to the [`ApplyObserver`]. After the last entry it
-//! notifies all tasks that wait for the [`TableView`], and then sends the responses. So a client that has a response
-//! finds its change in the view and in everything that the observer maintains.
+//! openraft calls [`StateMachine::apply`](RaftStateMachine::apply) with a stream of committed
+//! entries. For each entry, the state machine runs every command on the table and reports it to the
+//! [`ApplyObserver`]. After the last entry it notifies all tasks that wait for the [`TableView`],
+//! and then sends the responses. So a client that has a response finds its change in the view and
+//! in everything that the observer maintains.
 //!
 //! The table is in memory. Two things make it durable:
 //!
 //! - The log has every entry since the last snapshot.
-//! - A snapshot file has the whole table. A separate thread writes it from a clone, so `apply` never waits for a
-//!   snapshot.
+//! - A snapshot file has the whole table. A separate thread writes it from a clone, so `apply`
+//!   never waits for a snapshot.
 //!
-//! At a start, the newest readable snapshot becomes the table, and openraft applies the log entries after it.
+//! At a start, the newest readable snapshot becomes the table, and openraft applies the log entries
+//! after it.
 //!
-//! Cost of clones: a clone of the table is O(1), because it shares all data with the original. But the next change
-//! must copy each shared part that it touches. So the state machine makes a clone only when a reader asks for one,
-//! and drops its own reference before it applies the next entry.
+//! Cost of clones: a clone of the table is O(1), because it shares all data with the original. But
+//! the next change must copy each shared part that it touches. So the state machine makes a clone
+//! only when a reader asks for one, and drops its own reference before it applies the next entry.
 
 use std::io;
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -47,16 +49,20 @@ pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 /// Pause before the next attempt to write a snapshot, if the disk was full.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Receives every change of the table. The calls run inside `apply`, before the responses, so they must not block.
+/// Receives every change of the table. The calls run inside `apply`, before the responses, so they
+/// must not block.
 pub trait ApplyObserver: Send + Sync + 'static {
-    /// Runs after each command, in the order of the log, before its response is sent. It must not read the
-    /// [`TableView`], which is locked until the whole entry is applied: that would be a deadlock.
+    /// Runs after each command, in the order of the log, before its response is sent. It must not
+    /// read the [`TableView`], which is locked until the whole entry is applied: that would be a
+    /// deadlock.
     fn applied(&self, origin: &Origin, command: &Command, applied: &Applied, events: &[Event]);
 
-    /// Runs after `applied` for a checkpoint command. `state` is the table at that point of the log.
+    /// Runs after `applied` for a checkpoint command. `state` is the table at that point of the
+    /// log.
     fn checkpoint(&self, _at: CommandAt, _checkpoint: &Checkpoint, _state: &table::State) {}
 
-    /// Runs once after each call of `apply`. The view shows `state`, which has all changes since the last call.
+    /// Runs once after each call of `apply`. The view shows `state`, which has all changes since
+    /// the last call.
     fn published(&self, _state: &table::State) {}
 
     /// A snapshot from the leader has replaced the whole table. The view shows it as `state`.
@@ -87,7 +93,8 @@ impl Table {
     }
 }
 
-/// Read access to the current table. All clones show the same table, which changes with each applied entry.
+/// Read access to the current table. All clones show the same table, which changes with each
+/// applied entry.
 #[derive(Debug, Clone)]
 pub struct TableView {
     current: Arc<RwLock<Current>>,
@@ -97,7 +104,8 @@ pub struct TableView {
 #[derive(Debug)]
 struct Current {
     table: Table,
-    /// A clone of `table`, made for the first reader after the last change and shared by the later ones.
+    /// A clone of `table`, made for the first reader after the last change and shared by the later
+    /// ones.
     shared: OnceLock<Arc<Table>>,
 }
 
@@ -107,14 +115,14 @@ impl TableView {
         self.current().shared()
     }
 
-    /// Runs `at` on the current table without a clone. Blocks while an entry is being applied. The next entry waits
-    /// until `at` returns, so it must be fast.
+    /// Runs `at` on the current table without a clone. Blocks while an entry is being applied. The
+    /// next entry waits until `at` returns, so it must be fast.
     pub fn with_table<T>(&self, at: impl FnOnce(&Table) -> T) -> T {
         at(&self.current().table)
     }
 
-    /// Returns the first table that meets the condition. It waits forever if none does, so the caller must set a
-    /// timeout.
+    /// Returns the first table that meets the condition. It waits forever if none does, so the
+    /// caller must set a timeout.
     pub async fn wait_for(&self, mut condition: impl FnMut(&Table) -> bool) -> Arc<Table> {
         let mut changed = self.changed.clone();
         loop {
@@ -149,8 +157,8 @@ impl Current {
     }
 }
 
-/// Exits the process, because the lock is poisoned. A command has panicked, and may have changed only a part of the
-/// table.
+/// Exits the process, because the lock is poisoned. A command has panicked, and may have changed
+/// only a part of the table.
 fn poisoned() -> ! {
     fatal("the table is inconsistent", &"a command panicked while it was applied")
 }
@@ -169,8 +177,8 @@ const UNKNOWN_LEVEL: u32 = table::FEATURE_LEVEL + 1;
 impl StateMachine {
     /// Loads the newest snapshot that is not damaged. Blocks on the disk.
     ///
-    /// Fails if the disk fails, if the snapshot has an unsupported format or feature level, or if it is damaged and the
-    /// log does not have the entries since the previous one.
+    /// Fails if the disk fails, if the snapshot has an unsupported format or feature level, or if
+    /// it is damaged and the log does not have the entries since the previous one.
     pub fn open(
         snapshots: SnapshotStore,
         observer: Arc<dyn ApplyObserver>,
@@ -268,8 +276,9 @@ impl StateMachine {
         Ok(BatchReply { applied, ..BatchReply::default() })
     }
 
-    /// The specs of the workers on which the allocations in the responses are. They travel with the responses,
-    /// because the table may be locked for the next entry by the time at which a response is built.
+    /// The specs of the workers on which the allocations in the responses are. They travel with the
+    /// responses, because the table may be locked for the next entry by the time at which a
+    /// response is built.
     fn specs(&self, applied: &[Applied]) -> Specs {
         let workers = applied.iter().flat_map(Applied::workers).collect();
         self.view.with_table(|table| table.state.specs_of(&workers))
@@ -335,7 +344,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                     histogram!("portwarden_snapshot_seconds").record(seconds);
                     return Ok(Snapshot { meta, snapshot });
                 }
-                // The incomplete file is deleted. The log still has all entries, so the snapshot can wait.
+                // The incomplete file is deleted. The log still has all entries, so the snapshot
+                // can wait.
                 Err(error) if error.is_full() => {
                     tracing::warn!(%error, "disk is full; the snapshot will be retried");
                     tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
@@ -371,7 +381,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut answers = Vec::new();
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            // The task can move to another thread between two entries, so the time is taken for each entry.
+            // The task can move to another thread between two entries, so the time is taken for
+            // each entry.
             let before = processor_time();
             let mut reply = self.apply_one(entry.log_id, &entry.payload)?;
             if let Some(responder) = responder {
@@ -414,7 +425,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         drop(BackgroundDrop::from(old));
         let index = meta.last_log_id.map_or(0, |at| at.index);
         tracing::info!(index, "installed a snapshot from the leader");
-        // Observers come first, so that a waiting reader is checked against the certificates of the new table.
+        // Observers come first, so that a waiting reader is checked against the certificates of the
+        // new table.
         self.observer.installed(&self.view.current().table.state);
         self.changed.send_replace(());
         Ok(())
@@ -427,7 +439,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Returns a copy of the command with the id of this process in it, if [`Bug::DependsOnProcess`] applies to it.
+/// Returns a copy of the command with the id of this process in it, if [`Bug::DependsOnProcess`]
+/// applies to it.
 fn with_process_id(command: &Command) -> Option<Command> {
     let mut command = planted::is(Bug::DependsOnProcess).then(|| command.clone())?;
     let Command::Quarantine { reason, .. } = &mut command else { return None };
@@ -446,7 +459,8 @@ mod tests {
     use crate::Member;
     use crate::backup::NoObserver;
 
-    /// A node with an older version can receive an entry that raises the feature level above what it supports.
+    /// A node with an older version can receive an entry that raises the feature level above what
+    /// it supports.
     #[test]
     fn entry_with_unsupported_feature_level_changes_nothing() {
         let dir = tempfile::tempdir().unwrap();

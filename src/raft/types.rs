@@ -13,7 +13,8 @@ pub type NodeId = u64;
 pub struct BatchReply {
     /// The result of each command of the batch, in order.
     pub applied: Vec<Applied>,
-    /// The specs of the workers that the results refer to. Set only if a client waits for the response.
+    /// The specs of the workers that the results refer to. Set only if a client waits for the
+    /// response.
     pub specs: Arc<Specs>,
 }
 

@@ -7,11 +7,13 @@
 //!  +---------------------+--- abandon --+------------------+
 //! ```
 //!
-//! An *offer* is an uncollected grant, or the caller's hold with the requested name. It can pass to another process, whose
-//! acquirer then begins with `collect`. A process can die in any stage: its request and its offer end with its lease, and the
-//! agent sees that the runner of a collected grant is gone.
+//! An *offer* is an uncollected grant, or the caller's hold with the requested name. It can pass to
+//! another process, whose acquirer then begins with `collect`. A process can die in any stage: its
+//! request and its offer end with its lease, and the agent sees that the runner of a collected
+//! grant is gone.
 //!
-//! A claim that lacks ports, GPUs or a ready worker waits in the queue. The acquirer retries after these other errors:
+//! A claim that lacks ports, GPUs or a ready worker waits in the queue. The acquirer retries after
+//! these other errors:
 //!
 //! | transient error | ends when |
 //! |---|---|
@@ -22,8 +24,9 @@
 //! | another program runs in the hold with this name | its last process has ended |
 //! | no node is reachable, or the cluster is low on disk space | the cluster has recovered |
 //!
-//! A supervisor such as systemd restarts a service after 100 ms, and gives up after five attempts. All conditions in
-//! the table last longer. So the retries continue for as long as [`GrantSpec::retry_timeout`] allows.
+//! A supervisor such as systemd restarts a service after 100 ms, and gives up after five attempts.
+//! All conditions in the table last longer. So the retries continue for as long as
+//! [`GrantSpec::retry_timeout`] allows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +49,8 @@ use super::waiting::report_places;
 
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Timeout of each step of [`Acquirer::abandon`]. After it, the expiry of the lease has the same effect.
+/// Timeout of each step of [`Acquirer::abandon`]. After it, the expiry of the lease has the same
+/// effect.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where the program of a grant starts.
@@ -81,7 +85,8 @@ enum AfterRefusal {
     GiveUp(RunError),
 }
 
-/// The attempts to get one grant. The caller may drop the future of any step, and calls [`Acquirer::abandon`] at the end.
+/// The attempts to get one grant. The caller may drop the future of any step, and calls
+/// [`Acquirer::abandon`] at the end.
 pub struct Acquirer {
     /// It fails fast, because the acquirer has its own retry loop, which logs the errors.
     client: Client,
@@ -136,7 +141,8 @@ impl Acquirer {
         }
     }
 
-    /// Requests the claim until there is an offer, within the limits of [`GrantSpec::wait`]. Gives up an earlier offer.
+    /// Requests the claim until there is an offer, within the limits of [`GrantSpec::wait`]. Gives
+    /// up an earlier offer.
     pub async fn wait_for_offer(&mut self) -> Result<v1::Allocation, RunError> {
         self.abandon().await;
         loop {
@@ -144,7 +150,8 @@ impl Acquirer {
                 Ok(offer) => return Ok(offer),
                 Err(refused) => refused,
             };
-            // If the outcome is unknown, the allocation may still exist. The next attempt then finds it under its name.
+            // If the outcome is unknown, the allocation may still exist. The next attempt then
+            // finds it under its name.
             self.abandon().await;
             match self.after_refusal(refused).await {
                 AfterRefusal::Again => {}
@@ -158,13 +165,14 @@ impl Acquirer {
         }
     }
 
-    /// The offers of all ranks, after [`Acquirer::wait_for_offer`] has returned that of the first one.
+    /// The offers of all ranks, after [`Acquirer::wait_for_offer`] has returned that of the first
+    /// one.
     pub fn offers(&self) -> &[v1::Allocation] {
         if let Stage::Offered(offers) = &self.stage { offers } else { &[] }
     }
 
-    /// Makes this process the only one that may start a program in an offer. After [`RunError::GrantLost`], the job needs
-    /// another offer.
+    /// Makes this process the only one that may start a program in an offer. After
+    /// [`RunError::GrantLost`], the job needs another offer.
     pub async fn collect(
         &mut self,
         offer: &v1::Allocation,
@@ -191,7 +199,8 @@ impl Acquirer {
         }
     }
 
-    /// Gives up the request or the offer, and the lease. A hold stays, and so does a grant in which a program may run.
+    /// Gives up the request or the offer, and the lease. A hold stays, and so does a grant in which
+    /// a program may run.
     pub async fn abandon(&mut self) {
         let stage = std::mem::replace(&mut self.stage, Stage::Idle);
         if !matches!(timeout(ABANDON_TIMEOUT, self.withdraw(stage)).await, Ok(Ok(()))) {
@@ -289,7 +298,8 @@ impl Acquirer {
         }
     }
 
-    /// Whether the request on this lease has disappeared because its grant has expired, and not because it was stopped.
+    /// Whether the request on this lease has disappeared because its grant has expired, and not
+    /// because it was stopped.
     async fn has_grant_expired(&self, lease: u64) -> bool {
         // In doubt, the stop counts.
         let Err(ClientError::Refused(why)) = self.client.get(&self.spec.claim.name, None).await
@@ -297,7 +307,8 @@ impl Acquirer {
             return false;
         };
         let fact = |key: &str| why.details.error_info().and_then(|info| info.metadata.get(key));
-        // A token and the id of a lease are both revisions. So an earlier allocation of this name has a lower token.
+        // A token and the id of a lease are both revisions. So an earlier allocation of this name
+        // has a lower token.
         let is_own = fact("token").and_then(|token| token.parse().ok()) > Some(lease);
         is_own && fact("cause").is_some_and(|cause| cause == Cause::Unconfirmed.name())
     }
@@ -350,7 +361,8 @@ impl Acquirer {
         self.spec.wait.map(|wait| self.began + wait)
     }
 
-    /// Waits before the next attempt, or returns the transient error if the time for retries is over.
+    /// Waits before the next attempt, or returns the transient error if the time for retries is
+    /// over.
     async fn pause_after(&mut self, error: RunError) -> Result<(), RunError> {
         let left = self.spec.retry_timeout().saturating_sub(self.began.elapsed());
         if left.is_zero() {
@@ -395,8 +407,8 @@ impl Acquirer {
         if may_pass { AfterRefusal::Wait(refused) } else { AfterRefusal::GiveUp(refused) }
     }
 
-    /// Whether one of these allocations may end soon: it lingers, or it belongs to a `run` whose processes have all
-    /// ended. `holders` has their names, separated by commas.
+    /// Whether one of these allocations may end soon: it lingers, or it belongs to a `run` whose
+    /// processes have all ended. `holders` has their names, separated by commas.
     async fn any_holder_may_end(&self, holders: &str) -> bool {
         for name in holders.split(',').filter(|name| !name.is_empty()) {
             let held = match self.client.get(name, None).await {
@@ -415,8 +427,8 @@ impl Acquirer {
         false
     }
 
-    /// Handles a name that is taken. If the holder is an earlier `run` on this host whose processes have all ended, its
-    /// allocation or its request ends, and the job can have the name at once.
+    /// Handles a name that is taken. If the holder is an earlier `run` on this host whose processes
+    /// have all ended, its allocation or its request ends, and the job can have the name at once.
     async fn take_over_name(&self, refused: RunError) -> AfterRefusal {
         let client = &self.client;
         let held = match self.find_any_namesake().await {
@@ -441,12 +453,14 @@ impl Acquirer {
         }
         if held.job().is_some() && held.phase() != v1::Phase::Lingering {
             return AfterRefusal::GiveUp(RunError::Held(format!(
-                "{name} is a submitted job; use another name, or end it with `portwarden stop {name}`"
+                "{name} is a submitted job; use another name, or end it with `portwarden stop \
+                 {name}`"
             )));
         }
         match find_remains(held.clone(), &self.machine).await {
             Predecessor::Nothing | Predecessor::Own => {
-                // The earlier `run` may have passed its offer on. Unlike a release, a cancellation respects that.
+                // The earlier `run` may have passed its offer on. Unlike a release, a cancellation
+                // respects that.
                 let released = match held.uncollected {
                     true => client.cancel(&[(&held).into()]).await.map(drop),
                     false => release_allocation(client, &held, None).await.map(drop),
@@ -488,8 +502,8 @@ impl Acquirer {
         Ok(None)
     }
 
-    /// Returns the allocation with a requested name. A waiting request has no program either, so it is returned as an
-    /// uncollected grant.
+    /// Returns the allocation with a requested name. A waiting request has no program either, so it
+    /// is returned as an uncollected grant.
     async fn find_namesake(&self, name: String) -> Result<Option<v1::Allocation>, ClientError> {
         let why = match self.client.get(&name, None).await {
             Err(ClientError::Refused(why)) if why.status.code() == Code::NotFound => why,
@@ -507,8 +521,8 @@ impl Acquirer {
         }))
     }
 
-    /// Whether the claim names a worker that becomes ready as soon as its agent reports. A worker that an operator has
-    /// cordoned does not.
+    /// Whether the claim names a worker that becomes ready as soon as its agent reports. A worker
+    /// that an operator has cordoned does not.
     async fn waits_for_agent(&self) -> bool {
         let Some(Placement::Worker(name)) = &self.spec.claim.placement else { return false };
         let found = self.client.worker_get(name, None).await.ok().and_then(|answer| answer.worker);
@@ -534,8 +548,8 @@ fn is_transient(error: &RunError) -> bool {
     }
 }
 
-/// Waits until half of the lease's time is certainly left, and returns false if it has ended. After an outage, the grant
-/// can arrive before the next renewal.
+/// Waits until half of the lease's time is certainly left, and returns false if it has ended. After
+/// an outage, the grant can arrive before the next renewal.
 async fn wait_until_renewed(lease: &mut Holding, keeper: &Keeper) -> bool {
     loop {
         match lease.status() {

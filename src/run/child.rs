@@ -1,14 +1,15 @@
 //! The program that `run` supervises, with all processes that it starts (decision 21).
 //!
-//! - With a controlling terminal, the program stays in the process group of the supervisor, as under `env`. The
-//!   terminal and the shell then treat both as one job. Without a terminal, the program leads a new process group, so
-//!   that a signal to the supervisor's group reaches it only once.
-//! - The supervisor is a child subreaper: every orphaned descendant becomes its child. So all processes of the program
-//!   have ended when the supervisor has no child left.
+//! - With a controlling terminal, the program stays in the process group of the supervisor, as
+//!   under `env`. The terminal and the shell then treat both as one job. Without a terminal, the
+//!   program leads a new process group, so that a signal to the supervisor's group reaches it only
+//!   once.
+//! - The supervisor is a child subreaper: every orphaned descendant becomes its child. So all
+//!   processes of the program have ended when the supervisor has no child left.
 //! - The kernel kills the program when the thread that started it ends (`PR_SET_PDEATHSIG`).
 //!
-//! A [`Child`] reaps all children of this process. It belongs on the main thread, where its scans of `/proc` delay no
-//! other task.
+//! A [`Child`] reaps all children of this process. It belongs on the main thread, where its scans
+//! of `/proc` delay no other task.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -37,7 +38,8 @@ use tokio::time::{Instant, timeout};
 use super::freeze::{Frozen, freeze};
 use super::signals::{self, Received, SUSPENDING, Sender, TERMINATING};
 
-/// Longest time between two checks whether the program has ended, because a scan of `/proc` can fail.
+/// Longest time between two checks whether the program has ended, because a scan of `/proc` can
+/// fail.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A program to start.
@@ -58,9 +60,11 @@ pub struct Program {
 /// A change of the program to which the supervisor reacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChildEvent {
-    /// The program has ended with this code. As in a shell, it is 128 plus the number of a signal that ended it.
+    /// The program has ended with this code. As in a shell, it is 128 plus the number of a signal
+    /// that ended it.
     Ended(u8),
-    /// Job control has stopped the program. The shell shows its prompt only when the supervisor stops, too.
+    /// Job control has stopped the program. The shell shows its prompt only when the supervisor
+    /// stops, too.
     Suspended,
 }
 
@@ -140,8 +144,9 @@ impl Child {
         Some(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1))
     }
 
-    /// Returns the exit status if the program was killed by a signal that the supervisor did not forward, as after a
-    /// crash or by the OOM killer. Like a shell, this does not report SIGINT and SIGPIPE.
+    /// Returns the exit status if the program was killed by a signal that the supervisor did not
+    /// forward, as after a crash or by the OOM killer. Like a shell, this does not report SIGINT
+    /// and SIGPIPE.
     pub fn unexpected_death(&self) -> Option<ExitStatus> {
         let received = self.termination.map(|(received, _)| received.signal.as_raw());
         let signal = self.exit_status?.signal()?;
@@ -188,7 +193,8 @@ impl Child {
 
     fn reap(&mut self) {
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
-            // A process that `freeze` has stopped with ptrace is reported here too, but has not ended.
+            // A process that `freeze` has stopped with ptrace is reported here too, but has not
+            // ended.
             if pid == self.pid && !status.stopped() {
                 self.exit_status.get_or_insert(ExitStatus::from_raw(status.as_raw()));
             }
@@ -201,11 +207,12 @@ impl Child {
         waitid(WaitId::Pid(self.pid), options).ok().flatten()
     }
 
-    /// The signal with which job control has stopped the program, in which case the supervisor must stop too.
+    /// The signal with which job control has stopped the program, in which case the supervisor must
+    /// stop too.
     ///
-    /// SIGSTOP counts only if the program stops itself after Ctrl-Z, as `top` does, or if it is a shell that owns the
-    /// terminal. Any other sender of SIGSTOP later continues only the program, so the supervisor would stay stopped
-    /// forever.
+    /// SIGSTOP counts only if the program stops itself after Ctrl-Z, as `top` does, or if it is a
+    /// shell that owns the terminal. Any other sender of SIGSTOP later continues only the program,
+    /// so the supervisor would stay stopped forever.
     pub fn suspended_by(&self) -> Option<Signal> {
         let signal = Signal::from_named_raw(self.stop_status()?.stopping_signal()?)?;
         let is_job_control =
@@ -213,8 +220,9 @@ impl Child {
         (self.has_terminal && is_job_control).then_some(signal)
     }
 
-    /// Stops this process, and returns when it continues. If the program owned the terminal, as an interactive shell
-    /// does, it gets it back here, because `fg` gives the terminal to the group of this process.
+    /// Stops this process, and returns when it continues. If the program owned the terminal, as an
+    /// interactive shell does, it gets it back here, because `fg` gives the terminal to the group
+    /// of this process.
     pub fn stop_supervisor(&self, signal: Signal) {
         let had_terminal = is_foreground(self.pid);
         signals::raise_with_default_action(signal);
@@ -241,9 +249,9 @@ impl Child {
         }
     }
 
-    /// Passes on a signal that the supervisor has received, unless it comes from the terminal or from the program
-    /// itself, as with `kill 0`. Signals that end, stop or continue a job go to every process. The others have a
-    /// meaning only for the program, and would kill its workers.
+    /// Passes on a signal that the supervisor has received, unless it comes from the terminal or
+    /// from the program itself, as with `kill 0`. Signals that end, stop or continue a job go to
+    /// every process. The others have a meaning only for the program, and would kill its workers.
     pub fn forward(&mut self, received: Received) {
         let Received { signal, sender } = received;
         if TERMINATING.contains(&signal) {
@@ -274,8 +282,9 @@ impl Child {
 
     /// Sends SIGTERM to every process, and returns whether there was one.
     ///
-    /// If the program has ended within `grace` after a termination signal, the processes that got this signal are
-    /// skipped. They are still shutting down, and many programs abort at a second signal.
+    /// If the program has ended within `grace` after a termination signal, the processes that got
+    /// this signal are skipped. They are still shutting down, and many programs abort at a second
+    /// signal.
     pub fn terminate(&mut self, grace: Duration) -> bool {
         let all = scan(may_signal);
         // The caller can then tell whether the program had ended before this signal.
@@ -304,11 +313,12 @@ impl Child {
     }
 
     fn signal_members(&self, signal: Signal, all: &Processes) {
-        // Parents come first, so that a shell does not start its next command when the current one ends.
+        // Parents come first, so that a shell does not start its next command when the current one
+        // ends.
         let mut members: Vec<_> = self.members(all).collect();
         members.sort_by_key(|process| process.start_ticks);
-        // A signal to a group also reaches processes that are newer than the scan. The number of the group is not
-        // reused while the group has a member.
+        // A signal to a group also reaches processes that are newer than the scan. The number of
+        // the group is not reused while the group has a member.
         let (group, others): (Vec<_>, Vec<_>) =
             members.into_iter().partition(|process| process.group == self.handle.pid);
         // If the scan has missed the program, its pid is still valid until it is reaped.
@@ -327,9 +337,10 @@ impl Child {
         }
     }
 
-    /// Whether a process is the program or was started by it. Children that the supervisor had before the program, such
-    /// as a `tee` of the shell, and their orphans are below it too. Only the program's processes have the allocation in
-    /// their environment. A process whose environment is unknown counts as the program's.
+    /// Whether a process is the program or was started by it. Children that the supervisor had
+    /// before the program, such as a `tee` of the shell, and their orphans are below it too. Only
+    /// the program's processes have the allocation in their environment. A process whose
+    /// environment is unknown counts as the program's.
     pub fn has_started(&self, pid: u32, all: &Processes) -> bool {
         let is_own = |named: Option<AllocationId>| named.as_ref() == Some(&self.instance);
         all.is_below(pid, std::process::id())
@@ -338,7 +349,8 @@ impl Child {
                 || processes::instance_of(pid).map_or(true, is_own))
     }
 
-    /// Whether the program has a process whose sockets this user may not see, for example below `sudo`.
+    /// Whether the program has a process whose sockets this user may not see, for example below
+    /// `sudo`.
     pub fn hides_sockets(&self, all: &Processes) -> bool {
         self.members(all).any(|process| processes::hides_sockets(process.pid))
     }
@@ -361,14 +373,15 @@ fn has_children() -> bool {
     !matches!(waitid(WaitId::All, options), Err(Errno::CHILD))
 }
 
-/// Whether this process has the right to signal another one. A scan of only such processes stays fast while another user
-/// runs thousands.
+/// Whether this process has the right to signal another one. A scan of only such processes stays
+/// fast while another user runs thousands.
 fn may_signal(number: &u32) -> bool {
     pid(*number).is_some_and(|pid| test_kill_process(pid) != Err(Errno::PERM))
 }
 
-/// Lists the wanted processes and their ancestors, with the start times of those below this one. These reads have no
-/// timeout, because a signal needs the start time, and only the program itself can delay them.
+/// Lists the wanted processes and their ancestors, with the start times of those below this one.
+/// These reads have no timeout, because a signal needs the start time, and only the program itself
+/// can delay them.
 fn scan(is_wanted: impl Fn(&u32) -> bool) -> Processes {
     let mut all = processes::with_ancestors(is_wanted).unwrap_or_else(|error| {
         tracing::warn!("cannot find the processes of the program: {error}");
@@ -385,7 +398,8 @@ fn pid(number: u32) -> Option<Pid> {
     i32::try_from(number).ok().and_then(Pid::from_raw)
 }
 
-/// Sends a signal to a process of an earlier scan, unless it has ended or its pid has been reused since.
+/// Sends a signal to a process of an earlier scan, unless it has ended or its pid has been reused
+/// since.
 fn send(process: &Process, signal: Signal) {
     let Some(pid) = pid(process.pid) else { return };
     let open = pidfd_open(pid, PidfdFlags::empty());

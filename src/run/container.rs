@@ -1,12 +1,13 @@
 //! Supervises a program that may be the client of a container engine.
 //!
-//! `docker run` asks a daemon to start the container. Neither the container nor the proxy that publishes its ports
-//! descends from `docker run` (field failure moby-4469), and the container survives when its client is killed. So if
-//! a job names its container, `run` watches the container instead of the client's processes:
+//! `docker run` asks a daemon to start the container. Neither the container nor the proxy that
+//! publishes its ports descends from `docker run` (field failure moby-4469), and the container
+//! survives when its client is killed. So if a job names its container, `run` watches the container
+//! instead of the client's processes:
 //!
 //! - A socket belongs to the program if its process is in the cgroup of the container.
-//! - The allocation is released only after the container has ended. If the engine cannot be asked, the container may
-//!   still run, so `run` keeps the allocation and asks again.
+//! - The allocation is released only after the container has ended. If the engine cannot be asked,
+//!   the container may still run, so `run` keeps the allocation and asks again.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
@@ -40,7 +41,8 @@ use crate::signals::{Received, TERMINATING};
 /// Shortest and longest pause between two checks of a container whose client has ended.
 const CHECK_PAUSE_MIN: Duration = Duration::from_millis(5);
 const CHECK_PAUSE_MAX: Duration = Duration::from_millis(500);
-/// The first pause between two searches for the cgroups of a container. It then grows by 1 % each time.
+/// The first pause between two searches for the cgroups of a container. It then grows by 1 % each
+/// time.
 const SHARE_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Longest wait for the output of `inspect`, which hangs together with the daemon of its engine.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,8 +76,9 @@ struct ContainerLookup {
 }
 
 impl ContainerLookup {
-    /// Gives the cgroups of the container the rights of its job, as soon as they appear. A runtime creates them before
-    /// it starts the container's program, but may add one below the first, or restart the container.
+    /// Gives the cgroups of the container the rights of its job, as soon as they appear. A runtime
+    /// creates them before it starts the container's program, but may add one below the first, or
+    /// restart the container.
     async fn share(self, held: v1::Allocation) -> io::Result<()> {
         let container = loop {
             let lookup = self.clone();
@@ -118,11 +121,12 @@ impl ContainerLookup {
     }
 }
 
-/// Whether an engine of root or of this user has named a cgroup of the container. Other users can imitate that:
+/// Whether an engine of root or of this user has named a cgroup of the container. Other users can
+/// imitate that:
 ///
 /// - They can choose the end of a name that root assigns, as in `jupyter-bob-ID.service`.
-/// - They can choose any name in a delegated subtree. The owner of its top counts, because the directories below can
-///   belong to subordinate ids, or to root.
+/// - They can choose any name in a delegated subtree. The owner of its top counts, because the
+///   directories below can belong to subordinate ids, or to root.
 fn is_genuine(cgroup: &Path, container: &Handle) -> bool {
     let has = |prefix, id| cgroup.to_string_lossy().contains(&format!("/{prefix}{id}"));
     if matches!(container, Handle::Container(id) if !CGROUP_PREFIXES.iter().any(|it| has(it, id))) {
@@ -133,8 +137,8 @@ fn is_genuine(cgroup: &Path, container: &Handle) -> bool {
     top.is_none_or(|owner| owner.is_ok_and(|uid| uid == geteuid().as_raw()))
 }
 
-/// Asks an engine for the container with this name. Only the output counts: the supervisor reaps all children of this
-/// process, so the exit status is not available here.
+/// Asks an engine for the container with this name. Only the output counts: the supervisor reaps
+/// all children of this process, so the exit status is not available here.
 fn inspect(engine: &OsStr, name: &str) -> io::Result<Option<Handle>> {
     // Unlike a pipe, a socket has a timeout.
     let (reader, writer) = UnixStream::pair()?;
@@ -183,8 +187,8 @@ pub struct Running {
     found: Option<Handle>,
     /// The program has ended, but its container is still running.
     container_outlives: bool,
-    /// The last signal that requested termination. The client of an engine may end without forwarding it, so it may
-    /// have to be sent to the container.
+    /// The last signal that requested termination. The client of an engine may end without
+    /// forwarding it, so it may have to be sent to the container.
     termination_signal: Option<Signal>,
     /// The program or its container was still running when `run` sent it a signal to end.
     pub was_terminated: bool,
@@ -196,7 +200,8 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts a program. `program` builds it from the path for `{cidfile}`, if the job has a container.
+    /// Starts a program. `program` builds it from the path for `{cidfile}`, if the job has a
+    /// container.
     pub fn start(
         host: Arc<dyn Host>,
         how: Option<ContainerSource>,
@@ -235,8 +240,8 @@ impl Running {
         self.lookup.is_some()
     }
 
-    /// Returns the container if the job names one and it exists. The search is repeated with each call until it has
-    /// succeeded.
+    /// Returns the container if the job names one and it exists. The search is repeated with each
+    /// call until it has succeeded.
     pub async fn find(&mut self) -> io::Result<Option<Handle>> {
         if let (None, Some(lookup)) = (&self.found, self.lookup.clone()) {
             self.found =
@@ -254,8 +259,8 @@ impl Running {
         Ok(seen.alive.first().copied().flatten())
     }
 
-    /// A handle by which the worker's agent can check whether the program is alive, or a text that says why there is
-    /// none.
+    /// A handle by which the worker's agent can check whether the program is alive, or a text that
+    /// says why there is none.
     pub fn liveness(&self) -> Result<v1::Liveness, String> {
         let program = || Handle::Process(self.process.handle);
         liveness_of(self.found.clone().unwrap_or_else(program))
@@ -263,8 +268,8 @@ impl Running {
 
     /// Waits until the program is suspended, or until it and its container have ended. Cancel-safe.
     ///
-    /// The wait continues after a failed check, unless the job has to end anyway: it was asked to, or the program has
-    /// failed before its container was found.
+    /// The wait continues after a failed check, unless the job has to end anyway: it was asked to,
+    /// or the program has failed before its container was found.
     pub async fn next_event(&mut self) -> ChildEvent {
         let event = self.process.next_event().await;
         if let ChildEvent::Ended(code) = event {
@@ -287,7 +292,8 @@ impl Running {
         self.wait_for_container(|lives| !matches!(lives, Ok(Some(false)))).await;
     }
 
-    /// Waits for a container whose client has ended, while `counts` accepts the result of `container_lives`.
+    /// Waits for a container whose client has ended, while `counts` accepts the result of
+    /// `container_lives`.
     async fn wait_for_container(&mut self, counts: impl Fn(&io::Result<Option<bool>>) -> bool) {
         let mut pause = CHECK_PAUSE_MIN;
         while let Some(lives) = Some(self.container_lives().await).filter(&counts) {
@@ -322,8 +328,9 @@ impl Running {
         }
     }
 
-    /// Forwards a signal to the program. The client of an engine forwards it to the container. If the client ends and
-    /// the container does not, a termination signal is repeated to the container.
+    /// Forwards a signal to the program. The client of an engine forwards it to the container. If
+    /// the client ends and the container does not, a termination signal is repeated to the
+    /// container.
     pub fn forward(&mut self, received: Received) {
         if TERMINATING.contains(&received.signal) {
             self.termination_signal = Some(received.signal);
@@ -349,8 +356,8 @@ impl Running {
         }
     }
 
-    /// Whether the program may have sockets whose owners this user cannot see. The processes of an engine usually
-    /// belong to root.
+    /// Whether the program may have sockets whose owners this user cannot see. The processes of an
+    /// engine usually belong to root.
     pub fn hides_sockets(&self, all: &Processes) -> bool {
         (self.is_contained() && !geteuid().is_root()) || self.process.hides_sockets(all)
     }
@@ -359,7 +366,8 @@ impl Running {
         self.process.has_ended() && !self.container_outlives
     }
 
-    /// Whether a process is part of the program or of its container, or publishes the container's ports.
+    /// Whether a process is part of the program or of its container, or publishes the container's
+    /// ports.
     pub fn has_started(&self, pid: u32, all: &Processes) -> bool {
         let in_container = |container| all.belongs(pid, container);
         self.process.has_started(pid, all) || self.found.as_ref().is_some_and(in_container)

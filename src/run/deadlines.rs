@@ -1,7 +1,8 @@
-//! Follows the deadlines that the cluster sets for a program: its time limit, and the grace of a stop (decision 31).
+//! Follows the deadlines that the cluster sets for a program: its time limit, and the grace of a
+//! stop (decision 31).
 //!
-//! The cluster ends a time limit with a stop mark, so `run` only warns of it. But `run` itself must keep the grace of a
-//! mark, whatever its own settings are. With a grace of 5 minutes:
+//! The cluster ends a time limit with a stop mark, so `run` only warns of it. But `run` itself must
+//! keep the grace of a mark, whatever its own settings are. With a grace of 5 minutes:
 //!
 //! ```text
 //! 0:00  `run` sees the grace, and the stop delay begins
@@ -25,16 +26,19 @@ use tracing::warn;
 
 use super::tenure::find_again;
 
-/// The parts of the grace after which the program receives SIGTERM and SIGKILL at the latest, in percent.
+/// The parts of the grace after which the program receives SIGTERM and SIGKILL at the latest, in
+/// percent.
 pub const TERM_PERCENT: u32 = 50;
 pub const KILL_PERCENT: u32 = 100;
-/// The warning comes when a tenth of the time limit is left, but not earlier than this before the end.
+/// The warning comes when a tenth of the time limit is left, but not earlier than this before the
+/// end.
 const WARNING_LEAD_MAX: Duration = Duration::from_secs(300);
 /// Interval of the lookups that find a grace while the program is ending.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// The default time between SIGTERM and SIGKILL, unless the cluster itself has asked for the stop.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// torchrun kills its workers this long after a signal. From PyTorch 2.12 on, the variable sets another time.
+/// torchrun kills its workers this long after a signal. From PyTorch 2.12 on, the variable sets
+/// another time.
 const TORCHRUN_TIMEOUT: Duration = Duration::from_secs(30);
 const TORCHRUN_VARIABLE: &str = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT";
 /// Longest delay of a start for reading the quota.
@@ -50,7 +54,8 @@ struct Observed {
     limit: Option<(Duration, Instant)>,
     /// The grace of the stop mark, and when `run` first saw it.
     grace: Option<(Duration, Instant)>,
-    /// Whether the cluster itself has asked for the stop. That of a user can have a grace too, as an upper limit.
+    /// Whether the cluster itself has asked for the stop. That of a user can have a grace too, as
+    /// an upper limit.
     is_stopped_by_cluster: bool,
     notice: String,
 }
@@ -126,8 +131,8 @@ impl Deadlines {
         }
     }
 
-    /// Resolves when `percent` of the grace has passed. The [`Monitor`](super::monitor::Monitor) does not run while a
-    /// program is ending, so this looks for a grace until it finds one.
+    /// Resolves when `percent` of the grace has passed. The [`Monitor`](super::monitor::Monitor)
+    /// does not run while a program is ending, so this looks for a grace until it finds one.
     pub async fn wait_for_grace(self, client: Client, held: v1::Allocation, percent: u32) {
         loop {
             let grace = self.0.borrow().grace;
@@ -148,7 +153,8 @@ impl Deadlines {
     }
 }
 
-/// Returns the variable with which torchrun leaves its workers as much time as `run` does, unless the user has set it.
+/// Returns the variable with which torchrun leaves its workers as much time as `run` does, unless
+/// the user has set it.
 ///
 /// The time is not simply unlimited, because after Ctrl-C only torchrun kills a worker that hangs.
 pub async fn torchrun_timeout(

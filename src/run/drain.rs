@@ -1,10 +1,13 @@
-//! Takes an instance out of service discovery before its program receives a SIGTERM that was sent to `run`.
+//! Takes an instance out of service discovery before its program receives a SIGTERM that was sent
+//! to `run`.
 //!
-//! `run` unlists its own allocation. That is no request to end, so the program gets no second signal and no SIGKILL,
-//! and keeps its exit code.
+//! `run` unlists its own allocation. That is no request to end, so the program gets no second
+//! signal and no SIGKILL, and keeps its exit code.
 //!
-//! - The signal is forwarded in time, whether or not the cluster responds. The request continues in the background.
-//! - Further SIGTERMs during the delay merge with the first, as pending signals do. `timeout`, for example, sends two.
+//! - The signal is forwarded in time, whether or not the cluster responds. The request continues in
+//!   the background.
+//! - Further SIGTERMs during the delay merge with the first, as pending signals do. `timeout`, for
+//!   example, sends two.
 
 use std::time::Duration;
 
@@ -54,7 +57,8 @@ impl Drain {
         self.pending.is_some()
     }
 
-    /// Waits until there is a signal that is due. Cancel-safe. The caller must then [`take`](Self::take) it.
+    /// Waits until there is a signal that is due. Cancel-safe. The caller must then
+    /// [`take`](Self::take) it.
     pub async fn wait_until_due(&mut self) {
         match &mut self.pending {
             Some((_, due)) => drop(due.await),
@@ -68,7 +72,8 @@ impl Drain {
     }
 }
 
-/// Unlists the instance, and retries while the cluster is unreachable. An allocation without ports is never listed.
+/// Unlists the instance, and retries while the cluster is unreachable. An allocation without ports
+/// is never listed.
 async fn unlist(client: Client, held: v1::Allocation) {
     // The lookup finds the current token after a restore.
     let attempt = async || match find_again(&client, &held).await? {

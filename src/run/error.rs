@@ -47,10 +47,12 @@ pub enum RunError {
     LeaseEnds,
     #[error("the program has lost its allocation or its ports: {0}")]
     Gone(String),
-    /// A caller has asked the program to end with `portwarden stop`, or the cluster has because its GPUs were idle.
+    /// A caller has asked the program to end with `portwarden stop`, or the cluster has because its
+    /// GPUs were idle.
     #[error("{0}")]
     Requested(String),
-    /// The program was stopped, because a waiting request needs its ports or GPUs, or an operator its worker.
+    /// The program was stopped, because a waiting request needs its ports or GPUs, or an operator
+    /// its worker.
     #[error("{0}")]
     Preempted(String),
     /// The program was preempted, all its processes have ended, and it should wait again
@@ -60,12 +62,14 @@ pub enum RunError {
     /// The program was stopped at the end of its time limit.
     #[error("{0}")]
     Expired(String),
-    /// The request was still in the queue at the end of [`GrantSpec::wait`](super::GrantSpec::wait).
+    /// The request was still in the queue at the end of
+    /// [`GrantSpec::wait`](super::GrantSpec::wait).
     #[error("{0}")]
     NotGranted(String),
     #[error("{}", WaitError::Lost)]
     PlaceLost,
-    /// The grant has ended before this process could collect it, or another process has collected it.
+    /// The grant has ended before this process could collect it, or another process has collected
+    /// it.
     #[error("the grant was lost before the start: {0}")]
     GrantLost(String),
     #[error("cannot use this host: {0}")]

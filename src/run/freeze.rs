@@ -1,7 +1,8 @@
 //! Keeps processes stopped although they receive SIGCONT.
 //!
-//! A shell resumes a job by sending SIGCONT to its process group, so `run` and its program continue at the same time.
-//! A thread that is stopped by `ptrace` does not continue, and the kernel releases it when the tracing thread ends.
+//! A shell resumes a job by sending SIGCONT to its process group, so `run` and its program continue
+//! at the same time. A thread that is stopped by `ptrace` does not continue, and the kernel
+//! releases it when the tracing thread ends.
 
 #![expect(clippy::disallowed_types, reason = "the kernel ties a tracer to its thread")]
 
@@ -16,7 +17,8 @@ pub struct Frozen {
     _tracer: mpsc::Sender<()>,
 }
 
-/// Freezes descendants of this process. It skips those that it may not trace, such as setuid programs.
+/// Freezes descendants of this process. It skips those that it may not trace, such as setuid
+/// programs.
 pub fn freeze(pids: impl Iterator<Item = u32>) -> io::Result<Frozen> {
     let processes = pids.filter_map(|pid| Process::new(i32::try_from(pid).ok()?).ok());
     let tasks = processes.filter_map(|process| process.tasks().ok()).flatten().flatten();

@@ -1,6 +1,8 @@
-//! The program of one rank of a job on several machines: its variables, and its link to the other ranks (decision 42).
+//! The program of one rank of a job on several machines: its variables, and its link to the other
+//! ranks (decision 42).
 //!
-//! Each rank has its own `run`. The crate `portwarden_jobs` connects them, and gives each one a [`Membership`].
+//! Each rank has its own `run`. The crate `portwarden_jobs` connects them, and gives each one a
+//! [`Membership`].
 
 use std::ffi::OsString;
 use std::future::pending;
@@ -21,7 +23,8 @@ use super::ranks::MASTER_PORT;
 use super::spec::JobSpec;
 
 const GLOO_INTERFACE: &str = "GLOO_SOCKET_IFNAME";
-/// Longest delay of a program's SIGTERM by [`Membership::on_failure`], which may wait for a file server.
+/// Longest delay of a program's SIGTERM by [`Membership::on_failure`], which may wait for a file
+/// server.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a rank must stop: another one has failed or is being stopped.
@@ -41,7 +44,8 @@ pub struct Membership {
     pub address: String,
     pub ports: Vec<v1::Port>,
     pub halt: watch::Receiver<Option<Halt>>,
-    /// Reports that this rank has failed or must stop, with the grace of its stop mark. It can block.
+    /// Reports that this rank has failed or must stop, with the grace of its stop mark. It can
+    /// block.
     pub on_failure: Arc<dyn Fn(Option<Duration>) + Send + Sync>,
 }
 
@@ -59,7 +63,8 @@ impl Membership {
         let _ = timeout(REPORT_TIMEOUT, spawn_blocking(move || report(grace))).await;
     }
 
-    /// Like [`program::program`], with the ports of the first rank, and the variables and placeholders of this one.
+    /// Like [`program::program`], with the ports of the first rank, and the variables and
+    /// placeholders of this one.
     pub(super) fn program(
         &self,
         job: &JobSpec,
@@ -80,7 +85,8 @@ impl Membership {
             // torchrun reads PET_X in place of its flag --x.
             program.env.extend([(format!("PET_{key}"), value.clone()), (key.into(), value)]);
         }
-        // By default, gloo announces the address of the host name, which is 127.0.1.1 on Debian and Ubuntu.
+        // By default, gloo announces the address of the host name, which is 127.0.1.1 on Debian and
+        // Ubuntu.
         if std::env::var_os(GLOO_INTERFACE).is_none() {
             program.env.extend(interface_of(&held.address).map(|it| (GLOO_INTERFACE.into(), it)));
         }
@@ -131,7 +137,8 @@ mod tests {
         };
         let gpus = vec![v1::Gpu::default(); 3];
         let held = v1::Allocation { address: "127.0.0.1".into(), gpus, ..Default::default() };
-        let text = "{master_addr}:{master_port} {node_rank}/{nnodes}x{nproc_per_node} {address} {port} ${nnodes}";
+        let text = "{master_addr}:{master_port} {node_rank}/{nnodes}x{nproc_per_node} {address} \
+                    {port} ${nnodes}";
         let job = JobSpec { command: vec![text.into()], ..JobSpec::default() };
         let Program { path, env, .. } = gang.program(&job, &held, None, Indexes::Nowhere);
         assert_eq!(path, "10.0.0.1:20001 1/2x3 127.0.0.1 20000 ${nnodes}");

@@ -1,16 +1,19 @@
 //! Decides whether a program can get its GPUs by index.
 //!
-//! A UUID always names the same GPU, but launchers such as DeepSpeed read only integers. An index is a position in the
-//! list of GPUs that a process can use. It names another GPU if that list differs from the worker's record:
+//! A UUID always names the same GPU, but launchers such as DeepSpeed read only integers. An index
+//! is a position in the list of GPUs that a process can use. It names another GPU if that list
+//! differs from the worker's record:
 //!
 //! - CUDA skips a GPU that has failed or needs a reset, or that the cgroup of the process excludes.
 //! - MIG slices have no index in CUDA, and each vendor counts its GPUs from 0.
-//! - CUDA sorts GPUs of different models by their speed, unless `CUDA_DEVICE_ORDER` reaches the program.
+//! - CUDA sorts GPUs of different models by their speed, unless `CUDA_DEVICE_ORDER` reaches the
+//!   program.
 //! - A container can have any subset of the GPUs.
 //!
-//! For example, the record has GPUs 0, 1 and 2, and GPU 0 has fallen off the bus. The holder of GPU 1 would then
-//! compute on GPU 2. So `run` reads the driver before the start, and uses UUIDs if anything differs or is unknown. A sick
-//! GPU 2 would not matter to that holder, because it shifts only the indexes above it.
+//! For example, the record has GPUs 0, 1 and 2, and GPU 0 has fallen off the bus. The holder of GPU
+//! 1 would then compute on GPU 2. So `run` reads the driver before the start, and uses UUIDs if
+//! anything differs or is unknown. A sick GPU 2 would not matter to that holder, because it shifts
+//! only the indexes above it.
 
 use itertools::Itertools as _;
 use portwarden_client::Client;
@@ -25,12 +28,13 @@ use tracing::{info, warn};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Indexes {
     Nowhere,
-    /// Only in `{gpus}`. The indexes are right in the order of the PCI bus, and outside of a container.
+    /// Only in `{gpus}`. The indexes are right in the order of the PCI bus, and outside of a
+    /// container.
     InPlaceholder,
     /// Also in `CUDA_VISIBLE_DEVICES`.
     Everywhere,
-    /// The program can open only its own GPUs, so `CUDA_VISIBLE_DEVICES` counts them from 0. `{gpus}` has UUIDs, because it
-    /// may be meant for a daemon that sees all GPUs.
+    /// The program can open only its own GPUs, so `CUDA_VISIBLE_DEVICES` counts them from 0.
+    /// `{gpus}` has UUIDs, because it may be meant for a daemon that sees all GPUs.
     FromZero,
 }
 
@@ -60,7 +64,8 @@ pub async fn choose(
             let highest = held.gpus.iter().map(|gpu| gpu.index).max().unwrap_or(0);
             if let Some(sick) = first_sick(&look).filter(|sick| *sick <= highest) {
                 warn!(
-                    "the program gets its GPUs by UUID, because GPU {sick} has a fault that can shift their indexes"
+                    "the program gets its GPUs by UUID, because GPU {sick} has a fault that can \
+                     shift their indexes"
                 );
                 return Indexes::Nowhere;
             }

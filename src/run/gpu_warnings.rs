@@ -1,7 +1,8 @@
-//! Warns the holder of a GPU about foreign processes on it, and about its quarantine. Neither stops the program.
+//! Warns the holder of a GPU about foreign processes on it, and about its quarantine. Neither stops
+//! the program.
 //!
-//! Only the agent can attribute the processes on a shared GPU to their allocations, so `run` asks the cluster for its
-//! last report.
+//! Only the agent can attribute the processes on a shared GPU to their allocations, so `run` asks
+//! the cluster for its last report.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -12,8 +13,8 @@ use portwarden_proto::v1;
 use tokio::time::sleep;
 use tracing::warn;
 
-/// Shortest and longest pause between two requests. The first ones follow sooner, because a GPU may have been granted
-/// with a foreign process on it.
+/// Shortest and longest pause between two requests. The first ones follow sooner, because a GPU may
+/// have been granted with a foreign process on it.
 const CHECK_PAUSE_MIN: Duration = Duration::from_secs(1);
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(15);
 

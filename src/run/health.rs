@@ -1,4 +1,5 @@
-//! `run --ready PATH`: polls a program over HTTP until it can serve. A model server listens long before that.
+//! `run --ready PATH`: polls a program over HTTP until it can serve. A model server listens long
+//! before that.
 
 use std::io;
 use std::time::Duration;
@@ -18,7 +19,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of one request. Some servers run their model to answer it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns once a GET request for `path` has a response with a status of 2xx. Logs each new kind of failure.
+/// Returns once a GET request for `path` has a response with a status of 2xx. Logs each new kind of
+/// failure.
 pub async fn wait_until_healthy(address: &str, port: u16, path: &str) {
     let mut last_failure = String::new();
     loop {
@@ -36,7 +38,8 @@ pub async fn wait_until_healthy(address: &str, port: u16, path: &str) {
     }
 }
 
-/// Sends one request. The worker's `address` is tried last, because this host may not reach it, as behind NAT.
+/// Sends one request. The worker's `address` is tried last, because this host may not reach it, as
+/// behind NAT.
 async fn get(address: &str, port: u16, path: &str) -> io::Result<StatusCode> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await;
     for host in ["::1", address] {

@@ -2,32 +2,41 @@
 //!
 //! The normal path:
 //!
-//! 1. Request the ports and GPUs on a new lease, wait for them, and collect the grant ([`acquire`]).
-//! 2. Probe each port by binding it ([`ports`]), then start the program with the ports in its environment and
-//!    arguments ([`program`]).
-//! 3. Wait until the program listens on its ports ([`readiness`]) and can serve ([`health`]), then confirm the
-//!    allocation. The confirmation contains a handle of the program, which the worker's agent watches.
-//! 4. Keep the lease alive ([`tenure`]) and forward signals ([`crate::child`]) until the program has ended.
+//! 1. Request the ports and GPUs on a new lease, wait for them, and collect the grant
+//!    ([`acquire`]).
+//! 2. Probe each port by binding it ([`ports`]), then start the program with the ports in its
+//!    environment and arguments ([`program`]).
+//! 3. Wait until the program listens on its ports ([`readiness`]) and can serve ([`health`]), then
+//!    confirm the allocation. The confirmation contains a handle of the program, which the worker's
+//!    agent watches.
+//! 4. Keep the lease alive ([`tenure`]) and forward signals ([`crate::child`]) until the program
+//!    has ended.
 //! 5. Release the allocation and return the program's exit code.
 //!
 //! Exceptions:
 //!
 //! - The allocation fails with a transient error: `run` retries ([`acquire`]).
-//! - A port is in use: `run` reports the conflict, and tries the next port. From the second conflict on, it reports all
-//!   ports in use ([`ports::list_in_use`]). [`supervisor`] has the rule for a program that was already started.
+//! - A port is in use: `run` reports the conflict, and tries the next port. From the second
+//!   conflict on, it reports all ports in use ([`ports::list_in_use`]). [`supervisor`] has the rule
+//!   for a program that was already started.
 //! - The program is the client of a container engine, such as `docker run`: see [`container`].
-//! - `run` receives SIGTERM: the instance leaves service discovery before the program gets the signal ([`drain`]).
-//! - The allocation is preempted: `run` stops the program. With [`JobSpec::requeue`], it starts again at step 1.
-//! - The time limit is over, or the cluster stops the program for another reason: see [`deadlines`].
+//! - `run` receives SIGTERM: the instance leaves service discovery before the program gets the
+//!   signal ([`drain`]).
+//! - The allocation is preempted: `run` stops the program. With [`JobSpec::requeue`], it starts
+//!   again at step 1.
+//! - The time limit is over, or the cluster stops the program for another reason: see
+//!   [`deadlines`].
 //! - Another process has waited for the allocation: step 1 is only [`Acquirer::collect`].
 //! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
 //! - The program is one rank of a job on several machines: see [`gang`].
 //! - The lease is lost: see [`tenure`].
-//! - `run` itself is killed: the kernel kills the program. Processes that the program has started may survive. The
-//!   agent finds them by their environment, and the allocation stays. An agent with `--enforce` kills them.
+//! - `run` itself is killed: the kernel kills the program. Processes that the program has started
+//!   may survive. The agent finds them by their environment, and the allocation stays. An agent
+//!   with `--enforce` kills them.
 //!
-//! Invariant: `run` releases an allocation only after every process that the program has started has ended, including
-//! daemons that have left its process group. A release tells the cluster that the ports are free.
+//! Invariant: `run` releases an allocation only after every process that the program has started
+//! has ended, including daemons that have left its process group. A release tells the cluster that
+//! the ports are free.
 
 mod acquire;
 mod child;
@@ -89,15 +98,17 @@ pub use self::waiting::report_places;
 
 /// Longest wait of `hold` for an enforcing agent.
 const HOLD_RULES_TIMEOUT: Duration = Duration::from_secs(10);
-/// The release is retried for this long during an outage. Without it, the history would lack the exit code.
+/// The release is retried for this long during an outage. Without it, the history would lack the
+/// exit code.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The release is tried for at least this long, even if signals arrive that ask `run` to stop.
 const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
-/// Runs a program until it ends. Returns its exit code as a shell does: 128 plus the signal's number if a signal
-/// ended it.
+/// Runs a program until it ends. Returns its exit code as a shell does: 128 plus the signal's
+/// number if a signal ended it.
 ///
-/// The future must run on the main thread, because it takes over the signals and the children of this process.
+/// The future must run on the main thread, because it takes over the signals and the children of
+/// this process.
 pub async fn run(client: Client, job: JobSpec) -> Result<u8, RunError> {
     const CTRL_C: Received = Received { signal: Signal::INT, sender: Sender::Terminal };
     const INTERRUPTED: u8 = 128 + Signal::INT.as_raw() as u8;
@@ -119,8 +130,8 @@ pub async fn run(client: Client, job: JobSpec) -> Result<u8, RunError> {
     ended
 }
 
-/// The environment variables for the programs that a user starts in a hold. They lack the token, by which `run` and the
-/// agent recognise the processes of a supervised program.
+/// The environment variables for the programs that a user starts in a hold. They lack the token, by
+/// which `run` and the agent recognise the processes of a supervised program.
 pub async fn variables_of_hold(client: &Client, held: &v1::Allocation) -> Vec<(String, String)> {
     // The hold exists even if the agent is down, and then gets its rules later.
     let indexes = match timeout(HOLD_RULES_TIMEOUT, wait_for_rules(held)).await {
@@ -135,7 +146,8 @@ pub async fn variables_of_hold(client: &Client, held: &v1::Allocation) -> Vec<(S
 
 /// Acquires a hold, or finds the caller's hold with this name. No process has to keep it alive.
 pub async fn hold(client: &Client, mut spec: GrantSpec) -> Result<v1::Allocation, RunError> {
-    // The caller may have a token in place of a Unix account, and a hold has no process that shows its user.
+    // The caller may have a token in place of a Unix account, and a hold has no process that shows
+    // its user.
     if matches!(&spec.claim.placement, Some(v1::claim::Placement::Worker(it)) if is_enforced(it)?) {
         let uid = rustix::process::getuid().as_raw();
         spec.claim.labels.entry(USER_LABEL.into()).or_insert(uid.to_string());
@@ -172,10 +184,11 @@ async fn run_job(client: &Client, job: &JobSpec, signals: &mut Signals) -> Resul
     run_in(client.clone(), job, signals, grant?, || {}).await
 }
 
-/// Like [`run`], in a collected grant. It starts the program again only after a port conflict, and returns also after
-/// Ctrl-C. After [`RunError::Requeue`], the caller must wait for the next grant.
+/// Like [`run`], in a collected grant. It starts the program again only after a port conflict, and
+/// returns also after Ctrl-C. After [`RunError::Requeue`], the caller must wait for the next grant.
 ///
-/// `on_finish` is called before the release, unless a preemption or a signal has interrupted the program.
+/// `on_finish` is called before the release, unless a preemption or a signal has interrupted the
+/// program.
 pub async fn run_in(
     client: Client,
     job: &JobSpec,
@@ -219,7 +232,8 @@ pub async fn run_in(
     }
     let is_stopped = ended.as_ref().is_err_and(RunError::is_stop)
         || signals.last_termination().is_some_and(|received| received.signal == Signal::TERM);
-    // After a signal, a user or a shutdown waits for this process. Without its lease, the allocation ends anyway.
+    // After a signal, a user or a shutdown waits for this process. Without its lease, the
+    // allocation ends anyway.
     if signals.last_termination().is_none() && !matches!(ended, Err(RunError::LeaseEnds)) {
         tenure.client = tenure.client.with_timeout(RELEASE_TIMEOUT);
     }
@@ -231,7 +245,8 @@ pub async fn run_in(
     }
     let last_reason = deliver(tenure.release(exit_code), signals).await.flatten();
     match (ended, last_reason) {
-        // Another mark, such as that of `portwarden stop`, has replaced the preemption while the program was ending.
+        // Another mark, such as that of `portwarden stop`, has replaced the preemption while the
+        // program was ending.
         (Err(RunError::Preempted(_)), Some(reason))
             if !matches!(reason, RunError::Preempted(_)) =>
         {
@@ -246,14 +261,16 @@ pub async fn run_in(
     }
 }
 
-/// Waits for the calls that report the end of the program. Returns `None` if a signal interrupts that.
+/// Waits for the calls that report the end of the program. Returns `None` if a signal interrupts
+/// that.
 async fn deliver<T>(calls: impl Future<Output = T>, signals: &mut Signals) -> Option<T> {
     let mut calls = std::pin::pin!(calls);
     if let Ok(result) = timeout(RELEASE_TIMEOUT_MIN, &mut calls).await {
         return Some(result);
     }
     warn!("the program has ended; waiting for the cluster to record that (Ctrl-C gives up)");
-    // Only a new signal cancels the release. Earlier ones are discarded, because they were meant to stop the program.
+    // Only a new signal cancels the release. Earlier ones are discarded, because they were meant to
+    // stop the program.
     signals.last_termination();
     tokio::select! {
         result = calls => Some(result),

@@ -1,4 +1,5 @@
-//! The facts about the local machine on which the acquisition of a grant depends. The simulation has its own [`Machine`].
+//! The facts about the local machine on which the acquisition of a grant depends. The simulation
+//! has its own [`Machine`].
 
 use std::io;
 use std::sync::Arc;
@@ -58,8 +59,8 @@ pub async fn find_remains(held: v1::Allocation, machine: &Arc<dyn Machine>) -> P
     })
 }
 
-/// Checks that a worker is this host, and returns whether the worker has an agent. A worker without an agent has no
-/// identity to compare, and is accepted.
+/// Checks that a worker is this host, and returns whether the worker has an agent. A worker without
+/// an agent has no identity to compare, and is accepted.
 pub async fn check_host(
     client: &Client,
     machine: &dyn Machine,
@@ -71,7 +72,8 @@ pub async fn check_host(
     Ok(true)
 }
 
-/// Compares the identity of a worker (`there`) with that of this host (`here`); the error says how they differ.
+/// Compares the identity of a worker (`there`) with that of this host (`here`); the error says how
+/// they differ.
 fn compare_identities(
     worker: &str,
     there: &v1::Identity,
@@ -90,8 +92,8 @@ fn compare_identities(
             "on another machine"
         };
         return Err(RunError::Elsewhere(format!(
-            "worker {worker} is {place}: its agent does not see what runs here, and a port that is free here may be \
-             in use there"
+            "worker {worker} is {place}: its agent does not see what runs here, and a port that is \
+             free here may be in use there"
         )));
     }
     Ok(())

@@ -1,7 +1,8 @@
 //! Watches the host memory of a program that has reserved some.
 //!
-//! `run` never kills a program for its memory. While the program is above its reservation, its processes have the highest
-//! `oom_score_adj`. If the machine then runs out of memory, the kernel kills them before the jobs that kept to theirs.
+//! `run` never kills a program for its memory. While the program is above its reservation, its
+//! processes have the highest `oom_score_adj`. If the machine then runs out of memory, the kernel
+//! kills them before the jobs that kept to theirs.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -14,7 +15,8 @@ use tracing::{debug, info, warn};
 
 const FIRST_VICTIM: &str = "1000";
 
-/// Warns once if the descendants of this process use more than `reserved_bytes`, and adjusts their scores.
+/// Warns once if the descendants of this process use more than `reserved_bytes`, and adjusts their
+/// scores.
 pub async fn watch(reserved_bytes: u64) -> Infallible {
     let (mut was_above, mut has_warned) = (false, false);
     let mut took = Duration::ZERO;
@@ -33,8 +35,8 @@ pub async fn watch(reserved_bytes: u64) -> Infallible {
         was_above = used_bytes > reserved_bytes;
         if was_above && !std::mem::replace(&mut has_warned, true) {
             warn!(
-                "the program uses {} MiB of host memory, and --memory is {} MiB; while it uses more, the \
-                 kernel kills it first if the machine runs out of memory",
+                "the program uses {} MiB of host memory, and --memory is {} MiB; while it uses \
+                 more, the kernel kills it first if the machine runs out of memory",
                 used_bytes.div_ceil(1 << 20),
                 reserved_bytes >> 20
             );
@@ -47,7 +49,8 @@ fn check(reserved_bytes: u64, was_above: bool) -> io::Result<u64> {
     let pids = descendants(std::process::id())?;
     let mut used_bytes = 0;
     for &pid in &pids {
-        // The kernel hides the memory of some processes, such as ssh-agent. The others may still exceed the limit.
+        // The kernel hides the memory of some processes, such as ssh-agent. The others may still
+        // exceed the limit.
         match memory::used_bytes(&[pid].into()) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             measured => used_bytes += measured?,

@@ -5,8 +5,8 @@
 //! | a request to end, other ports, or the end of the allocation | the program must stop |
 //! | no allocation with the program's uid | `run` claims the same ports and GPUs again, as an adoption |
 //!
-//! An allocation is missing if it has ended unnoticed, or if the cluster was restored from a backup that is older. The
-//! adoption has the uid of the first claim, so its result tells the two apart:
+//! An allocation is missing if it has ended unnoticed, or if the cluster was restored from a backup
+//! that is older. The adoption has the uid of the first claim, so its result tells the two apart:
 //!
 //! | the adoption is | result |
 //! |---|---|
@@ -58,8 +58,8 @@ impl Monitor {
         Monitor { client, held, restored, deadlines, adoption_failure: RepeatedWarning::default() }
     }
 
-    /// Returns when the program must stop. A watch shows most changes at once. A lookup after each `interval`, and
-    /// after each failure of the watch, finds the others.
+    /// Returns when the program must stop. A watch shows most changes at once. A lookup after each
+    /// `interval`, and after each failure of the watch, finds the others.
     pub async fn run(mut self, interval: Duration) -> RunError {
         if let Some(reason) = stop_reason(&self.held, &self.held) {
             return reason;
@@ -117,8 +117,8 @@ impl Monitor {
         is_same_allocation(&self.held, found)
     }
 
-    /// Looks the allocation up, and adopts the program if it is missing. Returns a revision at which the allocation
-    /// was in order, or `None` if the caller has to try again.
+    /// Looks the allocation up, and adopts the program if it is missing. Returns a revision at
+    /// which the allocation was in order, or `None` if the caller has to try again.
     async fn look_up(&mut self) -> Result<Option<u64>, RunError> {
         let missing = match self.client.get(&self.held.name, None).await {
             Ok(v1::GetResponse { allocation: Some(found), revision }) if self.is_own(&found) => {
@@ -139,7 +139,8 @@ impl Monitor {
         self.adopt(missing).await.map(|()| None)
     }
 
-    /// Tries once to claim the ports and GPUs of the program again. `missing` describes the failed lookup.
+    /// Tries once to claim the ports and GPUs of the program again. `missing` describes the failed
+    /// lookup.
     async fn adopt(&mut self, missing: String) -> Result<(), RunError> {
         let handle = self.handle().map_err(|why| RunError::Gone(format!("{missing}; {why}")))?;
         let claims = vec![adoption(&self.held, handle)];
@@ -148,13 +149,15 @@ impl Monitor {
             self.deadlines.remaining().map_or(0, |left| ms(left).max(limits::SPAN_MIN_MS));
         let request = v1::AllocateRequest { claims, preemptible, time_ms, ..Default::default() };
         let mut result = self.client.submit(request.clone()).await;
-        // The quota in the backup may allow less time. Without a time, the allocation gets that maximum.
+        // The quota in the backup may allow less time. Without a time, the allocation gets that
+        // maximum.
         if result.as_ref().is_err_and(|error| error.code() == Some(Code::PermissionDenied)) {
             result = self.client.submit(v1::AllocateRequest { time_ms: 0, ..request }).await;
         }
         let error = match result {
             Ok(mut granted) => {
-                // After a restore, this client may have a new certificate, and so another name as a caller.
+                // After a restore, this client may have a new certificate, and so another name as a
+                // caller.
                 self.held.granted_by = granted.allocations.pop().unwrap_or_default().granted_by;
                 warn!("the cluster had lost the allocation, as after a restore; claimed it again");
                 return Ok(());
@@ -182,22 +185,25 @@ impl Monitor {
             }
         }
         self.adoption_failure.warn(&format!(
-            "the cluster has lost the allocation; the program continues, and cannot claim it again yet: {error}"
+            "the cluster has lost the allocation; the program continues, and cannot claim it again \
+             yet: {error}"
         ));
         Ok(())
     }
 
-    /// The handle for an adoption. The processes of a container or a cgroup do not descend from this one.
+    /// The handle for an adoption. The processes of a container or a cgroup do not descend from
+    /// this one.
     fn handle(&self) -> std::io::Result<v1::Liveness> {
         let is_contained = |it: &v1::Liveness| !matches!(it.handle, Some(Handle::Process(_)));
         self.held.liveness.clone().filter(is_contained).map_or_else(own_handle, Ok)
     }
 
-    /// Whether the program must give way to the allocation `name`, which has its name, a port or a GPU. It must only if
-    /// that allocation is older, has the same owner, and certainly runs on this host. So another caller cannot end the
-    /// program by taking its resources after a restore.
+    /// Whether the program must give way to the allocation `name`, which has its name, a port or a
+    /// GPU. It must only if that allocation is older, has the same owner, and certainly runs on
+    /// this host. So another caller cannot end the program by taking its resources after a restore.
     ///
-    /// A cgroup handle does not prove that the other instance runs, because this program may be in the same cgroup.
+    /// A cgroup handle does not prove that the other instance runs, because this program may be in
+    /// the same cgroup.
     async fn must_yield_to(&self, name: &str) -> bool {
         let found = self.client.get(name, None).await.ok().and_then(|answer| answer.allocation);
         let precedes = |found: &v1::Allocation| {
@@ -218,7 +224,8 @@ impl Monitor {
     }
 }
 
-/// Returns why a program that was started with `held` must stop, now that its allocation is `found`.
+/// Returns why a program that was started with `held` must stop, now that its allocation is
+/// `found`.
 pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<RunError> {
     use v1::stop::Cause;
     let name = &held.name;
@@ -239,8 +246,8 @@ pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<RunE
     })
 }
 
-/// The handle of `run` itself. An adoption uses it in place of the program's, because the program may still be
-/// starting, or run as another user. The next confirmation replaces it.
+/// The handle of `run` itself. An adoption uses it in place of the program's, because the program
+/// may still be starting, or run as another user. The next confirmation replaces it.
 pub(super) fn own_handle() -> std::io::Result<v1::Liveness> {
     Ok(v1::Liveness { boot_id: boot_id()?, handle: Some(Handle::Process(own_process()?)) })
 }
@@ -302,7 +309,8 @@ mod tests {
     use super::*;
     use crate::testing::{allocate_on_lease, start_node};
 
-    /// Returns a monitor of an allocation that the cluster does not have, and another allocation that has its port.
+    /// Returns a monitor of an allocation that the cluster does not have, and another allocation
+    /// that has its port.
     async fn monitor_after_restore() -> (Monitor, v1::Allocation) {
         let (_, client) = start_node().await;
         let (_, _, earlier) = allocate_on_lease(&client, Duration::from_secs(60)).await;

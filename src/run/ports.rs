@@ -1,7 +1,7 @@
 //! The ports of an allocation, and whether a program can bind them on this host.
 //!
-//! Closed connections stay on a port for about 60 s (TIME_WAIT). `run` deals with them before it starts the program,
-//! because it cannot tell afterwards why a program has failed:
+//! Closed connections stay on a port for about 60 s (TIME_WAIT). `run` deals with them before it
+//! starts the program, because it cannot tell afterwards why a program has failed:
 //!
 //! 1. If the cluster chose the port and has another one, the port is replaced.
 //! 2. Else, if a server with SO_REUSEADDR can bind the port, the program starts at once.
@@ -24,7 +24,8 @@ use tracing::{info, warn};
 
 use super::{JobSpec, RunError};
 
-/// Pause between two probes of a port with closing connections. The kernel has no notification for their end.
+/// Pause between two probes of a port with closing connections. The kernel has no notification for
+/// their end.
 const CLOSING_CHECK_PAUSE: Duration = Duration::from_millis(500);
 
 /// A port that the program cannot use, and the reason.
@@ -85,8 +86,9 @@ pub fn probe_ports(ports: &[u16]) -> Probed {
     probed
 }
 
-/// Lists the loopback ports to which other users have begun to connect, each with the user. An enforced machine checks
-/// only the call of `connect`, so a socket from before the grant would reach a private server.
+/// Lists the loopback ports to which other users have begun to connect, each with the user. An
+/// enforced machine checks only the call of `connect`, so a socket from before the grant would
+/// reach a private server.
 fn early_clients() -> std::io::Result<impl Iterator<Item = (u16, u32)>> {
     let allowed = [0, rustix::process::geteuid().as_raw()];
     Ok(loopback_clients()?.into_iter().filter(move |(_, uid)| !allowed.contains(uid)))
@@ -101,10 +103,11 @@ fn find_early_client(held: &v1::Allocation) -> std::io::Result<Option<Conflict>>
     }))
 }
 
-/// Lists the ports in the ranges of an allocation that have a socket, or an early client if it is private. Closed
-/// connections count only `with_closing`.
+/// Lists the ports in the ranges of an allocation that have a socket, or an early client if it is
+/// private. Closed connections count only `with_closing`.
 ///
-/// The list comes from the kernel, because a probe would bind ports that other programs are about to use.
+/// The list comes from the kernel, because a probe would bind ports that other programs are about
+/// to use.
 async fn all_in_use(
     client: &Client,
     held: &v1::Allocation,
@@ -126,7 +129,8 @@ async fn all_in_use(
     Ok(ports.into_iter().map(u32::from).collect())
 }
 
-/// Like [`all_in_use`], but empty after an error. Without the list, a report still replaces one port.
+/// Like [`all_in_use`], but empty after an error. Without the list, a report still replaces one
+/// port.
 pub async fn list_in_use(client: &Client, held: &v1::Allocation, with_closing: bool) -> Vec<u32> {
     let listed = all_in_use(client, held, with_closing).await;
     listed.inspect_err(|error| warn!(%error, "cannot list the ports in use")).unwrap_or_default()
@@ -151,7 +155,8 @@ pub async fn settle(
     Ok(())
 }
 
-/// Like [`prepare`], after the wait for the rules of an enforced machine. Also returns the GPUs that these rules show.
+/// Like [`prepare`], after the wait for the rules of an enforced machine. Also returns the GPUs
+/// that these rules show.
 pub async fn prepare_start(
     client: &Client,
     job: &JobSpec,
@@ -167,8 +172,8 @@ pub async fn prepare_start(
     Ok((probed, enforced))
 }
 
-/// Waits until the program can start on its ports, or until one of them must be replaced ([`Probed::in_use`]).
-/// `replaced` has the ports that were replaced before.
+/// Waits until the program can start on its ports, or until one of them must be replaced
+/// ([`Probed::in_use`]). `replaced` has the ports that were replaced before.
 async fn prepare(
     client: &Client,
     job: &JobSpec,
@@ -182,8 +187,8 @@ async fn prepare(
         if probed.in_use.is_some() {
             return Ok(probed);
         }
-        // A port is reported only once. If the allocation still has it, the range has no better one.
-        // A hold keeps its ports, so that a restarted service has the same address.
+        // A port is reported only once. If the allocation still has it, the range has no better
+        // one. A hold keeps its ports, so that a restarted service has the same address.
         let may_replace = replaced.len() < job.retries as usize && !held.is_hold();
         for port in probed.closing.keys().copied().filter(|port| !replaced.contains(port)) {
             if may_replace && has_replacement(client, &job.grant.claim, held, port).await {
@@ -206,8 +211,9 @@ async fn prepare(
     }
 }
 
-/// Whether the cluster would grant another port instead of this one now. Another claim can still take that port first.
-/// Without the check, a report that cannot succeed would use up one of the retries for real conflicts.
+/// Whether the cluster would grant another port instead of this one now. Another claim can still
+/// take that port first. Without the check, a report that cannot succeed would use up one of the
+/// retries for real conflicts.
 async fn has_replacement(
     client: &Client,
     claim: &v1::Claim,

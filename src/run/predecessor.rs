@@ -1,9 +1,9 @@
 //! Detects orphaned processes of a `run` that was killed.
 //!
-//! A `run` that is killed cannot release its allocation. The cluster reclaims it only after the lease has expired and
-//! the worker's agent has sent a few more reports. A successor on the same host does not have to wait for that. `run`
-//! is the runner of its allocation. So the successor can check whether that process, its program, and everything that
-//! the program has started have ended.
+//! A `run` that is killed cannot release its allocation. The cluster reclaims it only after the
+//! lease has expired and the worker's agent has sent a few more reports. A successor on the same
+//! host does not have to wait for that. `run` is the runner of its allocation. So the successor can
+//! check whether that process, its program, and everything that the program has started have ended.
 
 use std::io;
 
@@ -58,7 +58,8 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     if held.uncollected {
         return Ok(Predecessor::Nothing);
     }
-    // All descendants of the program inherit its environment, including those that left its process group.
+    // All descendants of the program inherit its environment, including those that left its process
+    // group.
     if let Some((pid, _)) = seen.read_instances(0).iter().find(|(_, it)| is_instance(it, held)) {
         return Ok(Predecessor::Remains(describe_process(*pid)));
     }
@@ -81,8 +82,9 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     for (handle, alive) in handles.iter().zip(&seen.alive).skip(supervisor.iter().len()) {
         match (alive, handle) {
             (Some(false), _) => {}
-            // The handle's state is unknown to an agent here, because it would not see all processes of the host. But
-            // the handle names a process of this PID namespace, and all processes of this namespace are visible.
+            // The handle's state is unknown to an agent here, because it would not see all
+            // processes of the host. But the handle names a process of this PID namespace, and all
+            // processes of this namespace are visible.
             (None, Handle::Process(process)) if !seen.processes.is_alive(process) => {}
             (None, _) => return Ok(Predecessor::Unknown),
             (Some(true), Handle::Process(process)) => {
@@ -99,7 +101,8 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
         let by = by.unwrap_or_else(|| "an unknown process".into());
         format!("{by}, which uses port {}", socket.port)
     });
-    // A container survives its `run`, and only a handle can show that it has ended. It may still be loading a model.
+    // A container survives its `run`, and only a handle can show that it has ended. It may still be
+    // loading a model.
     let may_have_container = runner.is_none_or(|it| it.has_container) && held.liveness.is_none();
     let unseen = if may_have_container { Predecessor::Unknown } else { Predecessor::Nothing };
     Ok(user.map_or(unseen, Predecessor::Remains))

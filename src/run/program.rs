@@ -1,4 +1,5 @@
-//! Passes the allocation to the program, through environment variables and placeholders in its arguments.
+//! Passes the allocation to the program, through environment variables and placeholders in its
+//! arguments.
 //!
 //! | variable, placeholder | value |
 //! |---|---|
@@ -18,8 +19,8 @@
 //!
 //! If several ports were requested under one name, the name stands for the first of them.
 //!
-//! A GPU of an unknown vendor counts as NVIDIA's. It may be AMD's, because AMD's programs read `CUDA_VISIBLE_DEVICES`,
-//! too. So the variables for AMD stay unchanged if there is such a GPU.
+//! A GPU of an unknown vendor counts as NVIDIA's. It may be AMD's, because AMD's programs read
+//! `CUDA_VISIBLE_DEVICES`, too. So the variables for AMD stay unchanged if there is such a GPU.
 
 use std::ffi::{OsStr, OsString};
 use std::ops::Range;
@@ -39,7 +40,8 @@ use super::gpu_names::Indexes;
 use crate::child::Program;
 
 const THREADS_VARIABLE: &str = "OMP_NUM_THREADS";
-/// A copy of the value that `run` has given to `OMP_NUM_THREADS`. A job that this one starts must not take it for the user's.
+/// A copy of the value that `run` has given to `OMP_NUM_THREADS`. A job that this one starts must
+/// not take it for the user's.
 const DEFAULT_THREADS_VARIABLE: &str = "PORTWARDEN_THREADS";
 
 /// A placeholder in an argument.
@@ -53,8 +55,8 @@ enum Placeholder<'a> {
     Cidfile,
 }
 
-/// Checks a command before anything is allocated. Returns an error if a placeholder names a port or GPUs that are
-/// not requested, or if two port names map to the same environment variable.
+/// Checks a command before anything is allocated. Returns an error if a placeholder names a port or
+/// GPUs that are not requested, or if two port names map to the same environment variable.
 pub fn check(command: &[OsString], claim: &v1::Claim) -> Result<(), String> {
     let ports = &claim.ports;
     let named = || ports.iter().map(|p| &p.name).filter(|name| !name.is_empty());
@@ -83,8 +85,8 @@ pub fn check(command: &[OsString], claim: &v1::Claim) -> Result<(), String> {
     }
 }
 
-/// Checks that a program can be started, so that a mistyped name fails before the wait in the queue. A name with a
-/// placeholder is known only after the grant, and passes.
+/// Checks that a program can be started, so that a mistyped name fails before the wait in the
+/// queue. A name with a placeholder is known only after the grant, and passes.
 pub fn check_executable(program: &OsStr) -> Result<(), RunError> {
     if placeholders(program).next().is_some() {
         return Ok(());
@@ -96,8 +98,8 @@ pub fn check_executable(program: &OsStr) -> Result<(), RunError> {
     })
 }
 
-/// Searches for an executable file as `execvp` does. Without `PATH`, the directories depend on the C library, so every
-/// name passes.
+/// Searches for an executable file as `execvp` does. Without `PATH`, the directories depend on the
+/// C library, so every name passes.
 fn search(program: &OsStr, path: Option<&OsStr>) -> io::Result<()> {
     let executable = |file: &Path| -> io::Result<()> {
         access(file, Access::EXEC_OK)?;
@@ -124,8 +126,8 @@ pub fn names_cidfile(command: &[OsString]) -> bool {
     command.iter().flat_map(|it| placeholders(it)).any(|(_, it)| it == Placeholder::Cidfile)
 }
 
-/// Builds the program from a command, which must not be empty, and the allocation. With `all_gpus_visible`, a program
-/// without an allocated GPU of a vendor sees all GPUs of this vendor.
+/// Builds the program from a command, which must not be empty, and the allocation. With
+/// `all_gpus_visible`, a program without an allocated GPU of a vendor sees all GPUs of this vendor.
 pub fn program(
     command: &[OsString],
     held: &v1::Allocation,
@@ -155,7 +157,8 @@ pub fn program(
     }
 }
 
-/// The variables in which this process has inherited the ports of a grant. They would mislead the program of another one.
+/// The variables in which this process has inherited the ports of a grant. They would mislead the
+/// program of another one.
 pub fn inherited_port_variables() -> Vec<OsString> {
     let ports = env::var_os(NAME_VARIABLE).and(env::var_os("PORTS")).unwrap_or_default();
     let is_granted = |value: &OsString| {
@@ -176,7 +179,8 @@ fn inherited_threads() -> Vec<OsString> {
     }
 }
 
-/// The default number of threads. It applies to each process, and a launcher starts one process for each GPU.
+/// The default number of threads. It applies to each process, and a launcher starts one process for
+/// each GPU.
 fn threads(held: &v1::Allocation) -> Option<usize> {
     let is_set_by_user = env::var_os(THREADS_VARIABLE).is_some() && inherited_threads().is_empty();
     let per_gpu = held.cpus as usize / held.gpus.len().max(1);
@@ -215,7 +219,8 @@ fn placeholders(argument: &OsStr) -> impl Iterator<Item = (Range<usize>, Placeho
     in_braces(argument).filter_map(|(place, inside)| Some((place, placeholder(inside)?)))
 }
 
-/// Finds the pairs of braces in an argument, from the last to the first. It skips `${port}`, which is meant for a shell.
+/// Finds the pairs of braces in an argument, from the last to the first. It skips `${port}`, which
+/// is meant for a shell.
 fn in_braces(argument: &OsStr) -> impl Iterator<Item = (Range<usize>, &[u8])> {
     let bytes = argument.as_bytes();
     let braces = bytes.iter().positions(|byte| b"{}".contains(byte));
@@ -270,8 +275,8 @@ pub fn environment(
     if !amd.is_empty() || !may_have_others {
         let shown = gpu_ids(&amd, false);
         set("ROCR_VISIBLE_DEVICES", shown.join(","));
-        // Ray refuses to start if only ROCR_VISIBLE_DEVICES is set. Without this variable, AMD's programs would also
-        // look for their GPUs in CUDA_VISIBLE_DEVICES.
+        // Ray refuses to start if only ROCR_VISIBLE_DEVICES is set. Without this variable, AMD's
+        // programs would also look for their GPUs in CUDA_VISIBLE_DEVICES.
         set("HIP_VISIBLE_DEVICES", (0..shown.len()).join(","));
         set("AMD_VISIBLE_DEVICES", amd_container_ids(&shown));
     }
@@ -293,8 +298,8 @@ fn gpu_ids(gpus: &[&v1::Gpu], by_index: bool) -> Vec<String> {
     gpus.iter().map(id).collect()
 }
 
-/// Converts the ids of GPUs for AMD's container runtime. It expects a UUID as a hexadecimal number without leading
-/// zeros (`internal/amdgpu/amdgpu.go` of its container-toolkit).
+/// Converts the ids of GPUs for AMD's container runtime. It expects a UUID as a hexadecimal number
+/// without leading zeros (`internal/amdgpu/amdgpu.go` of its container-toolkit).
 fn amd_container_ids(ids: &[String]) -> String {
     let id = |id: &String| match id.strip_prefix("GPU-") {
         Some(digits) => format!("0x{}", digits.trim_start_matches('0')),

@@ -1,6 +1,7 @@
 //! The names and the claims of a job on several machines (decision 42).
 //!
-//! `--nodes 2 --gpus 4` for the job `alice/train` is one request with these claims, on distinct workers:
+//! `--nodes 2 --gpus 4` for the job `alice/train` is one request with these claims, on distinct
+//! workers:
 //!
 //! ```text
 //! alice/train        4 GPUs, the port `master`, and all other ports of the job

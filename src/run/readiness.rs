@@ -1,5 +1,5 @@
-//! Checks whether a starting program listens on its ports. The kernel has no notification for that, so the check
-//! polls with exponential backoff.
+//! Checks whether a starting program listens on its ports. The kernel has no notification for that,
+//! so the check polls with exponential backoff.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -78,8 +78,8 @@ impl ReadinessCheck {
         self.ports.iter().copied().filter(|port| !self.used.contains(port)).collect()
     }
 
-    /// Checks once. A listener counts as foreign only in two consecutive checks, because a scan of `/proc` is not
-    /// atomic.
+    /// Checks once. A listener counts as foreign only in two consecutive checks, because a scan of
+    /// `/proc` is not atomic.
     pub async fn run(&mut self, child: &mut Running) -> io::Result<Stage> {
         self.pause = (self.pause * 3 / 2).min(CHECK_PAUSE_MAX);
         let seen = self.look(child).await?;
@@ -94,8 +94,9 @@ impl ReadinessCheck {
         });
         let is_repeated = std::mem::replace(&mut self.previous, stage) == stage;
         Ok(match stage {
-            // A container engine opens a published port before the listener can be traced to the container. So it is
-            // not reported as a conflict; if the port really is taken, the engine fails by itself.
+            // A container engine opens a published port before the listener can be traced to the
+            // container. So it is not reported as a conflict; if the port really is taken, the
+            // engine fails by itself.
             Stage::Foreign { port, pid } if child.is_contained() => {
                 debug!(port, pid, "the listener is not known to work for the container");
                 Stage::Waiting
@@ -143,8 +144,8 @@ impl ReadinessCheck {
 
     /// Evaluates one sample. `is_the_programs` receives the owners of a listening socket.
     ///
-    /// A socket without a living owner is not foreign either. The owner may have exited and passed the socket to a
-    /// child that is not visible yet.
+    /// A socket without a living owner is not foreign either. The owner may have exited and passed
+    /// the socket to a child that is not visible yet.
     fn stage(&mut self, seen: &Seen, is_the_programs: impl Fn(&BTreeSet<u32>) -> bool) -> Stage {
         let listeners =
             seen.sockets.iter().filter(|(socket, _)| socket.state == SocketState::Listening);
@@ -186,7 +187,8 @@ impl ReadinessCheck {
         if let Some(port) = self.loopback_ports.first() {
             warn!(
                 "the program listens on port {port} only at a loopback address, so clients cannot \
-                 reach it at {address}; add --private if that is intended, or else pass the server `--host {{address}}`"
+                 reach it at {address}; add --private if that is intended, or else pass the server \
+                 `--host {{address}}`"
             );
         }
     }

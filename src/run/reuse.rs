@@ -1,5 +1,5 @@
-//! Runs a program in an allocation of `portwarden hold`, which outlives it. So a service keeps its ports and GPUs
-//! between a crash and its restart.
+//! Runs a program in an allocation of `portwarden hold`, which outlives it. So a service keeps its
+//! ports and GPUs between a crash and its restart.
 //!
 //! | step | liveness handle | lease | a second `run` of this name |
 //! |---|---|---|---|
@@ -8,8 +8,9 @@
 //! | the program is ready | the program | that of `run` | waits while there is a lease |
 //! | the program has ended | the ended program | none | enters |
 //!
-//! `run` enters with a confirmation that names the version which it has checked, so only one of two succeeds. The
-//! lease of a killed `run` expires. Its successor then enters unless it finds orphaned processes.
+//! `run` enters with a confirmation that names the version which it has checked, so only one of two
+//! succeeds. The lease of a killed `run` expires. Its successor then enters unless it finds
+//! orphaned processes.
 
 use std::sync::Arc;
 
@@ -26,8 +27,8 @@ use super::predecessor::Predecessor;
 use super::program::summary;
 use super::spec::GrantSpec;
 
-/// Returns the caller's hold with the name of a claim, unless it was asked to end. It is an error if the hold is no
-/// possible grant of the claim.
+/// Returns the caller's hold with the name of a claim, unless it was asked to end. It is an error
+/// if the hold is no possible grant of the claim.
 pub async fn find_hold(
     client: &Client,
     claim: &v1::Claim,
@@ -48,8 +49,8 @@ pub async fn find_hold(
         || held.memory_bytes < claim.memory_bytes
     {
         return Err(RunError::Held(format!(
-            "{name} is a hold with other resources (worker {}: {}); request the same, or end it with \
-             `portwarden stop {name}`",
+            "{name} is a hold with other resources (worker {}: {}); request the same, or end it \
+             with `portwarden stop {name}`",
             held.worker,
             summary(&held)
         )));

@@ -1,7 +1,7 @@
 //! Receives the signals that `run` handles, each with its sender.
 //!
-//! A terminal signals a whole process group, so the program already has such a signal. Tokio does not report the
-//! sender of a signal. The handler here sends it through a socket pair.
+//! A terminal signals a whole process group, so the program already has such a signal. Tokio does
+//! not report the sender of a signal. The handler here sends it through a socket pair.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -13,8 +13,8 @@ use signal_hook_registry::register_sigaction;
 
 /// Signals that request the termination of a program.
 pub const TERMINATING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
-/// Signals that request the suspension of a job. SIGTTOU keeps its default action: with a handler, the kernel would
-/// restart a write to the terminal forever.
+/// Signals that request the suspension of a job. SIGTTOU keeps its default action: with a handler,
+/// the kernel would restart a write to the terminal forever.
 pub const SUSPENDING: [Signal; 2] = [Signal::TSTP, Signal::TTIN];
 const OTHERS: [Signal; 5] =
     [Signal::CONT, Signal::USR1, Signal::USR2, Signal::ALARM, Signal::WINCH];
@@ -39,7 +39,8 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Starts to receive signals. A signal that is ignored, as under `nohup`, stays ignored, also by the program.
+    /// Starts to receive signals. A signal that is ignored, as under `nohup`, stays ignored, also
+    /// by the program.
     pub fn listen() -> io::Result<Self> {
         let status = procfs::process::Process::myself().and_then(|process| process.status());
         let ignored = status.map_err(io::Error::other)?.sigign;
@@ -51,7 +52,8 @@ impl Signals {
             let sender = sender.clone();
             // A full queue drops the signal, as the kernel drops one that is already pending.
             let enqueue = move |info: &libc::siginfo_t| drop(sender.send(&encode(info)));
-            // SAFETY: the handler only calls `send`, which is async-signal-safe. It neither allocates nor panics.
+            // SAFETY: the handler only calls `send`, which is async-signal-safe. It neither
+            // allocates nor panics.
             unsafe { register_sigaction(signal.as_raw(), enqueue) }?;
         }
         Ok(Signals { queue: tokio::net::UnixDatagram::from_std(queue)?, termination: None })
@@ -83,7 +85,8 @@ impl Signals {
         Some(received)
     }
 
-    /// Waits for a signal that requests termination, while no program runs. Ctrl-Z suspends this process meanwhile.
+    /// Waits for a signal that requests termination, while no program runs. Ctrl-Z suspends this
+    /// process meanwhile.
     pub async fn next_termination(&mut self) -> Signal {
         loop {
             let Received { signal, .. } = self.next().await;
@@ -96,7 +99,8 @@ impl Signals {
         }
     }
 
-    /// Discards the signals that have arrived, and returns the last request for termination since the start.
+    /// Discards the signals that have arrived, and returns the last request for termination since
+    /// the start.
     pub fn last_termination(&mut self) -> Option<Received> {
         while self.try_next().is_some() {}
         self.termination
@@ -108,11 +112,12 @@ fn handled() -> impl Iterator<Item = Signal> {
 }
 
 fn encode(info: &libc::siginfo_t) -> [u8; 6] {
-    // SIGHUP from the kernel does not count as coming from the terminal: after a hangup, only the leader of the session
-    // gets it, so it must be forwarded.
+    // SIGHUP from the kernel does not count as coming from the terminal: after a hangup, only the
+    // leader of the session gets it, so it must be forwarded.
     let from_terminal =
         info.si_code == libc::SI_KERNEL && !matches!(info.si_signo, libc::SIGHUP | libc::SIGALRM);
-    // SAFETY: the kernel initializes the whole structure. The field is 0 if no process has sent the signal.
+    // SAFETY: the kernel initializes the whole structure. The field is 0 if no process has sent the
+    // signal.
     let [a, b, c, d] = unsafe { info.si_pid() }.to_ne_bytes();
     [info.si_signo as u8, from_terminal.into(), a, b, c, d]
 }
@@ -126,10 +131,12 @@ fn decode([number, from_terminal, pid @ ..]: [u8; 6]) -> Option<Received> {
     Some(Received { signal, sender })
 }
 
-/// Ends or stops this process, so that its parent sees `signal` as the cause. Returns when the process continues.
+/// Ends or stops this process, so that its parent sees `signal` as the cause. Returns when the
+/// process continues.
 pub fn raise_with_default_action(signal: Signal) {
     let number = signal.as_raw();
-    // SAFETY: a zeroed `sigaction` is the default action. The previous action is restored only if it was read.
+    // SAFETY: a zeroed `sigaction` is the default action. The previous action is restored only if
+    // it was read.
     unsafe {
         let mut previous = MaybeUninit::uninit();
         let replaced = libc::sigaction(number, &std::mem::zeroed(), previous.as_mut_ptr()) == 0;

@@ -1,7 +1,7 @@
 //! The settings of a job, however it starts.
 //!
-//! `portwarden submit` stores these types. So a new field needs `#[serde(default)]`, and any other change a new version of
-//! the stored format (`src/jobs/spec.rs`).
+//! `portwarden submit` stores these types. So a new field needs `#[serde(default)]`, and any other
+//! change a new version of the stored format (`src/jobs/spec.rs`).
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::container::ContainerSource;
 use super::ranks;
 
-/// The log target of the lines that show the user the place in the queue, the grant, and a requested stop.
+/// The log target of the lines that show the user the place in the queue, the grant, and a
+/// requested stop.
 pub const SUMMARY_TARGET: &str = "portwarden_run::summary";
 /// How long `run` retries after transient errors if the job has no time limit.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -26,8 +27,8 @@ pub struct GrantSpec {
     pub preemptible: bool,
     /// The time limit. 0: that of the quota, or none.
     pub time_ms: u64,
-    /// How long to wait for the ports and GPUs, in the queue and after transient errors. `None`: the wait in the queue
-    /// has no limit.
+    /// How long to wait for the ports and GPUs, in the queue and after transient errors. `None`:
+    /// the wait in the queue has no limit.
     pub wait: Option<Duration>,
     pub lease_ttl: Duration,
     /// The number of ranks of a job with `--nodes`. The claim is then that of the first one.
@@ -70,21 +71,25 @@ pub struct JobSpec {
     pub command: Vec<OsString>,
     /// How to find the container that the command starts, if it starts one.
     pub contained: Option<ContainerSource>,
-    /// Whether the program starts again after a preemption or an eviction. A submitted job also does after a reboot.
+    /// Whether the program starts again after a preemption or an eviction. A submitted job also
+    /// does after a reboot.
     pub requeue: bool,
-    /// How many port conflicts to report before giving up. After each one, the cluster grants another port.
+    /// How many port conflicts to report before giving up. After each one, the cluster grants
+    /// another port.
     pub retries: u32,
     /// `None`: [`OnLeaseLost::Keep`] if the worker has an agent, else [`OnLeaseLost::Stop`].
     pub on_lease_lost: Option<OnLeaseLost>,
     /// How long the program may take until it is ready.
     pub start_timeout: Duration,
     pub ready: Ready,
-    /// The HTTP path at the first port that must respond with success before the allocation is confirmed.
+    /// The HTTP path at the first port that must respond with success before the allocation is
+    /// confirmed.
     pub ready_path: Option<String>,
-    /// Time between a request to stop and SIGTERM to the program, in which load balancers can remove the instance.
+    /// Time between a request to stop and SIGTERM to the program, in which load balancers can
+    /// remove the instance.
     pub stop_delay: Duration,
-    /// Time between SIGTERM and SIGKILL when `run` itself stops the program or its orphaned processes. `None`: the
-    /// whole grace if the cluster stops the program, and else 10 s.
+    /// Time between SIGTERM and SIGKILL when `run` itself stops the program or its orphaned
+    /// processes. `None`: the whole grace if the cluster stops the program, and else 10 s.
     pub stop_grace: Option<Duration>,
     /// Whether a program without an allocated GPU sees all GPUs of the host.
     pub all_gpus_visible: bool,

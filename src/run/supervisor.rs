@@ -1,7 +1,8 @@
 //! Starts the program of a job, waits until it is ready, and ends all its processes.
 //!
-//! The program is started a second time only if it has never been ready, and a socket of another process has one of
-//! the ports on which it has not listened. Every other failure is the program's own, and keeps its exit code.
+//! The program is started a second time only if it has never been ready, and a socket of another
+//! process has one of the ports on which it has not listened. Every other failure is the program's
+//! own, and keeps its exit code.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -33,7 +34,8 @@ use super::{JobSpec, RunError, SUMMARY_TARGET, program};
 use crate::child::{ChildEvent, Program};
 use crate::signals::{Received, Signals};
 
-/// Time in which orphaned child processes may end without a signal. A `tee` in a script still has output to write.
+/// Time in which orphaned child processes may end without a signal. A `tee` in a script still has
+/// output to write.
 const ORPHAN_DELAY: Duration = Duration::from_millis(500);
 /// Longest wait for killed processes to end. A process that waits for a disk ends late.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,8 +90,8 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Runs the program and returns its exit code. Afterwards none of its processes is left, or `processes_left` is
-    /// set.
+    /// Runs the program and returns its exit code. Afterwards none of its processes is left, or
+    /// `processes_left` is set.
     pub async fn supervise(&mut self, tenure: &mut Tenure) -> Result<u8, RunError> {
         let (client, held) = (tenure.client.clone(), tenure.held.clone());
         self.variables.extend(torchrun_timeout(&client, &held, self.job.stop_grace).await);
@@ -103,7 +105,8 @@ impl<'a> Supervisor<'a> {
                 Err(conflict) => conflict,
             };
             self.replaced.push(conflict.port);
-            // A tolerable port may stay, and so does the cluster's deadline for the confirmation then.
+            // A tolerable port may stay, and so does the cluster's deadline for the confirmation
+            // then.
             if !conflict.is_tolerable {
                 tenure.restart_confirm_time();
             }
@@ -112,7 +115,8 @@ impl<'a> Supervisor<'a> {
         Ok(ended.await?.1)
     }
 
-    /// Runs the program on the current ports. Returns its exit code, or a port that must be replaced.
+    /// Runs the program on the current ports. Returns its exit code, or a port that must be
+    /// replaced.
     async fn attempt(&mut self, tenure: &mut Tenure) -> Result<Result<u8, Conflict>, RunError> {
         let (client, held) = (tenure.client.clone(), tenure.held.clone());
         let lost = tenure.wait_until_lost();
@@ -126,8 +130,8 @@ impl<'a> Supervisor<'a> {
             Ok::<_, RunError>((probed, indexes, enforced.is_some()))
         };
         let (probed, indexes, is_enforced) = tokio::select! {
-            // The probe is polled first. If the ports are free, it is ready at once, and the watch in `lost` is never
-            // started.
+            // The probe is polled first. If the ports are free, it is ready at once, and the watch
+            // in `lost` is never started.
             biased;
             prepared = prepare => prepared?,
             signal = self.signals.next_termination() => return Err(RunError::Stopped(signal)),
@@ -157,28 +161,31 @@ impl<'a> Supervisor<'a> {
         if let Some(gang) =
             tenure.gang.as_ref().filter(|_| !matches!(outcome, Ok(Outcome::Exited(0))))
         {
-            // The programs of the other ranks may fail once this one has ended, and must not count as the first failure.
+            // The programs of the other ranks may fail once this one has ended, and must not count
+            // as the first failure.
             gang.report_failure(tenure.deadlines.grace()).await;
         }
         self.end_all(&mut child, tenure, was_ready).await;
         self.exit_code = child.process.exit_code();
         let outcome = match (outcome, self.exit_code) {
-            // The program has finished between the stop mark and its signal, so it must not be requeued.
+            // The program has finished between the stop mark and its signal, so it must not be
+            // requeued.
             (Err(error), Some(code)) if error.is_stop() && !child.was_terminated => {
                 Ok(Outcome::Exited(code))
             }
             (outcome, _) => outcome,
         };
         if self.processes_left {
-            // The remaining processes run as another user, as below `sudo`, or wait for a device. The oldest becomes
-            // the handle, so the allocation stays after `run` has exited.
+            // The remaining processes run as another user, as below `sudo`, or wait for a device.
+            // The oldest becomes the handle, so the allocation stays after `run` has exited.
             let oldest = child.process.oldest_process();
             replace_handle(&child, tenure, oldest, HANDLE_TIMEOUT).await;
         }
         let may_restart = !self.processes_left && self.signals.last_termination().is_none();
         let conflict = match outcome? {
             Outcome::PortTaken(conflict) => conflict,
-            // All processes of the program have ended, so any socket with an owner is a foreign one.
+            // All processes of the program have ended, so any socket with an owner is a foreign
+            // one.
             Outcome::Failed(code) if may_restart => {
                 let Some(conflict) = probe_ports(&readiness.unused()).in_use else {
                     warn_of_closing_ports(probed.closing.keys().collect(), &readiness.unused());
@@ -266,7 +273,8 @@ impl<'a> Supervisor<'a> {
         })
     }
 
-    /// Waits until the program is ready and returns `None`, or returns the reason for which it is not.
+    /// Waits until the program is ready and returns `None`, or returns the reason for which it is
+    /// not.
     async fn wait_until_ready(
         &mut self,
         child: &mut Running,
@@ -327,8 +335,8 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Confirms the allocation of a program that is ready, and again after each suspension. Returns the exit code, or
-    /// an error if the program must stop first.
+    /// Confirms the allocation of a program that is ready, and again after each suspension. Returns
+    /// the exit code, or an error if the program must stop first.
     async fn keep_running(
         &mut self,
         child: &mut Running,
@@ -343,8 +351,8 @@ impl<'a> Supervisor<'a> {
         let lost = loop {
             let lost = tenure.wait_until_lost();
             let event = tokio::select! {
-                // The end of the program is checked first. Otherwise a program that has finished could count as
-                // preempted, and be requeued.
+                // The end of the program is checked first. Otherwise a program that has finished
+                // could count as preempted, and be requeued.
                 biased;
                 event = self.next_event(child) => event,
                 lost = confirm_and_keep(tenure, liveness.clone()) => break lost,
@@ -405,7 +413,8 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Stops this process with its suspended program, and returns after `fg` or `bg`. The lease is not renewed meanwhile.
+    /// Stops this process with its suspended program, and returns after `fg` or `bg`. The lease is
+    /// not renewed meanwhile.
     async fn suspend(&mut self, child: &mut Running, tenure: &mut Tenure) -> Result<(), RunError> {
         let Some(signal) = child.process.suspended_by() else { return Ok(()) };
         if !tenure.stops_without_lease() {
@@ -414,8 +423,8 @@ impl<'a> Supervisor<'a> {
             return Ok(());
         }
         warn!(
-            "a suspended job does not renew its lease; unless it continues within {} s, it loses its \
-             allocation and is killed",
+            "a suspended job does not renew its lease; unless it continues within {} s, it loses \
+             its allocation and is killed",
             tenure.lease_remaining().as_secs()
         );
         let _frozen = child.process.freeze()?;
@@ -429,8 +438,8 @@ impl<'a> Supervisor<'a> {
         checked
     }
 
-    /// Continues the program, and discards the SIGCONT that has continued this process. If it were handled later, it
-    /// could undo the next Ctrl-Z.
+    /// Continues the program, and discards the SIGCONT that has continued this process. If it were
+    /// handled later, it could undo the next Ctrl-Z.
     fn resume(&mut self, child: &mut Running) {
         let mut received: Vec<_> = std::iter::from_fn(|| self.signals.try_next()).collect();
         received.retain(|received| received.signal != Signal::CONT);
@@ -440,8 +449,8 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Ends all remaining processes of the program with SIGTERM. SIGKILL follows after the stop timeout, or when the
-    /// grace of a stop by the cluster ends.
+    /// Ends all remaining processes of the program with SIGTERM. SIGKILL follows after the stop
+    /// timeout, or when the grace of a stop by the cluster ends.
     async fn end_all(&mut self, child: &mut Running, tenure: &mut Tenure, was_ready: bool) {
         let end_of_grace = tenure.wait_for_grace(KILL_PERCENT);
         let have_ended = tokio::select! {
@@ -469,9 +478,9 @@ impl<'a> Supervisor<'a> {
 
     /// Sends SIGTERM, and returns whether all processes have ended within the stop timeout.
     ///
-    /// If the program `was_ready` and its processes are slow to end, `run` makes itself the liveness handle. Otherwise
-    /// the agent could report the instance as gone, because it does not recognise an orphan that has changed its
-    /// environment.
+    /// If the program `was_ready` and its processes are slow to end, `run` makes itself the
+    /// liveness handle. Otherwise the agent could report the instance as gone, because it does not
+    /// recognise an orphan that has changed its environment.
     async fn terminate_all(
         &mut self,
         child: &mut Running,
@@ -498,8 +507,8 @@ impl<'a> Supervisor<'a> {
         self.wait_until_all_ended(child, tenure, grace()).await
     }
 
-    /// Forwards signals until all processes have ended. Returns false after `at_most`, or when the lease is about to
-    /// expire.
+    /// Forwards signals until all processes have ended. Returns false after `at_most`, or when the
+    /// lease is about to expire.
     async fn wait_until_all_ended(
         &mut self,
         child: &mut Running,
@@ -521,8 +530,8 @@ impl<'a> Supervisor<'a> {
     }
 }
 
-/// Logs why the program is about to get SIGTERM, because the error appears only after the program has ended. A requested
-/// stop is no cause for a warning.
+/// Logs why the program is about to get SIGTERM, because the error appears only after the program
+/// has ended. A requested stop is no cause for a warning.
 fn announce(reason: RunError) -> RunError {
     if matches!(reason, RunError::Requested(_)) {
         info!("stopping the program: {reason}");
@@ -532,7 +541,8 @@ fn announce(reason: RunError) -> RunError {
     reason
 }
 
-/// Lets the agent watch another process instead of the program. A container stays the handle of its allocation.
+/// Lets the agent watch another process instead of the program. A container stays the handle of its
+/// allocation.
 async fn replace_handle(
     child: &Running,
     tenure: &mut Tenure,
@@ -560,8 +570,8 @@ async fn confirm_and_keep(tenure: &mut Tenure, liveness: Option<v1::Liveness>) -
     tenure.keep(liveness).await
 }
 
-/// Logs that closing connections may have caused a failed start. That is only a guess, so the program is not started
-/// again.
+/// Logs that closing connections may have caused a failed start. That is only a guess, so the
+/// program is not started again.
 fn warn_of_closing_ports(closing: BTreeSet<&u16>, unused: &[u16]) {
     if let Some(port) = unused.iter().find(|port| closing.contains(port)) {
         warn!(

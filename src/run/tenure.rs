@@ -1,17 +1,20 @@
 //! Keeps an allocation while its program runs.
 //!
-//! Normally, [`Keeper`] renews the lease in the background, and this module only waits. If the cluster is
-//! unreachable, the lease expires. The reaction depends on [`OnLeaseLost`]:
+//! Normally, [`Keeper`] renews the lease in the background, and this module only waits. If the
+//! cluster is unreachable, the lease expires. The reaction depends on [`OnLeaseLost`]:
 //!
-//! - `Keep`, for a worker with an agent: the allocation lingers, and the cluster does not reuse its ports while the
-//!   agent sees the program. So the program continues. As soon as the cluster responds, `run` grants a new lease and
-//!   confirms the allocation again with its token. [`Monitor`] decides whether the program must stop.
-//! - `Stop`, for a worker without an agent: the cluster reuses the ports as soon as the lease expires, so the program
-//!   must have ended before. It receives SIGTERM when a third of the TTL is left, and SIGKILL when a tenth is left.
-//!   Both times count from the moment at which the last successful keepalive was sent.
+//! - `Keep`, for a worker with an agent: the allocation lingers, and the cluster does not reuse its
+//!   ports while the agent sees the program. So the program continues. As soon as the cluster
+//!   responds, `run` grants a new lease and confirms the allocation again with its token.
+//!   [`Monitor`] decides whether the program must stop.
+//! - `Stop`, for a worker without an agent: the cluster reuses the ports as soon as the lease
+//!   expires, so the program must have ended before. It receives SIGTERM when a third of the TTL is
+//!   left, and SIGKILL when a tenth is left. Both times count from the moment at which the last
+//!   successful keepalive was sent.
 //!
-//! A worker without an agent has a second deadline: the cluster also reuses the ports of a start that is not
-//! confirmed in time. The program is stopped before that deadline, too, which counts from the request for the ports.
+//! A worker without an agent has a second deadline: the cluster also reuses the ports of a start
+//! that is not confirmed in time. The program is stopped before that deadline, too, which counts
+//! from the request for the ports.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,15 +43,15 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
 /// The remaining time at which the program receives SIGTERM, and at which it receives SIGKILL.
 const TERM_MARGIN: Margin = Margin { fraction: 3, unconfirmed_max: Duration::from_secs(30) };
 const KILL_MARGIN: Margin = Margin { fraction: 10, unconfirmed_max: Duration::from_secs(10) };
-/// A safety margin before a deadline: one `fraction`th of the lease's TTL or of the time for the confirmation. For
-/// the confirmation it is `unconfirmed_max` at most.
+/// A safety margin before a deadline: one `fraction`th of the lease's TTL or of the time for the
+/// confirmation. For the confirmation it is `unconfirmed_max` at most.
 struct Margin {
     fraction: u32,
     unconfirmed_max: Duration,
 }
 
-/// Longest sleep before the deadline is computed again. The keeper's clock may have jumped, for example after a
-/// suspension.
+/// Longest sleep before the deadline is computed again. The keeper's clock may have jumped, for
+/// example after a suspension.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// An allocation on a lease that this process renews.
@@ -68,7 +71,8 @@ impl Grant {
         &self.held
     }
 
-    /// Replaces the ports that are in use. The other ranks of a gang get their numbers, so they cannot change later.
+    /// Replaces the ports that are in use. The other ranks of a gang get their numbers, so they
+    /// cannot change later.
     pub async fn settle_ports(&mut self, client: &Client, job: &JobSpec) -> Result<(), RunError> {
         ports::settle(client, job, &mut self.held).await
     }
@@ -78,8 +82,8 @@ impl Grant {
         Grant { gang: Some(gang), ..self }
     }
 
-    /// Gives up a grant in which no program was started. A hold stays. If the release fails, the allocation lingers
-    /// until the agent has seen this process end.
+    /// Gives up a grant in which no program was started. A hold stays. If the release fails, the
+    /// allocation lingers until the agent has seen this process end.
     pub async fn give_back(self, client: &Client) {
         if !self.held.is_hold()
             && let Err(error) = release_allocation(client, &self.held, None).await
@@ -96,8 +100,8 @@ pub struct Tenure {
     keeper: Keeper,
     pub lease: Holding,
     on_lease_lost: OnLeaseLost,
-    /// When the ports were requested, by the keeper's clock. The cluster's deadline for the confirmation counts from
-    /// a later moment, so this one is safe.
+    /// When the ports were requested, by the keeper's clock. The cluster's deadline for the
+    /// confirmation counts from a later moment, so this one is safe.
     requested_at: Duration,
     /// The allocation as the cluster last returned it.
     pub held: v1::Allocation,
@@ -105,7 +109,8 @@ pub struct Tenure {
     pub loopback_ports: Vec<u32>,
     pub deadlines: Deadlines,
     pub gang: Option<Membership>,
-    /// [`Monitor`] signals that the cluster was restored from a backup, which may lack the confirmation.
+    /// [`Monitor`] signals that the cluster was restored from a backup, which may lack the
+    /// confirmation.
     restored: Arc<Notify>,
 }
 
@@ -141,7 +146,8 @@ impl Tenure {
         }
     }
 
-    /// The time until the program must be killed, so that it has certainly ended before its ports are reused.
+    /// The time until the program must be killed, so that it has certainly ended before its ports
+    /// are reused.
     pub fn time_until_kill(&self) -> Duration {
         self.time_until(KILL_MARGIN)
     }
@@ -151,7 +157,8 @@ impl Tenure {
         self.time_until(TERM_MARGIN)
     }
 
-    /// The time until only `margin` is left before the first deadline. It is unlimited with [`OnLeaseLost::Keep`].
+    /// The time until only `margin` is left before the first deadline. It is unlimited with
+    /// [`OnLeaseLost::Keep`].
     fn time_until(&self, Margin { fraction, unconfirmed_max }: Margin) -> Duration {
         if self.on_lease_lost == OnLeaseLost::Keep {
             return Duration::MAX;
@@ -170,7 +177,8 @@ impl Tenure {
         self.on_lease_lost == OnLeaseLost::Stop
     }
 
-    /// Checks whether a suspended program may continue. The lease was not renewed during the suspension.
+    /// Checks whether a suspended program may continue. The lease was not renewed during the
+    /// suspension.
     pub async fn check_after_suspension(&mut self) -> Result<(), RunError> {
         let check = async {
             while self.is_ending() && self.lease.status() != LeaseStatus::Gone {
@@ -203,8 +211,9 @@ impl Tenure {
         }
     }
 
-    /// Confirms the allocation, with a handle by which the worker's agent watches the program. This also revives an
-    /// allocation that lingers. Retries until the cluster responds, or until the program must stop.
+    /// Confirms the allocation, with a handle by which the worker's agent watches the program. This
+    /// also revives an allocation that lingers. Retries until the cluster responds, or until the
+    /// program must stop.
     pub async fn confirm(&mut self, liveness: Option<v1::Liveness>) -> Result<(), RunError> {
         let mut confirm_failure = RepeatedWarning::default();
         loop {
@@ -247,8 +256,8 @@ impl Tenure {
         Ok(())
     }
 
-    /// Reads the allocation again, because its token, its version or its lease may have changed. If it is missing,
-    /// [`Monitor`] adopts the program or stops it.
+    /// Reads the allocation again, because its token, its version or its lease may have changed. If
+    /// it is missing, [`Monitor`] adopts the program or stops it.
     async fn refresh(&mut self) -> Result<(), RunError> {
         match find_again(&self.client, &self.held).await {
             Ok(Some(found)) => {
@@ -292,7 +301,8 @@ impl Tenure {
         }
     }
 
-    /// Resolves when the program must stop although the lease is valid, for example after `portwarden stop`.
+    /// Resolves when the program must stop although the lease is valid, for example after
+    /// `portwarden stop`.
     pub fn wait_until_lost(&self) -> impl Future<Output = RunError> + use<> {
         let (client, held) = (self.client.clone(), self.held.clone());
         let monitor = Monitor::new(client, held, self.restored.clone(), self.deadlines.clone());
@@ -311,7 +321,8 @@ impl Tenure {
         }
     }
 
-    /// The allocation with the ports on which the program has to listen. It may open a rendezvous port late, or never.
+    /// The allocation with the ports on which the program has to listen. It may open a rendezvous
+    /// port late, or never.
     pub fn awaited(&self) -> v1::Allocation {
         let mut held = self.held.clone();
         held.ports.retain(|port| self.gang.is_none() || port.name != MASTER_PORT);
@@ -323,8 +334,8 @@ impl Tenure {
         self.deadlines.clone().wait_for_grace(self.client.clone(), self.held.clone(), percent)
     }
 
-    /// Takes an allocation of `portwarden hold` off the lease, so that the next program can enter it. The caller ensures
-    /// that the program has ended.
+    /// Takes an allocation of `portwarden hold` off the lease, so that the next program can enter
+    /// it. The caller ensures that the program has ended.
     pub async fn leave(self) -> Result<(), ClientError> {
         let client = &self.client;
         let lease = self.lease.id();
@@ -336,19 +347,21 @@ impl Tenure {
         Ok(())
     }
 
-    /// Releases the allocation and its lease. The caller ensures that the program has ended. Returns the stop mark that
-    /// the allocation had at its end.
+    /// Releases the allocation and its lease. The caller ensures that the program has ended.
+    /// Returns the stop mark that the allocation had at its end.
     ///
-    /// If the release fails, the cluster reclaims the allocation later: when the lease has expired and, on a worker with
-    /// an agent, the agent has seen that the program is gone.
+    /// If the release fails, the cluster reclaims the allocation later: when the lease has expired
+    /// and, on a worker with an agent, the agent has seen that the program is gone.
     ///
-    /// If an enforcing agent objects, only the lease ends. The allocation then lingers, as after a killed `run`.
+    /// If an enforcing agent objects, only the lease ends. The allocation then lingers, as after a
+    /// killed `run`.
     pub async fn release(self, exit_code: Option<u8>) -> Option<RunError> {
         let Tenure { client, lease, held, .. } = &self;
         let last = match portwarden_enforce::client::finish(held).await {
             Ok(()) => {
                 let released = release_allocation(client, held, exit_code).await;
-                let failed = "cannot release the allocation; the cluster reclaims it after the lease has expired";
+                let failed = "cannot release the allocation; the cluster reclaims it after the \
+                              lease has expired";
                 let last = released
                     .inspect_err(|error| warn!(name = held.name, %error, "{failed}"))
                     .ok()?;
@@ -365,9 +378,10 @@ impl Tenure {
     }
 }
 
-/// Releases an allocation whose processes have all ended, and reports whether its ports are closed: if so, the cluster
-/// can grant them again at once. A restored cluster may have another token for the allocation; then the release is
-/// retried with that one. Returns the allocation as it was, unless it had already ended.
+/// Releases an allocation whose processes have all ended, and reports whether its ports are closed:
+/// if so, the cluster can grant them again at once. A restored cluster may have another token for
+/// the allocation; then the release is retried with that one. Returns the allocation as it was,
+/// unless it had already ended.
 pub async fn release_allocation(
     client: &Client,
     held: &v1::Allocation,
@@ -375,7 +389,8 @@ pub async fn release_allocation(
 ) -> Result<Option<v1::Allocation>, ClientError> {
     let probed = probe_ports(&held.port_numbers());
     let closed = probed.in_use.is_none() && !probed.unknown;
-    // The user may have started further programs in a hold, so only the agent can tell that its GPUs are free.
+    // The user may have started further programs in a hold, so only the agent can tell that its
+    // GPUs are free.
     let may_run = held.is_hold() && !held.gpus.is_empty();
     let release = |token| {
         client.release_with(v1::ReleaseRequest {
@@ -412,8 +427,9 @@ pub async fn find_again(
     Ok(found.filter(|found| is_same_allocation(held, found)))
 }
 
-/// Whether two records describe the same allocation. The token cannot tell, because a restore changes it. The uid alone
-/// cannot either, because another caller can use it in a restored cluster.
+/// Whether two records describe the same allocation. The token cannot tell, because a restore
+/// changes it. The uid alone cannot either, because another caller can use it in a restored
+/// cluster.
 pub fn is_same_allocation(a: &v1::Allocation, b: &v1::Allocation) -> bool {
     (&a.name, &a.uid, &a.granted_by) == (&b.name, &b.uid, &b.granted_by)
 }
@@ -460,8 +476,8 @@ mod tests {
         assert!(matches!(gone.await, RunError::Gone(_)));
     }
 
-    /// The ports change when somebody else reports a conflict, or when the cluster is restored from a backup that is
-    /// older than a conflict.
+    /// The ports change when somebody else reports a conflict, or when the cluster is restored from
+    /// a backup that is older than a conflict.
     #[tokio::test]
     async fn program_must_stop_when_its_allocation_gets_other_ports() {
         let (_, client) = start_node_with_worker().await;

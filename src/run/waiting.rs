@@ -8,10 +8,11 @@ use tokio::time::Instant;
 /// Longest delay of the line that shows a changed position in the queue.
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
-/// Returns a function that takes each place of a request in the queue, and passes some of them to `show` as text. The
-/// lines become rarer as the wait gets longer.
+/// Returns a function that takes each place of a request in the queue, and passes some of them to
+/// `show` as text. The lines become rarer as the wait gets longer.
 pub fn report_places(mut show: impl FnMut(&str)) -> impl FnMut(&v1::WaitingRequest) {
-    // The last line without the ages of the holders, the time of the first line, and the earliest time of the next one.
+    // The last line without the ages of the holders, the time of the first line, and the earliest
+    // time of the next one.
     let mut shown = String::new();
     let mut times = None;
     move |place| {

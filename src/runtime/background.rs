@@ -11,8 +11,8 @@ use tokio::task::{JoinError, JoinHandle};
 
 static INLINE: AtomicBool = AtomicBool::new(false);
 
-/// From now on, all work in this process runs on the runtime's own thread. Simulations need this, because the timing
-/// of threads is not repeatable.
+/// From now on, all work in this process runs on the runtime's own thread. Simulations need this,
+/// because the timing of threads is not repeatable.
 pub fn disable_blocking_threads() {
     INLINE.store(true, Ordering::Relaxed);
 }
@@ -32,7 +32,8 @@ pub fn spawn_blocking<T: Send + 'static>(
     BlockingTask { ended: spawn_boxed(work), result }
 }
 
-/// Starts boxed work. All work has the same type here, so the compiler generates the code of the runtime only once.
+/// Starts boxed work. All work has the same type here, so the compiler generates the code of the
+/// runtime only once.
 fn spawn_boxed(work: Box<dyn FnOnce() + Send>) -> JoinHandle<()> {
     match blocking_threads_disabled() {
         true => tokio::spawn(async move { work() }),
@@ -40,8 +41,8 @@ fn spawn_boxed(work: Box<dyn FnOnce() + Send>) -> JoinHandle<()> {
     }
 }
 
-/// Work on a thread for blocking work. Waiting for it returns its result, or an error if it panicked or the runtime
-/// ends.
+/// Work on a thread for blocking work. Waiting for it returns its result, or an error if it
+/// panicked or the runtime ends.
 pub struct BlockingTask<T> {
     ended: JoinHandle<()>,
     result: oneshot::Receiver<T>,
@@ -57,8 +58,8 @@ impl<T> Future for BlockingTask<T> {
     }
 }
 
-/// Frees a value on a separate thread when it is dropped. An old copy of the table needs this: it is the only owner
-/// of all data that has changed since, so it takes long to free.
+/// Frees a value on a separate thread when it is dropped. An old copy of the table needs this: it
+/// is the only owner of all data that has changed since, so it takes long to free.
 pub struct BackgroundDrop<T: Send + 'static>(Option<T>);
 
 impl<T: Send> From<T> for BackgroundDrop<T> {

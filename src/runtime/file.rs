@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-/// Writes a temporary file, which has the permissions `mode` from the beginning, and renames it to `file`. Fails if the file
-/// exists, unless `replace` is set.
+/// Writes a temporary file, which has the permissions `mode` from the beginning, and renames it to
+/// `file`. Fails if the file exists, unless `replace` is set.
 pub fn write_file(file: &Path, text: &str, mode: u32, replace: bool) -> io::Result<()> {
     // The parent of a name alone is empty, and stands for the current directory.
     let dir = file.parent().unwrap_or(Path::new(""));

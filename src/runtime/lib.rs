@@ -1,5 +1,5 @@
-//! Helpers for all modules: blocking work on separate threads, mutexes that survive a panic, files that are written as
-//! a whole, and rate limits.
+//! Helpers for all modules: blocking work on separate threads, mutexes that survive a panic, files
+//! that are written as a whole, and rate limits.
 
 mod background;
 mod file;

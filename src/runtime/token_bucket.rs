@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A token bucket that can go into debt, so callers get their turns in the order in which they take tokens.
+/// A token bucket that can go into debt, so callers get their turns in the order in which they take
+/// tokens.
 #[derive(Debug)]
 pub struct TokenBucket {
     capacity: u64,
@@ -14,12 +15,14 @@ pub struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Creates a full bucket. An empty one becomes full in `refill_time`. The capacity must not be 0.
+    /// Creates a full bucket. An empty one becomes full in `refill_time`. The capacity must not
+    /// be 0.
     pub fn new(capacity: u64, refill_time: Duration) -> TokenBucket {
         TokenBucket { capacity, refill_time, full_at: Instant::now() }
     }
 
-    /// Takes tokens, and returns the time until the bucket is out of debt. That is zero if it had enough.
+    /// Takes tokens, and returns the time until the bucket is out of debt. That is zero if it had
+    /// enough.
     pub fn take(&mut self, tokens: usize) -> Duration {
         let now = Instant::now();
         let cost = self.refill_time.mul_f64(tokens as f64 / self.capacity as f64);

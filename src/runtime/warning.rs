@@ -8,8 +8,8 @@ use tracing::{info, warn};
 /// Pause between two warnings about the same ongoing failure.
 pub const REPEAT_WARNING_AFTER: Duration = Duration::from_secs(60);
 
-/// Limits the warnings about one ongoing failure: it logs the first one at once, then one a minute, and finally a
-/// message that the failure is over.
+/// Limits the warnings about one ongoing failure: it logs the first one at once, then one a minute,
+/// and finally a message that the failure is over.
 #[derive(Default)]
 pub struct RepeatedWarning {
     last_warned: Option<Instant>,

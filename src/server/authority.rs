@@ -1,8 +1,9 @@
 //! The certificate authority (CA) of a cluster whose nodes run under `portwarden up`.
 //!
-//! The data directory of each node has the certificate of the CA, and that of a voter also has its key. So every voter
-//! can sign the certificates of new machines, and the key survives the loss of a machine. Voters send each other the key
-//! over the peer protocol. It is in no log entry, and therefore in no snapshot and no backup.
+//! The data directory of each node has the certificate of the CA, and that of a voter also has its
+//! key. So every voter can sign the certificates of new machines, and the key survives the loss of
+//! a machine. Voters send each other the key over the peer protocol. It is in no log entry, and
+//! therefore in no snapshot and no backup.
 //!
 //! The leader records the certificates of a new machine in the table before it returns them.
 //!
@@ -34,16 +35,16 @@ pub(super) const CA_DIR: &str = "ca";
 /// How long another node can take to sign certificates.
 const CERTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of records of one machine that are compared with a request. A machine gets a further record only if it
-/// loses its keys.
+/// Maximum number of records of one machine that are compared with a request. A machine gets a
+/// further record only if it loses its keys.
 const RECORDS_COMPARED_MAX: usize = 16;
 
 /// Why a node cannot sign certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum CertifyError {
     #[error(
-        "this cluster has no CA of its own, because `portwarden up` has not started it: create the certificate of the new node with \
-         `portwarden certs node NAME HOST`"
+        "this cluster has no CA of its own, because `portwarden up` has not started it: create the \
+         certificate of the new node with `portwarden certs node NAME HOST`"
     )]
     NoCa,
     #[error("node {0} does not have the key of the CA yet")]
@@ -100,8 +101,9 @@ impl Node {
         self.with_ca(move |ca| ca.certify_machine(&name, &request, now)).await
     }
 
-    /// Signs the certificates of a machine, on the leader. If its keys are recorded, the certificates get the recorded name.
-    /// Otherwise it needs a join token, which decides whether it gets a node.
+    /// Signs the certificates of a machine, on the leader. If its keys are recorded, the
+    /// certificates get the recorded name. Otherwise it needs a join token, which decides whether
+    /// it gets a node.
     pub async fn issue_certificates(
         &self,
         machine: &WorkerName,
@@ -147,8 +149,8 @@ impl Node {
         Ok(certificates)
     }
 
-    /// Signs new certificates for a member that renews its own. They keep `name`, the name in its current certificate.
-    /// A voter also gets the key of the CA.
+    /// Signs new certificates for a member that renews its own. They keep `name`, the name in its
+    /// current certificate. A voter also gets the key of the CA.
     pub(super) async fn handle_certify(
         &self,
         request: peer::CertifyRequest,
@@ -172,7 +174,8 @@ impl Node {
         Ok(peer::CertifyResponse { ca, node, admin, ca_key })
     }
 
-    /// Asks the voters for new certificates of this machine, one after the other. `Err` has the reason of each.
+    /// Asks the voters for new certificates of this machine, one after the other. `Err` has the
+    /// reason of each.
     pub(super) async fn request_certificates(
         &self,
         request: &MachineRequest,
@@ -209,7 +212,8 @@ impl Node {
     }
 }
 
-/// Finds the record with the keys of a request. Returns its name, and the request with the recorded role.
+/// Finds the record with the keys of a request. Returns its name, and the request with the recorded
+/// role.
 fn find_recorded<'a>(
     certificates: &'a Certificates,
     machine: &WorkerName,

@@ -1,7 +1,9 @@
-//! Remembers the GPUs and workers that arrays of jobs avoid, so that `status` can point an operator to them (decision 40).
+//! Remembers the GPUs and workers that arrays of jobs avoid, so that `status` can point an operator
+//! to them (decision 40).
 //!
-//! The scheduler of an array excludes a place from its claims if its jobs fail there and run well elsewhere. Any user can
-//! cause that, so it is only a note. The list is in the memory of each node, and a restart can lose it.
+//! The scheduler of an array excludes a place from its claims if its jobs fail there and run well
+//! elsewhere. Any user can cause that, so it is only a note. The list is in the memory of each
+//! node, and a restart can lose it.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -40,8 +42,9 @@ impl AvoidedPlaces {
                 None => (format!("worker {name}"), String::new(), "cordon"),
             };
             Some(format!(
-                "jobs of {array} have failed at once on {place}, but not elsewhere; see `portwarden history \
-                 --worker {name}{filter}`, and if it is faulty, run `portwarden worker {remedy} {name}{filter}`"
+                "jobs of {array} have failed at once on {place}, but not elsewhere; see \
+                 `portwarden history --worker {name}{filter}`, and if it is faulty, run \
+                 `portwarden worker {remedy} {name}{filter}`"
             ))
         };
         guard(&self.0).iter().filter_map(note).collect()

@@ -1,10 +1,11 @@
 //! Backups of the whole table: on request as a stream, and on a schedule as files.
 //!
-//! A backup contains this node's own copy of the table at one moment. Taking the copy costs O(1), and writing it
-//! does not delay other work.
+//! A backup contains this node's own copy of the table at one moment. Taking the copy costs O(1),
+//! and writing it does not delay other work.
 //!
-//! A scheduled backup is written under a temporary name, and renamed once it is complete and on disk. Only then are
-//! the oldest backups deleted. If the table has not changed since the last backup, none is written.
+//! A scheduled backup is written under a temporary name, and renamed once it is complete and on
+//! disk. Only then are the oldest backups deleted. If the table has not changed since the last
+//! backup, none is written.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -29,8 +30,8 @@ use super::{CallError, Node, RETRY_AFTER};
 const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum number of pieces that wait for the reader.
 const CHUNKS_AHEAD: usize = 4;
-/// Maximum number of backups that clients read at the same time. Each uses a thread, and keeps its copy of the
-/// table in memory.
+/// Maximum number of backups that clients read at the same time. Each uses a thread, and keeps its
+/// copy of the table in memory.
 pub(super) const READ_AT_ONCE_MAX: usize = 4;
 /// A streamed backup is cancelled if its reader takes no piece for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,8 +39,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pieces of a streamed backup. An error ends the stream.
 pub type Pieces = mpsc::Receiver<io::Result<Vec<u8>>>;
 
-/// Writes a backup into a channel, piece by piece. It runs on a thread that may block. Writing fails if the reader
-/// has gone or takes no piece for [`SEND_TIMEOUT`].
+/// Writes a backup into a channel, piece by piece. It runs on a thread that may block. Writing
+/// fails if the reader has gone or takes no piece for [`SEND_TIMEOUT`].
 struct ChunkWriter {
     piece: Vec<u8>,
     out: mpsc::Sender<io::Result<Vec<u8>>>,
@@ -70,8 +71,8 @@ impl Write for ChunkWriter {
 }
 
 impl Node {
-    /// Starts a backup of this node's current table, and with `history` of its history up to that revision. Fails if
-    /// too many backups are being read.
+    /// Starts a backup of this node's current table, and with `history` of its history up to that
+    /// revision. Fails if too many backups are being read.
     pub fn backup(&self, history: Option<Revision>) -> Result<(Arc<Table>, Pieces), CallError> {
         let Ok(permit) = self.inner.readers.backups.clone().try_acquire_owned() else {
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
@@ -88,7 +89,8 @@ impl Node {
             let batches = history.into_iter().flat_map(|last| source.batches(last));
             raft::write_backup(&written, batches, &mut writer).and_then(|()| writer.flush())
         });
-        // A write error must reach the reader. A stream that simply ended would look like a complete backup.
+        // A write error must reach the reader. A stream that simply ended would look like a
+        // complete backup.
         tokio::spawn(async move {
             let written = writing.await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
             if let Err(error) = written {
@@ -122,7 +124,8 @@ fn write_one(dir: &Path, table: &Table, cluster: &str) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Deletes the oldest backups of this cluster, and keeps the newest `keep`. Other files are not touched.
+/// Deletes the oldest backups of this cluster, and keeps the newest `keep`. Other files are not
+/// touched.
 fn retain(dir: &Path, cluster: &str, keep: usize) -> io::Result<()> {
     let prefix = format!("{PREFIX}{cluster}-");
     let mut names: Vec<_> = std::fs::read_dir(dir)?
@@ -144,8 +147,8 @@ pub(super) async fn run(node: Node, plan: BackupPlan) {
     while node.runs() {
         every.tick().await;
         let table: Arc<Table> = node.table();
-        // A starting node may still have an empty or outdated table. It checks again soon, because the regular interval
-        // would delay its first backup by a whole period.
+        // A starting node may still have an empty or outdated table. It checks again soon, because
+        // the regular interval would delay its first backup by a whole period.
         let is_complete = node.has_recovered() && table.applied.is_some();
         let Some(cluster) = node.inner.cluster.get().filter(|_| is_complete).map(String::from)
         else {

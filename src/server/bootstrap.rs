@@ -1,19 +1,21 @@
 //! Bootstraps a new cluster, and joins a new node to an existing one.
 //!
-//! `--initial-cluster` lists the first nodes. The node with the lowest id creates the cluster, but only once every
-//! other listed node has responded that it has no data and was given the same list. The first log entry contains:
+//! `--initial-cluster` lists the first nodes. The node with the lowest id creates the cluster, but
+//! only once every other listed node has responded that it has no data and was given the same list.
+//! The first log entry contains:
 //!
 //! - the cluster id, which is chosen at random;
-//! - the members, each with the incarnation that it has reported. It binds the id of the member to its data
-//!   directory.
-//! - with TLS, the name in the certificate that the listed address of each member shows. It binds the id of the
-//!   member to this certificate.
+//! - the members, each with the incarnation that it has reported. It binds the id of the member to
+//!   its data directory.
+//! - with TLS, the name in the certificate that the listed address of each member shows. It binds
+//!   the id of the member to this certificate.
 //!
-//! The other nodes wait until the leader contacts them. In the meantime they probe each other, so that they notice
-//! if they are refused. On later starts the list is ignored, with a warning if it differs from the membership.
+//! The other nodes wait until the leader contacts them. In the meantime they probe each other, so
+//! that they notice if they are refused. On later starts the list is ignored, with a warning if it
+//! differs from the membership.
 //!
-//! Nodes with `--expect` first agree on such a list, see [`formation`](super::formation). The nodes of the list must
-//! then have the incarnations to which they have agreed.
+//! Nodes with `--expect` first agree on such a list, see [`formation`](super::formation). The nodes
+//! of the list must then have the incarnations to which they have agreed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +34,8 @@ use super::start_error::{BootstrapError, StartError};
 /// Pause between two rounds of probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of redirects to a leader in one attempt to join. Two nodes may each name the other as leader.
+/// Maximum number of redirects to a leader in one attempt to join. Two nodes may each name the
+/// other as leader.
 const REDIRECTS_MAX: u32 = 4;
 /// Pause between two probes of a node that waits for its leader.
 const WAITING_PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -125,8 +128,8 @@ fn check_certificates(members: &BTreeMap<NodeId, Member>) -> Result<(), Bootstra
     Ok(())
 }
 
-/// Probes the other listed nodes, so that the network layer notices if one refuses this node. Logs the missing
-/// nodes and those with another list. Never returns.
+/// Probes the other listed nodes, so that the network layer notices if one refuses this node. Logs
+/// the missing nodes and those with another list. Never returns.
 pub(super) async fn wait_for_leader(
     config: &NodeConfig,
     ours: &BTreeMap<NodeId, String>,
@@ -149,8 +152,8 @@ pub(super) async fn wait_for_leader(
                 Ok(answer) => match check(config.id, *id, ours, &answer) {
                     Ok(()) => None,
                     Err(BootstrapError::AlreadyBootstrapped { cluster, .. }) => Some(format!(
-                        "{id} at {addr}: it belongs to cluster {cluster} and has not contacted this \
-                         node yet; if this lasts, node {} is not a member of that cluster",
+                        "{id} at {addr}: it belongs to cluster {cluster} and has not contacted \
+                         this node yet; if this lasts, node {} is not a member of that cluster",
                         config.id
                     )),
                     Err(why) => Some(why.to_string()),
@@ -177,7 +180,8 @@ pub(super) async fn wait_for_leader(
 
 const LOST: &str = "it has lost its data directory; its log has the solution";
 
-/// Whether another node than the one that has accepted the proposal runs at the address of a member.
+/// Whether another node than the one that has accepted the proposal runs at the address of a
+/// member.
 fn is_another_node(proposal: Option<&Proposal>, id: NodeId, answer: &peer::ProbeResponse) -> bool {
     let mut members = proposal.into_iter().flat_map(Proposal::members);
     members.any(|member| member.id == id && member.incarnation != answer.incarnation)
@@ -210,8 +214,8 @@ fn check(
     Ok(())
 }
 
-/// Logs a warning if `--initial-cluster` differs from the membership of the existing cluster. The list is then
-/// ignored.
+/// Logs a warning if `--initial-cluster` differs from the membership of the existing cluster. The
+/// list is then ignored.
 pub(super) fn warn_if_list_differs(
     config: &NodeConfig,
     members: impl Iterator<Item = (NodeId, String)>,
@@ -222,7 +226,8 @@ pub(super) fn warn_if_list_differs(
         warn!(
             given = shown(&listed(&ours)),
             members = shown(&listed(&theirs)),
-            "--initial-cluster is not the cluster's membership and is ignored: the cluster has begun"
+            "--initial-cluster is not the cluster's membership and is ignored: the cluster has \
+             begun"
         );
     }
 }
@@ -233,8 +238,8 @@ pub(super) struct Joined {
     pub leader_peer: String,
 }
 
-/// Requests membership for this node at its peer address `own`, and retries until the change is in the log. The leader
-/// contacts this node from then on.
+/// Requests membership for this node at its peer address `own`, and retries until the change is in
+/// the log. The leader contacts this node from then on.
 pub(super) async fn join(
     config: &NodeConfig,
     own: &str,

@@ -1,18 +1,20 @@
 //! Log compaction: decides when snapshots are written, and how much of the log is kept.
 //!
-//! **When.** openraft writes a snapshot after a number of entries. Entries can be large, so this task also requests
-//! one after a number of appended bytes. Either limit is called a *span*.
+//! **When.** openraft writes a snapshot after a number of entries. Entries can be large, so this
+//! task also requests one after a number of appended bytes. Either limit is called a *span*.
 //!
-//! **How much log is kept.** Once a snapshot is written, the log before the previous snapshot is deleted. So the
-//! log holds at most two spans, plus the entries that arrive while a snapshot is being written.
+//! **How much log is kept.** Once a snapshot is written, the log before the previous snapshot is
+//! deleted. So the log holds at most two spans, plus the entries that arrive while a snapshot is
+//! being written.
 //!
-//! **Slow members.** A member that takes entries more slowly than they arrive would keep the log from being
-//! deleted. If it lacks entries that are older than the last two snapshots, it receives a snapshot instead.
+//! **Slow members.** A member that takes entries more slowly than they arrive would keep the log
+//! from being deleted. If it lacks entries that are older than the last two snapshots, it receives
+//! a snapshot instead.
 //!
-//! **Staggering.** Writing a snapshot takes processor and disk time from new entries. All members have the same
-//! log, so they would write their snapshots at the same time. Therefore the first span of each member is shortened
-//! by a different amount ([`shortening`]); later spans have the full length. With three nodes, two are then free at
-//! any time, which is a majority.
+//! **Staggering.** Writing a snapshot takes processor and disk time from new entries. All members
+//! have the same log, so they would write their snapshots at the same time. Therefore the first
+//! span of each member is shortened by a different amount ([`shortening`]); later spans have the
+//! full length. With three nodes, two are then free at any time, which is a majority.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,8 +39,8 @@ pub(super) async fn run(node: Node, log: LogStore) {
     let mut before = None;
     let mut since = 0;
     let mut requested = false;
-    // Whether this node has already written its first, shortened span. Starts again after a restart, and when a
-    // peer sends a snapshot.
+    // Whether this node has already written its first, shortened span. Starts again after a
+    // restart, and when a peer sends a snapshot.
     let mut staggered = false;
     while node.runs() {
         every.tick().await;
@@ -65,12 +67,14 @@ pub(super) async fn run(node: Node, log: LogStore) {
         let shortening = |every| if staggered { 0 } else { shortening(node.id(), &metrics, every) };
         let span = every_bytes - shortening(every_bytes);
         let entries = shortening(every_entries);
-        // Entries that were in the log at the start do not count: all members may have started with the same log.
+        // Entries that were in the log at the start do not count: all members may have started with
+        // the same log.
         let from = now.max(at_start.last_log_index).unwrap_or(0);
         let taken = metrics.last_applied.map_or(0, |at| at.index).saturating_sub(from);
         since = if appended - since >= span {
-            // The next span starts where this one should have ended, and not at the time of this check. Otherwise the
-            // delays of the checks would add up, and the members would lose their offsets.
+            // The next span starts where this one should have ended, and not at the time of this
+            // check. Otherwise the delays of the checks would add up, and the members would lose
+            // their offsets.
             appended - (appended - since - span) % every_bytes
         } else if !requested && entries > 0 && taken >= every_entries - entries {
             appended
@@ -82,9 +86,10 @@ pub(super) async fn run(node: Node, log: LogStore) {
     }
 }
 
-/// Returns by how much the first span of a node is shorter than `every`. The amount is different for each member,
-/// and grows with the number of members that have a lower id. It is never zero in a cluster, because a node that
-/// was sent a snapshot starts counting together with the node that wrote it.
+/// Returns by how much the first span of a node is shorter than `every`. The amount is different
+/// for each member, and grows with the number of members that have a lower id. It is never zero in
+/// a cluster, because a node that was sent a snapshot starts counting together with the node that
+/// wrote it.
 fn shortening(id: NodeId, metrics: &Metrics, every: u64) -> u64 {
     let members: BTreeSet<_> = metrics.membership_config.nodes().map(|(id, _)| *id).collect();
     match members.iter().position(|member| *member == id) {

@@ -26,21 +26,25 @@ pub struct NodeConfig {
     pub upkeep: Upkeep,
     pub lifecycle: Lifecycle,
     pub backups: Option<BackupPlan>,
-    /// The number of voters that a new cluster maintains automatically, if this node is one of those that bootstrap it.
+    /// The number of voters that a new cluster maintains automatically, if this node is one of
+    /// those that bootstrap it.
     pub initial_sizing: Option<Sizing>,
-    /// The name of this machine, if `portwarden up` runs the node. Its cluster then records its certificates.
+    /// The name of this machine, if `portwarden up` runs the node. Its cluster then records its
+    /// certificates.
     pub machine: Option<String>,
 }
 
 /// How a node gets into a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClusterStart {
-    /// The node bootstraps a new cluster with these nodes, itself included. Each comes with its peer address.
+    /// The node bootstraps a new cluster with these nodes, itself included. Each comes with its
+    /// peer address.
     Create(BTreeMap<NodeId, String>),
     /// The node joins an existing cluster through the member at this peer address.
     Join(String),
-    /// The node joins the cluster that it finds at these addresses, or bootstraps a new one with the nodes there.
-    /// [`find_cluster`](super::formation::find_cluster) replaces this by one of the others before the node starts.
+    /// The node joins the cluster that it finds at these addresses, or bootstraps a new one with
+    /// the nodes there. [`find_cluster`](super::formation::find_cluster) replaces this by one of
+    /// the others before the node starts.
     Find(Seeds),
     /// The node has been in a cluster before. Its data directory contains the members.
     Resume,
@@ -76,7 +80,8 @@ impl std::fmt::Display for Seeds {
 pub struct Lifecycle {
     /// How long an allocation may stay unconfirmed if its request sets no limit.
     pub confirm_within: Duration,
-    /// How long the ports of a confirmed allocation must stay closed until its instance counts as gone.
+    /// How long the ports of a confirmed allocation must stay closed until its instance counts as
+    /// gone.
     pub zombie_after: Duration,
     /// How long an agent may send no report until its worker counts as lost.
     pub worker_lost_after: Duration,
@@ -107,12 +112,14 @@ pub struct BackupPlan {
 /// Settings of a node's background tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upkeep {
-    /// Size of the log entries, in bytes, after which a snapshot is written even if there are few of them.
+    /// Size of the log entries, in bytes, after which a snapshot is written even if there are few
+    /// of them.
     pub snapshot_every_bytes: u64,
-    /// Number of applied entries after which the leader makes the replicas compare their tables. 0 disables this.
+    /// Number of applied entries after which the leader makes the replicas compare their tables. 0
+    /// disables this.
     pub checkpoint_every: u64,
-    /// The node is low on disk space if the file system of its data directory has fewer free bytes. 0 disables the
-    /// check.
+    /// The node is low on disk space if the file system of its data directory has fewer free bytes.
+    /// 0 disables the check.
     pub low_space_bytes: u64,
     /// The limits of the history. With 0 bytes, the node keeps none.
     pub history: Retention,

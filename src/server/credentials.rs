@@ -8,8 +8,9 @@
 //! | `tls/admin.crt`, `tls/admin.key` | for the commands on this machine, with the role `admin` |
 //! | `tls/agent.crt`, `tls/agent.key` | in place of the last two rows, on a machine that is only a worker |
 //!
-//! The keys of the machine are created here and stay here. Its certificates are replaced before they expire, and when the
-//! address of the machine has changed. The name in them never changes, because the cluster binds it to the node.
+//! The keys of the machine are created here and stay here. Its certificates are replaced before
+//! they expire, and when the address of the machine has changed. The name in them never changes,
+//! because the cluster binds it to the node.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -147,7 +148,8 @@ impl Credentials {
         !is_valid_during(&files.cert, host, now()..now() + RENEW_BEFORE)
     }
 
-    /// Whether the certificates are invalid now, and this machine cannot sign new ones. No node then accepts it.
+    /// Whether the certificates are invalid now, and this machine cannot sign new ones. No node
+    /// then accepts it.
     pub fn have_expired(&self) -> bool {
         let is_valid = is_valid_during(&self.of_client().cert, None, now()..now());
         self.has_certificates() && !is_valid && !self.has_ca_key()
@@ -164,8 +166,8 @@ impl Credentials {
         write(&self.ca.join("ca.crt"), &certificate, 0o644)
     }
 
-    /// Replaces the certificates if they are due, and if this machine has the key of the CA. `machine` is the name of a
-    /// new machine.
+    /// Replaces the certificates if they are due, and if this machine has the key of the CA.
+    /// `machine` is the name of a new machine.
     pub fn renew(&self, machine: &str, host: &str) -> Result<()> {
         if !self.has_ca_key() || !self.are_due(host) {
             return Ok(());
@@ -186,8 +188,9 @@ impl Credentials {
         Ok(MachineRequest { node, client, host: host.into(), worker: None })
     }
 
-    /// Deletes the CA and the certificate that an earlier start may have created, before this machine joins a cluster. If
-    /// the machine stops before [`Credentials::store_first`], it needs its token again.
+    /// Deletes the CA and the certificate that an earlier start may have created, before this
+    /// machine joins a cluster. If the machine stops before [`Credentials::store_first`], it needs
+    /// its token again.
     pub fn discard(&self) {
         let (agent, admin) = (self.files("agent"), self.files("admin"));
         let _ = fs::rename(agent.key, admin.key); // the next certificate can have either role
@@ -212,7 +215,8 @@ impl Credentials {
         self.store(new)
     }
 
-    /// Replaces the certificates. The certificate of the node is written last, because [`Credentials::are_due`] reads it.
+    /// Replaces the certificates. The certificate of the node is written last, because
+    /// [`Credentials::are_due`] reads it.
     pub fn store(&self, new: &MachineCertificates) -> Result<()> {
         if new.node.is_empty() {
             return write(&self.files("agent").cert, &new.client, 0o644);
@@ -221,11 +225,11 @@ impl Credentials {
         write(&self.of_node().cert, &new.node, 0o644)
     }
 
-    /// Replaces the certificates of a running node in time. Gets the key of the CA from another voter once the node is a
-    /// voter.
+    /// Replaces the certificates of a running node in time. Gets the key of the CA from another
+    /// voter once the node is a voter.
     ///
-    /// This begins before the node takes part in Raft. If it has moved, the others can only connect to it after its
-    /// certificate was replaced.
+    /// This begins before the node takes part in Raft. If it has moved, the others can only connect
+    /// to it after its certificate was replaced.
     pub async fn maintain(self, node: Node) {
         let host = host_of(&node.inner.config.advertise_peer);
         let mut reported = String::new();
@@ -242,8 +246,8 @@ impl Credentials {
     }
 
     async fn check(&self, node: &Node, host: &str) -> Result<()> {
-        // A machine with the key of the CA signs its own certificates. It takes their name from the old certificate; if
-        // that file is lost, it must ask the other voters.
+        // A machine with the key of the CA signs its own certificates. It takes their name from the
+        // old certificate; if that file is lost, it must ask the other voters.
         if self.has_ca_key() && self.has_certificates() {
             return self.renew("", host);
         }
@@ -256,7 +260,8 @@ impl Credentials {
         let Some(key) = ca_key else { return Ok(()) };
         let file = self.ca.join("ca.key");
         write(&file, &key, 0o600)?;
-        // The key is deleted unless it matches the CA's certificate, so another voter cannot replace the CA.
+        // The key is deleted unless it matches the CA's certificate, so another voter cannot
+        // replace the CA.
         CertificateAuthority::load(&self.ca).inspect_err(|_| drop(fs::remove_file(&file)))?;
         Ok(())
     }

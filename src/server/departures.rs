@@ -1,7 +1,7 @@
 //! Wakes the long polls (`Await`) of a waiting request when the request leaves the queue.
 //!
-//! A watch would show the same, but its events are sent in batches, up to 10 ms later. Here a departure wakes only the
-//! calls for that request, as soon as readers can see it.
+//! A watch would show the same, but its events are sent in batches, up to 10 ms later. Here a
+//! departure wakes only the calls for that request, as soon as readers can see it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,8 @@ pub(crate) struct Departures(Arc<Mutex<Listeners>>);
 struct Listeners {
     /// The key is the arrival of a request. Its entry stays until the request has left the queue.
     waiting: BTreeMap<Revision, Sender<()>>,
-    /// The senders of requests that have left the queue. They are dropped once readers can see that change.
+    /// The senders of requests that have left the queue. They are dropped once readers can see that
+    /// change.
     left: Vec<Sender<()>>,
 }
 
@@ -28,7 +29,8 @@ impl Departures {
     /// Returns once the table no longer has this request, or a snapshot has replaced the table.
     pub async fn wait_for(&self, request: &Request, view: &TableView) {
         let ticket = request.arrived;
-        // `apply` holds the lock of the table, so no departure falls between the lookup and the subscription.
+        // `apply` holds the lock of the table, so no departure falls between the lookup and the
+        // subscription.
         let receiver = view.with_table(|table| {
             table.state.request(request.name()).filter(|found| found.arrived == ticket)?;
             Some(guard(&self.0).waiting.entry(ticket).or_default().subscribe())

@@ -1,6 +1,8 @@
-//! The weight of events, by which the limits of the [watch hub](crate::watch) also bound its memory.
+//! The weight of events, by which the limits of the [watch hub](crate::watch) also bound its
+//! memory.
 //!
-//! An event counts once, and once more for each [`EVENT_BYTES`] that it can keep in memory after the table has dropped them.
+//! An event counts once, and once more for each [`EVENT_BYTES`] that it can keep in memory after
+//! the table has dropped them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -9,7 +11,8 @@ use portwarden_runtime::guard;
 use portwarden_table::{Event, Worker, WorkerName};
 
 pub(crate) const EVENT_BYTES: usize = 256;
-/// An estimate of the memory for a version of a worker, without its spec and the state of its ports.
+/// An estimate of the memory for a version of a worker, without its spec and the state of its
+/// ports.
 const WORKER_VERSION_BYTES: usize = 1024;
 
 /// Weighs a sequence of events.
@@ -37,8 +40,8 @@ impl Weigher {
                 let claims = request.claims.iter().map(|claim| claim.data_bytes());
                 claims.sum::<usize>() + request.reservation_bytes()
             }
-            // The versions of a worker share most of their memory. The part that only the previous version keeps is known
-            // now, so this event counts it.
+            // The versions of a worker share most of their memory. The part that only the previous
+            // version keeps is known now, so this event counts it.
             (Event::Worker(worker), _) => {
                 let previous = guard(&self.0).replace(worker);
                 WORKER_VERSION_BYTES + previous.map_or(0, |it| it.unshared_bytes(worker))

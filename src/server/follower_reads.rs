@@ -1,6 +1,7 @@
 //! Linearizable reads on followers and learners (decision 44).
 //!
-//! A follower answers from its own table, once that contains everything that was committed before the read arrived:
+//! A follower answers from its own table, once that contains everything that was committed before
+//! the read arrived:
 //!
 //! ```text
 //! reads A and B arrive    the follower has applied entry 40, and requests a read index from the leader
@@ -9,8 +10,9 @@
 //! entry 42 is applied     A and B get the table, and the round for C begins
 //! ```
 //!
-//! A round fails with [`CallError::NotLeader`] if the leader sends no index, or if this node lags. Its reads are then
-//! forwarded to the leader. So a timeout only decides which node answers, and never whether a table is current.
+//! A round fails with [`CallError::NotLeader`] if the leader sends no index, or if this node lags.
+//! Its reads are then forwarded to the leader. So a timeout only decides which node answers, and
+//! never whether a table is current.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +28,8 @@ use crate::node::Node;
 use crate::outcome::CallError;
 use crate::reads::{ROUND_TIMEOUT, Rounds};
 
-/// How long a round waits for this node to apply the read index. A healthy follower needs a few milliseconds.
+/// How long a round waits for this node to apply the read index. A healthy follower needs a few
+/// milliseconds.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Runs the rounds until the node stops.
@@ -45,12 +48,14 @@ pub(super) async fn run(node: Node, mut rounds: Rounds) {
 
 struct Follower<'a> {
     node: &'a Node,
-    /// While this index is not applied, the node lags. Rounds then fail at once, and do not each wait for the timeout.
+    /// While this index is not applied, the node lags. Rounds then fail at once, and do not each
+    /// wait for the timeout.
     last_read_index: u64,
 }
 
 impl Follower<'_> {
-    /// Returns a table with everything that was committed before this call, or `None` if the leader must answer.
+    /// Returns a table with everything that was committed before this call, or `None` if the leader
+    /// must answer.
     async fn catch_up(&mut self) -> Option<Arc<Table>> {
         let view = &self.node.inner.view;
         if !view.with_table(|table| table.has_applied(self.last_read_index)) {
@@ -64,7 +69,8 @@ impl Follower<'_> {
         timeout(APPLY_TIMEOUT, view.wait_for(|table| table.has_applied(index))).await.ok()
     }
 
-    /// Returns `None` after any error. The forwarded reads then retry, and report the error if it lasts.
+    /// Returns `None` after any error. The forwarded reads then retry, and report the error if it
+    /// lasts.
     async fn request_read_index(&self) -> Option<u64> {
         let deadline = Instant::now() + ROUND_TIMEOUT;
         let leader = self.node.route(deadline).await.ok()??;

@@ -1,14 +1,15 @@
 //! Calls that peers forward to this node, and the other requests of peers beside Raft.
 //!
-//! A follower forwards a client's call to the leader. If the client stops waiting, the follower sends a second
-//! message that abandons the call.
+//! A follower forwards a client's call to the leader. If the client stops waiting, the follower
+//! sends a second message that abandons the call.
 //!
-//! This matters if the forwarded call was delayed on its way. The client may have retried the call through another
-//! node, and may already have released what it got. If the delayed call then ran, it would allocate orphaned ports.
+//! This matters if the forwarded call was delayed on its way. The client may have retried the call
+//! through another node, and may already have released what it got. If the delayed call then ran,
+//! it would allocate orphaned ports.
 //!
-//! Both messages travel over the same connection, the call first. So if both were delayed, they arrive together.
-//! The call therefore yields once before it starts, so that the second message can be handled. There is no stronger
-//! guarantee for their order.
+//! Both messages travel over the same connection, the call first. So if both were delayed, they
+//! arrive together. The call therefore yields once before it starts, so that the second message can
+//! be handled. There is no stronger guarantee for their order.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -31,8 +32,8 @@ const ABANDONED_MAX: usize = 16_384;
 const FORWARDED_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Node {
-    /// Sends a call to a peer, which runs it and does not forward it again. The outer error means that there is no
-    /// response; the inner result is the peer's response.
+    /// Sends a call to a peer, which runs it and does not forward it again. The outer error means
+    /// that there is no response; the inner result is the peer's response.
     pub async fn forward(
         &self,
         to: NodeId,
@@ -71,8 +72,8 @@ impl Node {
     }
 }
 
-/// Builds the request that forwards a call. It carries the remaining time instead of the deadline, because of clock
-/// skew between nodes.
+/// Builds the request that forwards a call. It carries the remaining time instead of the deadline,
+/// because of clock skew between nodes.
 fn forwarded(
     method: &str,
     request: Bytes,
@@ -95,8 +96,8 @@ fn forwarded(
 /// Identifies a call: the node and the session of the process that sent it, and its number there.
 type Call = (NodeId, String, u64);
 
-/// Builds the id of a call. The peer server has verified the sender in `header`, so a node cannot abandon the calls of
-/// another one.
+/// Builds the id of a call. The peer server has verified the sender in `header`, so a node cannot
+/// abandon the calls of another one.
 fn identify(header: Option<&peer::Header>, call: u64) -> Call {
     let (node, session) =
         header.map_or((0, ""), |header| (header.from, header.from_session.as_str()));
@@ -130,7 +131,8 @@ impl AbandonedCalls {
         }
     }
 
-    /// Marks a call as running until the returned guard is dropped. Returns `None` if the call was abandoned.
+    /// Marks a call as running until the returned guard is dropped. Returns `None` if the call was
+    /// abandoned.
     fn begin(&self, call: Call) -> Option<Running<'_>> {
         let mut calls = guard(&self.0);
         if calls.abandoned.contains(&call) {
@@ -177,7 +179,8 @@ impl PeerHooks for Hooks {
         request: peer::ForwardRequest,
         arrived: Instant,
     ) -> peer::ForwardResponse {
-        // The deadline counts from the arrival of the call, so it includes the time to identify the caller.
+        // The deadline counts from the arrival of the call, so it includes the time to identify the
+        // caller.
         let deadline =
             arrived + Duration::from_millis(request.remaining_ms).min(FORWARDED_CALL_TIMEOUT);
         let peer::ForwardRequest { method, request_id, caller, certificate, .. } = &request;

@@ -1,14 +1,15 @@
 //! Tells changes of the table from ticks of the cluster clock.
 //!
-//! A tick raises the revision up to 80 times a minute, even in an otherwise idle cluster. Work that depends only on the
-//! workers, allocations and requests need not be repeated for it.
+//! A tick raises the revision up to 80 times a minute, even in an otherwise idle cluster. Work that
+//! depends only on the workers, allocations and requests need not be repeated for it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{Applied, Command, Event, Origin, Revision, State};
 
-/// The last revision that has changed more than the clock. It can be newer than the table that readers see.
+/// The last revision that has changed more than the clock. It can be newer than the table that
+/// readers see.
 #[derive(Default)]
 pub(crate) struct LastChange(AtomicU64);
 

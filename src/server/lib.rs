@@ -2,23 +2,27 @@
 //!
 //! Writes and linearizable reads work only on the leader:
 //!
-//! 1. [`Node::route`] returns where a call must run. On a follower, [`Node::forward`] sends the call to the leader
-//!    over a shared connection.
-//! 2. A write enters the [`proposer`], which batches it into the Raft log. The caller gets its result once this
-//!    node has applied the log entry.
-//! 3. A linearizable read joins a [round](self::reads) that confirms this node's leadership for many readers at once.
+//! 1. [`Node::route`] returns where a call must run. On a follower, [`Node::forward`] sends the
+//!    call to the leader over a shared connection.
+//! 2. A write enters the [`proposer`], which batches it into the Raft log. The caller gets its
+//!    result once this node has applied the log entry.
+//! 3. A linearizable read joins a [round](self::reads) that confirms this node's leadership for
+//!    many readers at once.
 //!
-//! Every node serves stale reads ([`Node::read_stale`]), watches ([`watch`]), status and backups from its own copy
-//! of the table. The module [`outcome`] defines which error a caller gets if a call has no result.
+//! Every node serves stale reads ([`Node::read_stale`]), watches ([`watch`]), status and backups
+//! from its own copy of the table. The module [`outcome`] defines which error a caller gets if a
+//! call has no result.
 //!
 //! The files form three layers, and imports point downwards:
 //!
-//! 1. Background tasks and larger operations take a [`Node`]: `start`, `status`, `leader::timers`, `leader::membership`.
+//! 1. Background tasks and larger operations take a [`Node`]: `start`, `status`, `leader::timers`,
+//!    `leader::membership`.
 //! 2. `node` defines [`Node`], which owns the components.
-//! 3. The components hold state and rules, and do not use [`Node`]: `proposer`, `leader::timer_queue`, `health::digests`.
+//! 3. The components hold state and rules, and do not use [`Node`]: `proposer`,
+//!    `leader::timer_queue`, `health::digests`.
 //!
-//! All time and all timers are tokio's. The network and the disk are behind the `raft` and `storage` crates. So a
-//! simulation can run many nodes in one thread.
+//! All time and all timers are tokio's. The network and the disk are behind the `raft` and
+//! `storage` crates. So a simulation can run many nodes in one thread.
 
 mod authority;
 mod avoided;

@@ -1,30 +1,35 @@
 //! Lets a member continue at another peer address.
 //!
-//! A node that starts at another address than the one in the membership asks the leader to record the new address.
-//! Until this is committed, the node answers no message of Raft, and starts no election.
+//! A node that starts at another address than the one in the membership asks the leader to record
+//! the new address. Until this is committed, the node answers no message of Raft, and starts no
+//! election.
 //!
-//! The danger is a copy of the data directory. The original process may still run at the old address, or continue there
-//! after a pause. The cluster would then count one member twice. These rules prevent it:
+//! The danger is a copy of the data directory. The original process may still run at the old
+//! address, or continue there after a pause. The cluster would then count one member twice. These
+//! rules prevent it:
 //!
 //! 1. The leader refuses the move while the old address responds as this member.
-//! 2. The node refuses to start if a voter has seen it acknowledge an entry that its directory does not have. The leader
-//!    checks its own term again after rule 1, because the original may have continued until then.
-//! 3. The new address is an entry of the log. The moving node does not take part, so the majority that stores this entry
-//!    consists of *other* voters: two of three, or three of five. The leader writes it only while so many are live.
-//! 4. A voter that has stored the entry accepts calls only from the process at the new address, and the leader ignores
-//!    responses from the old one ([`PeerNetwork::relocate`]).
+//! 2. The node refuses to start if a voter has seen it acknowledge an entry that its directory does
+//!    not have. The leader checks its own term again after rule 1, because the original may have
+//!    continued until then.
+//! 3. The new address is an entry of the log. The moving node does not take part, so the majority
+//!    that stores this entry consists of *other* voters: two of three, or three of five. The leader
+//!    writes it only while so many are live.
+//! 4. A voter that has stored the entry accepts calls only from the process at the new address, and
+//!    the leader ignores responses from the old one ([`PeerNetwork::relocate`]).
 //!
-//! From then on, a process at the old address can reach only the voters without this entry. Together with the process
-//! itself, they are less than a majority, so it can neither lead nor commit anything.
+//! From then on, a process at the old address can reach only the voters without this entry.
+//! Together with the process itself, they are less than a majority, so it can neither lead nor
+//! commit anything.
 //!
-//! A node that restarts after its move may lack the entry of rule 3. It takes part as soon as one voter reports that
-//! entry as committed, because an election may need its vote.
+//! A node that restarts after its move may lack the entry of rule 3. It takes part as soon as one
+//! voter reports that entry as committed, because an election may need its vote.
 //!
-//! A majority of the voters cannot move at once. Two of three nodes at new addresses look exactly like two copies whose
-//! originals still run, and those could commit entries with each other.
+//! A majority of the voters cannot move at once. Two of three nodes at new addresses look exactly
+//! like two copies whose originals still run, and those could commit entries with each other.
 //!
-//! The only voter of a cluster records its own move. A copy of its directory would be a cluster of its own, and nobody
-//! could notice it.
+//! The only voter of a cluster records its own move. A copy of its directory would be a cluster of
+//! its own, and nobody could notice it.
 //!
 //! [`PeerNetwork::relocate`]: portwarden_raft::PeerNetwork::relocate
 
@@ -48,7 +53,8 @@ use super::outcome::CallError;
 use super::probe::Probed;
 use super::{Deadline, Node, NodeId, StartError};
 
-/// How long the leader waits for a response from the old and the new address. Each is asked twice at most.
+/// How long the leader waits for a response from the old and the new address. Each is asked twice
+/// at most.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often the reason for waiting is logged.
@@ -64,8 +70,8 @@ pub(super) enum Settled {
     RecordsItself,
 }
 
-/// Returns once this node can take part at its peer address. If it has moved, this takes a leader and a majority of the
-/// other voters.
+/// Returns once this node can take part at its peer address. If it has moved, this takes a leader
+/// and a majority of the other voters.
 pub(super) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, StartError> {
     let id = node.id();
     let address = &node.inner.config.advertise_peer;
@@ -91,9 +97,11 @@ pub(super) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, Star
     }
 }
 
-/// Returns the peer address that the cluster has for this node, if it is another place than the current one.
+/// Returns the peer address that the cluster has for this node, if it is another place than the
+/// current one.
 ///
-/// The latest membership counts: the one in the log of this node, or the one that another voter has committed.
+/// The latest membership counts: the one in the log of this node, or the one that another voter has
+/// committed.
 async fn earlier_address(node: &Node, probed: &Probed) -> Option<String> {
     let address = &node.inner.config.advertise_peer;
     let membership_view = node.membership_view();
@@ -123,7 +131,8 @@ async fn is_same_place(first: &str, second: &str) -> bool {
 
 /// Fails if a voter has seen this node acknowledge an entry that its directory does not have.
 ///
-/// Entries are compared by their terms first: a later leader may have replaced an entry that was never committed.
+/// Entries are compared by their terms first: a later leader may have replaced an entry that was
+/// never committed.
 fn check_directory(node: &Node, probed: &Probed) -> Result<(), StartError> {
     if planted::is(Bug::MoveOfOutdatedCopy) {
         return Ok(());
@@ -149,8 +158,8 @@ fn check_directory(node: &Node, probed: &Probed) -> Result<(), StartError> {
 
 async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
     let address = &node.inner.config.advertise_peer;
-    // If this node's log has the old address, only a voter can report the new one. Otherwise the silence of the voters
-    // would look like a committed move.
+    // If this node's log has the old address, only a voter can report the new one. Otherwise the
+    // silence of the voters would look like a committed move.
     let has_old_record = node.membership_view().member(node.id()).is_ok_and(|own| own.peer == old);
     let mut logged_at: Option<Instant> = None;
     loop {
@@ -178,8 +187,9 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
                 old,
                 address,
                 why,
-                "this node takes part once a majority of the other voters has recorded its new address; if most \
-                 voters have moved, start them at their old addresses, or use `portwarden recover`"
+                "this node takes part once a majority of the other voters has recorded its new \
+                 address; if most voters have moved, start them at their old addresses, or use \
+                 `portwarden recover`"
             );
         }
         sleep(RETRY_DELAY).await;
@@ -204,8 +214,8 @@ async fn ask_to_record(node: &Node) -> Result<(), JoinError> {
 
 /// Records the new address of this node, once it leads as the only voter.
 ///
-/// The node must not serve clients before this returns. A joining machine would read the old address from the
-/// membership, and wait for it forever.
+/// The node must not serve clients before this returns. A joining machine would read the old
+/// address from the membership, and wait for it forever.
 pub(super) async fn record_own(node: &Node) {
     let address = &node.inner.config.advertise_peer;
     while node.wait_for_raft(|now| now.state == ServerState::Leader).await {
@@ -237,12 +247,14 @@ async fn probe_at(node: &Node, id: NodeId, address: &str) -> Option<peer::ProbeR
 
 fn still_runs(id: NodeId, address: &str) -> String {
     format!(
-        "node {id} still runs at {address}; stop it there first, or delete this data directory if it is a copy"
+        "node {id} still runs at {address}; stop it there first, or delete this data directory if \
+         it is a copy"
     )
 }
 
 impl Node {
-    /// Checks the request of a member to record its new address `to`. `session` identifies the process that asks.
+    /// Checks the request of a member to record its new address `to`. `session` identifies the
+    /// process that asks.
     pub(super) async fn check_move(
         &self,
         id: NodeId,
@@ -255,7 +267,8 @@ impl Node {
         if old.is_some_and(|old| old.session != session) {
             return Err(Status::failed_precondition(still_runs(id, from)));
         }
-        // The entry cuts off the original even if it is never committed, and the cluster may need that one for its majority.
+        // The entry cuts off the original even if it is never committed, and the cluster may need
+        // that one for its majority.
         let membership_view = self.membership_view();
         let others = &membership_view.voters() - &[id].into();
         if membership_view.live(&others) * 2 <= membership_view.voters().len() {
@@ -273,8 +286,9 @@ impl Node {
 
     /// Whether a process lacks an entry of this leader's term that its member has acknowledged.
     ///
-    /// The leader counts such an acknowledgement towards its commits. Earlier terms need no check: no leader counts their
-    /// acknowledgements any more, and the majority of rule 3 has all entries that were committed in them.
+    /// The leader counts such an acknowledgement towards its commits. Earlier terms need no check:
+    /// no leader counts their acknowledgements any more, and the majority of rule 3 has all entries
+    /// that were committed in them.
     fn is_outdated(&self, id: NodeId, process: &peer::ProbeResponse) -> bool {
         let term = self.inner.metrics().current_term;
         let acknowledged = self.inner.network.acknowledged(id);
@@ -291,7 +305,8 @@ impl Node {
         moved: Member,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        // The original may have acknowledged further entries since the check. Only `relocate` ends that.
+        // The original may have acknowledged further entries since the check. Only `relocate` ends
+        // that.
         if probe_at(self, id, &moved.peer).await.is_none_or(|new| self.is_outdated(id, &new)) {
             return Err(NotChanged::UnderWay);
         }

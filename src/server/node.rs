@@ -1,7 +1,8 @@
 //! [`Node`]: the state of a running node, and its writes, reads and routing.
 //!
-//! This file imports the state of each component, such as the timer queue, and never a task that drives it. Tasks and
-//! larger operations, such as membership changes, build on `Node` in files of their own.
+//! This file imports the state of each component, such as the timer queue, and never a task that
+//! drives it. Tasks and larger operations, such as membership changes, build on `Node` in files of
+//! their own.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -48,8 +49,8 @@ use crate::{reads, watch};
 /// When the caller stops waiting for its result, on tokio's clock.
 pub type Deadline = Instant;
 
-/// Runs a call that a peer forwarded to this node. The call is never forwarded a second time. The peer has identified the
-/// caller and checked its role.
+/// Runs a call that a peer forwarded to this node. The call is never forwarded a second time. The
+/// peer has identified the caller and checked its role.
 #[tonic::async_trait]
 pub trait LocalCalls: Send + Sync + 'static {
     async fn call(
@@ -69,8 +70,9 @@ pub struct Node {
     pub(crate) inner: Arc<Inner>,
 }
 
-// The compiler would derive these two traits, but again for each future that holds a node, by visiting all types in it.
-// That takes 40 % of the time to compile `portwarden_grpc`. This constant lets it check the fields once.
+// The compiler would derive these two traits, but again for each future that holds a node, by
+// visiting all types in it. That takes 40 % of the time to compile `portwarden_grpc`. This constant
+// lets it check the fields once.
 const _: fn(Node) -> Box<dyn Send + Sync> = |Node { inner }| Box::new(inner);
 // SAFETY: all fields are `Send`, or the constant above would not compile.
 unsafe impl Send for Node {}
@@ -152,8 +154,9 @@ impl Inner {
         self.metrics().membership_config.nodes().next().is_some()
     }
 
-    /// Returns a copy of Raft's metrics. Do not hold a reference to the original: it is behind a read-write lock,
-    /// and a thread that takes a second read lock while a writer waits causes a deadlock.
+    /// Returns a copy of Raft's metrics. Do not hold a reference to the original: it is behind a
+    /// read-write lock, and a thread that takes a second read lock while a writer waits causes a
+    /// deadlock.
     pub fn metrics(&self) -> RaftMetrics<raft::TypeConfig> {
         self.raft.metrics().borrow_watched().clone()
     }
@@ -174,7 +177,8 @@ impl Node {
         self.inner.cluster.get()
     }
 
-    /// The clusters that this one has replaced. Returns `None` until this node has received its table.
+    /// The clusters that this one has replaced. Returns `None` until this node has received its
+    /// table.
     pub fn predecessors(&self) -> Option<&[Predecessor]> {
         self.inner.health.predecessors.recorded(&self.inner.view)
     }
@@ -209,7 +213,8 @@ impl Node {
         Ok(written)
     }
 
-    /// Retries an idempotent command of the leader until it is applied. Returns `None` if the term ends first.
+    /// Retries an idempotent command of the leader until it is applied. Returns `None` if the term
+    /// ends first.
     pub(crate) async fn propose_until_applied(
         &self,
         command: Command,
@@ -224,8 +229,8 @@ impl Node {
         None
     }
 
-    /// Waits until a new or restarted leader has applied the entries that may raise its feature level. Otherwise it
-    /// would refuse commands of a level that the cluster has.
+    /// Waits until a new or restarted leader has applied the entries that may raise its feature
+    /// level. Otherwise it would refuse commands of a level that the cluster has.
     async fn wait_for_feature_level(&self, deadline: Deadline) -> Result<(), CallError> {
         let level = || self.inner.view.with_table(|table| table.state.feature_level);
         if !self.has_applied_earlier_terms() && level() < portwarden_table::FEATURE_LEVEL {
@@ -234,8 +239,8 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the refusal of a command whose feature level the cluster has not reached. The command must not
-    /// enter the log, because members with an older version could not decode it.
+    /// Returns the refusal of a command whose feature level the cluster has not reached. The
+    /// command must not enter the log, because members with an older version could not decode it.
     fn refuse_above_level(&self, command: &Command) -> Option<Written> {
         // Most commands do not need the lock of the table.
         command.check_level(portwarden_table::FEATURE_LEVEL_MIN).err()?;
@@ -246,8 +251,8 @@ impl Node {
         })
     }
 
-    /// Returns the caller that this access token identifies. `None` if this node does not know the token, or if it has
-    /// expired.
+    /// Returns the caller that this access token identifies. `None` if this node does not know the
+    /// token, or if it has expired.
     pub fn token_caller(&self, token: &TokenHash) -> Option<Arc<Principal>> {
         let find = |table: &raft::Table| table.state.access_tokens().with_hash(token).cloned();
         let found = self.inner.view.with_table(find)?;
@@ -256,7 +261,8 @@ impl Node {
         (valid && !found.principal.is_user()).then(|| found.caller())
     }
 
-    /// Proposes many commands of one caller. Returns one result for each, in the same order; urgent commands may be applied first.
+    /// Proposes many commands of one caller. Returns one result for each, in the same order; urgent
+    /// commands may be applied first.
     pub async fn propose_all(
         &self,
         commands: Vec<Command>,
@@ -287,7 +293,8 @@ impl Node {
         refused.into_iter().map(|answer| answer.unwrap_or_else(&mut next)).collect()
     }
 
-    /// Decides for each command whether there is enough disk space to propose it. Used on the leader.
+    /// Decides for each command whether there is enough disk space to propose it. Used on the
+    /// leader.
     fn admit(&self, commands: &[Command]) -> Vec<Result<(), CallError>> {
         let Some(why) = self.refuses_growth() else { return vec![Ok(()); commands.len()] };
         let state = &self.table().state;
@@ -312,14 +319,15 @@ impl Node {
         self.inner.health.space.refusal(self.id(), &voters)
     }
 
-    /// Marks the node as recovered. Callers have just applied an entry of this leader, or everything up to a
-    /// confirmed commit index. Both include everything that was applied before a restart.
+    /// Marks the node as recovered. Callers have just applied an entry of this leader, or
+    /// everything up to a confirmed commit index. Both include everything that was applied before a
+    /// restart.
     pub(crate) fn set_recovered(&self) {
         self.inner.recovery.recovered.store(true, Ordering::Release);
     }
 
-    /// Records that an urgent call, such as a confirmation, was refused because of overload. The leader then
-    /// postpones deadlines, because the holder could not reach it.
+    /// Records that an urgent call, such as a confirmation, was refused because of overload. The
+    /// leader then postpones deadlines, because the holder could not reach it.
     pub fn mark_urgent_refused(&self) {
         self.inner.proposer.mark_urgent_refused();
     }
@@ -339,23 +347,24 @@ impl Node {
         Millis(self.inner.config.lifecycle.confirm_within.as_millis() as u64)
     }
 
-    /// Returns a copy of the table that contains every change that was acknowledged before this call. Works only on
-    /// the leader.
+    /// Returns a copy of the table that contains every change that was acknowledged before this
+    /// call. Works only on the leader.
     pub async fn read(&self, deadline: Deadline) -> Result<Arc<raft::Table>, CallError> {
         let view = self.inner.reads.read(deadline).await?;
         self.set_recovered();
         Ok(view)
     }
 
-    /// Like [`Node::read`], but also works on a follower or a learner. After [`CallError::NotLeader`], the caller should
-    /// forward its request to the leader.
+    /// Like [`Node::read`], but also works on a follower or a learner. After
+    /// [`CallError::NotLeader`], the caller should forward its request to the leader.
     pub async fn read_on_any_node(
         &self,
         deadline: Deadline,
     ) -> Result<Arc<raft::Table>, CallError> {
         let leader = self.inner.raft.metrics().borrow_watched().current_leader;
         match leader {
-            // A peer that has forwarded the read may know the new leader, so this node does not wait for one.
+            // A peer that has forwarded the read may know the new leader, so this node does not
+            // wait for one.
             None => return Err(CallError::NotLeader { leader }),
             Some(id) if id == self.id() => return self.read(deadline).await,
             Some(_) => {}
@@ -370,13 +379,14 @@ impl Node {
         Ok(view)
     }
 
-    /// Like [`Node::read`], but can use the capacity that is reserved for keepalives and checks of credentials.
+    /// Like [`Node::read`], but can use the capacity that is reserved for keepalives and checks of
+    /// credentials.
     pub async fn read_urgently(&self, deadline: Deadline) -> Result<Arc<raft::Table>, CallError> {
         self.inner.reads.read_urgently(deadline).await
     }
 
-    /// Returns this node's own copy of the table, once it has reached `min_revision`. The copy may lag behind the
-    /// leader, but never behind the state that this node had before a restart.
+    /// Returns this node's own copy of the table, once it has reached `min_revision`. The copy may
+    /// lag behind the leader, but never behind the state that this node had before a restart.
     pub async fn read_stale(
         &self,
         min_revision: Revision,
@@ -404,7 +414,8 @@ impl Node {
         }
     }
 
-    /// Returns the specs of these workers from this node's own copy. Waits while an entry is being applied.
+    /// Returns the specs of these workers from this node's own copy. Waits while an entry is being
+    /// applied.
     pub fn specs_of(&self, workers: &BTreeSet<&WorkerName>) -> Specs {
         match workers.is_empty() {
             true => Specs::new(),
@@ -412,12 +423,14 @@ impl Node {
         }
     }
 
-    /// Reads this node's own table without a copy. `apply` waits meanwhile, so `read` must be short.
+    /// Reads this node's own table without a copy. `apply` waits meanwhile, so `read` must be
+    /// short.
     pub fn with_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         self.inner.view.with_table(|table| read(&table.state))
     }
 
-    /// Returns once a request has left the queue in this node's own copy, or a snapshot has replaced that copy.
+    /// Returns once a request has left the queue in this node's own copy, or a snapshot has
+    /// replaced that copy.
     pub async fn wait_for_departure(&self, request: &Request) {
         self.inner.departures.wait_for(request, &self.inner.view).await;
     }
@@ -427,7 +440,8 @@ impl Node {
         &self.inner.hub
     }
 
-    /// Returns the leader to which a call must go, or `None` if this node leads. Waits until a leader is known.
+    /// Returns the leader to which a call must go, or `None` if this node leads. Waits until a
+    /// leader is known.
     pub async fn route(&self, deadline: Deadline) -> Result<Option<NodeId>, CallError> {
         self.check_member()?;
         let mut metrics = self.inner.raft.metrics();
@@ -540,11 +554,11 @@ impl Node {
         self.inner.view.table()
     }
 
-    /// Returns the reason once this node must stop: Raft has ended because of a storage error or a panic, or the
-    /// peers refuse this node because another data directory uses its id.
+    /// Returns the reason once this node must stop: Raft has ended because of a storage error or a
+    /// panic, or the peers refuse this node because another data directory uses its id.
     pub async fn failed(&self) -> String {
-        // The wait is a task of its own, because each message from the leader wakes it. The caller is the main thread, and
-        // waking that would cost two context switches for each log entry.
+        // The wait is a task of its own, because each message from the leader wakes it. The caller
+        // is the main thread, and waking that would cost two context switches for each log entry.
         let node = self.clone();
         let mut raft_ended = JoinSet::from_iter([async move { node.raft_ended().await }]);
         tokio::select! {
@@ -580,13 +594,15 @@ impl Node {
         self.inner.metrics().running_state.is_ok()
     }
 
-    /// Returns whether the node has applied again everything that it had applied before its restart.
+    /// Returns whether the node has applied again everything that it had applied before its
+    /// restart.
     pub fn has_recovered(&self) -> bool {
         self.inner.recovery.recovered.load(Ordering::Acquire)
     }
 
-    /// Returns whether the node has recovered, and has applied everything that was committed in earlier terms. A new
-    /// leader has those entries in its log, but applies the last ones only after its own first entry is committed.
+    /// Returns whether the node has recovered, and has applied everything that was committed in
+    /// earlier terms. A new leader has those entries in its log, but applies the last ones only
+    /// after its own first entry is committed.
     pub(crate) fn has_applied_earlier_terms(&self) -> bool {
         let metrics = self.inner.raft.metrics();
         let now = metrics.borrow_watched();
@@ -594,7 +610,8 @@ impl Node {
         self.has_recovered() && applied_term == Some(now.current_term)
     }
 
-    /// Returns whether this node can serve calls: it is a member, has recovered, and has contact with a leader.
+    /// Returns whether this node can serve calls: it is a member, has recovered, and has contact
+    /// with a leader.
     pub fn is_ready(&self) -> bool {
         self.has_recovered()
             && self.runs()

@@ -16,8 +16,8 @@
 //!
 //! `tests/cluster/outcomes.rs` injects these failures at failpoints.
 //!
-//! After [`CallError::Unknown`], the client may retry: the uid or token makes the request idempotent, and the second
-//! response shows the result.
+//! After [`CallError::Unknown`], the client may retry: the uid or token makes the request
+//! idempotent, and the second response shows the result.
 
 use std::time::Duration;
 
@@ -71,7 +71,8 @@ pub(super) fn write_error(error: RaftError<TypeConfig, ClientWriteError<TypeConf
     }
 }
 
-/// The error for a read that openraft did not complete. A read changes nothing, so it is never `Unknown`.
+/// The error for a read that openraft did not complete. A read changes nothing, so it is never
+/// `Unknown`.
 pub(super) fn read_error(
     error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>,
 ) -> CallError {

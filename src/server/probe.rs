@@ -20,8 +20,8 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 pub(super) type Probed = Vec<(NodeId, Option<peer::ProbeResponse>)>;
 
 impl Node {
-    /// Requests the state of a member, or reads it if the member is this node. Returns `None` if there is no
-    /// response.
+    /// Requests the state of a member, or reads it if the member is this node. Returns `None` if
+    /// there is no response.
     pub(super) async fn ask(
         &self,
         id: NodeId,
@@ -45,8 +45,8 @@ impl Node {
         join_all(asked).await
     }
 
-    /// Describes the members that accept no log entries from this leader. They may respond to all other requests,
-    /// so only this shows that the cluster has lost a replica.
+    /// Describes the members that accept no log entries from this leader. They may respond to all
+    /// other requests, so only this shows that the cluster has lost a replica.
     fn replication_problems(&self) -> Vec<String> {
         let membership = self.inner.metrics().membership_config;
         let failing = self.inner.network.failing().into_iter();

@@ -1,29 +1,31 @@
 //! The proposer packs the commands of many clients into few Raft log entries.
 //!
-//! Each log entry costs every node one message and one disk flush, whether it carries one command or 512. So the
-//! proposer batches:
+//! Each log entry costs every node one message and one disk flush, whether it carries one command
+//! or 512. So the proposer batches:
 //!
 //! - While no entry is in flight, a command is proposed at once.
-//! - While an entry is in flight, new commands wait in two bounded queues, the urgent lane and the normal lane.
-//!   When the entry is answered, all waiting commands become the next entry, up to [`ENTRY_COMMANDS_MAX`] commands
-//!   and [`ENTRY_WEIGHT_MAX_BYTES`].
-//! - A further entry starts before that answer if the waiting commands fill an entry, or if [`PIPELINE_DELAY`] has
-//!   passed since the last entry was proposed. At most [`IN_FLIGHT_MAX`] entries are in flight.
-//! - Clients often send the next command as soon as the last one is answered. An entry waits briefly for them if
-//!   that has paid off recently: see [`BatchDelay`].
+//! - While an entry is in flight, new commands wait in two bounded queues, the urgent lane and the
+//!   normal lane. When the entry is answered, all waiting commands become the next entry, up to
+//!   [`ENTRY_COMMANDS_MAX`] commands and [`ENTRY_WEIGHT_MAX_BYTES`].
+//! - A further entry starts before that answer if the waiting commands fill an entry, or if
+//!   [`PIPELINE_DELAY`] has passed since the last entry was proposed. At most [`IN_FLIGHT_MAX`]
+//!   entries are in flight.
+//! - Clients often send the next command as soon as the last one is answered. An entry waits
+//!   briefly for them if that has paid off recently: see [`BatchDelay`].
 //!
 //! Invariants:
 //!
 //! - Admission never blocks. If a lane is full, the call fails with [`CallError::Overloaded`].
-//! - The urgent lane holds confirmations, releases and similar commands ([`Command::properties`]). It has its own
-//!   capacity and goes first, so a flood of allocations cannot block the release of ports.
-//! - The last eighth of an entry is reserved for the normal lane while that lane has waiting commands. So a flood
-//!   of releases cannot starve allocations.
-//! - A [`Group`] of commands that were submitted together stays together: it is queued, proposed and answered as a
-//!   unit.
-//! - A command is dropped before it is proposed if its deadline has passed or its caller has gone. An atomic
-//!   transition decides between "proposed" and "abandoned". So the answer [`CallError::Expired`], which promises
-//!   that nothing was changed, is always true.
+//! - The urgent lane holds confirmations, releases and similar commands ([`Command::properties`]).
+//!   It has its own capacity and goes first, so a flood of allocations cannot block the release of
+//!   ports.
+//! - The last eighth of an entry is reserved for the normal lane while that lane has waiting
+//!   commands. So a flood of releases cannot starve allocations.
+//! - A [`Group`] of commands that were submitted together stays together: it is queued, proposed
+//!   and answered as a unit.
+//! - A command is dropped before it is proposed if its deadline has passed or its caller has gone.
+//!   An atomic transition decides between "proposed" and "abandoned". So the answer
+//!   [`CallError::Expired`], which promises that nothing was changed, is always true.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
@@ -45,13 +47,14 @@ use super::wall_clock::entry_time;
 
 /// Maximum number of commands that wait in each lane.
 const LANE_COMMANDS_MAX: usize = 8192;
-/// Maximum number of commands in one entry. The last group that is added from each lane may exceed it, because
-/// groups are never split.
+/// Maximum number of commands in one entry. The last group that is added from each lane may exceed
+/// it, because groups are never split.
 const ENTRY_COMMANDS_MAX: usize = 512;
-/// Maximum weight (estimated size in bytes) of the commands in one entry. Here too, the last group may exceed it.
+/// Maximum weight (estimated size in bytes) of the commands in one entry. Here too, the last group
+/// may exceed it.
 const ENTRY_WEIGHT_MAX_BYTES: usize = 1 << 20;
-/// The share of an entry that is reserved for the normal lane while that lane has waiting commands. The first
-/// normal group is added even if the last urgent group has already filled the entry.
+/// The share of an entry that is reserved for the normal lane while that lane has waiting commands.
+/// The first normal group is added even if the last urgent group has already filled the entry.
 const NORMAL_SHARE_COMMANDS: usize = ENTRY_COMMANDS_MAX / 8;
 const NORMAL_SHARE_WEIGHT_BYTES: usize = ENTRY_WEIGHT_MAX_BYTES / 8;
 /// Maximum number of entries that are proposed and not yet answered.
@@ -59,11 +62,13 @@ const IN_FLIGHT_MAX: usize = 4;
 /// How long an entry that is not full waits for the answer to the entries before it.
 const PIPELINE_DELAY: Duration = Duration::from_millis(5);
 
-/// The result of a command that the table has applied. The command itself may still have been refused: see `applied`.
+/// The result of a command that the table has applied. The command itself may still have been
+/// refused: see `applied`.
 #[derive(Debug, Clone)]
 pub struct Written {
     pub applied: Applied,
-    /// The specs of the workers that hold the allocations in `applied`. The map may contain other workers too.
+    /// The specs of the workers that hold the allocations in `applied`. The map may contain other
+    /// workers too.
     pub specs: Arc<Specs>,
 }
 
@@ -82,7 +87,8 @@ pub(super) struct Proposer {
 #[derive(Clone)]
 struct Lane {
     queue: mpsc::UnboundedSender<Group>,
-    /// Each permit is a free slot. A command holds its permit from admission until it is packed into an entry.
+    /// Each permit is a free slot. A command holds its permit from admission until it is packed
+    /// into an entry.
     room: Arc<Semaphore>,
 }
 
@@ -98,8 +104,8 @@ struct Group {
     _permits: OwnedSemaphorePermit,
 }
 
-// The states of a group. The packer moves it from `QUEUED` to `PROPOSED`; a caller that stops waiting moves it from
-// `QUEUED` to `ABANDONED`. The first transition wins.
+// The states of a group. The packer moves it from `QUEUED` to `PROPOSED`; a caller that stops
+// waiting moves it from `QUEUED` to `ABANDONED`. The first transition wins.
 const QUEUED: u8 = 0;
 const PROPOSED: u8 = 1;
 const ABANDONED: u8 = 2;
@@ -122,8 +128,8 @@ fn waiting(rooms: [&Semaphore; 2]) -> usize {
 }
 
 impl Proposer {
-    /// Returns the proposer and the future that packs and proposes commands. The future ends when every clone of
-    /// the proposer is dropped.
+    /// Returns the proposer and the future that packs and proposes commands. The future ends when
+    /// every clone of the proposer is dropped.
     pub fn new(raft: Raft) -> (Proposer, impl Future<Output = ()> + Send) {
         let (proposer, lanes) = Proposer::with_lanes();
         let in_flight = InFlight::new(&proposer);
@@ -143,7 +149,8 @@ impl Proposer {
         self.urgent_refused.swap(false, Ordering::Relaxed)
     }
 
-    /// Records that an urgent command was refused elsewhere, for example by the limit on concurrent calls.
+    /// Records that an urgent command was refused elsewhere, for example by the limit on concurrent
+    /// calls.
     pub fn mark_urgent_refused(&self) {
         self.urgent_refused.store(true, Ordering::Relaxed);
     }
@@ -154,8 +161,9 @@ impl Proposer {
         answer.expect("one answer to one command")
     }
 
-    /// Proposes many commands of one caller in as few entries as possible. Returns one result for each command, in the same
-    /// order. Urgent commands may be applied before normal ones that precede them in `commands`.
+    /// Proposes many commands of one caller in as few entries as possible. Returns one result for
+    /// each command, in the same order. Urgent commands may be applied before normal ones that
+    /// precede them in `commands`.
     pub async fn propose_all(
         &self,
         commands: Vec<Command>,
@@ -180,7 +188,8 @@ impl Proposer {
         answers.into_iter().map(|answer| answer.unwrap_or_else(lost)).collect()
     }
 
-    /// Proposes commands that are either all urgent or all normal. Returns one result for each, in the same order.
+    /// Proposes commands that are either all urgent or all normal. Returns one result for each, in
+    /// the same order.
     async fn propose_group(
         &self,
         commands: Vec<Command>,
@@ -231,8 +240,8 @@ impl Proposer {
     }
 }
 
-/// Splits commands into groups that each fit into one entry and use one lane. Each command comes with its index in
-/// `commands`.
+/// Splits commands into groups that each fit into one entry and use one lane. Each command comes
+/// with its index in `commands`.
 fn grouped(commands: Vec<Command>) -> Vec<(Vec<usize>, Vec<Command>)> {
     let mut groups: Vec<(Vec<usize>, Vec<Command>)> = Vec::new();
     // For each lane: the group that is being filled, and its weight in bytes.
@@ -301,8 +310,9 @@ impl InFlight {
         waiting([urgent, normal])
     }
 
-    /// Waits until the next entry may be proposed. The entry counts as in flight until the returned slot is
-    /// dropped. The wait ends when one of these is true, and fewer than [`IN_FLIGHT_MAX`] entries are in flight:
+    /// Waits until the next entry may be proposed. The entry counts as in flight until the returned
+    /// slot is dropped. The wait ends when one of these is true, and fewer than [`IN_FLIGHT_MAX`]
+    /// entries are in flight:
     ///
     /// - all earlier entries are answered;
     /// - the waiting commands fill an entry;
@@ -321,12 +331,14 @@ impl InFlight {
 
 /// Decides whether the next entry waits for clients that were just answered.
 ///
-/// Many clients send their next command as soon as the last one is answered. Without a delay, the commands of the
-/// other clients start a new entry first. The clients then split into two halves that take turns, and each entry
-/// carries only half of the commands. A short wait brings all of them into the same entry.
+/// Many clients send their next command as soon as the last one is answered. Without a delay, the
+/// commands of the other clients start a new entry first. The clients then split into two halves
+/// that take turns, and each entry carries only half of the commands. A short wait brings all of
+/// them into the same entry.
 ///
-/// The wait is wasted if the clients send at their own pace. So after such a wait the next entries skip it:
-/// [`SKIP_MIN`] entries at first, four times as many after each further failure, up to [`SKIP_MAX`].
+/// The wait is wasted if the clients send at their own pace. So after such a wait the next entries
+/// skip it: [`SKIP_MIN`] entries at first, four times as many after each further failure, up to
+/// [`SKIP_MAX`].
 struct BatchDelay {
     last: Arc<Mutex<Answered>>,
     /// The number of coming entries that do not wait.
@@ -335,7 +347,8 @@ struct BatchDelay {
     next_skips: u32,
 }
 
-/// The entry that was answered last: its number of commands, when it was answered, and how long that took.
+/// The entry that was answered last: its number of commands, when it was answered, and how long
+/// that took.
 #[derive(Debug, Clone, Copy)]
 struct Answered {
     commands: usize,
@@ -353,9 +366,9 @@ impl BatchDelay {
         BatchDelay { last: Arc::new(Mutex::new(none)), skips_left: 0, next_skips: SKIP_MIN }
     }
 
-    /// Returns how many clients may send again, and until when to wait for them. The wait lasts at most as long as
-    /// the last entry took, and at most [`PIPELINE_DELAY`]. Returns `None` if that time has passed already, or if the
-    /// wait is being skipped.
+    /// Returns how many clients may send again, and until when to wait for them. The wait lasts at
+    /// most as long as the last entry took, and at most [`PIPELINE_DELAY`]. Returns `None` if that
+    /// time has passed already, or if the wait is being skipped.
     fn expected(&mut self) -> Option<(usize, Instant)> {
         if self.skips_left > 0 {
             self.skips_left -= 1;
@@ -368,8 +381,8 @@ impl BatchDelay {
 
     /// Records how many of the expected commands arrived during a wait.
     ///
-    /// Fewer than three quarters count as a wasted wait. Clients that send at their own pace deliver about half of the
-    /// expected number in that time, so this threshold tells them apart.
+    /// Fewer than three quarters count as a wasted wait. Clients that send at their own pace
+    /// deliver about half of the expected number in that time, so this threshold tells them apart.
     fn arrived(&mut self, commands: usize, expected: usize) {
         if 4 * commands < 3 * expected {
             self.skips_left = self.next_skips;
@@ -400,7 +413,8 @@ impl Lanes {
         self.urgent.try_recv().or_else(|_| self.normal.try_recv()).ok()
     }
 
-    /// Waits for the next group; urgent groups come first. Returns `None` once all senders are dropped.
+    /// Waits for the next group; urgent groups come first. Returns `None` once all senders are
+    /// dropped.
     async fn next(&mut self) -> Option<Group> {
         tokio::select! {
             biased;
@@ -419,8 +433,8 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
         let idle = in_flight.count() == 0;
         // Commands that arrive during this wait join the same entry.
         let Some(slot) = in_flight.slot().await else { return };
-        // If no entry was in flight, the waiting commands may come from the clients that `batch_delay` expects. They
-        // must not be counted both as waiting and as expected.
+        // If no entry was in flight, the waiting commands may come from the clients that
+        // `batch_delay` expects. They must not be counted both as waiting and as expected.
         let already_waiting = if idle { 0 } else { in_flight.waiting() };
         if several_callers {
             // Several clients are active: let those that are ready to run add their commands first.
@@ -503,16 +517,16 @@ impl Entry {
         self.commands.extend(group.commands);
     }
 
-    /// Adds groups until the entry is full, has `commands` commands, or `until` has passed. Returns how many
-    /// commands arrived in time.
+    /// Adds groups until the entry is full, has `commands` commands, or `until` has passed. Returns
+    /// how many commands arrived in time.
     async fn gather(&mut self, lanes: &mut Lanes, commands: usize, until: Instant) -> usize {
         let at_first = self.commands.len();
         let mut arrived = 0;
         while self.has_room() && self.commands.len() < commands {
             let Ok(Some(group)) = timeout_at(until, lanes.next()).await else { break };
             self.add(group);
-            // Late commands do not count as arrived. The timer may fire a millisecond late, which can be as long as a
-            // whole entry takes.
+            // Late commands do not count as arrived. The timer may fire a millisecond late, which
+            // can be as long as a whole entry takes.
             if Instant::now() > until {
                 break;
             }
@@ -521,7 +535,8 @@ impl Entry {
         arrived
     }
 
-    /// Appends the entry to the Raft log, waits until it is applied, and sends each group its results.
+    /// Appends the entry to the Raft log, waits until it is applied, and sends each group its
+    /// results.
     async fn propose(self, raft: Raft) {
         let started = Instant::now();
         let Entry { commands, callers, groups, .. } = self;
@@ -679,8 +694,8 @@ mod tests {
 
     #[tokio::test]
     async fn last_eighth_of_entry_is_reserved_for_normal_lane() {
-        /// Fills entries from the lanes; returns the urgent and normal commands in each. Arguments: groups,
-        /// commands per group.
+        /// Fills entries from the lanes; returns the urgent and normal commands in each. Arguments:
+        /// groups, commands per group.
         async fn entries(urgent: (usize, usize), normal: (usize, usize)) -> Vec<(usize, usize)> {
             let (proposer, mut lanes) = Proposer::with_lanes();
             let deadline = Instant::now() + Duration::from_secs(60);

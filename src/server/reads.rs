@@ -1,7 +1,8 @@
 //! Linearizable reads. Many readers share one confirmation of leadership.
 //!
-//! A read must return everything that was acknowledged before it. So the leader first confirms with a quorum that
-//! it still leads (Raft's ReadIndex, dissertation section 6.4). It never relies on a clock-based lease.
+//! A read must return everything that was acknowledged before it. So the leader first confirms with
+//! a quorum that it still leads (Raft's ReadIndex, dissertation section 6.4). It never relies on a
+//! clock-based lease.
 //!
 //! Each round serves all readers that arrived before it started:
 //!
@@ -9,7 +10,8 @@
 //! 2. It waits until its table has applied that index.
 //! 3. All readers of the round get the same copy of the table, which costs O(1).
 //!
-//! A reader that arrives during a round waits for the next one. [Followers](crate::follower_reads) have rounds too.
+//! A reader that arrives during a round waits for the next one. [Followers](crate::follower_reads)
+//! have rounds too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +47,8 @@ impl Reads {
         (Reads { waiting }, Rounds { queue, readers: Vec::new() })
     }
 
-    /// Returns a copy of the table that contains every change that was acknowledged before this call.
+    /// Returns a copy of the table that contains every change that was acknowledged before this
+    /// call.
     pub async fn read(&self, deadline: Instant) -> Result<Arc<Table>, CallError> {
         match self.waiting.capacity() > URGENT_READERS_MAX {
             true => self.read_urgently(deadline).await,
@@ -79,7 +82,8 @@ pub(super) struct Round<'a> {
 }
 
 impl Rounds {
-    /// Waits for a reader, and begins a round with all that wait. Returns `None` once [`Reads`] is dropped.
+    /// Waits for a reader, and begins a round with all that wait. Returns `None` once [`Reads`] is
+    /// dropped.
     pub async fn next(&mut self) -> Option<Round<'_>> {
         let count = self.queue.recv_many(&mut self.readers, READERS_MAX + URGENT_READERS_MAX).await;
         (count > 0).then(|| Round { rounds: self, started: Instant::now() })
@@ -111,7 +115,8 @@ pub(super) async fn run(raft: Raft, view: TableView, mut rounds: Rounds) {
     }
 }
 
-/// Confirms that this node leads, and returns a copy of the table with everything that was committed before.
+/// Confirms that this node leads, and returns a copy of the table with everything that was
+/// committed before.
 async fn confirm_leadership(raft: &Raft, view: &TableView) -> Result<Arc<Table>, CallError> {
     if planted::is(Bug::ReadWithoutRound) {
         return Ok(view.table());

@@ -1,4 +1,5 @@
-//! The start of a node: opens its data directory, starts Raft and all background tasks, and enters the cluster.
+//! The start of a node: opens its data directory, starts Raft and all background tasks, and enters
+//! the cluster.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -51,7 +52,8 @@ impl Node {
     /// Opens the data directory, serves peers on `listener`, and starts the background tasks. Call
     /// [`Node::enter_cluster`] next.
     ///
-    /// The future is boxed so that the node's tasks are compiled in this crate (docs/decisions/0020-workspace.md).
+    /// The future is boxed so that the node's tasks are compiled in this crate
+    /// (docs/decisions/0020-workspace.md).
     pub fn start(
         config: NodeConfig,
         listener: TcpListener,
@@ -69,8 +71,8 @@ impl Node {
         })
     }
 
-    /// Like [`Node::start`], but with an open data directory, any stream of incoming connections, and any way to
-    /// connect to peers. A simulation replaces all three.
+    /// Like [`Node::start`], but with an open data directory, any stream of incoming connections,
+    /// and any way to connect to peers. A simulation replaces all three.
     pub async fn start_with<Io, E>(
         config: NodeConfig,
         data: DataDir,
@@ -96,8 +98,8 @@ impl Node {
             return Err(StartError::Agreed { path, cluster });
         }
         let last_index_at_start = log.bounds().1.map(|at| at.index);
-        // A snapshot does not contain the votes and entries that were acknowledged after it. So without its log, a
-        // used data directory must not take part again.
+        // A snapshot does not contain the votes and entries that were acknowledged after it. So
+        // without its log, a used data directory must not take part again.
         let was_used = data.cluster_id().is_some() || snapshots.newest().is_some();
         if log.is_pristine() && was_used {
             let cluster = data.cluster_id().unwrap_or_else(|| "(unknown)".into());
@@ -185,7 +187,8 @@ impl Node {
         let raft = Raft::new(config.id, raft_settings, network.clone(), log.clone(), machine)
             .await
             .map_err(|e| StartError::Raft(e.to_string()))?;
-        // After this call, Raft has read its log. From then on, calls of peers are checked against the members in it.
+        // After this call, Raft has read its log. From then on, calls of peers are checked against
+        // the members in it.
         raft.is_initialized().await.map_err(|e| StartError::Raft(e.to_string()))?;
         network.follow(raft.metrics(), view.clone());
         let (proposer, packing) = proposer::Proposer::new(raft.clone());
@@ -305,8 +308,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Creates the cluster if this node is responsible for that, or waits until the node is part of one. Then
-    /// stores the cluster's id. After an error, the process must exit.
+    /// Creates the cluster if this node is responsible for that, or waits until the node is part of
+    /// one. Then stores the cluster's id. After an error, the process must exit.
     pub async fn enter_cluster(&self) -> Result<(), StartError> {
         tokio::select! {
             entered = self.bootstrap_or_wait() => entered,
@@ -356,7 +359,8 @@ impl Node {
                 changed = metrics.changed() => {
                     changed.map_err(|_| StartError::Raft("it stopped".into()))?;
                 }
-                // Peers refuse a node that has lost its disk. It must notice this even if no leader contacts it.
+                // Peers refuse a node that has lost its disk. It must notice this even if no leader
+                // contacts it.
                 asked = &mut watching, if asking => {
                     asked?;
                     asking = false;
@@ -366,12 +370,14 @@ impl Node {
     }
 }
 
-/// Marks the node as recovered once it has applied everything that it had applied before its restart.
+/// Marks the node as recovered once it has applied everything that it had applied before its
+/// restart.
 ///
-/// The end of its own log is not a sufficient goal. A node may apply an entry before its own disk has it, once a
-/// majority of the others have synced it. After a crash that entry is missing from the log. So the goal is the first
-/// commit index that a leader reports in its own term, which covers everything that was committed before. The node
-/// does not wait for later commits, so it recovers even while clients write without a pause.
+/// The end of its own log is not a sufficient goal. A node may apply an entry before its own disk
+/// has it, once a majority of the others have synced it. After a crash that entry is missing from
+/// the log. So the goal is the first commit index that a leader reports in its own term, which
+/// covers everything that was committed before. The node does not wait for later commits, so it
+/// recovers even while clients write without a pause.
 ///
 /// From then on, applied commands are counted in the metrics.
 async fn watch_recovery(node: Node, applied: telemetry::ApplyMetrics) {
@@ -383,7 +389,8 @@ async fn watch_recovery(node: Node, applied: telemetry::ApplyMetrics) {
         {
             return true;
         }
-        // There is no goal until a leader has reported a commit index in its term, or this node leads.
+        // There is no goal until a leader has reported a commit index in its term, or this node
+        // leads.
         let committed = now.cluster_committed;
         goal = goal.or(committed.filter(|at| at.leader_id.term == now.vote.leader_id.term));
         goal.is_some() && now.last_applied >= goal

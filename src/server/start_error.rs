@@ -53,18 +53,19 @@ pub enum BootstrapError {
     )]
     ListsDiffer { peer: NodeId, theirs: String, ours: String },
     #[error(
-        "node {peer} belongs to cluster {cluster} already, but this node's data directory is empty: \
-         a node that lost its data is a new node; remove node {id} from the cluster and join under \
-         a new id"
+        "node {peer} belongs to cluster {cluster} already, but this node's data directory is \
+         empty: a node that lost its data is a new node; remove node {id} from the cluster and \
+         join under a new id"
     )]
     AlreadyBootstrapped { id: NodeId, peer: NodeId, cluster: String },
     #[error(
-        "nodes {first} and {second} use the same certificate, {certificate}: create one for each node \
-         (portwarden certs node NAME HOST)"
+        "nodes {first} and {second} use the same certificate, {certificate}: create one for each \
+         node (portwarden certs node NAME HOST)"
     )]
     SameCertificate { first: NodeId, second: NodeId, certificate: String },
     #[error(
-        "node {peer} supports feature levels only up to {known}, and this node needs at least {}: upgrade node {peer}",
+        "node {peer} supports feature levels only up to {known}, and this node needs at least {}: \
+         upgrade node {peer}",
         portwarden_table::FEATURE_LEVEL_MIN
     )]
     TooOld { peer: NodeId, known: u32 },

@@ -20,17 +20,19 @@ use super::{Deadline, Node};
 const EXPIRY_NOTICE_DAYS: u64 = 30;
 /// The status mentions clocks that differ by more than this.
 const CLOCK_SKEW_NOTICE_MS: u64 = 60_000;
-/// A request that has waited for longer is a problem. The alert `PortwardenRequestWaits` has the same limit.
+/// A request that has waited for longer is a problem. The alert `PortwardenRequestWaits` has the
+/// same limit.
 const LONG_WAIT: Duration = Duration::from_secs(6 * 3600);
-/// Maximum number of accounts that the status names because they have filled their part of the table.
+/// Maximum number of accounts that the status names because they have filled their part of the
+/// table.
 const ACCOUNTS_NAMED_MAX: usize = 8;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const TWO_VOTERS: &str =
     "two voters tolerate no failure, because a majority needs both; add a third one";
 
 impl Node {
-    /// Probes every member and reports the result. Takes at most half of the time until the deadline.
-    /// The fields about the caller stay empty.
+    /// Probes every member and reports the result. Takes at most half of the time until the
+    /// deadline. The fields about the caller stay empty.
     pub async fn status(&self, deadline: Deadline) -> v1::StatusResponse {
         let timeout = PROBE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let table = self.inner.view.table();
@@ -42,7 +44,8 @@ impl Node {
         let answers = join_all(asked).await;
         let furthest = answers.iter().flat_map(|a| &a.2).map(|a| a.last_log).max().unwrap_or(0);
         let term = answers.iter().flat_map(|a| &a.2).map(|a| a.term).max().unwrap_or(0);
-        // A deposed leader may still consider itself the leader. The one with the highest term counts.
+        // A deposed leader may still consider itself the leader. The one with the highest term
+        // counts.
         let leader = answers
             .iter()
             .filter_map(|(id, _, answer)| answer.as_ref().map(|a| (a, *id)))
@@ -73,7 +76,8 @@ impl Node {
                         Some(_) => "follower",
                     }
                     .into(),
-                    // A node that was restarted may have a new client address that is not in the membership yet.
+                    // A node that was restarted may have a new client address that is not in the
+                    // membership yet.
                     endpoint: match &answer {
                         Some(answer) if !answer.client_endpoint.is_empty() => {
                             answer.client_endpoint.clone()
@@ -158,8 +162,9 @@ impl Node {
         let level = table.state.feature_level;
         if level < FEATURE_LEVEL && self.inner.is_bootstrapped() {
             problems.push(format!(
-                "the cluster has feature level {level}, and this version supports {FEATURE_LEVEL}: once all \
-                 members run it, raise the level with `portwarden member set-feature-level {FEATURE_LEVEL}`"
+                "the cluster has feature level {level}, and this version supports {FEATURE_LEVEL}: \
+                 once all members run it, raise the level with `portwarden member \
+                 set-feature-level {FEATURE_LEVEL}`"
             ));
         }
         if let Some(example) = table.state.lingering().next() {
@@ -169,7 +174,8 @@ impl Node {
             problems.push(match table.state.phase_count(Phase::Lingering) {
                 1 => format!("{name} on worker {worker} is LINGERING ({reason})"),
                 all => format!(
-                    "{all} allocations are LINGERING, for example {name} on worker {worker} ({reason})"
+                    "{all} allocations are LINGERING, for example {name} on worker {worker} \
+                     ({reason})"
                 ),
             });
         }
@@ -196,7 +202,10 @@ fn queue_problems(state: &State) -> impl Iterator<Item = String> {
         let name = held.name();
         let worker = &held.worker;
         let owner = held.owner.short();
-        format!("{name} of {owner} on worker {worker} was asked to end, and has not ended in time; end its processes there")
+        format!(
+            "{name} of {owner} on worker {worker} was asked to end, and has not ended in time; end \
+             its processes there"
+        )
     });
     waits.into_iter().chain(stays)
 }
@@ -225,8 +234,8 @@ fn sizing_message(state: &State) -> Option<v1::Sizing> {
 /// The response of each member, if there is one.
 type Answers<'a> = [(NodeId, &'a Member, Option<peer::ProbeResponse>)];
 
-/// Describes missing TLS, certificates that expire soon, an upgrade that is not complete, clocks that differ, and
-/// histories that are incomplete.
+/// Describes missing TLS, certificates that expire soon, an upgrade that is not complete, clocks
+/// that differ, and histories that are incomplete.
 fn notes(has_tls: bool, answers: &Answers<'_>) -> Vec<String> {
     let now_ms = wall_clock().0;
     let expiring = answers.iter().filter_map(|(id, _, answer)| {
@@ -267,14 +276,15 @@ fn clock_note(answers: &Answers<'_>) -> Option<String> {
     let skew_ms = latest_ms - earliest_ms;
     (skew_ms > CLOCK_SKEW_NOTICE_MS).then(|| {
         format!(
-            "the clock of member {ahead} is {} s ahead of that of member {behind}; synchronize them, because tokens \
-             and certificates expire by these clocks",
+            "the clock of member {ahead} is {} s ahead of that of member {behind}; synchronize \
+             them, because tokens and certificates expire by these clocks",
             skew_ms / 1000
         )
     })
 }
 
-/// Describes the certificate of a member if it expires soon. An `expires_at_ms` of 0 means that there is none.
+/// Describes the certificate of a member if it expires soon. An `expires_at_ms` of 0 means that
+/// there is none.
 fn expiry_note(id: NodeId, expires_at_ms: u64, now_ms: u64) -> Option<String> {
     let when = match expires_at_ms.saturating_sub(now_ms) / DAY_MS {
         _ if expires_at_ms == 0 => return None,
@@ -305,8 +315,8 @@ fn own_problems(leader: Option<NodeId>, answers: &Answers<'_>) -> Vec<String> {
         let why = &answer.growth_refused;
         if !why.is_empty() {
             problems.push(format!(
-                "disk nearly full: new allocations are refused; releases, confirmations and renewals still \
-                 work ({why})"
+                "disk nearly full: new allocations are refused; releases, confirmations and \
+                 renewals still work ({why})"
             ));
         }
         problems.extend_from_slice(&answer.problems);
@@ -314,9 +324,9 @@ fn own_problems(leader: Option<NodeId>, answers: &Answers<'_>) -> Vec<String> {
     problems
 }
 
-/// Describes unreachable and slow members, a missing quorum and a missing leader. `configs` contains the voters.
-/// During a membership change there are two sets, and each needs a majority. `leader` has responded to the probe,
-/// and `followed` has recently sent a heartbeat to this node.
+/// Describes unreachable and slow members, a missing quorum and a missing leader. `configs`
+/// contains the voters. During a membership change there are two sets, and each needs a majority.
+/// `leader` has responded to the probe, and `followed` has recently sent a heartbeat to this node.
 fn problems(
     leader: Option<NodeId>,
     followed: Option<NodeId>,
@@ -333,8 +343,9 @@ fn problems(
             .push("the cluster has not begun: waiting for all nodes of --initial-cluster".into());
     } else if let Some((live, voters)) = lacking {
         problems.push(format!(
-            "no quorum: {live} of {voters} voters can be reached; start the others at their recorded addresses, \
-             because a new address needs a quorum, or else use `portwarden recover`"
+            "no quorum: {live} of {voters} voters can be reached; start the others at their \
+             recorded addresses, because a new address needs a quorum, or else use `portwarden \
+             recover`"
         ));
     } else if leader.is_none() {
         problems.push(match followed {

@@ -1,7 +1,8 @@
 //! The metrics of a node.
 //!
-//! All metrics are registered at the start, so that an alert works for a counter that has never been incremented.
-//! Label values come from fixed sets; the names of workers and instances are never labels.
+//! All metrics are registered at the start, so that an alert works for a counter that has never
+//! been incremented. Label values come from fixed sets; the names of workers and instances are
+//! never labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,7 +37,8 @@ const TABLE_STATS_INTERVAL: Duration = Duration::from_secs(5);
 /// The histogram of waiting times. It needs buckets of up to days.
 pub const QUEUE_WAIT_SECONDS: &str = "portwarden_queue_wait_seconds";
 
-/// Registers all metrics with their units and descriptions. Call it once per process, after the recorder is set.
+/// Registers all metrics with their units and descriptions. Call it once per process, after the
+/// recorder is set.
 pub fn describe() {
     for (name, text) in [
         ("portwarden_proposals_total", "Commands accepted for proposal, by command"),
@@ -220,12 +222,12 @@ pub fn describe() {
 
 /// Counts applied commands, in the same way on every replica.
 ///
-/// After a restart, a node applies old log entries again. They are not counted, because every restart would
-/// otherwise look like a burst of commands. Counting starts with [`ApplyMetrics::begin`], once the node has
-/// recovered.
+/// After a restart, a node applies old log entries again. They are not counted, because every
+/// restart would otherwise look like a burst of commands. Counting starts with
+/// [`ApplyMetrics::begin`], once the node has recovered.
 ///
-/// The counts are collected per batch. Looking up a counter by its labels takes a quarter of the time of a whole
-/// command.
+/// The counts are collected per batch. Looking up a counter by its labels takes a quarter of the
+/// time of a whole command.
 #[derive(Default, Clone)]
 pub(super) struct ApplyMetrics(Arc<Shared>);
 
@@ -441,8 +443,8 @@ pub(super) async fn report(node: Node) {
     }
 }
 
-/// Updates the lag of all members. The value is 0 if this node does not lead. Former members are set to 0 too,
-/// because the recorder never drops a metric.
+/// Updates the lag of all members. The value is 0 if this node does not lead. Former members are
+/// set to 0 too, because the recorder never drops a metric.
 fn show_lag(raft: &Metrics, lags: &mut Lags, shown: &mut BTreeSet<NodeId>) {
     let last = raft.last_log_index.unwrap_or(0);
     let show = |member: NodeId, lag: u64| {

@@ -1,4 +1,5 @@
-//! Tests of one whole node. Its disk is simulated and its clock is paused, so a timeout passes only when all tasks wait.
+//! Tests of one whole node. Its disk is simulated and its clock is paused, so a timeout passes only
+//! when all tasks wait.
 
 use std::io;
 use std::pin::pin;
@@ -60,7 +61,8 @@ async fn wait_until_leading(node: &Node) {
     node.read(deadline()).await.unwrap();
 }
 
-/// The client port opens right after the start. The test has one thread, so no background task can run before its check.
+/// The client port opens right after the start. The test has one thread, so no background task can
+/// run before its check.
 #[tokio::test(start_paused = true)]
 async fn only_voter_records_its_new_address_before_its_start_ends() {
     let dir = tempfile::tempdir().unwrap();
@@ -163,7 +165,8 @@ async fn leader_serves_a_queue_that_is_too_long_for_one_entry() {
     commit(make::register("w", WorkerSpec { memory_bytes: 1 << 50, ..spec })).await.unwrap();
     commit(make::phase("w", WorkerPhase::Cordoned)).await.unwrap();
     let Ok(Outcome::Lease(lease)) = commit(make::grant_lease(60_000)).await else { panic!() };
-    // The requests differ in their memory, so each grant reorders all others. That exceeds the work of one entry.
+    // The requests differ in their memory, so each grant reorders all others. That exceeds the work
+    // of one entry.
     for gib in 1..=200 {
         let claim = make::claim(&format!("job-{gib}"), "w").count(1).memory_gib(gib);
         commit(make::submit(&[claim], make::waiting(lease.id))).await.unwrap();

@@ -1,10 +1,13 @@
-//! Slows a Unix account that floods the history, and records throttled accounts for the status (decision 32).
+//! Slows a Unix account that floods the history, and records throttled accounts for the status
+//! (decision 32).
 //!
-//! The history deletes its oldest records when it is full, so one account could erase those of all others. Each account
-//! therefore has a token bucket for the bytes of its ended allocations. While it is empty, the leader refuses the account's
-//! new allocations with a transient error. Every node keeps the buckets, so an election does not refill them.
+//! The history deletes its oldest records when it is full, so one account could erase those of all
+//! others. Each account therefore has a token bucket for the bytes of its ended allocations. While
+//! it is empty, the leader refuses the account's new allocations with a transient error. Every node
+//! keeps the buckets, so an election does not refill them.
 //!
-//! A second bucket does the same for the events of an account, which would push those of others out of the [watch hub](crate::watch).
+//! A second bucket does the same for the events of an account, which would push those of others out
+//! of the [watch hub](crate::watch).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,7 +23,8 @@ use tokio::time::Instant;
 use crate::event_weight::Weigher;
 use crate::outcome::CallError;
 
-/// An account can add this part of `--history-size` at once, and the same again in each [`REFILL_INTERVAL`].
+/// An account can add this part of `--history-size` at once, and the same again in each
+/// [`REFILL_INTERVAL`].
 const HISTORY_SHARE_DIVISOR: u64 = 16;
 /// The smallest share, so that a small history does not slow an ordinary sweep.
 const HISTORY_SHARE_MIN_BYTES: u64 = 8 << 20;
@@ -29,9 +33,11 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const RECORD_BYTES: usize = 400;
 /// The same for each port of a record, together with its entry in the index.
 const PORT_BYTES: usize = 56;
-/// An account that was idle can cause the events of this time at once, for example to submit all its jobs.
+/// An account that was idle can cause the events of this time at once, for example to submit all
+/// its jobs.
 const BURST_INTERVAL: Duration = Duration::from_secs(4);
-/// The number of quarantined ports that count for one event. A user may report conflicts without having caused them.
+/// The number of quarantined ports that count for one event. A user may report conflicts without
+/// having caused them.
 const QUARANTINES_COUNTED_MAX: usize = 1000;
 /// How long the status names a limit after an account has reached it.
 const NOTICE_TTL: Duration = Duration::from_secs(30);
@@ -54,14 +60,16 @@ impl Throttle {
         Throttle { share_bytes, buckets, event_buckets, weigher, notices }
     }
 
-    /// Returns the error for a request of an ordinary user who has used up its share of the history or of the events.
+    /// Returns the error for a request of an ordinary user who has used up its share of the history
+    /// or of the events.
     pub(crate) fn refusal(&self, caller: &Principal, command: &Command) -> Option<CallError> {
         let name = caller.is_limited_to_own().then_some(&caller.name)?;
         let debt = |buckets: &Mutex<BTreeMap<Arc<str>, TokenBucket>>| {
             Some(guard(buckets).get_mut(name)?.take(0)).filter(|debt| !debt.is_zero())
         };
         let allocates = matches!(command, Command::Allocate { .. } | Command::Submit { .. });
-        // The other commands count, but this limit does not refuse them: running programs need them to keep or release their grants.
+        // The other commands count, but this limit does not refuse them: running programs need them
+        // to keep or release their grants.
         let is_repeatable = allocates
             || matches!(
                 command,
@@ -118,14 +126,16 @@ impl ApplyObserver for Throttle {
     }
 }
 
-/// The number of quarantined ports that watchers receive with an event. Each counts like an event of its own.
+/// The number of quarantined ports that watchers receive with an event. Each counts like an event
+/// of its own.
 fn listed_quarantines(event: &Event) -> usize {
     let Event::Worker(worker) = event else { return 0 };
     let counts = worker.pools.iter().map(|pool| pool.quarantined_count() as usize);
     counts.sum::<usize>().min(QUARANTINES_COUNTED_MAX)
 }
 
-/// Estimates the size of the record of an allocation. It repeats the names for each port, and each swap can replace all ports.
+/// Estimates the size of the record of an allocation. It repeats the names for each port, and each
+/// swap can replace all ports.
 fn record_bytes(held: &Allocation) -> usize {
     let name_bytes = |port| held.port_name(port).map_or(0, |name| name.as_str().len());
     let ports =

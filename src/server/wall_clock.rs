@@ -1,5 +1,5 @@
-//! The host's wall clock. It produces timestamps, and decides when credentials and records of the history expire.
-//! Leases and the other timers of the leader do not depend on it.
+//! The host's wall clock. It produces timestamps, and decides when credentials and records of the
+//! history expire. Leases and the other timers of the leader do not depend on it.
 
 #![expect(clippy::disallowed_types, reason = "this module is the adapter to the clock of the host")]
 
@@ -20,7 +20,8 @@ pub fn entry_time() -> Millis {
     Millis(wall_clock().0.saturating_sub(BACKDATED_MS.load(Ordering::Relaxed)))
 }
 
-/// Gives all later log entries of this process a timestamp in the past. `dev --sample` invents its history this way.
+/// Gives all later log entries of this process a timestamp in the past. `dev --sample` invents its
+/// history this way.
 pub fn backdate_entries(by: Duration) {
     BACKDATED_MS.store(by.as_millis() as u64, Ordering::Relaxed);
 }

@@ -1,23 +1,28 @@
-//! The watch hub of a node. It sends the changes that the node applies to all watchers, and keeps recent changes.
+//! The watch hub of a node. It sends the changes that the node applies to all watchers, and keeps
+//! recent changes.
 //!
-//! After each applied command, the hub receives the events. Once the table with these events is visible to readers, the
-//! hub puts them into one [`Batch`] and queues it for every watcher. The first batch after a quiet time is sent at once.
-//! After that there is at most one batch per [`BATCH_INTERVAL`], because a message costs more than the events in it.
+//! After each applied command, the hub receives the events. Once the table with these events is
+//! visible to readers, the hub puts them into one [`Batch`] and queues it for every watcher. The
+//! first batch after a quiet time is sent at once. After that there is at most one batch per
+//! [`BATCH_INTERVAL`], because a message costs more than the events in it.
 //!
-//! A watcher [subscribes](Hub::subscribe) with a first revision. It receives the retained events from that revision on,
-//! and then the live ones. A client whose connection was lost can therefore resume where it stopped.
+//! A watcher [subscribes](Hub::subscribe) with a first revision. It receives the retained events
+//! from that revision on, and then the live ones. A client whose connection was lost can therefore
+//! resume where it stopped.
 //!
-//! - No event is lost or repeated between the kept and the live ones: both are handled in one step, under one lock.
-//! - `apply` never waits for a watcher. It only appends the events to a list, and sends them itself only if the
-//!   list holds more than [`DUE_MAX_EVENTS`].
-//! - The retained events are in a persistent data structure, so a subscription costs O(1). The queues hold references
-//!   to batches, not copies.
-//! - A watcher that lags by [`LAG_MAX_EVENTS`] is disconnected with [`WatchEnd::Slow`], and its queue is dropped.
+//! - No event is lost or repeated between the kept and the live ones: both are handled in one step,
+//!   under one lock.
+//! - `apply` never waits for a watcher. It only appends the events to a list, and sends them itself
+//!   only if the list holds more than [`DUE_MAX_EVENTS`].
+//! - The retained events are in a persistent data structure, so a subscription costs O(1). The
+//!   queues hold references to batches, not copies.
+//! - A watcher that lags by [`LAG_MAX_EVENTS`] is disconnected with [`WatchEnd::Slow`], and its
+//!   queue is dropped.
 //! - All limits count a large event as several ones, so they also bound the memory.
-//! - A watcher of one worker receives only the revisions that concern this worker. Changes of other workers cost it
-//!   nothing.
-//! - If the table is replaced by a snapshot from a peer, the changes in between are unknown. All watchers are
-//!   disconnected with [`WatchEnd::Gap`], and the retained events are dropped.
+//! - A watcher of one worker receives only the revisions that concern this worker. Changes of other
+//!   workers cost it nothing.
+//! - If the table is replaced by a snapshot from a peer, the changes in between are unknown. All
+//!   watchers are disconnected with [`WatchEnd::Gap`], and the retained events are dropped.
 //! - All events come from applied log entries, which are committed. An election never revokes them.
 
 use std::cmp::Ordering;
@@ -46,10 +51,11 @@ pub const LAG_MAX_EVENTS: usize = 50_000;
 const RETAINED_BATCH_EVENTS: usize = 2048;
 /// Minimum time between two batches.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum number of published events that wait for the next batch. With more, `apply` sends them itself.
+/// Maximum number of published events that wait for the next batch. With more, `apply` sends them
+/// itself.
 const DUE_MAX_EVENTS: usize = 4096;
-/// Maximum number of watchers of one node. Each agent is a watcher with a connection of its own, so the limit on
-/// connections is lower.
+/// Maximum number of watchers of one node. Each agent is a watcher with a connection of its own, so
+/// the limit on connections is lower.
 pub const WATCHERS_MAX: usize = 65_536;
 
 /// All events of one revision, in order.
@@ -60,7 +66,8 @@ pub struct Group {
     pub at: Millis,
     /// The caller that sent the command. `None` if it was the cluster itself.
     pub by: Option<Arc<str>>,
-    /// Most revisions have one event, which needs no heap allocation. The clones of a group share a longer list.
+    /// Most revisions have one event, which needs no heap allocation. The clones of a group share a
+    /// longer list.
     pub events: Either<[Event; 1], Arc<[Event]>>,
     /// The number of events, with each large one counted several times.
     pub weight: usize,
@@ -75,12 +82,13 @@ impl Group {
 /// Events of one or more revisions that are sent together, in rising order.
 pub type Batch = Arc<Vec<Group>>;
 
-/// A batch on its way to watchers: either a whole batch, or only the revisions that concern one worker.
+/// A batch on its way to watchers: either a whole batch, or only the revisions that concern one
+/// worker.
 #[derive(Debug, Clone)]
 pub struct EventBatch {
     pub batch: Batch,
-    /// The specs of the workers that hold the allocations in the batch. The first watcher that needs them looks
-    /// them up; all watchers of the batch share them.
+    /// The specs of the workers that hold the allocations in the batch. The first watcher that
+    /// needs them looks them up; all watchers of the batch share them.
     specs: Arc<OnceLock<Specs>>,
 }
 
@@ -93,7 +101,8 @@ impl EventBatch {
         EventBatch { batch, specs: Arc::default() }
     }
 
-    /// Returns the specs of the workers that hold the allocations in the batch. Only the first call runs `look`.
+    /// Returns the specs of the workers that hold the allocations in the batch. Only the first call
+    /// runs `look`.
     pub fn specs(&self, look: impl FnOnce(&BTreeSet<&WorkerName>) -> Specs) -> &Specs {
         self.specs.get_or_init(|| {
             let allocations = events(&self.batch).filter_map(Event::allocation);
@@ -106,8 +115,8 @@ impl EventBatch {
 #[derive(Debug, Clone)]
 pub enum WatchMessage {
     EventBatch(EventBatch),
-    /// The watcher has received every event up to this revision, and the leader's table was at this revision at the
-    /// last check.
+    /// The watcher has received every event up to this revision, and the leader's table was at this
+    /// revision at the last check.
     Proven(Revision),
 }
 
@@ -188,8 +197,8 @@ struct Waiting {
     cut_off: watch::Sender<bool>,
 }
 
-/// The receiving end of a watcher. It returns the retained events first, then the live ones. Dropping it ends the
-/// watch.
+/// The receiving end of a watcher. It returns the retained events first, then the live ones.
+/// Dropping it ends the watch.
 pub struct Subscription {
     hub: Hub,
     id: u64,
@@ -225,8 +234,9 @@ impl Hub {
         guard(&self.0.unsent)
     }
 
-    /// Starts a watch at revision `from`. With a worker, batches that do not concern it may be left out. The
-    /// batches may still contain other events and earlier revisions; the caller must filter them.
+    /// Starts a watch at revision `from`. With a worker, batches that do not concern it may be left
+    /// out. The batches may still contain other events and earlier revisions; the caller must
+    /// filter them.
     pub fn subscribe(
         &self,
         from: Revision,
@@ -275,7 +285,8 @@ impl Hub {
         self.state().watchers.len()
     }
 
-    /// Sends [`WatchMessage::Proven`] to all watchers. Call it only after [`Hub::reached`] has returned for this revision.
+    /// Sends [`WatchMessage::Proven`] to all watchers. Call it only after [`Hub::reached`] has
+    /// returned for this revision.
     pub fn prove(&self, revision: Revision) {
         for watcher in self.state().watchers.values() {
             let _ = watcher.queue.send(Ok(WatchMessage::Proven(revision))); // fails if the watcher has left
@@ -312,8 +323,8 @@ impl UnsentEvents {
 }
 
 impl WatchState {
-    /// Queues the events for all watchers that they concern, and keeps them. Removes the oldest retained batches if
-    /// there are more than [`RETAINED_MAX_EVENTS`].
+    /// Queues the events for all watchers that they concern, and keeps them. Removes the oldest
+    /// retained batches if there are more than [`RETAINED_MAX_EVENTS`].
     fn send_events(&mut self, groups: Vec<Group>) {
         if groups.is_empty() {
             return;
@@ -344,8 +355,9 @@ impl WatchState {
         }
     }
 
-    /// Queues a batch for these watchers. Returns the ids of those that are too far behind. The batch itself does not
-    /// count as lag, because one large command would otherwise end the watches of all users.
+    /// Queues a batch for these watchers. Returns the ids of those that are too far behind. The
+    /// batch itself does not count as lag, because one large command would otherwise end the
+    /// watches of all users.
     fn queue_batch(&self, to: &BTreeSet<u64>, batch: Batch) -> Vec<u64> {
         let events = events_of(&batch);
         let sent = EventBatch::new(batch);
@@ -440,8 +452,8 @@ impl ApplyObserver for Hub {
 }
 
 impl Subscription {
-    /// Returns once the watcher is too far behind. A watcher that waits for its client must then drop the subscription,
-    /// which keeps old events in memory.
+    /// Returns once the watcher is too far behind. A watcher that waits for its client must then
+    /// drop the subscription, which keeps old events in memory.
     pub fn wait_for_cut_off(&self) -> impl Future<Output = ()> + use<> {
         let mut cut_off = self.waiting.cut_off.subscribe();
         async move { drop(cut_off.wait_for(|is_cut_off| *is_cut_off).await) }
@@ -463,8 +475,8 @@ impl Subscription {
         next
     }
 
-    /// Returns the next retained events. Small batches are merged up to [`RETAINED_BATCH_EVENTS`], so that their
-    /// messages are built in one piece of work.
+    /// Returns the next retained events. Small batches are merged up to [`RETAINED_BATCH_EVENTS`],
+    /// so that their messages are built in one piece of work.
     fn next_kept(&mut self) -> Option<Batch> {
         let first = self.retained.pop_front()?;
         let mut events = events_of(&first);
@@ -660,7 +672,8 @@ mod tests {
             publish(&hub, revision);
         }
         assert_eq!(received(&mut of_a), [[1], [3]]);
-        // It does not receive other revisions of a batch, and a revision with two matching events comes once.
+        // It does not receive other revisions of a batch, and a revision with two matching events
+        // comes once.
         let mut of_b = hub.subscribe(Revision(4), Some(worker("b"))).unwrap();
         let mut of_all_workers = hub.subscribe(Revision(4), None).unwrap();
         change(&hub, "b", 4);

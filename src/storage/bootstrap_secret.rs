@@ -1,7 +1,8 @@
 //! The secret with which the first access token of a cluster is created.
 //!
-//! Each node that uses TLS has its own secret in its data directory. So any user who can read that directory can become
-//! the first administrator. The table records that this has happened, and then the secret has no use any more.
+//! Each node that uses TLS has its own secret in its data directory. So any user who can read that
+//! directory can become the first administrator. The table records that this has happened, and then
+//! the secret has no use any more.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};

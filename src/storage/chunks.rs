@@ -1,5 +1,5 @@
-//! The format of log entries in sled. Entries are split into chunks, because sled stores large values
-//! in separate files that it never syncs.
+//! The format of log entries in sled. Entries are split into chunks, because sled stores large
+//! values in separate files that it never syncs.
 //!
 //! ```text
 //! key           index of the entry u64, number of the chunk u16
@@ -19,12 +19,14 @@ use super::codec::Position;
 use super::disk::{Disk, Key};
 use super::record::LogRecord;
 
-/// Largest value that is written to sled, in bytes. sled stores a page in a separate file if it exceeds
-/// a quarter of a segment, which is 128 KiB. A page has up to 17 values, or 20 after a merge.
+/// Largest value that is written to sled, in bytes. sled stores a page in a separate file if it
+/// exceeds a quarter of a segment, which is 128 KiB. A page has up to 17 values, or 20 after a
+/// merge.
 ///
-/// The size also bounds the memory: whatever its capacity, each of the 256 shards of sled's cache keeps
-/// a few pages. With values of 6 KiB, a cache of 8 MiB took 37 MB. With sled's reference count, a value
-/// has 2 KiB, which is a size class of the allocator. The next one is a quarter larger.
+/// The size also bounds the memory: whatever its capacity, each of the 256 shards of sled's cache
+/// keeps a few pages. With values of 6 KiB, a cache of 8 MiB took 37 MB. With sled's reference
+/// count, a value has 2 KiB, which is a size class of the allocator. The next one is a quarter
+/// larger.
 const CHUNK_BYTES: usize = (2 << 10) - size_of::<usize>();
 
 const VERSION: u8 = 1;
@@ -38,7 +40,8 @@ pub(super) fn key(index: u64, chunk: u16) -> Key {
     key
 }
 
-/// Returns the index of the entry and the number of the chunk. `None` if the key has a wrong length.
+/// Returns the index of the entry and the number of the chunk. `None` if the key has a wrong
+/// length.
 pub(super) fn parse_key(key: &[u8]) -> Option<(u64, u16)> {
     let (index, chunk) = key.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*index), u16::from_be_bytes(chunk.try_into().ok()?)))
@@ -128,8 +131,8 @@ pub(super) fn position_of(index: u64, first_chunk: &[u8]) -> Option<Position> {
     PartialEntry::begin(Path::new(""), index, first_chunk).ok().map(|partial| partial.at)
 }
 
-/// Reads entries from `chunks`, beginning with index `first`. It returns an error for a missing chunk
-/// or entry, and ends after the first error.
+/// Reads entries from `chunks`, beginning with index `first`. It returns an error for a missing
+/// chunk or entry, and ends after the first error.
 pub(super) fn read_entries(
     path: &Path,
     first: u64,
@@ -184,8 +187,8 @@ pub(super) fn read_entries(
     })
 }
 
-/// Reads the entries of `range` from the disk, up to `max_bytes` of payloads but at least one. Returns
-/// the entries, the size of their payloads, and whether `range` was read completely.
+/// Reads the entries of `range` from the disk, up to `max_bytes` of payloads but at least one.
+/// Returns the entries, the size of their payloads, and whether `range` was read completely.
 pub(super) fn read_disk(
     path: &Path,
     disk: &dyn Disk,

@@ -10,14 +10,15 @@
 //! crc32 2b6f24a5
 //! ```
 //!
-//! - The *incarnation* is a random id, chosen when the directory is created. Peers use it to detect a
-//!   node that lost its disk and started again under the same id.
-//! - The *cluster* line is missing until the node has bootstrapped or joined a cluster. It never changes afterwards.
+//! - The *incarnation* is a random id, chosen when the directory is created. Peers use it to detect
+//!   a node that lost its disk and started again under the same id.
+//! - The *cluster* line is missing until the node has bootstrapped or joined a cluster. It never
+//!   changes afterwards.
 //! - The node id is 0 while a node that was started with `--expect` does not have one.
 //! - The checksum covers the lines before it.
 //!
-//! In addition, each opening of the directory gets a random *session* id, which is not stored. Peers
-//! use it to detect two processes that run on copies of the same directory.
+//! In addition, each opening of the directory gets a random *session* id, which is not stored.
+//! Peers use it to detect two processes that run on copies of the same directory.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -72,8 +73,8 @@ struct IdentityFile {
 }
 
 impl DataDir {
-    /// Returns whether the directory belongs to a node that has bootstrapped or joined a cluster. An unreadable
-    /// directory counts as no; opening it reports the error.
+    /// Returns whether the directory belongs to a node that has bootstrapped or joined a cluster.
+    /// An unreadable directory counts as no; opening it reports the error.
     pub fn has_cluster(path: &Path) -> bool {
         DataDir::cluster_of(path).is_some()
     }
@@ -85,8 +86,8 @@ impl DataDir {
         IdentityFile::parse(&file, &text).ok()?.cluster_id
     }
 
-    /// Fails if the directory has another format version, or the data of a replaced cluster. It changes no file. Opening
-    /// the directory reports all other errors.
+    /// Fails if the directory has another format version, or the data of a replaced cluster. It
+    /// changes no file. Opening the directory reports all other errors.
     pub fn check_format(path: &Path) -> Result<(), StoreError> {
         if path.join(REPLACED_IDENTITY).exists() {
             return Err(StoreError::Replaced { path: path.into() });
@@ -99,10 +100,11 @@ impl DataDir {
         }
     }
 
-    /// Opens and locks a directory, or creates it if it does not exist. It also completes a recovery in place.
+    /// Opens and locks a directory, or creates it if it does not exist. It also completes a
+    /// recovery in place.
     ///
-    /// `node_id` is 0 if the caller does not know the id. The directory then keeps the id that it has, and a new
-    /// directory has none. The next call with an id sets it permanently.
+    /// `node_id` is 0 if the caller does not know the id. The directory then keeps the id that it
+    /// has, and a new directory has none. The next call with an id sets it permanently.
     ///
     /// Errors:
     ///
@@ -160,8 +162,9 @@ impl DataDir {
         })
     }
 
-    /// Opens a directory like [`DataDir::open`], but for a simulation. The log is stored on `disk`. The
-    /// directory is not locked, because leftovers of a killed simulated process would keep the lock.
+    /// Opens a directory like [`DataDir::open`], but for a simulation. The log is stored on `disk`.
+    /// The directory is not locked, because leftovers of a killed simulated process would keep the
+    /// lock.
     #[cfg(any(test, feature = "testing"))]
     pub fn simulated(
         path: &Path,
@@ -180,10 +183,11 @@ impl DataDir {
         Ok(IdentityFile::parse(&file, &text)?.node_id)
     }
 
-    /// Returns the process that has the directory open, if it runs on this host and this process may look at it.
+    /// Returns the process that has the directory open, if it runs on this host and this process
+    /// may look at it.
     ///
-    /// After a crash the lock file still has the id of the process, which the system may have given to another one. So
-    /// the process counts only if it has the lock file open.
+    /// After a crash the lock file still has the id of the process, which the system may have given
+    /// to another one. So the process counts only if it has the lock file open.
     pub fn holder(path: &Path) -> Option<u32> {
         let file = path.join(LOCK);
         let pid = fs::read_to_string(&file).ok()?.trim().parse::<u32>().ok()?;
@@ -195,9 +199,9 @@ impl DataDir {
         has_it.then_some(pid)
     }
 
-    /// Closes the directory, and returns once nothing in this process uses it any more, including all
-    /// clones of the log and of the snapshots. The tasks of Raft end some time after its `shutdown`.
-    /// Callers that want to open the directory again should wait here, with a timeout.
+    /// Closes the directory, and returns once nothing in this process uses it any more, including
+    /// all clones of the log and of the snapshots. The tasks of Raft end some time after its
+    /// `shutdown`. Callers that want to open the directory again should wait here, with a timeout.
     pub async fn close(self) {
         let mut released = self.lock.released.subscribe();
         drop(self);
@@ -256,7 +260,8 @@ impl DataDir {
         guard(&self.proposal).clone()
     }
 
-    /// Stores a proposal, and returns once it is durable. A node accepts at most one proposal: another one is an error.
+    /// Stores a proposal, and returns once it is durable. A node accepts at most one proposal:
+    /// another one is an error.
     pub fn accept_proposal(&self, proposal: &Proposal) -> Result<(), StoreError> {
         let mut held = guard(&self.proposal);
         match &*held {
@@ -274,8 +279,8 @@ impl DataDir {
         }
     }
 
-    /// Returns whether the directory has no log entry, no vote and no snapshot. The node has then made
-    /// no promise to any other node.
+    /// Returns whether the directory has no log entry, no vote and no snapshot. The node has then
+    /// made no promise to any other node.
     pub fn is_pristine(&self) -> Result<bool, StoreError> {
         Ok(self.log()?.is_pristine() && self.snapshots()?.newest().is_none())
     }
@@ -310,15 +315,15 @@ impl DataDir {
     }
 }
 
-/// Creates a directory that only its owner can enter, unless it exists. Other users could otherwise read the table, or
-/// take the lock.
+/// Creates a directory that only its owner can enter, unless it exists. Other users could otherwise
+/// read the table, or take the lock.
 fn create_private(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Locks the directory and writes the process id into the lock file, for messages. The kernel releases
-/// the lock when the process ends.
+/// Locks the directory and writes the process id into the lock file, for messages. The kernel
+/// releases the lock when the process ends.
 fn take_lock(path: &Path) -> Result<File, StoreError> {
     let mut file = open_or_create(path).map_err(StoreError::io(path, "cannot be opened"))?;
     match file.try_lock() {

@@ -22,12 +22,12 @@ pub type Changes = Vec<(Key, Option<Vec<u8>>)>;
 /// Keys and values in key order.
 pub type Pairs<'a> = Box<dyn Iterator<Item = sled::Result<(IVec, IVec)>> + 'a>;
 
-/// Two persistent maps: the chunks of log entries, and a few named values. Flushed changes are durable.
-/// A crash may lose changes that are not flushed, but only the most recent ones: the remaining changes
-/// are a prefix of all changes.
+/// Two persistent maps: the chunks of log entries, and a few named values. Flushed changes are
+/// durable. A crash may lose changes that are not flushed, but only the most recent ones: the
+/// remaining changes are a prefix of all changes.
 pub trait Disk: Debug + Send + Sync {
-    /// Applies the changes in order. The simulated disk and the journal apply all of them or none. sled
-    /// may stop in the middle, but then the journal replays all changes at the next start.
+    /// Applies the changes in order. The simulated disk and the journal apply all of them or none.
+    /// sled may stop in the middle, but then the journal replays all changes at the next start.
     fn write(&self, changes: Changes) -> sled::Result<()>;
     /// Returns the chunks within `bounds`.
     fn range(&self, bounds: (Bound<Key>, Bound<Key>)) -> Pairs<'_>;

@@ -8,10 +8,12 @@ use portwarden_table::FEATURE_LEVEL_MIN;
 use super::codec::{self, CodecError, Position};
 
 /// The remedy for data that is too old for this build.
-const START_ANEW: &str = "to start anew, move the old data directory of every machine away, start without a backup, and \
-    record each program that still runs with `portwarden adopt` (\"Start anew\" in docs/guides/operations.md)";
+const START_ANEW: &str = "to start anew, move the old data directory of every machine away, start \
+                          without a backup, and record each program that still runs with \
+                          `portwarden adopt` (\"Start anew\" in docs/guides/operations.md)";
 
-/// A problem with a data directory. Most messages name the affected file, and what the operator can do.
+/// A problem with a data directory. Most messages name the affected file, and what the operator can
+/// do.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("{}: {what}: {source}", .path.display())]
@@ -32,23 +34,31 @@ pub enum StoreError {
     #[error("{}: {what} has format version {found}, this build reads only {}, and has changed nothing; {START_ANEW}", .path.display(), codec::VERSION)]
     VersionTooOld { path: PathBuf, what: &'static str, found: u32 },
     #[error(
-        "the cluster has feature level {found}, this build supports up to {known}; start the build that the other nodes run, or a newer one"
+        "the cluster has feature level {found}, this build supports up to {known}; start the build \
+         that the other nodes run, or a newer one"
     )]
     FeatureLevel { found: u32, known: u32 },
-    /// The entries after such a snapshot, or in such a log, were applied under rules that this build does not have.
+    /// The entries after such a snapshot, or in such a log, were applied under rules that this
+    /// build does not have.
     #[error(
-        "the data has feature level {found}, this build needs at least {FEATURE_LEVEL_MIN}; {START_ANEW}"
+        "the data has feature level {found}, this build needs at least {FEATURE_LEVEL_MIN}; \
+         {START_ANEW}"
     )]
     FeatureLevelTooOld { found: u32 },
-    #[error("{}: the log begins after entry {purged}, but {}; the entries in between are lost: remove this node from the cluster and let it join on an empty data directory with a new id",
+    #[error("{}: the log begins after entry {purged}, but {}; the entries in between are lost: \
+             remove this node from the cluster and let it join on an empty data directory with a \
+             new id",
         .path.display(), describe_newest(.newest))]
     /// Entries are missing between the newest good snapshot and the beginning of the log.
     Gap { path: PathBuf, purged: Position, newest: Option<Position> },
-    /// The caller violated the contract of the log or of the directory. The operation had no effect.
+    /// The caller violated the contract of the log or of the directory. The operation had no
+    /// effect.
     #[error("{}: {what}", .path.display())]
     Misuse { path: PathBuf, what: String },
     #[error(
-        "this binary uses the sync_file_range of the C library and not that of portwarden_storage::sync, so flushes would not be durable; build it with the default linker settings"
+        "this binary uses the sync_file_range of the C library and not that of \
+         portwarden_storage::sync, so flushes would not be durable; build it with the default \
+         linker settings"
     )]
     /// See [`super::sync`].
     NotDurable,
@@ -110,8 +120,8 @@ impl StoreError {
     pub(super) fn sled(path: &Path, what: &'static str) -> impl FnOnce(sled::Error) -> StoreError {
         let path = path.to_path_buf();
         move |error| match error {
-            // Only an I/O error with an error number comes from the disk. sled reports damage in its files as an I/O
-            // error without one.
+            // Only an I/O error with an error number comes from the disk. sled reports damage in
+            // its files as an I/O error without one.
             sled::Error::Io(source) if source.raw_os_error().is_some() => {
                 StoreError::Io { path, what, source }
             }

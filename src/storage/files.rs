@@ -12,8 +12,8 @@ pub(super) const IDENTITY: &str = "identity";
 /// The file whose lock the process holds, with the id of the process.
 pub(super) const LOCK: &str = "LOCK";
 
-/// The lock of a data directory, shared by everything that may still use it. When the last owner drops
-/// it, the file is unlocked, and then `released` closes.
+/// The lock of a data directory, shared by everything that may still use it. When the last owner
+/// drops it, the file is unlocked, and then `released` closes.
 #[derive(Debug)]
 pub(super) struct DirLock {
     file: File,

@@ -4,16 +4,16 @@
 //! entries unnoticed. The next start compares the log with this file, and refuses to continue if
 //! entries or the vote are missing.
 //!
-//! The file consists of two slots of one page each. Each slot has a sequence number and a checksum, and
-//! the valid slot with the highest number counts. After each flush of the log, the writer updates the
-//! current slot. It syncs the slot after [`SYNC_INTERVAL`], or at once if the vote changed. After each
-//! sync, the other slot becomes the current one.
+//! The file consists of two slots of one page each. Each slot has a sequence number and a checksum,
+//! and the valid slot with the highest number counts. After each flush of the log, the writer
+//! updates the current slot. It syncs the slot after [`SYNC_INTERVAL`], or at once if the vote
+//! changed. After each sync, the other slot becomes the current one.
 //!
-//! - There is always one synced slot that is not being written, so an interrupted write cannot destroy
-//!   both.
+//! - There is always one synced slot that is not being written, so an interrupted write cannot
+//!   destroy both.
 //! - The mark is never ahead of the log. It is lowered durably before entries are truncated.
-//! - If only the process is killed, the mark is complete. After a power failure it can lack the entries
-//!   of the last [`SYNC_INTERVAL`].
+//! - If only the process is killed, the mark is complete. After a power failure it can lack the
+//!   entries of the last [`SYNC_INTERVAL`].
 
 use std::fs::File;
 use std::io;
@@ -169,7 +169,8 @@ impl HighWaterMark {
         self.unsynced.map(|since| SYNC_INTERVAL.saturating_sub(since.elapsed()))
     }
 
-    /// Lowers the marked entry to the one in `marked` if it was higher. Returns once this is durable.
+    /// Lowers the marked entry to the one in `marked` if it was higher. Returns once this is
+    /// durable.
     pub fn lower(&mut self, marked: LogEnd) -> io::Result<()> {
         let index = |marked: &LogEnd| marked.last.map(|at| at.index);
         if index(&self.written) > index(&marked) {

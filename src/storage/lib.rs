@@ -14,15 +14,15 @@
 //! DATA_DIR/replaced-ID/ the data from before a recovery in place         (`succession`)
 //! ```
 //!
-//! In normal operation, one writer thread appends entries and votes. It writes everything in its queue,
-//! flushes once, and then reports completion to all callers. From time to time the node writes its
-//! whole table to a new snapshot file. The log is then purged up to the *older* of the two newest
-//! snapshots.
+//! In normal operation, one writer thread appends entries and votes. It writes everything in its
+//! queue, flushes once, and then reports completion to all callers. From time to time the node
+//! writes its whole table to a new snapshot file. The log is then purged up to the *older* of the
+//! two newest snapshots.
 //!
 //! Errors are handled in two ways:
 //!
-//! - A file that is damaged, missing or inconsistent with the others prevents the start. The [`StoreError`] names the
-//!   file and the remedy.
+//! - A file that is damaged, missing or inconsistent with the others prevents the start. The
+//!   [`StoreError`] names the file and the remedy.
 //! - A failed write or sync ends the process ([`fatal`]), because the state of the disk is then
 //!   unknown.
 //!
@@ -32,10 +32,11 @@
 //! - Data of another format version is refused before anything is written to it.
 //! - The newest good snapshot ends at or after the entry where the log begins, so no entries are
 //!   missing between them.
-//! - This crate does not depend on openraft; `portwarden_raft` implements openraft's traits on top of it.
+//! - This crate does not depend on openraft; `portwarden_raft` implements openraft's traits on top
+//!   of it.
 //!
-//! All functions block on the disk, except the `async` ones. Only this layer may use operating system
-//! threads, file times and randomness that the async runtime does not control.
+//! All functions block on the disk, except the `async` ones. Only this layer may use operating
+//! system threads, file times and randomness that the async runtime does not control.
 
 #![expect(
     clippy::disallowed_types,

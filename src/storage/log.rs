@@ -1,24 +1,25 @@
 //! The Raft log and the vote, stored in sled behind a write-ahead journal.
 //!
-//! sled holds two trees. The first contains the log entries, split into chunks ([`super::chunks`]). The
-//! second contains the vote, the committed position and the purged position.
+//! sled holds two trees. The first contains the log entries, split into chunks ([`super::chunks`]).
+//! The second contains the vote, the committed position and the purged position.
 //!
-//! In normal operation, [`LogStore::append`] puts entries into memory and into the queue of the writer
-//! thread. Readers see them at once. The writer takes everything that is queued, writes it as one
-//! batch, flushes once, and then reports completion to all callers. Recent entries stay in memory, so
-//! replication and apply rarely read the disk.
+//! In normal operation, [`LogStore::append`] puts entries into memory and into the queue of the
+//! writer thread. Readers see them at once. The writer takes everything that is queued, writes it
+//! as one batch, flushes once, and then reports completion to all callers. Recent entries stay in
+//! memory, so replication and apply rarely read the disk.
 //!
 //! Invariants:
 //!
-//! - Writes reach the disk in the order of the calls. After a crash, the log contains a prefix of them.
-//! - An append, a vote or a truncation is durable when its completion is reported. If a write fails,
-//!   the process exits without reporting anything ([`fatal`]).
-//! - The indexes of the entries are contiguous. Opening the log reads all entries. It fails on a gap, a
-//!   missing chunk or a wrong checksum. It also fails if the last entry or the vote is older than the
-//!   recorded [`HighWaterMark`].
+//! - Writes reach the disk in the order of the calls. After a crash, the log contains a prefix of
+//!   them.
+//! - An append, a vote or a truncation is durable when its completion is reported. If a write
+//!   fails, the process exits without reporting anything ([`fatal`]).
+//! - The indexes of the entries are contiguous. Opening the log reads all entries. It fails on a
+//!   gap, a missing chunk or a wrong checksum. It also fails if the last entry or the vote is older
+//!   than the recorded [`HighWaterMark`].
 //! - sled panics on some kinds of damage. The panic is caught and reported as a damaged log.
-//! - The directory and all files in it are synced before the first write is acknowledged, because sled
-//!   does not sync its file names and its configuration.
+//! - The directory and all files in it are synced before the first write is acknowledged, because
+//!   sled does not sync its file names and its configuration.
 //! - A truncation is durable before it returns. The next step may install a snapshot that conflicts
 //!   with the truncated entries; a restart would refuse to open a log with both.
 //! - A purge and the committed position become durable with the next flush. Until then, a crash can
@@ -64,23 +65,24 @@ const ROUND_OPS: usize = 1024;
 const PURGE_SLICE_KEYS: usize = 1024;
 /// Limit for flushed entries that stay in memory, in bytes of their payloads.
 const TAIL_BYTES: usize = 4 << 20;
-/// Limit for entries that wait for the disk, in bytes of their payloads. Above it, this node accepts no
-/// entries from a leader and should not be the leader itself.
+/// Limit for entries that wait for the disk, in bytes of their payloads. Above it, this node
+/// accepts no entries from a leader and should not be the leader itself.
 const UNFLUSHED_FOLLOWER_MAX_BYTES: usize = 32 << 20;
-/// Hard limit for entries that wait for the disk, in bytes of their payloads. Above it, every append
-/// waits.
+/// Hard limit for entries that wait for the disk, in bytes of their payloads. Above it, every
+/// append waits.
 const UNFLUSHED_MAX_BYTES: usize = 64 << 20;
-/// Limit for flushed entries that are also kept decoded, in bytes of their payloads. Decoded entries
-/// take about ten times as much memory. They are kept because they will soon be applied.
+/// Limit for flushed entries that are also kept decoded, in bytes of their payloads. Decoded
+/// entries take about ten times as much memory. They are kept because they will soon be applied.
 const DECODED_BYTES: usize = 256 << 10;
 /// The same limit for entries that are not flushed or not committed yet.
 const DECODED_AHEAD_BYTES: usize = 8 << 20;
 
-/// Completion callback. The writer thread calls it once the append is durable, so it must not block.
+/// Completion callback. The writer thread calls it once the append is durable, so it must not
+/// block.
 pub type Done = Box<dyn FnOnce() + Send>;
 
-/// The log of one node. Clones share the same log. Dropping the last clone writes everything that is
-/// queued, and then closes the files.
+/// The log of one node. Clones share the same log. Dropping the last clone writes everything that
+/// is queued, and then closes the files.
 #[derive(Debug, Clone)]
 pub struct LogStore {
     shared: Arc<Shared>,
@@ -143,7 +145,8 @@ impl LogState {
 /// Summary of the log in memory. It already includes the operations that are still queued.
 #[derive(Debug, Default)]
 struct Index {
-    /// Incremented by each truncation and purge, so that a reader can detect that entries were removed.
+    /// Incremented by each truncation and purge, so that a reader can detect that entries were
+    /// removed.
     epoch: u64,
     purged: Option<Position>,
     /// Index of the first entry, or of the next one if the log is empty.
@@ -163,8 +166,8 @@ struct Index {
 struct Tail {
     entries: BTreeMap<u64, TailEntry>,
     bytes: usize,
-    /// Index and payload bytes of each entry that is kept decoded, oldest first. An entry may have been
-    /// removed from the log meanwhile.
+    /// Index and payload bytes of each entry that is kept decoded, oldest first. An entry may have
+    /// been removed from the log meanwhile.
     decoded: VecDeque<(u64, usize)>,
     decoded_bytes: usize,
     /// Number of the last append. All appends up to `flushed` are on the disk.
@@ -203,8 +206,8 @@ enum Op {
 }
 
 impl LogStore {
-    /// Opens a log that has no snapshots beside it. The log may then begin at any index, and purges are
-    /// not limited.
+    /// Opens a log that has no snapshots beside it. The log may then begin at any index, and purges
+    /// are not limited.
     ///
     /// Errors: the disk fails, or the log is damaged.
     pub fn open(path: &Path) -> Result<LogStore, StoreError> {
@@ -214,8 +217,8 @@ impl LogStore {
         LogStore::start(path, coverage, Arc::new(DirLock::new(lock)), true)
     }
 
-    /// Opens the log of a data directory. `lock` is held until nothing can write to the directory any
-    /// more.
+    /// Opens the log of a data directory. `lock` is held until nothing can write to the directory
+    /// any more.
     pub(super) fn open_in(
         path: &Path,
         coverage: Arc<Coverage>,
@@ -316,8 +319,8 @@ impl LogStore {
     }
 
     /// Returns the entries of `range` that the log contains, in order and as of a single moment. It
-    /// stops before `max_bytes` of payloads are exceeded, but returns at least one entry if there is
-    /// any. Entries that are no longer in memory are read from the disk.
+    /// stops before `max_bytes` of payloads are exceeded, but returns at least one entry if there
+    /// is any. Entries that are no longer in memory are read from the disk.
     pub fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogRecord>, StoreError> {
         loop {
             let (epoch, on_disk, mut newest) = {
@@ -335,7 +338,8 @@ impl LogStore {
             let path = &self.shared.path;
             let disk = &*self.shared.disk;
             let read = catch_panics(path, || read_disk(path, disk, on_disk, max_bytes));
-            // A truncation or purge ran during the read, so the result could mix two states of the log.
+            // A truncation or purge ran during the read, so the result could mix two states of the
+            // log.
             if self.index().epoch != epoch {
                 continue;
             }
@@ -358,8 +362,8 @@ impl LogStore {
     /// Appends entries. Readers see them when this function returns; `done` is called once they are
     /// durable.
     ///
-    /// Errors: the entries do not continue the log, or one is larger than [`ENTRY_MAX_BYTES`]. The log
-    /// is unchanged then.
+    /// Errors: the entries do not continue the log, or one is larger than [`ENTRY_MAX_BYTES`]. The
+    /// log is unchanged then.
     pub fn append(&self, records: Vec<LogRecord>, done: Done) -> Result<(), StoreError> {
         let mut index = self.index();
         let first_index = match (index.last, records.first()) {
@@ -394,7 +398,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Returns for how long the oldest queued operation has waited for the disk, or zero if none waits.
+    /// Returns for how long the oldest queued operation has waited for the disk, or zero if none
+    /// waits.
     pub fn oldest_pending_write_age(&self) -> Duration {
         self.index().pending_since.front().map_or(Duration::ZERO, Instant::elapsed)
     }
@@ -444,8 +449,8 @@ impl LogStore {
         *self.shared.state.committed() = committed;
     }
 
-    /// Removes all entries after `last`, or all entries if it is `None`. Returns once they are durably
-    /// removed.
+    /// Removes all entries after `last`, or all entries if it is `None`. Returns once they are
+    /// durably removed.
     pub async fn truncate_after(&self, last: Option<Position>) {
         let (done, truncated) = tokio::sync::oneshot::channel();
         {
@@ -463,8 +468,8 @@ impl LogStore {
         self.written(truncated).await;
     }
 
-    /// Purges the entries up to `upto`, but only as far as the snapshots allow. If the log ends at or
-    /// before `upto`, a snapshot has replaced the log, and all entries are purged.
+    /// Purges the entries up to `upto`, but only as far as the snapshots allow. If the log ends at
+    /// or before `upto`, a snapshot has replaced the log, and all entries are purged.
     pub fn purge(&self, upto: Position) {
         let mut index = self.index();
         let replaced = index.last.is_none_or(|last| last.index <= upto.index);
@@ -493,8 +498,8 @@ impl LogStore {
         self.shared.state.index()
     }
 
-    /// Queues an operation. The caller holds the lock of the index, so the queue has the same order as
-    /// the changes of the index.
+    /// Queues an operation. The caller holds the lock of the index, so the queue has the same order
+    /// as the changes of the index.
     fn send(&self, index: &mut Index, op: Op) {
         if !matches!(op, Op::Purge(_)) {
             index.pending_since.push_back(Instant::now());
@@ -557,8 +562,8 @@ impl Tail {
         self.bytes -= gone.values().map(|e| e.record.payload.len()).sum::<usize>();
     }
 
-    /// Records that append number `append` and all before it are on the disk. `bytes` is the size of
-    /// their payloads. Uncommitted entries stay decoded, because they are still to be applied.
+    /// Records that append number `append` and all before it are on the disk. `bytes` is the size
+    /// of their payloads. Uncommitted entries stay decoded, because they are still to be applied.
     fn record_flush(&mut self, append: u64, bytes: usize, committed: Option<Position>) {
         self.flushed = self.flushed.max(append);
         self.unflushed_bytes -= bytes;
@@ -607,8 +612,8 @@ struct Writer {
     purging: Option<u64>,
     /// The committed position that was last written to the disk.
     written: Option<Position>,
-    /// Lower bound for the key of the first entry on the disk. It lets each purge slice skip the keys
-    /// that were already removed.
+    /// Lower bound for the key of the first entry on the disk. It lets each purge slice skip the
+    /// keys that were already removed.
     oldest: Bound<Key>,
     _lock: Arc<DirLock>,
 }
@@ -627,8 +632,8 @@ struct Round {
     appended: Vec<Done>,
     /// Completion of votes and truncations.
     changed: Vec<tokio::sync::oneshot::Sender<()>>,
-    /// A snapshot has replaced the whole log. The new purged position is flushed at once, because no appended entry
-    /// will show after a crash that the log continues after this snapshot.
+    /// A snapshot has replaced the whole log. The new purged position is flushed at once, because
+    /// no appended entry will show after a crash that the log continues after this snapshot.
     replaced: bool,
 }
 
@@ -714,8 +719,8 @@ impl Writer {
         round
     }
 
-    /// Returns the next operation. A timeout means that the queue is empty, and that the writer should
-    /// continue a purge or sync the high-water mark.
+    /// Returns the next operation. A timeout means that the queue is empty, and that the writer
+    /// should continue a purge or sync the high-water mark.
     fn next(&self, ops: &mpsc::Receiver<Op>) -> Result<Op, RecvTimeoutError> {
         let idle = match self.purging {
             Some(_) => Some(Duration::ZERO),
@@ -922,8 +927,8 @@ mod tests {
     use super::*;
     use crate::codec::Batch;
 
-    /// After a restart, a committed position beyond the end of the log would be ignored. The node would
-    /// then treat no entry as committed.
+    /// After a restart, a committed position beyond the end of the log would be ignored. The node
+    /// would then treat no entry as committed.
     #[test]
     fn committed_position_is_limited_to_end_of_log() {
         let (dir, disk) = (tempfile::tempdir().unwrap(), SimulatedDisk::default());
@@ -939,8 +944,8 @@ mod tests {
         }
     }
 
-    /// Raft can commit and apply entries that are durable on the other nodes only. This must not fill
-    /// the memory of a node whose disk hangs.
+    /// Raft can commit and apply entries that are durable on the other nodes only. This must not
+    /// fill the memory of a node whose disk hangs.
     #[tokio::test(start_paused = true)]
     async fn entries_waiting_for_a_hung_disk_are_limited() {
         let (dir, disk) = (tempfile::tempdir().unwrap(), SimulatedDisk::default());

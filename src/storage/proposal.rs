@@ -1,4 +1,5 @@
-//! The proposal for a new cluster that a node has accepted, in the file `proposal` of its data directory.
+//! The proposal for a new cluster that a node has accepted, in the file `proposal` of its data
+//! directory.
 //!
 //! `portwarden_server::formation` has the protocol. The file is text:
 //!
@@ -25,8 +26,8 @@ const FIRST_LINE: &str = "portwarden proposal, format 1";
 
 /// The members and the id of a new cluster.
 ///
-/// The id is a hash of the members' addresses and incarnations. So nodes that see the same empty nodes make the same
-/// proposal, and no other proposal has this id.
+/// The id is a hash of the members' addresses and incarnations. So nodes that see the same empty
+/// nodes make the same proposal, and no other proposal has this id.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Proposal {
     cluster_id: String,
@@ -43,7 +44,8 @@ pub struct ProposedMember<'a> {
 }
 
 impl Proposal {
-    /// Creates the proposal for these peer addresses, each with the incarnation of the node that runs there.
+    /// Creates the proposal for these peer addresses, each with the incarnation of the node that
+    /// runs there.
     pub fn new(members: impl IntoIterator<Item = (String, String)>) -> Proposal {
         let members: BTreeMap<_, _> = members.into_iter().collect();
         let hash = Sha256::digest(lines(&members));

@@ -1,13 +1,13 @@
 //! Makes sure that the snapshots and the log together always contain every committed entry.
 //!
-//! The log store and the snapshot store of a data directory share one [`Coverage`]. Both report their
-//! state to it, and it enforces these rules:
+//! The log store and the snapshot store of a data directory share one [`Coverage`]. Both report
+//! their state to it, and it enforces these rules:
 //!
-//! - The log is purged only up to the *older* of the two newest snapshots, so the node can recover if
-//!   the newest one is damaged. With a single snapshot, nothing is purged.
+//! - The log is purged only up to the *older* of the two newest snapshots, so the node can recover
+//!   if the newest one is damaged. With a single snapshot, nothing is purged.
 //! - A snapshot from a peer replaces all others, so it is sufficient on its own.
-//! - The newest good snapshot ends at or after the entry where the log begins. Otherwise entries are
-//!   missing, and the start fails with [`StoreError::Gap`].
+//! - The newest good snapshot ends at or after the entry where the log begins. Otherwise entries
+//!   are missing, and the start fails with [`StoreError::Gap`].
 
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
@@ -26,7 +26,8 @@ pub(super) struct Coverage {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The position up to which the log is purged. The outer `None` means that the log is not open yet.
+    /// The position up to which the log is purged. The outer `None` means that the log is not open
+    /// yet.
     purged: Option<Option<Position>>,
     /// Last entry of each good snapshot, newest first. `None` means that the snapshots are not open
     /// yet.

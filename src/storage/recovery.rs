@@ -11,14 +11,14 @@ use super::{StoreError, panic_text};
 /// itself.
 const SLED_CACHE_BYTES: u64 = 4 << 20;
 
-/// After a process ends, sled's own lock can remain for a moment. Opening is retried, because the lock
-/// of the data directory already excludes other processes.
+/// After a process ends, sled's own lock can remain for a moment. Opening is retried, because the
+/// lock of the data directory already excludes other processes.
 const OPEN_TRIES: u32 = 200;
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Creates the database if there is none. sled writes its first files in several steps, and cannot open
-/// the result if a crash interrupts them. Therefore the database is created under a temporary name, and
-/// renamed when it is complete.
+/// Creates the database if there is none. sled writes its first files in several steps, and cannot
+/// open the result if a crash interrupts them. Therefore the database is created under a temporary
+/// name, and renamed when it is complete.
 pub(super) fn create_database(path: &Path) -> Result<(), StoreError> {
     if path.exists() {
         return Ok(());
@@ -58,8 +58,8 @@ pub(super) fn open_sled(path: &Path) -> Result<sled::Db, StoreError> {
     }
 }
 
-/// Syncs all files of the directory, the directory itself and its parent. sled does not sync its file
-/// names and its configuration.
+/// Syncs all files of the directory, the directory itself and its parent. sled does not sync its
+/// file names and its configuration.
 pub(super) fn sync_all_files(path: &Path) -> Result<(), StoreError> {
     let list = fs::read_dir(path).map_err(StoreError::io(path, "cannot be read"))?;
     for item in list {
@@ -83,8 +83,9 @@ pub(super) fn catch_panics<T>(
 }
 
 /// Removes unfinished snapshot files of sled. At every start, sled writes its recovered state to
-/// `snap.….generating` and renames the file. After a crash in between, sled 0.34 treats the unfinished
-/// file as its newest snapshot and refuses to open. The previous snapshot is still there.
+/// `snap.….generating` and renames the file. After a crash in between, sled 0.34 treats the
+/// unfinished file as its newest snapshot and refuses to open. The previous snapshot is still
+/// there.
 fn remove_unfinished_files(path: &Path) -> Result<(), StoreError> {
     if !path.exists() {
         return Ok(());

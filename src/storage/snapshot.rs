@@ -7,12 +7,13 @@
 //!         4 records of the history, only in backups
 //! ```
 //!
-//! A snapshot is written to a temporary file, synced, renamed, and then the directory is synced. So a
-//! file with a final name is always complete. The name contains the last log entry, so names sort like
-//! snapshots. Files are read and written as streams, with at most some tens of blocks in memory.
+//! A snapshot is written to a temporary file, synced, renamed, and then the directory is synced. So
+//! a file with a final name is always complete. The name contains the last log entry, so names sort
+//! like snapshots. Files are read and written as streams, with at most some tens of blocks in
+//! memory.
 //!
-//! - Opening the store checks every block of every file. A damaged file is renamed to `*.damaged` with
-//!   an error in the log, and the next older one is used.
+//! - Opening the store checks every block of every file. A damaged file is renamed to `*.damaged`
+//!   with an error in the log, and the next older one is used.
 //! - The newest two snapshots are kept, and the log reaches back to the older one ([`Coverage`]).
 //! - A snapshot from a peer replaces all existing ones.
 
@@ -48,8 +49,8 @@ const BLOCK_MAX_BYTES: u32 = 32 << 20;
 const KEEP: usize = 2;
 const SUFFIX: &str = "snap";
 
-/// A complete snapshot, open for reading. It remains readable after its file was deleted. Clones share
-/// the open file.
+/// A complete snapshot, open for reading. It remains readable after its file was deleted. Clones
+/// share the open file.
 #[derive(Debug, Clone)]
 pub struct SnapshotFile(Arc<Inner>);
 
@@ -98,8 +99,8 @@ impl SnapshotFile {
         &self.0.path
     }
 
-    /// Reads at `offset` into the buffer and returns the number of bytes read, which is 0 at the end of
-    /// the file.
+    /// Reads at `offset` into the buffer and returns the number of bytes read, which is 0 at the
+    /// end of the file.
     pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         self.0.file.read_at(buffer, offset)
     }
@@ -172,7 +173,8 @@ impl SnapshotFile {
     }
 }
 
-/// Reads a file from its start. It does not use the cursor of the file, because other readers share it.
+/// Reads a file from its start. It does not use the cursor of the file, because other readers share
+/// it.
 struct FromStart<'a> {
     file: &'a File,
     offset: u64,
@@ -186,8 +188,8 @@ impl Read for FromStart<'_> {
     }
 }
 
-/// Checks the whole file, and calls `each` for the head and for each block of records. The end block is
-/// checked here. Data after the end block is an error.
+/// Checks the whole file, and calls `each` for the head and for each block of records. The end
+/// block is checked here. Data after the end block is an error.
 fn read_blocks(
     path: &Path,
     file: &File,
@@ -260,8 +262,8 @@ fn write_block(out: &mut impl Write, kind: u8, data: &[u8]) -> io::Result<()> {
     out.write_all(data)
 }
 
-/// Writes a file, and lets the kernel write the data to the disk while more is produced. The sync at
-/// the end then has little left to do.
+/// Writes a file, and lets the kernel write the data to the disk while more is produced. The sync
+/// at the end then has little left to do.
 struct EarlyWriteback<'a> {
     file: &'a File,
     /// Bytes written so far.
@@ -341,8 +343,8 @@ impl SnapshotStore {
         SnapshotStore::open_in(dir, coverage, Arc::new(DirLock::new(lock)))
     }
 
-    /// Opens the snapshots of a data directory. Fails if entries are missing between the newest good
-    /// snapshot and the log.
+    /// Opens the snapshots of a data directory. Fails if entries are missing between the newest
+    /// good snapshot and the log.
     pub(super) fn open_in(
         dir: &Path,
         coverage: Arc<Coverage>,
@@ -388,8 +390,9 @@ impl SnapshotStore {
         self.files().clone()
     }
 
-    /// Removes a snapshot from use. This is for files whose blocks are intact, but whose table violates
-    /// an invariant. Fails if entries are missing between the next older snapshot and the log.
+    /// Removes a snapshot from use. This is for files whose blocks are intact, but whose table
+    /// violates an invariant. Fails if entries are missing between the next older snapshot and the
+    /// log.
     pub fn set_aside(&self, file: &SnapshotFile, why: &StoreError) -> Result<(), StoreError> {
         let mut files = self.files();
         files.retain(|kept| kept.0.path != file.0.path);
@@ -428,8 +431,8 @@ impl SnapshotStore {
         Ok(Incoming { temp: self.temp()?, crc: crc32fast::Hasher::new(), length_bytes: 0 })
     }
 
-    /// Makes a received snapshot the only one of this store. If its file is in another directory, it is
-    /// copied.
+    /// Makes a received snapshot the only one of this store. If its file is in another directory,
+    /// it is copied.
     pub fn install(&self, received: &SnapshotFile) -> Result<SnapshotFile, StoreError> {
         let dir = &self.shared.dir;
         let path = dir.join(name(received.head()));
@@ -506,8 +509,8 @@ impl Incoming {
     }
 }
 
-/// Returns the file name of a snapshot. Names sort in the order of the snapshots. The first number is
-/// the index after the last entry, so that an empty snapshot has a name too.
+/// Returns the file name of a snapshot. Names sort in the order of the snapshots. The first number
+/// is the index after the last entry, so that an empty snapshot has a name too.
 fn name(head: &SnapshotHead) -> String {
     let (next, term, node) = head.last.map_or((0, 0, 0), |at| (at.index + 1, at.term, at.node));
     format!("{next:020}-{term:020}-{node:020}.{SUFFIX}")

@@ -1,11 +1,12 @@
 //! Free space on the file system of a data directory, and a reserve for a full disk.
 //!
-//! A node on a full disk could neither open its log nor write the snapshot that allows it to purge the
-//! log. Therefore each data directory contains a reserve file. Its blocks are allocated but hold no
-//! data. When the disk is full, the node deletes the file and has space to work with.
+//! A node on a full disk could neither open its log nor write the snapshot that allows it to purge
+//! the log. Therefore each data directory contains a reserve file. Its blocks are allocated but
+//! hold no data. When the disk is full, the node deletes the file and has space to work with.
 //!
-//! - The reserve is deleted when the free space is smaller than the reserve. A running node checks this
-//!   in [`Reserve::tend`], and a starting node before its first write (`free_reserve_if_full`).
+//! - The reserve is deleted when the free space is smaller than the reserve. A running node checks
+//!   this in [`Reserve::tend`], and a starting node before its first write
+//!   (`free_reserve_if_full`).
 //! - The reserve is created again when there is enough space for it above the low watermark.
 
 use std::fs::{self, File};
@@ -41,8 +42,8 @@ impl Reserve {
         Reserve { dir: dir.to_path_buf(), bytes }
     }
 
-    /// Deletes or creates the reserve if necessary, and returns the free bytes afterwards. `low_bytes`
-    /// is the low watermark. Blocks on the disk.
+    /// Deletes or creates the reserve if necessary, and returns the free bytes afterwards.
+    /// `low_bytes` is the low watermark. Blocks on the disk.
     pub fn tend(&self, low_bytes: u64) -> Result<u64, StoreError> {
         let free = free_bytes(&self.dir)?;
         let held = reserve_bytes(&self.dir);
@@ -77,8 +78,8 @@ impl Reserve {
     }
 }
 
-/// Finishes the allocation. Some file systems (NFS, many FUSE file systems) do not support `fallocate`,
-/// so the file is written there.
+/// Finishes the allocation. Some file systems (NFS, many FUSE file systems) do not support
+/// `fallocate`, so the file is written there.
 fn finish_allocation(
     file: &mut File,
     bytes: u64,
@@ -92,8 +93,8 @@ fn finish_allocation(
     }
 }
 
-/// Deletes the reserve if the disk is full. The caller holds the lock of the directory, and calls this
-/// before the first write.
+/// Deletes the reserve if the disk is full. The caller holds the lock of the directory, and calls
+/// this before the first write.
 pub(super) fn free_reserve_if_full(dir: &Path) -> Result<(), StoreError> {
     let held = reserve_bytes(dir);
     if held > 0 && free_bytes(dir)? < held {

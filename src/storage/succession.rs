@@ -1,10 +1,13 @@
-//! Replaces the cluster in a data directory by its successor, in a way that survives a crash at any step.
+//! Replaces the cluster in a data directory by its successor, in a way that survives a crash at any
+//! step.
 //!
-//! The directory itself is never renamed, because it can be a mount point, and has files that stay, such as certificates.
+//! The directory itself is never renamed, because it can be a mount point, and has files that stay,
+//! such as certificates.
 //!
 //! 1. A complete data directory appears atomically as `successor/`. This commits the replacement.
-//! 2. The next process that opens the directory moves the old log and snapshots to `replaced-CLUSTER_ID/`, and those of
-//!    the successor into their place. Each step is idempotent, and the identity file moves last.
+//! 2. The next process that opens the directory moves the old log and snapshots to
+//!    `replaced-CLUSTER_ID/`, and those of the successor into their place. Each step is idempotent,
+//!    and the identity file moves last.
 //!
 //! The old identity file gets another name, so no node can start on the old data.
 
@@ -27,7 +30,8 @@ pub fn replaced_dir(data_dir: &Path, cluster_id: &str) -> PathBuf {
     data_dir.join(format!("replaced-{cluster_id}"))
 }
 
-/// Completes the replacement of this cluster, and returns false if there is none. The caller has locked the directory.
+/// Completes the replacement of this cluster, and returns false if there is none. The caller has
+/// locked the directory.
 pub(super) fn complete(data_dir: &Path, cluster_id: &str) -> Result<bool, StoreError> {
     let successor = successor_dir(data_dir);
     if !exists(&successor.join(IDENTITY))? {
@@ -56,7 +60,8 @@ pub(super) fn complete(data_dir: &Path, cluster_id: &str) -> Result<bool, StoreE
     Ok(true)
 }
 
-/// Removes the directory of the successor once only its lock file is left. A leftover has no effect on the node.
+/// Removes the directory of the successor once only its lock file is left. A leftover has no effect
+/// on the node.
 fn remove_emptied(successor: &Path) {
     let _ = fs::remove_file(successor.join(LOCK));
     let _ = fs::remove_dir(successor);

@@ -1,14 +1,15 @@
 //! Durable writes: every sync is an `fdatasync`, and a failed sync ends the process.
 //!
-//! sled 0.34 syncs its files with `sync_file_range`. This call does not commit metadata, and does not
-//! flush the cache of the disk (sled issues 1351 and 1452). This module defines a function of the same
-//! name that calls `fdatasync`. The linker prefers it, so sled and everything else in the binary uses
-//! it. [`verify`] checks this at every start, and `tests/storage/durable.rs` counts the system calls of
-//! a running process.
+//! sled 0.34 syncs its files with `sync_file_range`. This call does not commit metadata, and does
+//! not flush the cache of the disk (sled issues 1351 and 1452). This module defines a function of
+//! the same name that calls `fdatasync`. The linker prefers it, so sled and everything else in the
+//! binary uses it. [`verify`] checks this at every start, and `tests/storage/durable.rs` counts the
+//! system calls of a running process.
 //!
-//! After a failed sync, it is unknown which pages are on the disk. The kernel reports the error only
-//! once, and a second sync can succeed although data is missing (Rebello et al., "Can Applications
-//! Recover from fsync Failures?", ATC 2020). Therefore no sync is ever retried: see [`fatal`].
+//! After a failed sync, it is unknown which pages are on the disk. The kernel reports the error
+//! only once, and a second sync can succeed although data is missing (Rebello et al., "Can
+//! Applications Recover from fsync Failures?", ATC 2020). Therefore no sync is ever retried: see
+//! [`fatal`].
 
 use std::any::Any;
 use std::io::Write as _;
@@ -22,16 +23,18 @@ use super::StoreError;
 /// Number of calls of our `sync_file_range`.
 static CALLS: AtomicU64 = AtomicU64::new(0);
 
-/// Replaces the function of the C library. It syncs the data of the whole file, and the metadata needed
-/// to read it.
+/// Replaces the function of the C library. It syncs the data of the whole file, and the metadata
+/// needed to read it.
 #[unsafe(no_mangle)]
 pub extern "C" fn sync_file_range(fd: c_int, _offset: i64, _nbytes: i64, _flags: c_uint) -> c_int {
     CALLS.fetch_add(1, Ordering::Relaxed);
-    // SAFETY: the call takes a number and accesses no memory. For a bad descriptor it returns EBADF.
+    // SAFETY: the call takes a number and accesses no memory. For a bad descriptor it returns
+    // EBADF.
     unsafe { libc::fdatasync(fd) }
 }
 
-/// Calls `sync_file_range` by name, as sled does, and checks that the call reaches the function above.
+/// Calls `sync_file_range` by name, as sled does, and checks that the call reaches the function
+/// above.
 pub(super) fn verify() -> Result<(), StoreError> {
     let before = CALLS.load(Ordering::Relaxed);
     // SAFETY: as above; -1 is never a valid descriptor.
@@ -46,8 +49,9 @@ pub(super) fn verify() -> Result<(), StoreError> {
 /// sysexits.h).
 pub const FATAL_EXIT: c_int = 74;
 
-/// Exits the process at once after an error that leaves the state of the disk unknown. Requests in flight get no
-/// response, so their outcome is unknown to the clients. No destructor runs, and nothing more is written.
+/// Exits the process at once after an error that leaves the state of the disk unknown. Requests in
+/// flight get no response, so their outcome is unknown to the clients. No destructor runs, and
+/// nothing more is written.
 pub fn fatal(what: &str, error: &dyn std::fmt::Display) -> ! {
     tracing::error!(%error, "{what}; the process exits");
     exit_at_once(FATAL_EXIT, &format!("{what}: {error}; the process exits"))
@@ -79,8 +83,8 @@ pub fn panic_text(panic: &(dyn Any + Send)) -> &str {
     text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic")
 }
 
-/// Guard for a critical thread: if the thread panics, the process ends. Otherwise callers would wait
-/// forever for a thread that no longer exists. The field names the thread in the message.
+/// Guard for a critical thread: if the thread panics, the process ends. Otherwise callers would
+/// wait forever for a thread that no longer exists. The field names the thread in the message.
 pub(super) struct ExitOnPanic(pub &'static str);
 
 impl Drop for ExitOnPanic {

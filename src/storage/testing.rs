@@ -68,8 +68,8 @@ impl SimulatedDisk {
         guard(&self.0)
     }
 
-    /// Simulates a crash of the node. Only the first `kept` of the unflushed writes survive. A failed
-    /// disk works again.
+    /// Simulates a crash of the node. Only the first `kept` of the unflushed writes survive. A
+    /// failed disk works again.
     pub fn crash(&self, kept: usize) {
         let mut state = self.state();
         let pending = std::mem::take(&mut state.pending);

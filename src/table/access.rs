@@ -18,7 +18,8 @@ pub struct AccessToken {
     /// The caller that the token identifies. The token has the same name.
     pub principal: Arc<Principal>,
     pub hash: TokenHash,
-    /// The time from which nodes refuse the token. They check it at each request; `apply` has no clock.
+    /// The time from which nodes refuse the token. They check it at each request; `apply` has no
+    /// clock.
     pub expires_at: Option<Millis>,
     /// The leader's wall clock at the creation, for display only.
     pub created_at: Millis,
@@ -27,15 +28,15 @@ pub struct AccessToken {
 
 /// The names of join tokens begin with this.
 pub const JOIN_TOKENS: &str = "join:";
-/// The names of join tokens for machines without a node begin with this. A name that ends with `/gpu1` also lets the
-/// machine take over the existing worker `gpu1`.
+/// The names of join tokens for machines without a node begin with this. A name that ends with
+/// `/gpu1` also lets the machine take over the existing worker `gpu1`.
 pub const WORKER_JOIN_TOKENS: &str = "join:worker:";
 
 impl AccessToken {
     /// Returns the caller that the token identifies.
     ///
-    /// The log has no role `join`. The table stores a join token as that of a reader that expires, and its name tells
-    /// the two apart.
+    /// The log has no role `join`. The table stores a join token as that of a reader that expires,
+    /// and its name tells the two apart.
     pub fn caller(&self) -> Arc<Principal> {
         let is_join_token = self.principal.role == Role::Reader
             && self.principal.name.starts_with(JOIN_TOKENS)

@@ -1,7 +1,9 @@
-//! The caps of an ordinary Unix account (decision 32). `limits` has their values, and the worst case that they allow.
+//! The caps of an ordinary Unix account (decision 32). `limits` has their values, and the worst
+//! case that they allow.
 //!
-//! Quotas limit ports and GPUs. The caps protect the table itself, so they need no quota, and they include preemptible
-//! allocations. Callers with a token or a certificate may serve a whole fleet, and have no caps.
+//! Quotas limit ports and GPUs. The caps protect the table itself, so they need no quota, and they
+//! include preemptible allocations. Callers with a token or a certificate may serve a whole fleet,
+//! and have no caps.
 
 use std::sync::Arc;
 
@@ -65,8 +67,8 @@ impl Cap {
     }
 }
 
-/// The number of objects of each Unix account. Operators are counted too, because an object does not store the role of
-/// its creator.
+/// The number of objects of each Unix account. Operators are counted too, because an object does
+/// not store the role of its creator.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct AccountCounts(OrdMap<(Arc<str>, Cap), usize>);
 
@@ -94,7 +96,8 @@ impl State {
         self.indexes.accounts.get(account, cap) + self.queue.accounts.get(account, cap)
     }
 
-    /// Describes each cap of which an account has used 95 %. A gang can be refused before the cap is reached exactly.
+    /// Describes each cap of which an account has used 95 %. A gang can be refused before the cap
+    /// is reached exactly.
     pub fn full_accounts(&self) -> impl Iterator<Item = String> {
         let counted = self.indexes.accounts.0.keys().merge(self.queue.accounts.0.keys());
         counted.dedup().filter_map(|(account, cap)| {

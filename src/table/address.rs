@@ -1,4 +1,5 @@
-//! Comparison of worker addresses, so that two workers do not manage the same port of the same host.
+//! Comparison of worker addresses, so that two workers do not manage the same port of the same
+//! host.
 
 use core::net::IpAddr;
 
@@ -36,12 +37,12 @@ pub(super) fn at<'a>(
     })
 }
 
-/// Returns an address in a normal form, in which equal addresses are equal texts. An IPv4-mapped IPv6 address
-/// becomes an IPv4 address, an IPv6 address gets its canonical text, and a host name becomes lower case without
-/// a trailing dot. Host names are not resolved.
+/// Returns an address in a normal form, in which equal addresses are equal texts. An IPv4-mapped
+/// IPv6 address becomes an IPv4 address, an IPv6 address gets its canonical text, and a host name
+/// becomes lower case without a trailing dot. Host names are not resolved.
 ///
-/// `None` for the loopback addresses, `localhost` and the unspecified address. They mean a different host on
-/// each worker, so they are not compared.
+/// `None` for the loopback addresses, `localhost` and the unspecified address. They mean a
+/// different host on each worker, so they are not compared.
 pub(super) fn comparable(address: &str) -> Option<SmolStr> {
     let name = address.strip_suffix('.').unwrap_or(address).to_ascii_lowercase();
     match name.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
@@ -52,8 +53,8 @@ pub(super) fn comparable(address: &str) -> Option<SmolStr> {
     }
 }
 
-/// Whether an address is an IP address in its standard form, or a host name. Clients accept more, such as `0x0a000002`,
-/// `10.2` and `[10.0.0.2]`, which [`comparable`] would take for host names.
+/// Whether an address is an IP address in its standard form, or a host name. Clients accept more,
+/// such as `0x0a000002`, `10.2` and `[10.0.0.2]`, which [`comparable`] would take for host names.
 pub(super) fn is_plain(address: &str) -> bool {
     let name = address.strip_suffix('.').unwrap_or(address).to_ascii_lowercase();
     let last = name.rsplit('.').next().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Allocations, the leases that keep them alive, and the tombstones of allocations that were taken from their
-//! holders.
+//! Allocations, the leases that keep them alive, and the tombstones of allocations that were taken
+//! from their holders.
 
 use std::fmt;
 use std::sync::Arc;
@@ -28,8 +28,8 @@ use super::worker::GpuShare;
 ///
 /// - A grant creates the allocation as `Reserved`, or as `Bound` if the claim asks for it.
 /// - A confirmation makes it `Bound`.
-/// - If the holder misses the time to confirm, or the lease ends, it becomes `Lingering`. On a worker without
-///   an agent it is freed instead, and so is an uncollected grant.
+/// - If the holder misses the time to confirm, or the lease ends, it becomes `Lingering`. On a
+///   worker without an agent it is freed instead, and so is an uncollected grant.
 /// - A release makes it `Lingering` too, if the instance may still use its GPUs or host memory.
 /// - A reported port conflict makes it `Reserved` again, with another port.
 #[derive(
@@ -41,9 +41,10 @@ pub enum Phase {
     Reserved,
     /// The holder has confirmed that the instance runs.
     Bound,
-    /// The holder did not confirm in time, or its lease ended. The instance may still be running, so the
-    /// allocation is kept until the holder confirms it again or the agent has seen that the instance has ended.
-    /// An allocation that was released (see [`Allocation::is_released`]) cannot be confirmed again.
+    /// The holder did not confirm in time, or its lease ended. The instance may still be running,
+    /// so the allocation is kept until the holder confirms it again or the agent has seen that the
+    /// instance has ended. An allocation that was released (see [`Allocation::is_released`]) cannot
+    /// be confirmed again.
     Lingering,
 }
 
@@ -67,14 +68,17 @@ pub struct Allocation {
     pub token: Token,
     /// The revision of the grant, which all members of a gang share.
     pub first_token: Token,
-    /// The token that the last takeover has replaced. `None` while the allocation has its first holder.
+    /// The token that the last takeover has replaced. `None` while the allocation has its first
+    /// holder.
     pub taken_from: Option<Token>,
-    /// Whether the worker is `Lost`. It is stored here too, so that a watch of the allocation shows each change.
+    /// Whether the worker is `Lost`. It is stored here too, so that a watch of the allocation shows
+    /// each change.
     pub worker_lost: bool,
     /// The revision of the last change.
     pub version: Revision,
     pub phase: Phase,
-    /// Whether the allocation was confirmed after its grant, or after the last replacement of a port.
+    /// Whether the allocation was confirmed after its grant, or after the last replacement of a
+    /// port.
     pub confirmed: bool,
     /// The reason why the allocation is `Lingering`. `None` in the other phases.
     pub reason: Option<Arc<str>>,
@@ -98,24 +102,29 @@ pub struct Allocation {
     pub last_change: Option<LastChange>,
     /// Set once the instance was asked to end.
     pub stop: Option<Arc<Stop>>,
-    /// The owner towards whose quota the allocation counts: `granted_by`, or its team at the time of the request.
+    /// The owner towards whose quota the allocation counts: `granted_by`, or its team at the time
+    /// of the request.
     pub owner: Owner,
-    /// Set if the allocation is preemptible. The value is the revision of the grant, which identifies its gang. The
-    /// token cannot do that, because all allocations have the same token after a restore.
+    /// Set if the allocation is preemptible. The value is the revision of the grant, which
+    /// identifies its gang. The token cannot do that, because all allocations have the same token
+    /// after a restore.
     pub preemptible: Option<Revision>,
-    /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer reserve its resources.
+    /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer
+    /// reserve its resources.
     pub overdue: bool,
-    /// The worker's agent has seen one of the ports in use, so closed ports mean that the instance has ended. The
-    /// leader records this for confirmed allocations without a handle, so that it survives every restart (decision 7).
+    /// The worker's agent has seen one of the ports in use, so closed ports mean that the instance
+    /// has ended. The leader records this for confirmed allocations without a handle, so that it
+    /// survives every restart (decision 7).
     pub seen_open: bool,
     /// The time that the request spent in the queue, for the history.
     pub waited: Millis,
     /// The ports that were replaced after conflicts, oldest first, for the history.
     pub replaced: Box<[Replacement]>,
-    /// The ports that clients cannot reach, because the instance listens only at a loopback address. They are in the
-    /// order of `ports`.
+    /// The ports that clients cannot reach, because the instance listens only at a loopback
+    /// address. They are in the order of `ports`.
     pub loopback_ports: Box<[u16]>,
-    /// The cluster clock at the grant, from which the queue computes the age. It is accurate to a minute.
+    /// The cluster clock at the grant, from which the queue computes the age. It is accurate to a
+    /// minute.
     pub granted_clock: Millis,
     pub limit: Option<TimeLimit>,
     /// The priority of the request.
@@ -124,8 +133,8 @@ pub struct Allocation {
     pub backfilled: bool,
     /// A warning from the leader to the holder, for example that a request waits for its idle GPUs.
     pub notice: Option<Arc<str>>,
-    /// The grant waits for its runner, so no program uses it, and its end needs no evidence (decision 38). Every change by
-    /// a holder clears this.
+    /// The grant waits for its runner, so no program uses it, and its end needs no evidence
+    /// (decision 38). Every change by a holder clears this.
     pub uncollected: bool,
     /// The process that has collected the grant.
     pub runner: Option<Arc<Runner>>,
@@ -165,7 +174,8 @@ impl Allocation {
         }
     }
 
-    /// Whether the allocation was released, and lingers only until there is evidence that its instance has ended.
+    /// Whether the allocation was released, and lingers only until there is evidence that its
+    /// instance has ended.
     pub fn is_released(&self) -> bool {
         self.stop.as_ref().is_some_and(|stop| stop.cause >= StopCause::Released)
     }
@@ -175,19 +185,21 @@ impl Allocation {
         self.stop.as_deref().filter(|stop| stop.cause != StopCause::Unlisted)
     }
 
-    /// The grace of a preemptible allocation that was asked to end. After it, the leader reclaims the allocation if the
-    /// agent sees it unused, whatever its holder does. Otherwise it would keep resources that no quota counts.
+    /// The grace of a preemptible allocation that was asked to end. After it, the leader reclaims
+    /// the allocation if the agent sees it unused, whatever its holder does. Otherwise it would
+    /// keep resources that no quota counts.
     pub fn preemption_grace(&self) -> Option<Millis> {
         self.preemptible.and(self.stop.as_ref()?.grace)
     }
 
-    /// Whether the allocation is expected to end soon. If that takes too long, the leader proposes `MarkOverdue`.
+    /// Whether the allocation is expected to end soon. If that takes too long, the leader proposes
+    /// `MarkOverdue`.
     pub fn is_leaving(&self) -> bool {
         (self.request_to_end().is_some() || self.phase == Phase::Lingering) && !self.overdue
     }
 
-    /// The version that the holder has seen last. It differs from `version` if the allocation became
-    /// `Lingering`, because the holder had no part in that change.
+    /// The version that the holder has seen last. It differs from `version` if the allocation
+    /// became `Lingering`, because the holder had no part in that change.
     pub fn holder_version(&self) -> Revision {
         match &self.last_change {
             Some(LastChange { from, kind: ChangeKind::Lingered { .. } }) => *from,
@@ -213,11 +225,11 @@ impl Allocation {
     }
 }
 
-/// The mark of an allocation whose instance was asked to end (decision 22). The holder ends the instance, and then
-/// releases the allocation.
+/// The mark of an allocation whose instance was asked to end (decision 22). The holder ends the
+/// instance, and then releases the allocation.
 ///
-/// The mark is never removed. It does not change the version of the allocation, so it invalidates neither a request
-/// of the holder nor the evidence of an agent.
+/// The mark is never removed. It does not change the version of the allocation, so it invalidates
+/// neither a request of the holder nor the evidence of an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Stop {
     pub cause: StopCause,
@@ -227,22 +239,27 @@ pub struct Stop {
     pub by: Option<Arc<str>>,
     /// The leader's wall clock at that time, for display only.
     pub at: Millis,
-    /// The time within which the holder must end the instance. It is set once the cluster itself has asked for the end,
-    /// whatever the cause of the mark is. If a waiting request could stop the allocation, each request to end sets it.
+    /// The time within which the holder must end the instance. It is set once the cluster itself
+    /// has asked for the end, whatever the cause of the mark is. If a waiting request could stop
+    /// the allocation, each request to end sets it.
     pub grace: Option<Millis>,
 }
 
-/// The command that set a [`Stop`]. A mark replaces an earlier one only if its cause is later in this list.
+/// The command that set a [`Stop`]. A mark replaces an earlier one only if its cause is later in
+/// this list.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, Encode, BorrowDecode,
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum StopCause {
-    /// The holder has taken the instance out of service discovery. Nobody has asked the instance to end.
+    /// The holder has taken the instance out of service discovery. Nobody has asked the instance to
+    /// end.
     Unlisted,
-    /// A waiting request needs the place of this preemptible allocation. The holder keeps it until it has ended.
+    /// A waiting request needs the place of this preemptible allocation. The holder keeps it until
+    /// it has ended.
     Preempted,
-    /// An operator needs the worker for maintenance. The instance can start again in a new allocation.
+    /// An operator needs the worker for maintenance. The instance can start again in a new
+    /// allocation.
     Evicted,
     /// A waiting request needs the GPUs, which were idle for longer than the owner's quota allows.
     Idle,
@@ -288,8 +305,8 @@ impl HeldGpu {
     }
 }
 
-/// A handle that exists exactly as long as the instance does. The holder sends it with its confirmation, and
-/// the worker's agent checks it.
+/// A handle that exists exactly as long as the instance does. The holder sends it with its
+/// confirmation, and the worker's agent checks it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Liveness {
     /// The boot of the machine for which the handle is valid.
@@ -299,13 +316,13 @@ pub struct Liveness {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Handle {
-    /// `start_ticks` is the time from the boot to the start of the process, in clock ticks. It distinguishes
-    /// the process from a later one with the same pid.
+    /// `start_ticks` is the time from the boot to the start of the process, in clock ticks. It
+    /// distinguishes the process from a later one with the same pid.
     Process { pid: u32, start_ticks: u64 },
     /// The path of a cgroup below the root of the cgroup file system.
     Cgroup(String),
-    /// A container id of 12 to 64 hexadecimal digits. They are in lower case, as in the cgroup paths that the
-    /// agent compares it with.
+    /// A container id of 12 to 64 hexadecimal digits. They are in lower case, as in the cgroup
+    /// paths that the agent compares it with.
     Container(String),
 }
 
@@ -316,8 +333,8 @@ impl fmt::Display for Liveness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.handle {
             Handle::Process { pid, .. } => write!(f, "process {pid}"),
-            // The end of a path is more specific than its beginning. The text becomes part of a reason, whose
-            // length is limited.
+            // The end of a path is more specific than its beginning. The text becomes part of a
+            // reason, whose length is limited.
             Handle::Cgroup(path) => match path.char_indices().nth_back(CGROUP_SHOWN_CHARS - 1) {
                 Some((at, _)) if at > 0 => write!(f, "cgroup …{}", &path[at..]),
                 _ => write!(f, "cgroup {path}"),
@@ -368,7 +385,8 @@ impl Handle {
     }
 }
 
-/// A time to live that several allocations share. Its holder keeps it alive with requests to the leader.
+/// A time to live that several allocations share. Its holder keeps it alive with requests to the
+/// leader.
 ///
 /// The table stores only the duration. The leader watches the deadline and proposes
 /// [`Command::ExpireLease`](super::Command).
@@ -383,8 +401,8 @@ pub struct Lease {
     pub allocations: OrdMap<InstanceName, ()>,
 }
 
-/// A record of an allocation that its holder did not release itself. It lets the table explain to a late holder
-/// what happened.
+/// A record of an allocation that its holder did not release itself. It lets the table explain to a
+/// late holder what happened.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Tombstone {
     /// The revision at which the allocation ended.
@@ -447,12 +465,12 @@ impl Cause {
     }
 }
 
-/// The last change of an allocation. If a client retries the request for it, the table recognises the retry and returns
-/// the same result.
+/// The last change of an allocation. If a client retries the request for it, the table recognises
+/// the retry and returns the same result.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct LastChange {
-    /// The version that the change applied to, as its client sent it. After the allocation became `Lingering`,
-    /// this may be the version from before.
+    /// The version that the change applied to, as its client sent it. After the allocation became
+    /// `Lingering`, this may be the version from before.
     pub from: Revision,
     pub kind: ChangeKind,
 }

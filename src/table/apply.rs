@@ -19,8 +19,8 @@ use super::rules::access::check_access;
 use super::rules::change::{Change, Origin};
 use super::state::State;
 
-/// A scan of this many shapes fits into the share of one caller, even if all claims of an account are in the way of each
-/// shape. A search needs two units of work for each of these claims.
+/// A scan of this many shapes fits into the share of one caller, even if all claims of an account
+/// are in the way of each shape. A search needs two units of work for each of these claims.
 const CHEAP_SHAPES_MAX: usize = WORK_PER_CALLER_MAX as usize / (2 * ACCOUNT_CLAIMS_MAX);
 
 /// Applies one command as if it were alone in its log entry. See [`EntryBudget::apply`].
@@ -28,7 +28,8 @@ pub fn apply(state: &mut State, origin: &Origin, command: &Command) -> (Applied,
     EntryBudget::default().apply(state, origin, command)
 }
 
-/// Applies [`Command::Dispatch`] until the queue has nothing more to do, and returns the results that have events.
+/// Applies [`Command::Dispatch`] until the queue has nothing more to do, and returns the results
+/// that have events.
 pub fn settle(state: &mut State, origin: &Origin) -> Vec<(Applied, Events)> {
     let all = std::iter::from_fn(|| EntryBudget::default().dispatch(state, origin));
     all.filter(|(_, events)| !events.is_empty()).collect()
@@ -36,21 +37,23 @@ pub fn settle(state: &mut State, origin: &Origin) -> Vec<(Applied, Events)> {
 
 /// The work that the commands of one log entry have caused so far.
 ///
-/// A node serves no reads while it applies an entry, and the size of a command does not predict its cost: a short claim
-/// can examine a thousand workers. So the rules count their work, in units of roughly a microsecond. A caller that has
-/// caused [`WORK_PER_CALLER_MAX`] units gets [`Refusal::Overloaded`] for its further commands that grow the table.
-/// After [`WORK_PER_ENTRY_MAX`] units, every caller does, except for operators. Commands that confirm or free resources
-/// are always applied.
+/// A node serves no reads while it applies an entry, and the size of a command does not predict its
+/// cost: a short claim can examine a thousand workers. So the rules count their work, in units of
+/// roughly a microsecond. A caller that has caused [`WORK_PER_CALLER_MAX`] units gets
+/// [`Refusal::Overloaded`] for its further commands that grow the table. After
+/// [`WORK_PER_ENTRY_MAX`] units, every caller does, except for operators. Commands that confirm or
+/// free resources are always applied.
 ///
-/// The queue runs only until half of the entry's work is used, so a busy queue leaves the other half to the callers. The
-/// leader continues it in further entries.
+/// The queue runs only until half of the entry's work is used, so a busy queue leaves the other
+/// half to the callers. The leader continues it in further entries.
 ///
-/// Even a release restarts a scan of the queue, and new requests wait for that scan. So two further rules apply to an
-/// ordinary Unix account:
+/// Even a release restarts a scan of the queue, and new requests wait for that scan. So two further
+/// rules apply to an ordinary Unix account:
 ///
-/// - The work of the queue after its commands counts as its own. Once it has used its share, all its commands are refused.
-/// - If it has more than [`CHEAP_SHAPES_MAX`] waiting shapes, it must retry while a scan is unfinished. So it cannot keep the
-///   scan from reaching the requests behind its own.
+/// - The work of the queue after its commands counts as its own. Once it has used its share, all
+///   its commands are refused.
+/// - If it has more than [`CHEAP_SHAPES_MAX`] waiting shapes, it must retry while a scan is
+///   unfinished. So it cannot keep the scan from reaching the requests behind its own.
 #[derive(Debug, Default)]
 pub struct EntryBudget {
     total: u64,
@@ -61,14 +64,15 @@ pub struct EntryBudget {
 }
 
 impl EntryBudget {
-    /// Applies the next command of the entry. This never fails: the outcome may be a refusal, which changes nothing.
+    /// Applies the next command of the entry. This never fails: the outcome may be a refusal, which
+    /// changes nothing.
     ///
-    /// A command that changes the table raises the revision by one and returns at least one event. All other
-    /// commands return no events.
+    /// A command that changes the table raises the revision by one and returns at least one event.
+    /// All other commands return no events.
     ///
-    /// Some commands are valid only under the leader that proposed them, because they rest on its timers or on
-    /// agent reports that it received. They are refused if another leader wrote the log entry: the new leader has
-    /// started its own timers.
+    /// Some commands are valid only under the leader that proposed them, because they rest on its
+    /// timers or on agent reports that it received. They are refused if another leader wrote the
+    /// log entry: the new leader has started its own timers.
     pub fn apply(
         &mut self,
         state: &mut State,
@@ -118,8 +122,9 @@ impl EntryBudget {
         (Applied { revision: state.revision, outcome }, events)
     }
 
-    /// Applies [`Command::Dispatch`] if the queue has work to do and budget left. Each node calls this after every
-    /// command until it returns `None`, so a release and the grants that it allows need only one round of the log.
+    /// Applies [`Command::Dispatch`] if the queue has work to do and budget left. Each node calls
+    /// this after every command until it returns `None`, so a release and the grants that it allows
+    /// need only one round of the log.
     pub fn dispatch(&mut self, state: &mut State, origin: &Origin) -> Option<(Applied, Events)> {
         (state.needs_dispatch() && self.left_for_queue() > 0)
             .then(|| self.apply(state, &Origin { caller: None, ..*origin }, &Command::Dispatch))
@@ -165,7 +170,8 @@ impl EntryBudget {
     }
 }
 
-/// Whether the command could restart an unfinished scan, and its account has enough waiting shapes to make that scan long.
+/// Whether the command could restart an unfinished scan, and its account has enough waiting shapes
+/// to make that scan long.
 fn must_await_scans(state: &State, origin: &Origin, command: &Command) -> bool {
     let is_costly = |account| state.queue.accounts.get(account, Cap::Shapes) > CHEAP_SHAPES_MAX;
     let starts_a_job = matches!(

@@ -20,8 +20,8 @@ use super::worker::{Worker, new_pool};
 
 /// Rebuilds a [`State`] from [`State::records`].
 ///
-/// The builder checks the order and the number of the records, and finally all invariants. So a corrupt snapshot is
-/// rejected and never served.
+/// The builder checks the order and the number of the records, and finally all invariants. So a
+/// corrupt snapshot is rejected and never served.
 #[derive(Debug, Default)]
 pub struct StateBuilder {
     state: State,
@@ -199,8 +199,8 @@ fn restore_worker(record: WorkerRecord) -> Result<Worker, String> {
     })
 }
 
-/// Makes the allocation the holder of its ports and GPUs. It first checks the values on which the indexes rely, because
-/// the invariants are only checked at the end.
+/// Makes the allocation the holder of its ports and GPUs. It first checks the values on which the
+/// indexes rely, because the invariants are only checked at the end.
 fn take_resources(state: &mut State, held: &Allocation) -> Result<(), String> {
     held.claim.validate().map_err(|invalid| invalid.to_string())?;
     if !held.gpus.is_sorted_by(|a, b| a.index < b.index) {

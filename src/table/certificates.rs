@@ -1,11 +1,12 @@
 //! The certificates that the cluster accepts (decision 24).
 //!
-//! A certificate always needs the signature of the CA. The table restricts this further, in one of two ways:
+//! A certificate always needs the signature of the CA. The table restricts this further, in one of
+//! two ways:
 //!
-//! - A cluster that issues its own certificates has a [`CertificateRecord`] for each machine, and accepts no other
-//!   certificate. A revocation deletes the record.
-//! - A cluster whose certificates come from an operator has no records. It stores the revoked names, and accepts all
-//!   others.
+//! - A cluster that issues its own certificates has a [`CertificateRecord`] for each machine, and
+//!   accepts no other certificate. A revocation deletes the record.
+//! - A cluster whose certificates come from an operator has no records. It stores the revoked
+//!   names, and accepts all others.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -130,7 +131,8 @@ impl Certificates {
         }
     }
 
-    /// Returns the certificates of a cluster that is restored from a backup. Any record may have been revoked since.
+    /// Returns the certificates of a cluster that is restored from a backup. Any record may have
+    /// been revoked since.
     pub(super) fn without_records(&self) -> Certificates {
         Certificates { revoked: self.revoked.clone(), ..Certificates::default() }
     }

@@ -1,7 +1,7 @@
 //! Claims: the requests for ports and GPUs, as clients send them.
 //!
-//! The table stores each [`Claim`] in the allocation that was granted for it. So it can recognise a retried request,
-//! and find a replacement for a port later.
+//! The table stores each [`Claim`] in the allocation that was granted for it. So it can recognise a
+//! retried request, and find a replacement for a port later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,7 +46,8 @@ pub struct Claim {
     pub labels: Labels,
     /// The name of the instance's program, for display only. A retry may have another one.
     pub program: Option<Arc<str>>,
-    /// The handle of an instance that already runs on the requested ports and GPUs (see `rules::adopt`).
+    /// The handle of an instance that already runs on the requested ports and GPUs (see
+    /// `rules::adopt`).
     pub adopt: Option<Arc<Liveness>>,
     /// A retry may have another one.
     pub holder: Holder,
@@ -58,7 +59,8 @@ pub type ClaimList = SmallList<Arc<Claim>>;
 /// The port requests of one claim. A single one needs no heap allocation.
 pub type PortRequests = SmallList<PortRequest>;
 
-/// The GPUs that a claim must not get, by worker and index. An empty set stands for the whole worker.
+/// The GPUs that a claim must not get, by worker and index. An empty set stands for the whole
+/// worker.
 pub type Exclusions = BTreeMap<WorkerName, BTreeSet<u32>>;
 
 /// The workers on which an instance may run.
@@ -69,8 +71,8 @@ pub enum Placement {
 }
 
 impl Placement {
-    /// The order in which workers are tried. It also applies to the GPUs on a worker if the GPU request has no
-    /// policy of its own. For a claim that names its worker, this is `Binpack`.
+    /// The order in which workers are tried. It also applies to the GPUs on a worker if the GPU
+    /// request has no policy of its own. For a claim that names its worker, this is `Binpack`.
     pub fn policy(&self) -> Policy {
         match self {
             Placement::Worker(_) => Policy::Binpack,
@@ -118,8 +120,8 @@ pub struct PortRequest {
 pub enum Ports {
     /// This many ports, in any order.
     Count(u32),
-    /// This port and the next ones; the number is their count. If no range is named, they may be in any range of the
-    /// worker.
+    /// This port and the next ones; the number is their count. If no range is named, they may be in
+    /// any range of the worker.
     Specific(Port, u32),
     /// This many contiguous ports.
     Contiguous(u32),
@@ -155,8 +157,9 @@ impl GpuRequest {
             && !(self.avoids(kind) && self.filter.models.is_empty())
     }
 
-    /// Whether this GPU is unsuitable by default: it is minor ([`GpuKind::is_minor`]), and the request names neither an
-    /// index nor an amount of memory. Such a request gets it only if it names the model, and no other GPU is free.
+    /// Whether this GPU is unsuitable by default: it is minor ([`GpuKind::is_minor`]), and the
+    /// request names neither an index nor an amount of memory. Such a request gets it only if it
+    /// names the model, and no other GPU is free.
     pub(super) fn avoids(&self, kind: &GpuKind) -> bool {
         kind.is_minor
             && matches!(self.which, GpuChoice::Count(_, GpuShare::Exclusive))
@@ -353,8 +356,8 @@ impl Claim {
         self.adopt.as_deref().map_or(Ok(()), |handle| self.validate_adoption(handle))
     }
 
-    /// Checks that the claim names its worker, ports and GPUs. Its instance already runs, so the cluster cannot choose
-    /// them.
+    /// Checks that the claim names its worker, ports and GPUs. Its instance already runs, so the
+    /// cluster cannot choose them.
     fn validate_adoption(&self, handle: &Liveness) -> Result<(), Invalid> {
         let missing = |field: String| Err(Invalid::new(field, "", "given in a claim that adopts"));
         if !matches!(self.placement, Placement::Worker(_)) {
@@ -370,8 +373,8 @@ impl Claim {
         handle.validate().map_err(|e| Invalid { field: e.field.replace("liveness", "adopt"), ..e })
     }
 
-    /// The first field in which another request for the same name differs. The refusal of a name that is taken
-    /// mentions it, and `NameTaken.Difference` in errors.proto lists the fields.
+    /// The first field in which another request for the same name differs. The refusal of a name
+    /// that is taken mentions it, and `NameTaken.Difference` in errors.proto lists the fields.
     pub fn first_difference(&self, other: &Claim) -> Option<&'static str> {
         [
             ("uid", self.uid != other.uid),

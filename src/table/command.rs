@@ -1,8 +1,9 @@
 //! The commands that change the table.
 //!
-//! Each [`Command`] is stored in the Raft log, and every replica applies it. This file has every `match` over all
-//! commands: their properties, their validation, and the call of their rules. None has a wildcard, so the compiler
-//! finds each place that lacks a new command. The rules themselves are in `rules`, by subject.
+//! Each [`Command`] is stored in the Raft log, and every replica applies it. This file has every
+//! `match` over all commands: their properties, their validation, and the call of their rules. None
+//! has a wildcard, so the compiler finds each place that lacks a new command. The rules themselves
+//! are in `rules`, by subject.
 
 use std::sync::Arc;
 
@@ -45,43 +46,44 @@ use super::worker::{WorkerPatch, WorkerPhase, WorkerSpec};
 ///
 /// Several commands guard against acting on outdated information:
 ///
-/// - `token` must be the token of the current grant. A request of an earlier holder of the same name is
-///   refused.
+/// - `token` must be the token of the current grant. A request of an earlier holder of the same
+///   name is refused.
 /// - `version` must be the allocation's current version. 0 turns this check off.
-/// - `under` and [`Actor::Leader`] name the leader that proposed the command. The command is refused if another
-///   leader wrote the log entry.
+/// - `under` and [`Actor::Leader`] name the leader that proposed the command. The command is
+///   refused if another leader wrote the log entry.
 #[derive(Debug, Clone, PartialEq, Eq, IntoStaticStr, VariantNames, Encode, BorrowDecode)]
 #[strum(serialize_all = "snake_case")]
 pub enum Command {
-    /// Adds a worker, or replaces the spec of an existing one. An existing worker keeps its allocations and
-    /// quarantines, and also its identity if the new spec has none.
+    /// Adds a worker, or replaces the spec of an existing one. An existing worker keeps its
+    /// allocations and quarantines, and also its identity if the new spec has none.
     RegisterWorker {
         name: WorkerName,
         spec: WorkerSpec,
     },
-    /// Changes the spec of an existing worker. Fields of the patch that are `None` stay as they are.
+    /// Changes the spec of an existing worker. Fields of the patch that are `None` stay as they
+    /// are.
     UpdateWorker {
         name: WorkerName,
         patch: WorkerPatch,
     },
     /// Changes whether a worker accepts new allocations.
     ///
-    /// An operator sets `Ready`, `Cordoned` or `Draining`. On a lost or unverified worker, that phase takes
-    /// effect when the worker is back. The leader sets `Lost` when the agent stops reporting, and `Ready` when
-    /// it reports again.
+    /// An operator sets `Ready`, `Cordoned` or `Draining`. On a lost or unverified worker, that
+    /// phase takes effect when the worker is back. The leader sets `Lost` when the agent stops
+    /// reporting, and `Ready` when it reports again.
     SetWorkerPhase {
         name: WorkerName,
         phase: WorkerPhase,
         by: Actor,
     },
-    /// Ends the phase `Unverified`, which every worker has after a restore from a backup. The worker's records
-    /// have been compared with its host, so it accepts new allocations again.
+    /// Ends the phase `Unverified`, which every worker has after a restore from a backup. The
+    /// worker's records have been compared with its host, so it accepts new allocations again.
     VerifyWorker {
         name: WorkerName,
         by: Actor,
     },
-    /// Removes a worker. Without `force`, this is refused while the worker has allocations. With `force`, an
-    /// operator frees all of them; the text is the operator's reason.
+    /// Removes a worker. Without `force`, this is refused while the worker has allocations. With
+    /// `force`, an operator frees all of them; the text is the operator's reason.
     RemoveWorker {
         name: WorkerName,
         force: Option<String>,
@@ -91,13 +93,13 @@ pub enum Command {
         claims: ClaimList,
         /// The time to confirm, for claims that do not set their own.
         confirm_within: Millis,
-        /// A revision that the client had seen when it chose the uids of the claims; the oldest one if the
-        /// claims come from several clients. 0 if no client sent one. The table uses it to recognise a late
-        /// copy of an old request (decision 3).
+        /// A revision that the client had seen when it chose the uids of the claims; the oldest one
+        /// if the claims come from several clients. 0 if no client sent one. The table uses it to
+        /// recognise a late copy of an old request (decision 3).
         known: Revision,
     },
-    /// Reports that the instance runs. A `Reserved` or `Lingering` allocation becomes `Bound`. If `liveness` or
-    /// `lease` is `None`, the allocation keeps the one it has.
+    /// Reports that the instance runs. A `Reserved` or `Lingering` allocation becomes `Bound`. If
+    /// `liveness` or `lease` is `None`, the allocation keeps the one it has.
     Confirm {
         name: InstanceName,
         token: Token,
@@ -112,21 +114,22 @@ pub enum Command {
         version: Revision,
         lease: Option<LeaseId>,
     },
-    /// Ends an allocation and frees its ports and GPUs. It may linger instead, depending on the [`Authority`].
+    /// Ends an allocation and frees its ports and GPUs. It may linger instead, depending on the
+    /// [`Authority`].
     Release {
         name: InstanceName,
         authority: Authority,
     },
-    /// Asks the instance of an allocation to end, by setting its [`Stop`](super::Stop) mark. A waiting request
-    /// leaves the queue.
+    /// Asks the instance of an allocation to end, by setting its [`Stop`](super::Stop) mark. A
+    /// waiting request leaves the queue.
     Stop {
         name: InstanceName,
         token: Token,
         reason: String,
         kind: StopKind,
     },
-    /// Reports that a process outside the table uses `port`, so that the instance could not open it. The table
-    /// quarantines the port and replaces it with another one.
+    /// Reports that a process outside the table uses `port`, so that the instance could not open
+    /// it. The table quarantines the port and replaces it with another one.
     ReportConflict {
         name: InstanceName,
         token: Token,
@@ -137,8 +140,9 @@ pub enum Command {
         /// Further ports of the worker that are in use. The allocation avoids them if it can.
         also_in_use: Vec<Port>,
     },
-    /// Takes an allocation back from its holder. The leader proposes this after a missed deadline or on
-    /// evidence from an agent. It is refused if the allocation has changed since the leader decided.
+    /// Takes an allocation back from its holder. The leader proposes this after a missed deadline
+    /// or on evidence from an agent. It is refused if the allocation has changed since the leader
+    /// decided.
     Reclaim {
         name: InstanceName,
         token: Token,
@@ -155,9 +159,9 @@ pub enum Command {
     },
     /// Puts quarantined and closing ports back into use.
     ///
-    /// The leader proposes this when an agent has seen the ports closed. It cannot lift an operator's quarantine, nor
-    /// one that is newer than `seen`, the table revision that the agent had when it took its sample. For a
-    /// [`Kept`](super::Kept) port, the leader proposes it twice.
+    /// The leader proposes this when an agent has seen the ports closed. It cannot lift an
+    /// operator's quarantine, nor one that is newer than `seen`, the table revision that the agent
+    /// had when it took its sample. For a [`Kept`](super::Kept) port, the leader proposes it twice.
     LiftQuarantine {
         worker: WorkerName,
         ports: Vec<Port>,
@@ -170,7 +174,8 @@ pub enum Command {
         gpus: Vec<SuspectGpu>,
         by: Actor,
     },
-    /// Puts quarantined GPUs back into use. The leader is restricted as in [`Command::LiftQuarantine`].
+    /// Puts quarantined GPUs back into use. The leader is restricted as in
+    /// [`Command::LiftQuarantine`].
     LiftGpuQuarantine {
         worker: WorkerName,
         /// GPU indexes.
@@ -178,7 +183,8 @@ pub enum Command {
         by: Actor,
         seen: Revision,
     },
-    /// Replaces the set of GPUs that foreign processes use. New allocations get these GPUs only if no others fit.
+    /// Replaces the set of GPUs that foreign processes use. New allocations get these GPUs only if
+    /// no others fit.
     MarkForeignUse {
         worker: WorkerName,
         /// GPU indexes. The list is empty to remove all marks.
@@ -199,31 +205,33 @@ pub enum Command {
     },
     /// Compares the tables of the replicas. It does not change them.
     Checkpoint(Checkpoint),
-    /// Switches `apply` to the rules of a higher feature level; the level never goes down. The leader proposes
-    /// this only once every member supports the level, because a member that does not has to stop at this
-    /// command.
+    /// Switches `apply` to the rules of a higher feature level; the level never goes down. The
+    /// leader proposes this only once every member supports the level, because a member that does
+    /// not has to stop at this command.
     SetFeatureLevel {
         level: u32,
     },
-    /// Creates an access token. With `bootstrap`, it is the first one of the cluster, and this works only once.
+    /// Creates an access token. With `bootstrap`, it is the first one of the cluster, and this
+    /// works only once.
     CreateAccessToken {
         principal: Arc<Principal>,
         hash: TokenHash,
         expires_at: Option<Millis>,
         bootstrap: bool,
     },
-    /// Removes the access token with this name. For a join token, this also revokes the certificates of the machines that
-    /// have not joined with it.
+    /// Removes the access token with this name. For a join token, this also revokes the
+    /// certificates of the machines that have not joined with it.
     RevokeAccessToken {
         name: Arc<str>,
     },
-    /// Sets the number of voters that the leader keeps. With `initial`, a number that is already set stays.
+    /// Sets the number of voters that the leader keeps. With `initial`, a number that is already
+    /// set stays.
     SetSizing {
         sizing: Sizing,
         initial: bool,
     },
-    /// Adds certificates to those that the cluster accepts: first those of all members, and then those of each machine
-    /// that has a join token.
+    /// Adds certificates to those that the cluster accepts: first those of all members, and then
+    /// those of each machine that has a join token.
     RecordCertificates {
         records: Vec<CertificateRecord>,
     },
@@ -231,19 +239,22 @@ pub enum Command {
     RevokeCertificates {
         name: Arc<str>,
     },
-    /// Like [`Command::Allocate`], for claims that have a priority, are preemptible, or may wait in the queue.
+    /// Like [`Command::Allocate`], for claims that have a priority, are preemptible, or may wait in
+    /// the queue.
     Submit {
         claims: ClaimList,
         confirm_within: Millis,
         known: Revision,
         terms: Terms,
     },
-    /// Withdraws claims. A waiting request leaves the queue, an allocation is released, and an unknown uid is fenced.
+    /// Withdraws claims. A waiting request leaves the queue, an allocation is released, and an
+    /// unknown uid is fenced.
     Cancel {
         claims: Vec<(InstanceName, Uid)>,
     },
-    /// Serves waiting requests until one of them changes. Each node applies this after every command, as far as the
-    /// [`EntryBudget`](crate::EntryBudget) allows. The leader proposes it while work remains.
+    /// Serves waiting requests until one of them changes. Each node applies this after every
+    /// command, as far as the [`EntryBudget`](crate::EntryBudget) allows. The leader proposes it
+    /// while work remains.
     Dispatch,
     /// Records that an allocation has lingered or had its stop mark for too long.
     MarkOverdue {
@@ -274,49 +285,53 @@ pub enum Command {
         token: Token,
         reason: String,
     },
-    /// Replaces the [`loopback_ports`](super::Allocation::loopback_ports) of an allocation. Ports that it does not hold
-    /// are ignored.
+    /// Replaces the [`loopback_ports`](super::Allocation::loopback_ports) of an allocation. Ports
+    /// that it does not hold are ignored.
     SetLoopbackPorts {
         name: InstanceName,
         token: Token,
         ports: Vec<Port>,
     },
-    /// Advances the [`Clock`](super::Clock) by the time that has elapsed since it showed `from`. It changes nothing if
-    /// the clock has another value.
+    /// Advances the [`Clock`](super::Clock) by the time that has elapsed since it showed `from`. It
+    /// changes nothing if the clock has another value.
     Tick {
         from: Millis,
         elapsed: Millis,
         under: Leader,
     },
-    /// Changes the time limit or the priority of a waiting request or an allocation. `None` keeps a value.
+    /// Changes the time limit or the priority of a waiting request or an allocation. `None` keeps a
+    /// value.
     Update {
         name: InstanceName,
         token: Token,
         time: Option<Millis>,
         priority: Option<i32>,
     },
-    /// Replaces the [`notice`](super::Allocation::notice) of an allocation. An empty text removes it.
+    /// Replaces the [`notice`](super::Allocation::notice) of an allocation. An empty text removes
+    /// it.
     SetNotice {
         name: InstanceName,
         token: Token,
         text: String,
         under: Leader,
     },
-    /// Asks as few of these idle allocations to end as the waiting `request` needs, and reserves their place for it.
-    /// It is refused if the request would not fit then.
+    /// Asks as few of these idle allocations to end as the waiting `request` needs, and reserves
+    /// their place for it. It is refused if the request would not fit then.
     StopIdle {
         request: InstanceName,
         idle: Vec<(InstanceName, Token)>,
         under: Leader,
     },
-    /// Gives an allocation to a new holder, with a new token. Without `force`, it must not be on another lease.
+    /// Gives an allocation to a new holder, with a new token. Without `force`, it must not be on
+    /// another lease.
     TakeOver {
         name: InstanceName,
         token: Token,
         lease: LeaseId,
         force: bool,
     },
-    /// Records the process that will start the program of a grant, and moves the grant to its lease.
+    /// Records the process that will start the program of a grant, and moves the grant to its
+    /// lease.
     Collect {
         name: InstanceName,
         token: Token,
@@ -328,14 +343,17 @@ pub enum Command {
 /// The facts about a command that the table and the layers above it need before it is applied.
 #[derive(Debug, Clone, Copy)]
 pub struct Properties<'a> {
-    /// The feature level that the command needs. Nodes that lack this level cannot decode the command.
+    /// The feature level that the command needs. Nodes that lack this level cannot decode the
+    /// command.
     ///
-    /// Only a new variant or a new field may raise it, and never a value that an older node can encode. An older leader
-    /// would log such a command, and only the newer replicas would refuse it.
+    /// Only a new variant or a new field may raise it, and never a value that an older node can
+    /// encode. An older leader would log such a command, and only the newer replicas would refuse
+    /// it.
     pub feature_level: u32,
     pub lane: Lane,
     pub growth: Growth,
-    /// A rough upper bound of the command's size in the log. It only has to keep log entries bounded.
+    /// A rough upper bound of the command's size in the log. It only has to keep log entries
+    /// bounded.
     pub weight_bytes: usize,
     /// The leader that proposed the command, if the command is valid only in that leader's term.
     pub under: Option<Leader>,
@@ -346,7 +364,8 @@ pub struct Properties<'a> {
 /// The queue in which a command waits on the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
-    /// The command confirms, frees or quarantines resources, so a flood of allocations must not delay it.
+    /// The command confirms, frees or quarantines resources, so a flood of allocations must not
+    /// delay it.
     Urgent,
     Normal,
 }
@@ -354,9 +373,11 @@ pub enum Lane {
 /// The effect of a command on the size of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Growth {
-    /// The command adds workers, ports or allocations. The leader refuses it while disks are nearly full.
+    /// The command adds workers, ports or allocations. The leader refuses it while disks are nearly
+    /// full.
     Grows,
-    /// The command adds at most a small record. Clients and operators may need it to keep or free resources.
+    /// The command adds at most a small record. Clients and operators may need it to keep or free
+    /// resources.
     Steady,
 }
 
@@ -375,7 +396,8 @@ impl Command {
         self.into()
     }
 
-    /// Returns the properties of the command. Each arm must state all of them, so none has a default to forget.
+    /// Returns the properties of the command. Each arm must state all of them, so none has a
+    /// default to forget.
     #[inline]
     pub fn properties(&self) -> Properties<'_> {
         use Growth::{Grows, Steady};
@@ -485,7 +507,8 @@ impl Command {
             }
         };
         let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
-        // All commands exist at the lowest level. A command that a later release adds must get its own level here.
+        // All commands exist at the lowest level. A command that a later release adds must get its
+        // own level here.
         let feature_level = FEATURE_LEVEL_MIN;
         Properties { feature_level, lane, growth, weight_bytes, under, target }
     }
@@ -499,8 +522,9 @@ impl Command {
         Command::Allocate { claims, confirm_within, known: Revision(0) }
     }
 
-    /// Checks all limits that the field types do not enforce themselves. The server validates a command before it
-    /// proposes it. [`apply()`](super::apply()) validates it again, so that a bad log entry cannot corrupt the table.
+    /// Checks all limits that the field types do not enforce themselves. The server validates a
+    /// command before it proposes it. [`apply()`](super::apply()) validates it again, so that a bad
+    /// log entry cannot corrupt the table.
     pub fn validate(&self) -> Result<(), Invalid> {
         match self {
             Command::RegisterWorker { spec, .. } => spec.validate(),
@@ -578,7 +602,8 @@ impl Command {
         }
     }
 
-    /// Refuses the command if it needs a higher feature level than `held`. Every level has the command that raises it.
+    /// Refuses the command if it needs a higher feature level than `held`. Every level has the
+    /// command that raises it.
     pub fn check_level(&self, held: u32) -> Result<(), Refusal> {
         if matches!(self, Command::SetFeatureLevel { .. }) {
             return Ok(());

@@ -1,9 +1,10 @@
 //! Counted resources: the CPUs and the host memory of a worker (decision 41).
 //!
-//! A claim gets an amount of them, and no specific CPU or byte. Both follow the same rules, with two exceptions:
+//! A claim gets an amount of them, and no specific CPU or byte. Both follow the same rules, with
+//! two exceptions:
 //!
-//! - A claim with GPUs ignores the CPUs of allocations without GPUs. So these cannot keep GPUs idle, and the CPUs are
-//!   overcommitted instead.
+//! - A claim with GPUs ignores the CPUs of allocations without GPUs. So these cannot keep GPUs
+//!   idle, and the CPUs are overcommitted instead.
 //! - GPUs with unified memory have none of their own, so a share of them also takes host memory.
 //!
 //! # Example
@@ -47,8 +48,8 @@ impl Counted {
         }
     }
 
-    /// Whether the amount of a holder, which has GPUs or not, is unavailable to the claim. An adopted instance already
-    /// runs, so it may overcommit the CPUs also without GPUs.
+    /// Whether the amount of a holder, which has GPUs or not, is unavailable to the claim. An
+    /// adopted instance already runs, so it may overcommit the CPUs also without GPUs.
     fn hinders(self, has_gpus: bool, claim: &Claim) -> bool {
         self == Counted::Memory
             || has_gpus == claim.gpus.is_some()
@@ -137,8 +138,8 @@ impl Worker {
         self.with_unified(kind, claimed, || self.gpus.iter().map(|gpu| gpu.held_bytes()).sum())
     }
 
-    /// Adds the memory of GPUs to an amount, if it is unified. A whole GPU is larger than the host memory that the worker
-    /// offers, and takes all of it.
+    /// Adds the memory of GPUs to an amount, if it is unified. A whole GPU is larger than the host
+    /// memory that the worker offers, and takes all of it.
     fn with_unified(&self, kind: Counted, amount: u64, gpu_bytes: impl Fn() -> u64) -> u64 {
         match self.spec.shares_with_gpus(kind) {
             true => amount + gpu_bytes().min(self.spec.total(kind).saturating_sub(amount)),

@@ -1,10 +1,12 @@
-//! The recent demand for each GPU model. Placement uses it to keep scarce models free (decision 25).
+//! The recent demand for each GPU model. Placement uses it to keep scarce models free (decision
+//! 25).
 //!
-//! Only granted claims that name their models count. Each raises the demand of all models that it accepts, in
-//! proportion to their numbers of GPUs. The *scarcity* of a model is its demand divided by its number of GPUs.
+//! Only granted claims that name their models count. Each raises the demand of all models that it
+//! accepts, in proportion to their numbers of GPUs. The *scarcity* of a model is its demand divided
+//! by its number of GPUs.
 //!
-//! The table has no clock, so demand fades with grants. It is halved each time that as many GPUs have been granted as
-//! the cluster has.
+//! The table has no clock, so demand fades with grants. It is halved each time that as many GPUs
+//! have been granted as the cluster has.
 
 use imbl::OrdMap;
 use smol_str::SmolStr;
@@ -17,7 +19,8 @@ use super::state::State;
 
 /// The amount of one whole GPU.
 const GPU: u64 = 1_000_000;
-/// The cap on each amount. A cluster at its limits stays below it, and sums of capped amounts cannot overflow.
+/// The cap on each amount. A cluster at its limits stays below it, and sums of capped amounts
+/// cannot overflow.
 const AMOUNT_MAX: u64 = 1 << 52;
 
 /// Amounts are in millionths of a GPU.
@@ -40,8 +43,8 @@ impl State {
         &self.demand
     }
 
-    /// The demand for a model divided by the number of its GPUs. 1 000 000 means one recently granted GPU for each that
-    /// exists.
+    /// The demand for a model divided by the number of its GPUs. 1 000 000 means one recently
+    /// granted GPU for each that exists.
     pub(super) fn scarcity(&self, model: &str) -> u64 {
         let Some(demand) = self.demand.by_model.get(model) else { return 0 };
         self.indexes.gpu_models.get(model).map_or(0, |gpus| demand / gpus)

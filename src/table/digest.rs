@@ -1,7 +1,7 @@
 //! A digest of the table, by which replicas check that their tables are equal.
 //!
-//! The digest is the SHA-256 of the encoded [records](State::records). It takes O(table), so it is computed in the
-//! background, from a clone.
+//! The digest is the SHA-256 of the encoded [records](State::records). It takes O(table), so it is
+//! computed in the background, from a clone.
 
 use std::fmt;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ pub(crate) fn shape(claims: &[Arc<Claim>], terms: Terms) -> Shape {
     Shape(u128::from_be_bytes(std::array::from_fn(|i| hash[i])))
 }
 
-/// Hashes the encoding of values. Each text and list is encoded with its length, so values need no separator.
+/// Hashes the encoding of values. Each text and list is encoded with its length, so values need no
+/// separator.
 #[derive(Default)]
 struct Hasher(Sha256);
 

@@ -2,7 +2,8 @@
 //!
 //! # Example
 //!
-//! A client that gets no response retries its request with the same uid. Meanwhile the network delays the first copy:
+//! A client that gets no response retries its request with the same uid. Meanwhile the network
+//! delays the first copy:
 //!
 //! ```text
 //! allocate job, uid u1 (the retry)       granted
@@ -15,13 +16,15 @@
 //!
 //! # Rules
 //!
-//! - The fence stores the newest [`ENDED_UIDS_MAX`] pairs of name and uid whose allocations have ended. The table does
-//!   not grant these pairs again.
-//! - It also stores the revision at which the newest evicted pair ended. Each request contains a revision that its
-//!   client had seen when it chose the uid. If `(job, u1)` ended at revision 900 and has been evicted, every request
-//!   with a revision below 900 is refused, because it may be that late copy.
+//! - The fence stores the newest [`ENDED_UIDS_MAX`] pairs of name and uid whose allocations have
+//!   ended. The table does not grant these pairs again.
+//! - It also stores the revision at which the newest evicted pair ended. Each request contains a
+//!   revision that its client had seen when it chose the uid. If `(job, u1)` ended at revision 900
+//!   and has been evicted, every request with a revision below 900 is refused, because it may be
+//!   that late copy.
 //!
-//! The second rule also refuses a uid that was chosen long ago and never used. The client then chooses another uid.
+//! The second rule also refuses a uid that was chosen long ago and never used. The client then
+//! chooses another uid.
 //!
 //! The stops of submitted jobs are stored among the pairs, and evicted like them (decision 38).
 
@@ -32,12 +35,12 @@ use super::holder::SubmittedJob;
 use super::limits::ENDED_UIDS_MAX;
 use super::name::{InstanceName, Revision, Uid};
 
-/// The first 64 bits of the SHA-256 of a name and a uid. If two pairs have the same fingerprint, the second one
-/// is refused, and its client chooses another uid.
+/// The first 64 bits of the SHA-256 of a name and a uid. If two pairs have the same fingerprint,
+/// the second one is refused, and its client chooses another uid.
 pub type Fingerprint = u64;
 
-/// The pairs of name and uid whose allocations have ended. A clone is O(1) and does not change with the
-/// original.
+/// The pairs of name and uid whose allocations have ended. A clone is O(1) and does not change with
+/// the original.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Fence {
     /// The fingerprints with the revisions at which their allocations ended, oldest first.
@@ -70,12 +73,14 @@ impl Fence {
         Ok(fence)
     }
 
-    /// Records that the allocation of a name and uid has ended. Evicts the oldest pair if there are too many.
+    /// Records that the allocation of a name and uid has ended. Evicts the oldest pair if there are
+    /// too many.
     pub(super) fn record(&mut self, name: &InstanceName, uid: &Uid, revision: Revision) {
         self.insert(fingerprint(name, uid), revision);
     }
 
-    /// Records that a job of this user was stopped. `name` is that of the job, or that of its array.
+    /// Records that a job of this user was stopped. `name` is that of the job, or that of its
+    /// array.
     pub(super) fn record_stop(
         &mut self,
         name: &InstanceName,

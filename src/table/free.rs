@@ -19,7 +19,8 @@ pub(super) enum Resource {
     IdleGpus,
     /// GPUs of one kind without a holder. Workers without such a GPU are left out.
     Idle(GpuKind),
-    /// The free memory in bytes of a GPU that is shared already. A worker has an entry for each such GPU.
+    /// The free memory in bytes of a GPU that is shared already. A worker has an entry for each
+    /// such GPU.
     Shared(GpuKind),
     /// All GPUs of a worker that has one of this kind, whether they are free or not.
     Installed(GpuKind),
@@ -29,7 +30,8 @@ pub(super) enum Resource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FreeAmount {
     pub free: u64,
-    /// Breaks ties for `Idle` and `Shared`: the free memory of all GPUs of the worker. 0 for other resources.
+    /// Breaks ties for `Idle` and `Shared`: the free memory of all GPUs of the worker. 0 for other
+    /// resources.
     pub worker_bytes: u64,
 }
 

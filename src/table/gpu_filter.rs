@@ -67,8 +67,8 @@ impl GpuFilter {
         self.models.iter().any(|name| matches(name, model))
     }
 
-    /// Whether a name means MIG slices of this model, and not the GPU that they are a part of. The model of a slice is
-    /// for example `NVIDIA A100-SXM4-40GB MIG 1g.5gb`.
+    /// Whether a name means MIG slices of this model, and not the GPU that they are a part of. The
+    /// model of a slice is for example `NVIDIA A100-SXM4-40GB MIG 1g.5gb`.
     pub(super) fn names_slice(&self, model: &str) -> bool {
         let whole = model.split_once(" MIG ").map_or("", |(whole, _)| whole);
         self.models.iter().any(|name| matches(name, model) && !matches(name, whole))
@@ -81,8 +81,9 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 
 /// Whether the model contains each word of the name, in any case.
 ///
-/// A word must begin and end at a word boundary of the model. A digit after a letter begins a word too, and spaces in
-/// between do not count. So `RTX4090` and `RTX 4090` match each other, but `A10` matches neither `A100` nor `A10G`.
+/// A word must begin and end at a word boundary of the model. A digit after a letter begins a word
+/// too, and spaces in between do not count. So `RTX4090` and `RTX 4090` match each other, but `A10`
+/// matches neither `A100` nor `A10G`.
 fn matches(name: &str, model: &str) -> bool {
     let model = model.as_bytes();
     let is_boundary = |at: usize| match (at.checked_sub(1).map(|at| model[at]), model.get(at)) {
@@ -107,8 +108,9 @@ pub struct GpuKind {
     pub memory_bytes: u64,
     /// The memory that can be granted in shares.
     pub capacity_bytes: u64,
-    /// The GPU is much smaller than others of its worker, as a display card is, or it is a MIG slice beside whole GPUs.
-    /// It is granted only to a request that names a model, an index or an amount of memory.
+    /// The GPU is much smaller than others of its worker, as a display card is, or it is a MIG
+    /// slice beside whole GPUs. It is granted only to a request that names a model, an index or an
+    /// amount of memory.
     pub is_minor: bool,
 }
 

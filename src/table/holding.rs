@@ -1,4 +1,5 @@
-//! Takes and frees the ports, GPUs and counted resources of one holder on a worker, when they are already chosen.
+//! Takes and frees the ports, GPUs and counted resources of one holder on a worker, when they are
+//! already chosen.
 
 use super::allocation::{Allocation, HeldGpu, HeldPort};
 use super::claim::Claim;
@@ -6,8 +7,8 @@ use super::name::{InstanceName, Revision};
 use super::worker::Worker;
 
 impl Worker {
-    /// Marks these ports and GPUs, and the counted resources of the claim, as held. After an error, the worker is partly
-    /// changed and must be discarded.
+    /// Marks these ports and GPUs, and the counted resources of the claim, as held. After an error,
+    /// the worker is partly changed and must be discarded.
     pub(super) fn hold(
         &mut self,
         claim: &Claim,
@@ -44,7 +45,8 @@ impl Worker {
         })
     }
 
-    /// Frees the ports, GPUs and counted resources of an allocation. With `closing`, its ports are closing from that revision on.
+    /// Frees the ports, GPUs and counted resources of an allocation. With `closing`, its ports are
+    /// closing from that revision on.
     pub(super) fn free(&mut self, held: &Allocation, closing: Option<Revision>) {
         let name = held.name();
         for port in &held.ports {
@@ -57,13 +59,15 @@ impl Worker {
         self.allocations.remove(name);
     }
 
-    /// Gives a port to this holder. Returns false, and changes nothing, if the port is not free or in no range.
+    /// Gives a port to this holder. Returns false, and changes nothing, if the port is not free or
+    /// in no range.
     pub(super) fn take_port(&mut self, holder: &InstanceName, number: u16) -> bool {
         self.pool_of_mut(number).is_some_and(|pool| pool.take(number, holder))
     }
 
-    /// Frees a port if the allocation still holds it. It may have lost the port to a quarantine. With `closing`,
-    /// the port is closing from that revision on, and free once the agent has seen it closed.
+    /// Frees a port if the allocation still holds it. It may have lost the port to a quarantine.
+    /// With `closing`, the port is closing from that revision on, and free once the agent has seen
+    /// it closed.
     pub(super) fn free_port(
         &mut self,
         holder: &InstanceName,

@@ -1,8 +1,8 @@
 //! Checks the invariants of the table, which the documentation of [`super`] lists.
 //!
-//! The checks do not rely on counts or indexes, but derive everything again from the stored objects. They take
-//! O(table). Tests run them after every command, and a node runs them when it loads a snapshot, so that a corrupt one
-//! is rejected.
+//! The checks do not rely on counts or indexes, but derive everything again from the stored
+//! objects. They take O(table). Tests run them after every command, and a node runs them when it
+//! loads a snapshot, so that a corrupt one is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,8 +63,8 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
     check_sites(state)
 }
 
-/// Checks that no two workers manage the same port at the same address. The index of sites is ordered by address
-/// and first port, so if any ranges overlap, two adjacent ones do.
+/// Checks that no two workers manage the same port at the same address. The index of sites is
+/// ordered by address and first port, so if any ranges overlap, two adjacent ones do.
 fn check_sites(state: &State) -> Result<(), String> {
     let mut adjacent = state.indexes.sites.iter().tuple_windows();
     match adjacent.find(|(low, high)| low.address == high.address && high.first <= low.last) {
@@ -384,8 +384,8 @@ fn matches_claim(held: &Allocation) -> bool {
     ports.is_empty() && gpus_are_as_requested && held.swaps <= SWAPS_MAX
 }
 
-/// Builds all indexes again and compares them with those of the state, after the index of free capacity is up
-/// to date.
+/// Builds all indexes again and compares them with those of the state, after the index of free
+/// capacity is up to date.
 fn check_indexes(state: &State) -> Result<(), String> {
     let mut state = state.clone();
     state.refresh_free_index();

@@ -1,9 +1,10 @@
-//! Keeps a closing port for its last holder, so that a restarted instance gets its own port again, and no sibling
-//! takes it meanwhile (field failure gpustack-4063, decision 30).
+//! Keeps a closing port for its last holder, so that a restarted instance gets its own port again,
+//! and no sibling takes it meanwhile (field failure gpustack-4063, decision 30).
 //!
 //! # Example
 //!
-//! Allocation `a` holds port 40000 on a worker with an agent. All claims request that port by its number:
+//! Allocation `a` holds port 40000 on a worker with an agent. All claims request that port by its
+//! number:
 //!
 //! ```text
 //! release a                        the port is closing, and kept for `a`
@@ -13,8 +14,8 @@
 //! allocate a                       granted
 //! ```
 //!
-//! If `a` does not return, the leader lifts the port again a few seconds later, which frees it. Until then the port
-//! counts as closing for every other claim.
+//! If `a` does not return, the leader lifts the port again a few seconds later, which frees it.
+//! Until then the port counts as closing for every other claim.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -36,7 +37,8 @@ impl Worker {
         }
     }
 
-    /// The worker as these claims see it: a closed port is free if its last holder requests it by number.
+    /// The worker as these claims see it: a closed port is free if its last holder requests it by
+    /// number.
     pub(super) fn with_kept_ports(&self, claims: &[Arc<Claim>], owner: &Owner) -> Cow<'_, Worker> {
         let mut view = Cow::Borrowed(self);
         for claim in claims {
@@ -53,7 +55,8 @@ impl Worker {
         view
     }
 
-    /// Frees the kept ports among those that were chosen on a view from [`Worker::with_kept_ports`].
+    /// Frees the kept ports among those that were chosen on a view from
+    /// [`Worker::with_kept_ports`].
     pub(super) fn free_kept_ports(&mut self, chosen: &[HeldPort]) {
         for port in chosen {
             if self.closed_and_kept(port.number).is_some() {

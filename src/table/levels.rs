@@ -1,11 +1,12 @@
-//! The feature levels that this build supports. [`State::feature_level`](crate::State) selects the rules.
+//! The feature levels that this build supports. [`State::feature_level`](crate::State) selects the
+//! rules.
 //!
-//! During an upgrade, nodes of two releases apply the same log and must get the same table. So once a level is released,
-//! a change of its rules needs the next level: a constant here, and a branch on it in the rule. Until then, the rules
-//! change freely.
+//! During an upgrade, nodes of two releases apply the same log and must get the same table. So once
+//! a level is released, a change of its rules needs the next level: a constant here, and a branch
+//! on it in the rule. Until then, the rules change freely.
 
 /// The highest feature level that this build supports, and the level of a new table.
 pub const FEATURE_LEVEL: u32 = 7;
-/// The lowest feature level whose rules this build has. A node refuses a snapshot of a lower level, and a log that
-/// begins at one.
+/// The lowest feature level whose rules this build has. A node refuses a snapshot of a lower level,
+/// and a log that begins at one.
 pub const FEATURE_LEVEL_MIN: u32 = 7;

@@ -1,8 +1,9 @@
 //! All limits on the values and sizes that the table accepts.
 //!
-//! A value at its limit is accepted. A higher one is refused with an [`Invalid`](super::Invalid), which
-//! contains the field, the value and the limit. If a new limit changes the result of `apply`, it needs a new
-//! feature level (see [`State::feature_level`](super::State)), because all replicas must apply the same limits.
+//! A value at its limit is accepted. A higher one is refused with an [`Invalid`](super::Invalid),
+//! which contains the field, the value and the limit. If a new limit changes the result of `apply`,
+//! it needs a new feature level (see [`State::feature_level`](super::State)), because all replicas
+//! must apply the same limits.
 
 /// Longest name of an instance or a worker, in bytes. Names are ASCII.
 pub const NAME_MAX_BYTES: usize = 253;
@@ -78,13 +79,15 @@ pub const WORKERS_MAX: usize = 200_000;
 pub const ALLOCATIONS_MAX: usize = 4_000_000;
 /// Most leases in the cluster.
 pub const LEASES_MAX: usize = 1_000_000;
-/// Part of the limits on allocations, leases and waiting requests that only operators can use: one in this many.
+/// Part of the limits on allocations, leases and waiting requests that only operators can use: one
+/// in this many.
 pub const OPERATOR_RESERVE_DIVISOR: usize = 16;
 /// Most allocations on one lease. When the lease ends, a single command handles all of them.
 pub const LEASE_ALLOCATIONS_MAX: usize = 4096;
 /// Shortest time to live of a lease and shortest time to confirm an allocation, in milliseconds.
 pub const SPAN_MIN_MS: u64 = 1_000;
-/// Longest time to live of a lease and longest time to confirm an allocation: 24 hours, in milliseconds.
+/// Longest time to live of a lease and longest time to confirm an allocation: 24 hours, in
+/// milliseconds.
 pub const SPAN_MAX_MS: u64 = 86_400_000;
 /// Longest time limit, and longest duration in a quota: 3650 days, in milliseconds.
 pub const TIME_MAX_MS: u64 = 3650 * 86_400_000;
@@ -108,7 +111,8 @@ pub const TOMBSTONES_MAX: usize = 10_000;
 pub const PREDECESSORS_MAX: usize = 8;
 /// Most access tokens in the cluster. All of them fit into one response.
 pub const ACCESS_TOKENS_MAX: usize = 4096;
-/// Most machines with recorded certificates, or most revoked names. All of them fit into one block of a snapshot.
+/// Most machines with recorded certificates, or most revoked names. All of them fit into one block
+/// of a snapshot.
 pub const CERTIFICATES_MAX: usize = 20_000;
 /// Most label keys that operators have set on workers.
 pub const OPERATOR_LABELS_MAX: usize = 10_000;
@@ -121,8 +125,8 @@ pub const SWAPS_MAX: u32 = 32;
 /// Most voters that the cluster maintains automatically.
 pub const VOTERS_MAX: u32 = 7;
 
-/// Most ports that are quarantined because one allocation reported them. Further ones are replaced, but stay in
-/// use.
+/// Most ports that are quarantined because one allocation reported them. Further ones are replaced,
+/// but stay in use.
 pub const CONFLICTS_PER_ALLOCATION_MAX: u32 = 8;
 /// Part of a range that may be quarantined because of reports by holders: one port in this many.
 pub const CONFLICTS_PER_RANGE_DIVISOR: u32 = 4;
@@ -133,11 +137,13 @@ pub const PRIORITY_MAX: i32 = 1000;
 pub const QUEUE_MAX: usize = 1_000_000;
 /// Most waiting requests of an owner whose quota sets no other number.
 pub const WAITING_DEFAULT_MAX: u64 = 100_000;
-/// Most different shapes among the waiting requests of one owner: with selectors, and for each named worker.
+/// Most different shapes among the waiting requests of one owner: with selectors, and for each
+/// named worker.
 pub const LINES_MAX: usize = 256;
 /// Most reservations on one worker.
 pub const RESERVATIONS_MAX: u64 = 1024;
-/// Bounds the workers with reservations to one in this many, rounded up. The first of competing heads may exceed it.
+/// Bounds the workers with reservations to one in this many, rounded up. The first of competing
+/// heads may exceed it.
 pub const RESERVED_WORKERS_DIVISOR: usize = 4;
 /// Most owners with a quota of their own.
 pub const QUOTAS_MAX: usize = 10_000;
@@ -146,8 +152,8 @@ pub const TEAM_MEMBERS_MAX: usize = 10_000;
 
 /// Most workers that the placement of one claim with a selector examines.
 pub const PLACEMENT_CANDIDATES_MAX: usize = 1024;
-/// Most ports that the placement of one claim with a selector examines to find contiguous ports. A range counts as a
-/// whole for each request.
+/// Most ports that the placement of one claim with a selector examines to find contiguous ports. A
+/// range counts as a whole for each request.
 pub const PLACEMENT_PORTS_MAX: u64 = 2 << 20;
 /// Most workers that are examined for better GPUs after one has been found on which the claim fits.
 pub const PLACEMENT_LOOKAHEAD_MAX: usize = 16;
@@ -164,34 +170,40 @@ pub const CONTIGUOUS_WINDOWS_MAX: usize = 64;
 
 /// Most units of work that one caller can cause in one log entry. Its last command may exceed this.
 pub const WORK_PER_CALLER_MAX: u64 = 16_384;
-/// Most units of work in one log entry, for its commands and the queue together. The last command may exceed this.
+/// Most units of work in one log entry, for its commands and the queue together. The last command
+/// may exceed this.
 pub const WORK_PER_ENTRY_MAX: u64 = 65_536;
 
-// The caps of an ordinary Unix account (decision 32). Its worst case follows from them by multiplication.
+// The caps of an ordinary Unix account (decision 32). Its worst case follows from them by
+// multiplication.
 //
-// Memory: a claim has at most 20 KiB of text. Of these, 6 KiB are labels (32 × 191 bytes), 4 KiB are names of ports and
-// ranges (32 × 126 bytes), 4 KiB are excluded workers (16 × 253 bytes), and the selector and the cgroup have 1 KiB each. So
-// 2 000 claims have at most 40 MiB of text.
+// Memory: a claim has at most 20 KiB of text. Of these, 6 KiB are labels (32 × 191 bytes), 4 KiB
+// are names of ports and ranges (32 × 126 bytes), 4 KiB are excluded workers (16 × 253 bytes), and
+// the selector and the cgroup have 1 KiB each. So 2 000 claims have at most 40 MiB of text.
 //
-// Work: a scan of the queue examines one request of each shape, and these have 64 claims together. Each request needs a
-// few searches: for a free place, for victims and for a reservation. One search for each request covers at most:
+// Work: a scan of the queue examines one request of each shape, and these have 64 claims together.
+// Each request needs a few searches: for a free place, for victims and for a reservation. One
+// search for each request covers at most:
 //
 //     64 claims × 2 048 steps    = 131 072 steps of backtracking
 //     64 shapes × 1 024 ports    =  65 536 ports that the account has reserved
-//     64 shapes × 2 000 holders  = 128 000 of its allocations, if all of them are in the way of each request
+//     64 shapes × 2 000 holders  = 128 000 of its allocations, if all of them are in the way of
+//     each request
 //
-// The first two fit into one log entry. The third takes several, and the account cannot restart the scan meanwhile.
+// The first two fit into one log entry. The third takes several, and the account cannot restart the
+// scan meanwhile.
 
 /// Most claims of an account, granted and waiting ones together.
 pub const ACCOUNT_CLAIMS_MAX: usize = 2_000;
 /// Most leases of an account.
 pub const ACCOUNT_LEASES_MAX: usize = 2_000;
-/// Most GPU shares below 1 GiB in the claims of an account. The memory of a GPU bounds the number of large shares, but
-/// each claim could have a tiny share of every GPU.
+/// Most GPU shares below 1 GiB in the claims of an account. The memory of a GPU bounds the number
+/// of large shares, but each claim could have a tiny share of every GPU.
 pub const ACCOUNT_SMALL_SHARES_MAX: usize = 2_000;
 /// Most claims in one request of an account.
 pub const ACCOUNT_GANG_MAX: usize = 16;
-/// Most distinct shapes among the waiting requests of an account. The shape of a gang counts once for each claim.
+/// Most distinct shapes among the waiting requests of an account. The shape of a gang counts once
+/// for each claim.
 pub const ACCOUNT_SHAPES_MAX: usize = 64;
 /// Most ports in these shapes together. This also bounds the ports that the account can reserve.
 pub const ACCOUNT_SHAPE_PORTS_MAX: usize = 1024;

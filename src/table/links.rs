@@ -38,7 +38,8 @@ const PCIE_LEVELS: [(Link, &str); 5] = [
 ];
 
 impl Link {
-    /// The position among the PCIe levels, from 0 for `Sys`. For NVLink it is one more than that of `Pix`.
+    /// The position among the PCIe levels, from 0 for `Sys`. For NVLink it is one more than that of
+    /// `Pix`.
     pub(super) fn level(self) -> usize {
         PCIE_LEVELS.partition_point(|(link, _)| *link < self)
     }
@@ -72,7 +73,8 @@ impl FromStr for Link {
 
 /// The link of each pair of GPUs, by their indexes. Other pairs have [`Link::Sys`].
 ///
-/// An index may belong to no GPU, so that the GPUs and the links of a worker can be changed separately.
+/// An index may belong to no GPU, so that the GPUs and the links of a worker can be changed
+/// separately.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct GpuLinks(Arc<BTreeMap<(u32, u32), Link>>);
 

@@ -1,7 +1,7 @@
 //! The basic types of the table: names, revisions, tokens, ports and time spans.
 //!
-//! Each has its own type, which checks its value when it is created. So a request is checked once, when it
-//! arrives, and the table cannot contain an invalid value.
+//! Each has its own type, which checks its value when it is created. So a request is checked once,
+//! when it arrives, and the table cannot contain an invalid value.
 
 use std::fmt;
 
@@ -68,8 +68,8 @@ pub fn check_count(field: &str, count: usize, max: usize) -> Result<(), Invalid>
     }
 }
 
-/// Checks that a name has letters, digits and the characters in `inner`, and starts and ends with a letter or
-/// digit.
+/// Checks that a name has letters, digits and the characters in `inner`, and starts and ends with a
+/// letter or digit.
 fn check_name(
     field: &str,
     value: &str,
@@ -90,7 +90,8 @@ fn check_name(
         field,
         value,
         format!(
-            "{low} to {max_bytes} characters of A-Z a-z 0-9 {}, beginning and ending with a letter or digit",
+            "{low} to {max_bytes} characters of A-Z a-z 0-9 {}, beginning and ending with a letter \
+             or digit",
             inner.chars().map(String::from).collect::<Vec<_>>().join(" ")
         ),
     ))
@@ -144,7 +145,8 @@ macro_rules! name_type {
 }
 
 name_type!(
-    /// The name of an instance, which is one running copy of a program. It is unique in the cluster.
+    /// The name of an instance, which is one running copy of a program. It is unique in the
+    /// cluster.
     InstanceName, "name", NAME_MAX_BYTES, "-._:/", false
 );
 name_type!(
@@ -156,12 +158,13 @@ name_type!(
     RangeName, "range", SHORT_NAME_MAX_BYTES, "-_", false
 );
 name_type!(
-    /// The name that an instance gives to one of its ports. It becomes part of an environment variable.
+    /// The name that an instance gives to one of its ports. It becomes part of an environment
+    /// variable.
     PortName, "port name", SHORT_NAME_MAX_BYTES, "-_", false
 );
 name_type!(
-    /// An id that the client chooses for each attempt to start an instance. A retried request has the same uid, and a
-    /// competing request for the same name has another one.
+    /// An id that the client chooses for each attempt to start an instance. A retried request has
+    /// the same uid, and a competing request for the same name has another one.
     Uid, "uid", UID_MAX_BYTES, "-._:/", false
 );
 name_type!(
@@ -169,17 +172,20 @@ name_type!(
     LabelKey, "label key", LABEL_KEY_MAX_BYTES, "-._/", false
 );
 name_type!(
-    /// The value of a label, which may be empty. The name of a model fits, such as `Qwen/Qwen2.5-0.5B`.
+    /// The value of a label, which may be empty. The name of a model fits, such as
+    /// `Qwen/Qwen2.5-0.5B`.
     LabelValue, "label value", LABEL_VALUE_MAX_BYTES, "-._:/", true
 );
 
-/// The labels of a worker or a claim, in a sorted vector. A B-tree would take 544 bytes for a single label.
+/// The labels of a worker or a claim, in a sorted vector. A B-tree would take 544 bytes for a
+/// single label.
 pub type Labels = SmallMap<LabelKey, LabelValue>;
 
-/// An estimate of the memory for an item of a list, without its text. Limits depend on it, so it must be the same on all
-/// replicas, which `size_of` is not.
+/// An estimate of the memory for an item of a list, without its text. Limits depend on it, so it
+/// must be the same on all replicas, which `size_of` is not.
 pub(super) const ITEM_BYTES: usize = 48;
-/// An estimate of the memory for a label without its texts: their reference counts, and its place in the map.
+/// An estimate of the memory for a label without its texts: their reference counts, and its place
+/// in the map.
 const LABEL_BYTES: usize = 128;
 
 /// An estimate of the memory for these labels.
@@ -210,16 +216,18 @@ macro_rules! number_type {
     };
 }
 
-/// The highest value of a counter in a valid table. It is half of what the type can hold, so a counter that
-/// continues from a loaded table cannot overflow.
+/// The highest value of a counter in a valid table. It is half of what the type can hold, so a
+/// counter that continues from a loaded table cannot overflow.
 pub(super) const COUNTER_MAX: u64 = u64::MAX / 2;
 
 number_type!(
-    /// A version of the table. Each command that changes the table raises it by one, and it never decreases.
+    /// A version of the table. Each command that changes the table raises it by one, and it never
+    /// decreases.
     Revision
 );
 number_type!(
-    /// The fencing token of an allocation: the revision of its grant. It does not change while the allocation exists.
+    /// The fencing token of an allocation: the revision of its grant. It does not change while the
+    /// allocation exists.
     Token
 );
 number_type!(

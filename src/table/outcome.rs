@@ -36,8 +36,8 @@ pub enum Outcome {
     WorkerRemoved {
         removed: bool,
     },
-    /// The allocations in the order of the claims. `repeated` is true if an earlier copy of the same request
-    /// had already created them.
+    /// The allocations in the order of the claims. `repeated` is true if an earlier copy of the
+    /// same request had already created them.
     Allocated {
         allocations: Granted,
         repeated: bool,
@@ -137,7 +137,8 @@ impl Outcome {
 /// The allocations of one request, in the order of its claims.
 pub type Granted = SmallVec<[Arc<Allocation>; 1]>;
 
-/// The changes that one command made, in order. Most commands make one, which needs no heap allocation.
+/// The changes that one command made, in order. Most commands make one, which needs no heap
+/// allocation.
 pub type Events = SmallVec<[Event; 1]>;
 
 /// A change of the table, as watchers receive it. All events of one command have the same revision.
@@ -185,7 +186,8 @@ pub enum Event {
     Overdue(Arc<Allocation>),
     /// The worker's agent has seen a port of the allocation in use.
     SeenOpen(Arc<Allocation>),
-    /// A claim was cancelled before it arrived, or a submitted job or array with this name was stopped.
+    /// A claim was cancelled before it arrived, or a submitted job or array with this name was
+    /// stopped.
     UidFenced(InstanceName),
     /// The quota or the members of this owner changed, or the default quota.
     Quota(Option<Owner>),

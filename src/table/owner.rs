@@ -9,8 +9,8 @@ use crate::stored::stored_as;
 
 pub(crate) const TEAM: char = '@';
 
-/// The name of a caller, such as `unix:alice` or that of a token, or a team such as `@vision`. The name of a caller
-/// cannot contain `@`.
+/// The name of a caller, such as `unix:alice` or that of a token, or a team such as `@vision`. The
+/// name of a caller cannot contain `@`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub struct Owner(SmolStr);
 
@@ -37,12 +37,14 @@ impl Owner {
         &self.0
     }
 
-    /// The name for messages, without the prefix `unix:`. A user and a token can therefore have the same one.
+    /// The name for messages, without the prefix `unix:`. A user and a token can therefore have the
+    /// same one.
     pub fn short(&self) -> &str {
         self.0.strip_prefix(USERS).unwrap_or(&self.0)
     }
 
-    /// `alice/train-7`, or only the name if there is no identity or the name already has the prefix.
+    /// `alice/train-7`, or only the name if there is no identity or the name already has the
+    /// prefix.
     pub(crate) fn qualify(&self, name: &InstanceName) -> String {
         if *self == Owner::ANONYMOUS || self.is_prefix_of(name) {
             name.to_string()
@@ -51,7 +53,8 @@ impl Owner {
         }
     }
 
-    /// Whether the name begins with that of the owner and a slash, like the names of submitted jobs.
+    /// Whether the name begins with that of the owner and a slash, like the names of submitted
+    /// jobs.
     pub fn is_prefix_of(&self, name: &InstanceName) -> bool {
         name.as_str().strip_prefix(self.short()).is_some_and(|rest| rest.starts_with('/'))
     }

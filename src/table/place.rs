@@ -1,8 +1,10 @@
-//! Placement: the choice of a worker for a claim, and of the ports and GPUs on it (docs/concepts/placement.md).
+//! Placement: the choice of a worker for a claim, and of the ports and GPUs on it
+//! (docs/concepts/placement.md).
 //!
 //! # Example
 //!
-//! Three workers have four equal GPUs each. A claim with a selector requests two whole GPUs and one port:
+//! Three workers have four equal GPUs each. A claim with a selector requests two whole GPUs and one
+//! port:
 //!
 //! ```text
 //! worker  idle GPUs         next port  with the policy Binpack
@@ -11,22 +13,25 @@
 //! w1      GPUs 0, 1, 2, 3   40000      not tried
 //! ```
 //!
-//! The claim gets GPUs 2 and 3 and port 40001 of `w2`. So `w1` stays free for a claim that needs four GPUs. `Spread`
-//! would choose `w1`, the emptiest worker. `tests/scripts/examples` runs this example.
+//! The claim gets GPUs 2 and 3 and port 40001 of `w2`. So `w1` stays free for a claim that needs
+//! four GPUs. `Spread` would choose `w1`, the emptiest worker. `tests/scripts/examples` runs this
+//! example.
 //!
 //! # Steps
 //!
-//! A claim that names its worker gets that one or is refused. A claim with a selector is placed as follows:
+//! A claim that names its worker gets that one or is refused. A claim with a selector is placed as
+//! follows:
 //!
-//! 1. [`candidates`] orders the ready workers by the policy of the claim, with the index of free capacity.
-//! 2. The first worker that matches the selector and can serve the whole claim is chosen. If its GPUs would be in
-//!    foreign use, of mixed models or without NVLink, a better one among the next [`PLACEMENT_LOOKAHEAD_MAX`] workers
-//!    is preferred.
+//! 1. [`candidates`] orders the ready workers by the policy of the claim, with the index of free
+//!    capacity.
+//! 2. The first worker that matches the selector and can serve the whole claim is chosen. If its
+//!    GPUs would be in foreign use, of mixed models or without NVLink, a better one among the next
+//!    [`PLACEMENT_LOOKAHEAD_MAX`] workers is preferred.
 //! 3. [`gpus`] and [`ports`] choose the resources on that worker.
 //!
-//! [`gang`] places the claims of one request together, and [`copies`] lets the queue place them on modified copies of
-//! workers. Every search is limited, and a refusal names the limit that has ended it. All replicas must choose the same
-//! worker, so the code uses integers only.
+//! [`gang`] places the claims of one request together, and [`copies`] lets the queue place them on
+//! modified copies of workers. Every search is limited, and a refusal names the limit that has
+//! ended it. All replicas must choose the same worker, so the code uses integers only.
 
 mod budget;
 mod candidates;
@@ -72,7 +77,8 @@ pub struct Place {
     pub gpus: Vec<HeldGpu>,
 }
 
-/// The result of a successful check that a claim fits on a worker. It is valid until that worker changes.
+/// The result of a successful check that a claim fits on a worker. It is valid until that worker
+/// changes.
 pub(super) struct Fit {
     pub worker: WorkerName,
     ports: PortFit,
@@ -81,9 +87,9 @@ pub(super) struct Fit {
 
 enum PortFit {
     None,
-    /// The claim has one request for any ports, so comparing the number of free ports was enough. This common case
-    /// needs no copy of the worker. The values are the position of the pool in `Worker::pools`, and the number of
-    /// ports.
+    /// The claim has one request for any ports, so comparing the number of free ports was enough.
+    /// This common case needs no copy of the worker. The values are the position of the pool in
+    /// `Worker::pools`, and the number of ports.
     Counted(usize, u32),
     /// The claim has taken its ports on this copy of the worker.
     Tried(Box<Worker>, HeldPorts),
@@ -132,8 +138,9 @@ impl Match<'_> {
     }
 }
 
-/// Chooses a worker on which the claim fits. For a claim with a selector, the index of free capacity must be up to
-/// date. `taken` has the workers of the claims of its gang that [repel](Claim::repels) it.
+/// Chooses a worker on which the claim fits. For a claim with a selector, the index of free
+/// capacity must be up to date. `taken` has the workers of the claims of its gang that
+/// [repel](Claim::repels) it.
 pub(super) fn place(
     state: &State,
     claim: &Claim,
@@ -185,8 +192,8 @@ fn on_worker<'a>(
     })
 }
 
-/// Checks workers one by one, and counts for each missing resource how many workers lack it. If no worker fits,
-/// the counts become part of the refusal.
+/// Checks workers one by one, and counts for each missing resource how many workers lack it. If no
+/// worker fits, the counts become part of the refusal.
 struct WorkerSearch<'a> {
     state: &'a State,
     claim: &'a Claim,
@@ -267,8 +274,8 @@ impl<'a> WorkerSearch<'a> {
         })
     }
 
-    /// Describes why no worker fits. The index has skipped the workers that have too little, so they are counted
-    /// here first.
+    /// Describes why no worker fits. The index has skipped the workers that have too little, so
+    /// they are counted here first.
     fn refusal(mut self, budget: &mut Budget) -> Refusal {
         let (state, ended_by) = (self.state, self.ended_by);
         let (candidates, mut all) = candidates::all(state, self.selector);
@@ -321,13 +328,15 @@ fn fits<'a>(worker: &'a Worker, claim: &'a Claim, budget: &mut Budget) -> Result
         Err(lack) if !lack.is_temporary() => return Err(lack),
         ports => ports,
     };
-    // If GPUs are missing too, that is a more useful message than a lack of CPUs or memory, or a transient one of ports.
+    // If GPUs are missing too, that is a more useful message than a lack of CPUs or memory, or a
+    // transient one of ports.
     let gpus = gpus::offer(worker, claim, budget)?.map(Box::new);
     counted?;
     Ok(Match { worker, ports: ports?, gpus })
 }
 
-/// Takes the chosen GPUs and the counted resources for a claim that has its ports, and lists it on the worker.
+/// Takes the chosen GPUs and the counted resources for a claim that has its ports, and lists it on
+/// the worker.
 fn finish_grant(worker: &mut Worker, claim: &Claim, ports: HeldPorts, gpus: &[usize]) -> Place {
     let gpus = match &claim.gpus {
         Some(request) => take_gpus(worker, &claim.name, &request.which, gpus),

@@ -4,15 +4,17 @@
 //!
 //! - *free*: it can be granted.
 //! - *held*: an allocation has it.
-//! - *closing*: it was released, but the worker's agent has not seen it closed yet. The last holder may still
-//!   be shutting down (field failure nomad-24904). The port stays in this state for as long as it is [`Kept`]. Workers
-//!   without an agent do not have this state.
-//! - *quarantined*: it is out of use, because an operator asked for it or because an unknown process uses it.
+//! - *closing*: it was released, but the worker's agent has not seen it closed yet. The last holder
+//!   may still be shutting down (field failure nomad-24904). The port stays in this state for as
+//!   long as it is [`Kept`]. Workers without an agent do not have this state.
+//! - *quarantined*: it is out of use, because an operator asked for it or because an unknown
+//!   process uses it.
 //! - *reserved*: the spec of the worker excludes it.
 //!
-//! A request for any port gets the lowest port that was never used. After all were used, it gets the one that
-//! has been free for the longest time. So a freed port gets a new holder as late as possible, and clients that
-//! still use the old address do not reach another instance (field failure gpustack-4063).
+//! A request for any port gets the lowest port that was never used. After all were used, it gets
+//! the one that has been free for the longest time. So a freed port gets a new holder as late as
+//! possible, and clients that still use the old address do not reach another instance (field
+//! failure gpustack-4063).
 //!
 //! All parts of a [`Pool`] are persistent, so a clone is O(1) in the number of ports.
 
@@ -83,8 +85,8 @@ pub enum PortUnavailable {
 
 /// A named range and the state of its ports.
 ///
-/// `slots` has the state of every port that was used before. The other fields are derived from it or speed up
-/// the search: the counts, the reasons of quarantines, and a bit map of free ports.
+/// `slots` has the state of every port that was used before. The other fields are derived from it
+/// or speed up the search: the counts, the reasons of quarantines, and a bit map of free ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pool {
     pub name: RangeName,
@@ -100,14 +102,15 @@ pub struct Pool {
     quarantined: OrdMap<u16, Arc<Quarantine>>,
     /// A bit for each port, which is set while the port is free. Bit 0 of word 0 is `first`.
     free_bits: Vector<u64>,
-    /// All ports below this one were used before. It is a `u32` because it can be one above the last port,
-    /// 65535.
+    /// All ports below this one were used before. It is a `u32` because it can be one above the
+    /// last port, 65535.
     cursor: u32,
     /// The position in the queue of freed ports that the next freed port gets.
     next_freed: u64,
 }
 
-/// The state of a [`Pool`] that follows neither from the spec of its worker nor from the allocations.
+/// The state of a [`Pool`] that follows neither from the spec of its worker nor from the
+/// allocations.
 #[derive(Debug, Clone, Encode, BorrowDecode)]
 pub struct PoolRecord {
     pub cursor: u32,
@@ -121,7 +124,8 @@ pub struct PoolRecord {
 }
 
 impl Pool {
-    /// Creates a range whose ports were never used. Ports in `reserved` that are outside the range are ignored.
+    /// Creates a range whose ports were never used. Ports in `reserved` that are outside the range
+    /// are ignored.
     pub fn new(
         name: RangeName,
         first: Port,
@@ -157,12 +161,12 @@ impl Pool {
         pool
     }
 
-    /// Copies the state of those ports that an older pool has too: holders, quarantines, and the order of freed
-    /// ports.
+    /// Copies the state of those ports that an older pool has too: holders, quarantines, and the
+    /// order of freed ports.
     ///
-    /// An update can split or merge the ranges of a worker. So the state follows the number of a port, not the
-    /// name of its range. A port that is reserved now stays reserved. The caller has checked that no held port
-    /// leaves its range.
+    /// An update can split or merge the ranges of a worker. So the state follows the number of a
+    /// port, not the name of its range. A port that is reserved now stays reserved. The caller has
+    /// checked that no held port leaves its range.
     pub(super) fn inherit(&mut self, old: &Pool) {
         for (number, holder) in old.holders() {
             self.take(number, holder);
@@ -194,9 +198,9 @@ impl Pool {
         quarantined.chain(closing).chain(freed)
     }
 
-    /// Gives a port that is in a range again its last state back. A port that was free goes to the end of the
-    /// queue of freed ports. A port that was closing is closing since `revision`, because the agent did not look at it
-    /// while it was outside of the ranges.
+    /// Gives a port that is in a range again its last state back. A port that was free goes to the
+    /// end of the queue of freed ports. A port that was closing is closing since `revision`,
+    /// because the agent did not look at it while it was outside of the ranges.
     pub(super) fn restore_past(&mut self, number: u16, past: PastPortState, revision: Revision) {
         match past {
             PastPortState::Quarantined(quarantine) => self.put_quarantine(number, quarantine),
@@ -219,8 +223,8 @@ impl Pool {
     /// Rebuilds a pool from its record. `unused` is a new pool with the same range. The holders
     /// are added later, with the allocations.
     ///
-    /// Fails if the record contains a port twice, or if a port is outside the range. The invariants check
-    /// `cursor` and `next_freed` later.
+    /// Fails if the record contains a port twice, or if a port is outside the range. The invariants
+    /// check `cursor` and `next_freed` later.
     pub(super) fn restore(unused: Pool, record: PoolRecord) -> Result<Pool, String> {
         let PoolRecord { cursor, next_freed, freed, quarantines, closing, kept } = record;
         let mut pool = Pool { cursor, next_freed, ..unused };
@@ -310,8 +314,8 @@ impl Pool {
         closing.take(self.closing as usize)
     }
 
-    /// The revision at which a closing port was released, or at which it was seen closed if it is still kept. `None`
-    /// if the port is not closing.
+    /// The revision at which a closing port was released, or at which it was seen closed if it is
+    /// still kept. `None` if the port is not closing.
     pub fn closing_since(&self, number: u16) -> Option<Revision> {
         match self.slots.get(number) {
             Some(Slot::Closing(since, _)) => Some(*since),
@@ -348,8 +352,8 @@ impl Pool {
         self.quarantined.get(&number).map(Arc::as_ref)
     }
 
-    /// The freed ports with their positions in the queue, starting with the one that has been free for the
-    /// longest time.
+    /// The freed ports with their positions in the queue, starting with the one that has been free
+    /// for the longest time.
     pub fn freed_order(&self) -> impl ExactSizeIterator<Item = (u64, u16)> + '_ {
         self.slots.queue()
     }
@@ -414,12 +418,12 @@ impl Pool {
         true
     }
 
-    /// Grants `count` contiguous ports and returns the first of them. `None` if there are not enough contiguous free
-    /// ports.
+    /// Grants `count` contiguous ports and returns the first of them. `None` if there are not
+    /// enough contiguous free ports.
     ///
-    /// The search compares a limited number of windows and prefers ports that were never used. Otherwise it takes the
-    /// window whose most recently freed port has been free for the longest time, and the lowest one if there are
-    /// several.
+    /// The search compares a limited number of windows and prefers ports that were never used.
+    /// Otherwise it takes the window whose most recently freed port has been free for the longest
+    /// time, and the lowest one if there are several.
     pub fn take_contiguous(&mut self, count: u32, holder: &InstanceName) -> Option<u16> {
         let first = self.find_contiguous(count)?;
         for number in first..=first + (count - 1) as u16 {
@@ -453,14 +457,16 @@ impl Pool {
         self.put(number, Slot::Closing(since, None));
     }
 
-    /// Keeps a closing port for its last holder. Returns false and changes nothing if the port is not closing.
+    /// Keeps a closing port for its last holder. Returns false and changes nothing if the port is
+    /// not closing.
     pub(super) fn keep(&mut self, number: u16, kept: Arc<Kept>) -> bool {
         let Some(since) = self.closing_since(number) else { return false };
         self.put(number, Slot::Closing(since, Some(kept)));
         true
     }
 
-    /// Like [`Pool::lift`], but a kept port needs two calls. The first one records that it is closed at this revision.
+    /// Like [`Pool::lift`], but a kept port needs two calls. The first one records that it is
+    /// closed at this revision.
     pub(super) fn lift_or_mark_closed(&mut self, number: u16, revision: Revision) -> bool {
         let Some(kept) = self.kept_for(number).filter(|kept| !kept.seen_closed) else {
             return self.lift(number);
@@ -470,14 +476,14 @@ impl Pool {
         true
     }
 
-    /// Quarantines a port, or replaces its quarantine. If the port was held, the caller has to update the
-    /// allocation. The port must not be reserved.
+    /// Quarantines a port, or replaces its quarantine. If the port was held, the caller has to
+    /// update the allocation. The port must not be reserved.
     pub fn quarantine(&mut self, number: u16, quarantine: Quarantine) {
         self.put_quarantine(number, Arc::new(quarantine));
     }
 
-    /// Frees a quarantined or closing port. It goes to the end of the queue of freed ports. Returns false if
-    /// the port was in neither state.
+    /// Frees a quarantined or closing port. It goes to the end of the queue of freed ports. Returns
+    /// false if the port was in neither state.
     pub fn lift(&mut self, number: u16) -> bool {
         let lifted = matches!(self.slots.get(number), Some(Slot::Quarantined | Slot::Closing(..)));
         if lifted {
@@ -549,8 +555,8 @@ impl Pool {
         self.next_freed += 1;
     }
 
-    /// The lowest port that was never used. The cursor only moves up, so all searches together take O(ports of
-    /// the range).
+    /// The lowest port that was never used. The cursor only moves up, so all searches together take
+    /// O(ports of the range).
     fn next_unused(&mut self) -> Option<u16> {
         while self.cursor <= u32::from(self.last) {
             let number = self.cursor as u16;
@@ -562,7 +568,8 @@ impl Pool {
         None
     }
 
-    /// The first port of the best window for `count` contiguous ports (see [`Pool::take_contiguous`]).
+    /// The first port of the best window for `count` contiguous ports (see
+    /// [`Pool::take_contiguous`]).
     fn find_contiguous(&self, count: u32) -> Option<u16> {
         let windows = self
             .free_runs()
@@ -598,8 +605,8 @@ impl Pool {
             let offset = n - u32::from(self.first);
             ((offset / 64) as usize, offset % 64)
         };
-        // Finds the next port from `at` on that is free, or not free. It skips whole words, of which a range
-        // has at most 1024.
+        // Finds the next port from `at` on that is free, or not free. It skips whole words, of
+        // which a range has at most 1024.
         let seek = move |mut at: u32, free: bool| -> u32 {
             while at < end {
                 let (word, shift) = bit(at);

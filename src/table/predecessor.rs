@@ -1,4 +1,5 @@
-//! The record of a replaced cluster, by which clients refuse it and nodes detect its return (decision 35).
+//! The record of a replaced cluster, by which clients refuse it and nodes detect its return
+//! (decision 35).
 
 use bincode::{BorrowDecode, Encode};
 use portwarden_identity::KeyFingerprint;

@@ -1,9 +1,11 @@
 //! The table as a list of records. A snapshot stores this list, and the digest hashes it.
 //!
-//! The list is canonical: equal tables have equal records, in the same order. It omits all derived state, such as
-//! indexes and the holders of ports. [`StateBuilder`](crate::StateBuilder) computes that again.
+//! The list is canonical: equal tables have equal records, in the same order. It omits all derived
+//! state, such as indexes and the holders of ports. [`StateBuilder`](crate::StateBuilder) computes
+//! that again.
 //!
-//! This file destructures each type that has a record of its own, so a new field does not compile until it is handled.
+//! This file destructures each type that has a record of its own, so a new field does not compile
+//! until it is handled.
 
 use std::collections::BTreeSet;
 use std::iter::once;
@@ -99,7 +101,8 @@ impl State {
         self.records_before_allocations().chain(allocations).chain(self.records_after_allocations())
     }
 
-    /// The first part of [`State::records`], for a writer that encodes the allocations on several threads.
+    /// The first part of [`State::records`], for a writer that encodes the allocations on several
+    /// threads.
     pub fn records_before_allocations(&self) -> impl Iterator<Item = Record> {
         let State {
             feature_level,

@@ -47,11 +47,13 @@ pub enum Refusal {
     #[error("{name} has token {held}, and not {given}")]
     WrongToken { name: InstanceName, given: Token, held: Token },
     #[error(
-        "another holder has taken {name} over at revision {held}, so token {given} is no longer valid"
+        "another holder has taken {name} over at revision {held}, so token {given} is no longer \
+         valid"
     )]
     TakenOver { name: InstanceName, given: Token, held: Token },
     #[error(
-        "{name} is on lease {lease}, which has not ended; only a forced takeover moves it to another lease"
+        "{name} is on lease {lease}, which has not ended; only a forced takeover moves it to \
+         another lease"
     )]
     Leased { name: InstanceName, lease: LeaseId },
     #[error("slot {slot} is already filled by {} on worker {}", .occupant.name(), .occupant.worker)]
@@ -67,14 +69,15 @@ pub enum Refusal {
     #[error("worker {worker} cannot be changed: {what}")]
     WouldLose { worker: WorkerName, what: String },
     #[error(
-        "worker {worker} is on machine {}, and its agent still reports; another boot or namespace can take the \
-         worker over once that agent has been silent for --worker-lost-after",
+        "worker {worker} is on machine {}, and its agent still reports; another boot or namespace \
+         can take the worker over once that agent has been silent for --worker-lost-after",
         .held.machine_id
     )]
     AgentReports { worker: WorkerName, held: WorkerIdentity },
     #[error("{what} {value} belongs to worker {owner}")]
     IdentityTaken { what: &'static str, value: String, owner: WorkerName },
-    #[error("range {}={}-{} overlaps with ports {}-{} of worker {}, which has the same address {address}; choose other ports, or remove that worker if it is the same host",
+    #[error("range {}={}-{} overlaps with ports {}-{} of worker {}, which has the same address \
+             {address}; choose other ports, or remove that worker if it is the same host",
         .range.name, .range.first, .range.last, .rival.first, .rival.last, .rival.worker)]
     AddressTaken { address: String, range: RangeSpec, rival: Site },
     #[error("port {port} of worker {worker} is {}", describe_taken(.taken))]
@@ -105,8 +108,8 @@ pub enum Refusal {
     #[error("there is another access token with the name or the secret of {name}")]
     AccessTokenTaken { name: Arc<str> },
     #[error(
-        "another machine has the name {0}: pass another name with --worker; to replace that machine, see \
-         `portwarden member remove` and `portwarden join-token create --take-over`"
+        "another machine has the name {0}: pass another name with --worker; to replace that \
+         machine, see `portwarden member remove` and `portwarden join-token create --take-over`"
     )]
     MachineTaken(WorkerName),
     #[error(
@@ -114,7 +117,8 @@ pub enum Refusal {
     )]
     Bootstrapped,
     #[error(
-        "the request needs feature level {needed}, and the cluster has {held}: `portwarden status` shows how to raise it"
+        "the request needs feature level {needed}, and the cluster has {held}: `portwarden status` \
+         shows how to raise it"
     )]
     NeedsFeatureLevel { needed: u32, held: u32 },
 }

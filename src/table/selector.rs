@@ -1,8 +1,8 @@
 //! Selectors: conditions on the labels of the workers on which a claim may be placed.
 //!
 //! The syntax is that of label selectors in Kubernetes
-//! (<https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/>). A selector is a list of
-//! terms, separated by commas, which must all hold:
+//! (<https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/>). A selector is a
+//! list of terms, separated by commas, which must all hold:
 //!
 //! - `k=v` or `k==v`: the label has this value.
 //! - `k!=v`: the label has another value or does not exist.
@@ -10,10 +10,11 @@
 //! - `k notin (a,b)`: the label has none of these values or does not exist.
 //! - `k`: the label exists.
 //! - `!k`: the label does not exist.
-//! - `@worker!=a` or `@worker notin (a,b)`: the worker has none of these names. Kubernetes lacks this form.
+//! - `@worker!=a` or `@worker notin (a,b)`: the worker has none of these names. Kubernetes lacks
+//!   this form.
 //!
-//! For example, `zone in (a,b),gpu=4090,!spot` selects the workers in zone a or b that have the label
-//! `gpu=4090` and no label `spot`.
+//! For example, `zone in (a,b),gpu=4090,!spot` selects the workers in zone a or b that have the
+//! label `gpu=4090` and no label `spot`.
 
 use std::fmt;
 
@@ -32,7 +33,8 @@ use super::stored::stored_as;
 /// The key that stands for the name of a worker. No label can have it.
 const WORKER_KEY: &str = "@worker";
 
-/// The values of a term, sorted and without duplicates. Most terms have one value, for which a B-tree would take 200 bytes.
+/// The values of a term, sorted and without duplicates. Most terms have one value, for which a
+/// B-tree would take 200 bytes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Values(Box<[LabelValue]>);
 

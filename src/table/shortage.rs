@@ -18,8 +18,8 @@ use super::worker::{Worker, WorkerSpec};
 pub enum Shortage {
     #[error("worker {worker} {lack}")]
     OnWorker { worker: WorkerName, lack: Lack },
-    /// No worker that the selector matches can serve the claim. The search is bounded: it tried `looked_at` of
-    /// the `candidates`.
+    /// No worker that the selector matches can serve the claim. The search is bounded: it tried
+    /// `looked_at` of the `candidates`.
     #[error(
         "{}{}{}",
         describe_selection(*.looked_at, *.candidates, *.not_ready, .reasons),
@@ -31,17 +31,19 @@ pub enum Shortage {
         candidates: u64,
         /// Workers of the whole cluster that are not `Ready`. They are not candidates.
         not_ready: u64,
-        /// For each missing resource, the number of workers that lack it. The most frequent comes first, and
-        /// equally frequent ones are in the order of [`LackKind`].
+        /// For each missing resource, the number of workers that lack it. The most frequent comes
+        /// first, and equally frequent ones are in the order of [`LackKind`].
         reasons: Vec<(LackKind, u64)>,
-        /// The first worker with the most frequent reason. Its message has the requested and the free amounts.
+        /// The first worker with the most frequent reason. Its message has the requested and the
+        /// free amounts.
         example: Option<Box<Shortage>>,
         /// The GPUs of the cluster, if their models or sizes matter to the claim.
         has: Option<Box<Inventory>>,
     },
     /// A limit has ended the search, so the request may fit nevertheless.
     #[error(
-        "the search ended at its limit of {limit}, so the request may still fit; narrow it with a selector or name the workers. So far, {found}"
+        "the search ended at its limit of {limit}, so the request may still fit; narrow it with a \
+         selector or name the workers. So far, {found}"
     )]
     Unfinished { limit: SearchLimit, found: Box<Shortage> },
 }
@@ -94,8 +96,8 @@ impl fmt::Display for Inventory {
     }
 }
 
-/// The reason why a claim does not fit on one worker. The text continues a sentence that begins with "worker
-/// w1".
+/// The reason why a claim does not fit on one worker. The text continues a sentence that begins
+/// with "worker w1".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Lack {
     #[error("has another claim of this gang, which requests distinct workers")]
@@ -111,7 +113,8 @@ pub enum Lack {
     #[error("cannot grant port {port}, which is {}", describe_taken(.taken))]
     Port { port: Port, taken: PortUnavailable },
     #[error(
-        "has {} in range {range}; {wanted} requested ({held} held{}; {quarantined} quarantined; {reserved} reserved{})",
+        "has {} in range {range}; {wanted} requested ({held} held{}; {quarantined} quarantined; \
+         {reserved} reserved{})",
         number_of(u64::from(*.free), "free port"), by(.holders), describe_closing(*.closing)
     )]
     Ports {
@@ -184,7 +187,8 @@ pub enum Lack {
     #[error("cannot grant GPU {index}, which is of another model or size; it has {has}")]
     GpuUnsuitable { index: u32, has: Inventory },
     #[error(
-        "has {fitting} GPUs that can serve this request, but NVLink does not connect {wanted} of them"
+        "has {fitting} GPUs that can serve this request, but NVLink does not connect {wanted} of \
+         them"
     )]
     GpuLinks { wanted: u32, fitting: u32 },
     #[error("{}; {} requested", describe_counted(*.kind, *.free, *.total), .kind.format(*.wanted))]
@@ -279,7 +283,8 @@ impl Lack {
         }
     }
 
-    /// Whether the shortage is transient: it ends soon after the worker's agent has seen the released ports closed.
+    /// Whether the shortage is transient: it ends soon after the worker's agent has seen the
+    /// released ports closed.
     pub fn is_temporary(&self) -> bool {
         match self {
             Lack::Port { taken, .. } => {
@@ -417,8 +422,8 @@ pub(super) fn after_colon(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {reason}") }
 }
 
-/// Formats bytes in the largest unit that fits, rounded down to a tenth: 24 564 MiB are `23.9 GiB`. The usable memory
-/// of a GPU is rarely a round number.
+/// Formats bytes in the largest unit that fits, rounded down to a tenth: 24 564 MiB are `23.9 GiB`.
+/// The usable memory of a GPU is rarely a round number.
 pub(super) fn rounded_size(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     let (shift, unit) =
@@ -472,8 +477,8 @@ fn describe_selection(
     }
 }
 
-/// How many holders a refusal names. The `holders` lists have at most one name more, which shows that there are
-/// more holders.
+/// How many holders a refusal names. The `holders` lists have at most one name more, which shows
+/// that there are more holders.
 pub(super) const HOLDERS_SHOWN: usize = 5;
 
 fn list(names: &[InstanceName]) -> String {

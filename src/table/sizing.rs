@@ -1,6 +1,7 @@
 //! The number of voters that the cluster maintains automatically.
 //!
-//! The table only stores the setting, so that every leader has the same one. The leader changes the membership.
+//! The table only stores the setting, so that every leader has the same one. The leader changes the
+//! membership.
 
 use std::fmt;
 
@@ -14,7 +15,8 @@ use super::name::{Invalid, Millis};
 pub struct Sizing {
     /// An odd number. The leader never removes a voter that responds, so the cluster can have more.
     pub voters: u32,
-    /// How long a voter can be gone until a spare replaces it. 0: the leader never replaces a voter.
+    /// How long a voter can be gone until a spare replaces it. 0: the leader never replaces a
+    /// voter.
     pub replace_after: Millis,
 }
 

@@ -1,11 +1,13 @@
 //! The state of each port of a range, and the queue of freed ports.
 //!
-//! [`Slots`] is an array with one slot for each port. A port that was never used has no slot yet. The queue of
-//! freed ports is a doubly linked list whose links are stored in the slots themselves. So to free a port, or to
-//! take it out of the middle of the queue, touches only its own slot and those of its neighbours.
+//! [`Slots`] is an array with one slot for each port. A port that was never used has no slot yet.
+//! The queue of freed ports is a doubly linked list whose links are stored in the slots themselves.
+//! So to free a port, or to take it out of the middle of the queue, touches only its own slot and
+//! those of its neighbours.
 //!
-//! The array is divided into blocks of 32 slots. A block is allocated when one of its ports is first used.
-//! Clones of the table share the blocks, and a change copies only the block that it touches.
+//! The array is divided into blocks of 32 slots. A block is allocated when one of its ports is
+//! first used. Clones of the table share the blocks, and a change copies only the block that it
+//! touches.
 
 use std::sync::Arc;
 
@@ -29,8 +31,8 @@ pub(super) enum Slot {
     Quarantined,
     /// The spec of the worker excludes the port.
     Reserved,
-    /// The port was released, and the worker's agent has not seen it closed yet, or it is still kept. The revision is
-    /// that of the release, or that at which the port was seen closed.
+    /// The port was released, and the worker's agent has not seen it closed yet, or it is still
+    /// kept. The revision is that of the release, or that at which the port was seen closed.
     Closing(Revision, Option<Arc<Kept>>),
 }
 
@@ -54,7 +56,8 @@ pub(super) struct Links {
     next: Option<u16>,
 }
 
-/// The slots of a range and the queue of freed ports. A clone is O(1) and does not change with the original.
+/// The slots of a range and the queue of freed ports. A clone is O(1) and does not change with the
+/// original.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Slots {
     /// The port of the first slot.
@@ -110,7 +113,8 @@ impl Slots {
         })
     }
 
-    /// Sets the state of a port and returns the previous one. A port that was free leaves the queue.
+    /// Sets the state of a port and returns the previous one. A port that was free leaves the
+    /// queue.
     pub fn put(&mut self, number: u16, slot: Slot) -> Option<Slot> {
         let previous = self.slot_mut(number).replace(slot);
         if let Some(Slot::Freed(links)) = previous {
@@ -119,8 +123,8 @@ impl Slots {
         previous
     }
 
-    /// Appends a port to the queue and returns its previous state. The port must not be free, and `position`
-    /// must be higher than all positions in the queue.
+    /// Appends a port to the queue and returns its previous state. The port must not be free, and
+    /// `position` must be higher than all positions in the queue.
     pub fn free(&mut self, number: u16, position: u64) -> Option<Slot> {
         let previous = self.newest.replace(number);
         *self.next_link(previous) = Some(number);
@@ -141,7 +145,8 @@ impl Slots {
         self.newest.map(|number| self.links(number).position)
     }
 
-    /// The freed ports with their positions, starting with the one that has been free for the longest time.
+    /// The freed ports with their positions, starting with the one that has been free for the
+    /// longest time.
     pub fn queue(&self) -> impl ExactSizeIterator<Item = (u64, u16)> + '_ {
         let mut next = self.oldest;
         (0..self.freed).map(move |_| {

@@ -1,4 +1,5 @@
-//! A list and a map for few items. They wrap types of other crates, for which bincode has no encoding.
+//! A list and a map for few items. They wrap types of other crates, for which bincode has no
+//! encoding.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -100,7 +101,8 @@ impl<'de, Context, T: BorrowDecode<'de, Context>> BorrowDecode<'de, Context> for
     }
 }
 
-/// A map in a sorted vector. It is stored like a `Vec` of pairs, and decoding rejects repeated or unordered keys.
+/// A map in a sorted vector. It is stored like a `Vec` of pairs, and decoding rejects repeated or
+/// unordered keys.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SmallMap<K, V>(LiteMap<K, V>);
 

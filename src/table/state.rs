@@ -1,9 +1,11 @@
 //! The state of the replicated table, and the indexes that keep commands and queries fast.
 //!
-//! [`State`] stores workers, allocations and leases in ordered persistent maps. Two of its parts are derived:
+//! [`State`] stores workers, allocations and leases in ordered persistent maps. Two of its parts
+//! are derived:
 //!
-//! - `Indexes` answers questions that would need a walk over all workers or allocations, for example which
-//!   workers have 4 GiB of free GPU memory. Every method that changes a map also updates the indexes.
+//! - `Indexes` answers questions that would need a walk over all workers or allocations, for
+//!   example which workers have 4 GiB of free GPU memory. Every method that changes a map also
+//!   updates the indexes.
 //! - A lease and a worker list the names of their allocations.
 
 use std::collections::BTreeSet;
@@ -32,25 +34,27 @@ use super::worker::{RangeSpec, Specs, Worker, WorkerIdentity, WorkerPhase, Worke
 
 /// The data that all replicas agree on, and the indexes derived from it.
 ///
-/// A clone is O(1) and does not change with the original, because the maps share their structure. Snapshots,
-/// listings and digests are computed from such clones while [`apply()`](super::apply()) continues.
+/// A clone is O(1) and does not change with the original, because the maps share their structure.
+/// Snapshots, listings and digests are computed from such clones while [`apply()`](super::apply())
+/// continues.
 #[derive(Debug, Clone)]
 pub struct State {
-    /// Selects the rules of [`apply()`](super::apply()). A command raises it, so that all replicas switch at the
-    /// same log entry.
+    /// Selects the rules of [`apply()`](super::apply()). A command raises it, so that all replicas
+    /// switch at the same log entry.
     pub feature_level: u32,
     /// The revision of the last change.
     pub revision: Revision,
     pub(super) workers: OrdMap<WorkerName, Arc<Worker>>,
     pub(super) allocations: OrdMap<InstanceName, Arc<Allocation>>,
     pub(super) leases: OrdMap<LeaseId, Arc<Lease>>,
-    /// How allocations ended that their holders did not release: the newest [`TOMBSTONES_MAX`]. A name loses
-    /// its tombstone when it is allocated again.
+    /// How allocations ended that their holders did not release: the newest [`TOMBSTONES_MAX`]. A
+    /// name loses its tombstone when it is allocated again.
     pub(super) tombstones: OrdMap<InstanceName, Tombstone>,
     /// The uids whose allocations have ended.
     pub(super) fence: Fence,
-    /// All node ids that were ever members of the cluster, each with the incarnation that it is bound to.
-    /// Another node can never use the same id. The incarnation is empty until the node has reported it.
+    /// All node ids that were ever members of the cluster, each with the incarnation that it is
+    /// bound to. Another node can never use the same id. The incarnation is empty until the node
+    /// has reported it.
     pub(super) members: OrdMap<u64, String>,
     pub(super) predecessors: Arc<[Predecessor]>,
     pub(super) access_tokens: AccessTokens,
@@ -66,26 +70,28 @@ pub struct State {
     pub(super) indexes: Indexes,
 }
 
-/// Indexes over workers and allocations. They are derived from the maps of the [`State`], so a snapshot does
-/// not contain them.
+/// Indexes over workers and allocations. They are derived from the maps of the [`State`], so a
+/// snapshot does not contain them.
 ///
 /// # Index of free capacity
 ///
-/// A claim with a selector finds its worker through `by_free`. A claim that names its worker does not need this
-/// index, and one worker may change many times before a selector is used. So a change does not update
-/// `by_free`, but adds the worker to `stale`. Before `by_free` is read, `State::refresh_free_index` brings it
-/// up to date.
+/// A claim with a selector finds its worker through `by_free`. A claim that names its worker does
+/// not need this index, and one worker may change many times before a selector is used. So a change
+/// does not update `by_free`, but adds the worker to `stale`. Before `by_free` is read,
+/// `State::refresh_free_index` brings it up to date.
 ///
-/// The number of stale entries is limited by [`STALE_SCOPES_MAX`], which bounds the time of that update. A
-/// worker beyond the limit is updated in `by_free` immediately (decision 16).
+/// The number of stale entries is limited by [`STALE_SCOPES_MAX`], which bounds the time of that
+/// update. A worker beyond the limit is updated in `by_free` immediately (decision 16).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Indexes {
-    /// The `Ready` workers ordered by free capacity, for each resource: one set of all workers, and one for
-    /// each label. It is correct except for the workers in `stale`.
+    /// The `Ready` workers ordered by free capacity, for each resource: one set of all workers, and
+    /// one for each label. It is correct except for the workers in `stale`.
     pub by_free: OrdMap<(IndexScope, Resource), OrdSet<(FreeAmount, WorkerName)>>,
-    /// The workers whose entries in `by_free` are outdated, with the values that `by_free` has for them.
+    /// The workers whose entries in `by_free` are outdated, with the values that `by_free` has for
+    /// them.
     pub stale: OrdMap<WorkerName, Free>,
-    /// The number of scopes of all stale workers, which is the number of entries to update for each resource.
+    /// The number of scopes of all stale workers, which is the number of entries to update for each
+    /// resource.
     pub stale_scopes: usize,
     /// The number of immediate updates since `by_free` was last brought up to date.
     pub immediate_moves: usize,
@@ -95,8 +101,9 @@ pub(super) struct Indexes {
     pub gpu_models: OrdMap<SmolStr, u64>,
     /// The worker that has the GPU with this UUID.
     pub gpu_owner: OrdMap<String, WorkerName>,
-    /// The boot id and the inode number of the network namespace of each worker with an agent. Several workers
-    /// have the same pair if the kernel has reused the number of a namespace that has ended.
+    /// The boot id and the inode number of the network namespace of each worker with an agent.
+    /// Several workers have the same pair if the kernel has reused the number of a namespace that
+    /// has ended.
     pub namespaces: OrdSet<(String, u64, WorkerName)>,
     /// The port ranges of all workers, ordered by address. It does not contain loopback addresses.
     pub sites: OrdSet<Site>,
@@ -110,7 +117,8 @@ pub(super) struct Indexes {
     pub lingering: OrdSet<InstanceName>,
     /// The allocations that are expected to end soon.
     pub leaving: OrdSet<InstanceName>,
-    /// The overdue allocations that do not linger: they were asked to end, and their holders have not released them.
+    /// The overdue allocations that do not linger: they were asked to end, and their holders have
+    /// not released them.
     pub overdue: OrdSet<InstanceName>,
     /// The name of the allocation that occupies each slot.
     pub occupants: OrdMap<InstanceName, InstanceName>,
@@ -122,13 +130,15 @@ pub(super) struct Indexes {
     pub usage: OrdMap<Owner, Usage>,
     /// The sum of each owner's preemptible allocations.
     pub preemptible_usage: OrdMap<Owner, Usage>,
-    /// The number of shares that an owner has of a GPU. The owner is paired with whether the shares are preemptible.
+    /// The number of shares that an owner has of a GPU. The owner is paired with whether the shares
+    /// are preemptible.
     pub shares: OrdMap<((Owner, bool), WorkerName, u32), u64>,
     /// The number of an owner's shares beyond the first of each GPU.
     pub repeated_gpus: OrdMap<(Owner, bool), u64>,
     /// The allocations and leases of each Unix account.
     pub accounts: AccountCounts,
-    /// The number of allocations with GPUs or CPUs. The queue needs their ages, so the clock runs while one exists.
+    /// The number of allocations with GPUs or CPUs. The queue needs their ages, so the clock runs
+    /// while one exists.
     pub compute_holders: usize,
     /// The allocations whose time limit has yet to stop them, by their end on the cluster clock.
     pub ends: OrdSet<(Millis, InstanceName)>,
@@ -136,11 +146,12 @@ pub(super) struct Indexes {
     pub tombstones_by_age: OrdSet<(Revision, InstanceName)>,
 }
 
-/// The highest value of `Indexes::stale_scopes`. To bring `by_free` up to date takes one to three microseconds
-/// for each scope, and the next command waits for it.
+/// The highest value of `Indexes::stale_scopes`. To bring `by_free` up to date takes one to three
+/// microseconds for each scope, and the next command waits for it.
 pub(super) const STALE_SCOPES_MAX: usize = 8192;
-/// The index is refreshed after this many immediate updates for each stale worker. A refresh empties `stale`, so that
-/// workers which change often can be deferred again. At worst it adds a quarter to the cost of the immediate updates.
+/// The index is refreshed after this many immediate updates for each stale worker. A refresh
+/// empties `stale`, so that workers which change often can be deferred again. At worst it adds a
+/// quarter to the cost of the immediate updates.
 const MOVED_AT_ONCE_PER_STALE: usize = 4;
 
 /// The workers that one index covers: all, or those with a specific label.
@@ -242,19 +253,19 @@ impl State {
         self.allocations.get(name)
     }
 
-    /// Records a member of the cluster permanently. If the id is already bound to an incarnation, it keeps that
-    /// one.
+    /// Records a member of the cluster permanently. If the id is already bound to an incarnation,
+    /// it keeps that one.
     ///
-    /// The ids come from the membership entries of the log, so all replicas record the same. This is not a
-    /// change of the table and does not raise the revision.
+    /// The ids come from the membership entries of the log, so all replicas record the same. This
+    /// is not a change of the table and does not raise the revision.
     pub fn remember_member(&mut self, id: u64, incarnation: &str) {
         if self.members.get(&id).is_none_or(String::is_empty) {
             self.members.insert(id, incarnation.into());
         }
     }
 
-    /// Records that a member has the certificate with this name. Like [`State::remember_member`], this is not a change of
-    /// the table.
+    /// Records that a member has the certificate with this name. Like [`State::remember_member`],
+    /// this is not a change of the table.
     pub fn remember_certificate(&mut self, id: u64, name: &str) {
         if let Some(record) = self.certificates.record(name).filter(|held| held.member < Some(id)) {
             let record = CertificateRecord { member: Some(id), ..CertificateRecord::clone(record) };
@@ -262,8 +273,8 @@ impl State {
         }
     }
 
-    /// The incarnation that a node id is bound to. It is empty if the node has not reported it yet, and `None`
-    /// if the id was never used.
+    /// The incarnation that a node id is bound to. It is empty if the node has not reported it yet,
+    /// and `None` if the id was never used.
     pub fn member_incarnation(&self, id: u64) -> Option<&str> {
         self.members.get(&id).map(String::as_str)
     }
@@ -286,8 +297,8 @@ impl State {
         self.leases.range(after_bounds(after.as_ref())).map(|(_, lease)| lease)
     }
 
-    /// How the last allocation with this name ended. `None` if its holder released it, or if the tombstone was
-    /// evicted.
+    /// How the last allocation with this name ended. `None` if its holder released it, or if the
+    /// tombstone was evicted.
     pub fn tombstone(&self, name: &InstanceName) -> Option<&Tombstone> {
         self.tombstones.get(name)
     }
@@ -302,7 +313,8 @@ impl State {
         &self.access_tokens
     }
 
-    /// The number of voters that the leader keeps. `None`: it changes the voters only if an operator requests it.
+    /// The number of voters that the leader keeps. `None`: it changes the voters only if an
+    /// operator requests it.
     pub fn sizing(&self) -> Option<Sizing> {
         self.sizing
     }
@@ -315,8 +327,8 @@ impl State {
         &self.fence
     }
 
-    /// Clears the fence, so that claims with ended uids are accepted too. This is only for a copy of the state
-    /// on which a dry run tries a request.
+    /// Clears the fence, so that claims with ended uids are accepted too. This is only for a copy
+    /// of the state on which a dry run tries a request.
     pub fn clear_fence(&mut self) {
         self.fence = Fence::default();
     }
@@ -393,8 +405,8 @@ impl State {
         self.allocations.range(after_bounds(after)).map(|(_, allocation)| allocation)
     }
 
-    /// The allocations whose names start with `prefix`, ordered by name. Starts after the name `after`, if
-    /// there is one.
+    /// The allocations whose names start with `prefix`, ordered by name. Starts after the name
+    /// `after`, if there is one.
     pub fn allocations_named(
         &self,
         prefix: &str,
@@ -411,7 +423,8 @@ impl State {
             .map(|(_, allocation)| allocation)
     }
 
-    /// The allocations on one worker, ordered by name. Starts after the name `after`, if there is one.
+    /// The allocations on one worker, ordered by name. Starts after the name `after`, if there is
+    /// one.
     pub fn allocations_on<'a>(
         &'a self,
         worker: &'a Worker,
@@ -421,8 +434,8 @@ impl State {
         names.filter_map(|name| self.allocations.get(name))
     }
 
-    /// Finds a range of `spec` with a port that another worker manages at the same address. Returns that range
-    /// and the other worker's range.
+    /// Finds a range of `spec` with a port that another worker manages at the same address. Returns
+    /// that range and the other worker's range.
     ///
     /// Takes O(ranges at the address).
     pub(super) fn first_overlap<'a>(
@@ -457,8 +470,8 @@ impl State {
         worker
     }
 
-    /// Changes the ports and GPUs that are held on a worker, and updates the indexes. `None` if there is no
-    /// such worker. `change` must not touch the spec or the phase.
+    /// Changes the ports and GPUs that are held on a worker, and updates the indexes. `None` if
+    /// there is no such worker. `change` must not touch the spec or the phase.
     ///
     /// The worker is changed in place. Only parts that a clone of the state shares are copied.
     pub(super) fn change_worker<T>(
@@ -478,8 +491,9 @@ impl State {
 
     /// Brings the index of free capacity up to date if many workers had to be updated immediately.
     ///
-    /// A worker stays in `stale` until the next refresh, even if it never changes again, as when a cluster fills up.
-    /// Such workers can fill `stale`, and then every change of another worker pays for an immediate update.
+    /// A worker stays in `stale` until the next refresh, even if it never changes again, as when a
+    /// cluster fills up. Such workers can fill `stale`, and then every change of another worker
+    /// pays for an immediate update.
     pub(super) fn refresh_free_index_if_due(&mut self) {
         let Indexes { stale, immediate_moves, .. } = &self.indexes;
         if *immediate_moves > MOVED_AT_ONCE_PER_STALE * stale.len() {
@@ -663,8 +677,8 @@ impl Indexes {
         }
     }
 
-    /// Replaces the entries of the worker `old` with those of `new`. Indexes whose values are the same are not
-    /// touched.
+    /// Replaces the entries of the worker `old` with those of `new`. Indexes whose values are the
+    /// same are not touched.
     pub(super) fn replace(&mut self, old: Option<&Worker>, new: Option<&Worker>) {
         let is_unready = |worker: &&Worker| worker.phase != WorkerPhase::Ready;
         if let Some(old) = old.filter(is_unready) {
@@ -712,8 +726,8 @@ impl Indexes {
 
     /// Records that the free capacity of a worker has changed from `before` to `after`.
     ///
-    /// Usually the worker becomes stale. It stops being stale once its capacity is again the one in `by_free`,
-    /// as after a grant and its release.
+    /// Usually the worker becomes stale. It stops being stale once its capacity is again the one in
+    /// `by_free`, as after a grant and its release.
     fn free_changed(&mut self, worker: &Worker, before: Free, after: Free) {
         if let Some(indexed) = self.stale.get(&worker.name) {
             if *indexed == after {
@@ -731,8 +745,8 @@ impl Indexes {
         self.stale_scopes = scopes;
     }
 
-    /// Replaces the entries in `by_free` of the worker `old` with those of `new`. Afterwards the worker is not
-    /// stale.
+    /// Replaces the entries in `by_free` of the worker `old` with those of `new`. Afterwards the
+    /// worker is not stale.
     fn replace_free(&mut self, old: Option<&Worker>, new: Option<&Worker>) {
         let mut indexed_free = |worker: &Worker| match self.stale.remove(&worker.name) {
             Some(free) => {
@@ -810,7 +824,8 @@ fn scope_count(worker: &Worker) -> usize {
     1 + worker.spec.labels.len()
 }
 
-/// The port ranges of a worker with its address. Empty if the address is not compared between workers.
+/// The port ranges of a worker with its address. Empty if the address is not compared between
+/// workers.
 pub(super) fn sites(worker: &Worker) -> impl Iterator<Item = Site> + '_ {
     sites_with(&worker.spec.address, worker)
 }

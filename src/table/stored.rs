@@ -1,12 +1,14 @@
 //! The encoding of values that cannot simply derive it (decision 5).
 //!
-//! A plain value derives bincode's `Encode` and `BorrowDecode`. Its fields and variants are stored by position, so their
-//! order is a part of the format. A type with a checking constructor uses `stored_as!` instead.
+//! A plain value derives bincode's `Encode` and `BorrowDecode`. Its fields and variants are stored
+//! by position, so their order is a part of the format. A type with a checking constructor uses
+//! `stored_as!` instead.
 
-/// Stores a type as a simpler one, and decodes it through its constructor. So bytes from a disk or a peer cannot create a
-/// value that a request could not.
+/// Stores a type as a simpler one, and decodes it through its constructor. So bytes from a disk or
+/// a peer cannot create a value that a request could not.
 ///
-/// The first closure returns the stored form. The second one converts it back, and returns `Result<Self, Invalid>`.
+/// The first closure returns the stored form. The second one converts it back, and returns
+/// `Result<Self, Invalid>`.
 macro_rules! stored_as {
     ($name:ty, |$value:ident| $store:expr, |$stored:ident: $form:ty| $restore:expr) => {
         impl bincode::Encode for $name {

@@ -2,7 +2,8 @@
 //!
 //! # Example
 //!
-//! The clock shows 100 s when `train` is granted with a limit of 10 s. Its time starts at 102 s, so it ends at 112 s.
+//! The clock shows 100 s when `train` is granted with a limit of 10 s. Its time starts at 102 s, so
+//! it ends at 112 s.
 //!
 //! ```text
 //! Tick from 100 s, 40 s elapsed   101 s   most of these 40 s passed before the grant, so only 1 s counts
@@ -11,8 +12,8 @@
 //! Tick from 102 s, 10 s elapsed   112 s   train is asked to end
 //! ```
 //!
-//! The leader measures a tick only after it has applied the one before. So the third tick after a grant contains no
-//! time from before the grant.
+//! The leader measures a tick only after it has applied the one before. So the third tick after a
+//! grant contains no time from before the grant.
 
 use std::sync::Arc;
 
@@ -30,9 +31,11 @@ use crate::state::State;
 
 /// The longest step of the clock while a tick may include time from before a grant.
 const SHORT_TICK_MS: u64 = 1000;
-/// The interval of ticks while an end is pending. It leaves room for a delay, so that short ticks lose no time.
+/// The interval of ticks while an end is pending. It leaves room for a delay, so that short ticks
+/// lose no time.
 const ENDS_TICK_INTERVAL: Millis = Millis(750);
-/// The interval of ticks while requests wait. The first grant with a limit can cost the clock one such interval.
+/// The interval of ticks while requests wait. The first grant with a limit can cost the clock one
+/// such interval.
 const QUEUE_TICK_INTERVAL: Millis = Millis(5000);
 /// The interval at which the queue examines all heads again.
 const REVIEW_INTERVAL: Millis = Millis(60_000);
@@ -78,7 +81,8 @@ impl State {
         self.clock
     }
 
-    /// The interval at which the leader must propose [`Command::Tick`](crate::Command). `None` if no rule needs the clock.
+    /// The interval at which the leader must propose [`Command::Tick`](crate::Command). `None` if
+    /// no rule needs the clock.
     pub fn tick_interval(&self) -> Option<Millis> {
         if !self.indexes.ends.is_empty() || self.clock.now < self.clock.short_until {
             Some(ENDS_TICK_INTERVAL)
@@ -103,7 +107,8 @@ impl State {
 }
 
 impl Change<'_> {
-    /// Advances the clock if it still shows `from`, and asks the allocations whose time is over to end.
+    /// Advances the clock if it still shows `from`, and asks the allocations whose time is over to
+    /// end.
     pub(crate) fn tick(&mut self, from: Millis, elapsed: Millis) -> Outcome {
         let Clock { now, short_until } = self.state.clock;
         if from != now || elapsed.0 == 0 {
@@ -125,7 +130,8 @@ impl Change<'_> {
         Outcome::Clock(now)
     }
 
-    /// Changes the time limit or the priority of a waiting request or an allocation. `None` keeps a value.
+    /// Changes the time limit or the priority of a waiting request or an allocation. `None` keeps a
+    /// value.
     pub(crate) fn update_terms(
         &mut self,
         name: &InstanceName,

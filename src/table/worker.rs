@@ -1,8 +1,9 @@
 //! Workers: what they offer, who holds it, and whether they accept new allocations.
 //!
-//! A worker is one network namespace of one machine. Its [`WorkerSpec`] describes its port ranges and GPUs, and
-//! comes from an operator or from the agent on the machine. The [`Worker`] adds the state that the table keeps:
-//! a [`Pool`] for each range, a [`Gpu`] for each GPU, quarantines and the phase.
+//! A worker is one network namespace of one machine. Its [`WorkerSpec`] describes its port ranges
+//! and GPUs, and comes from an operator or from the agent on the machine. The [`Worker`] adds the
+//! state that the table keeps: a [`Pool`] for each range, a [`Gpu`] for each GPU, quarantines and
+//! the phase.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,10 +22,12 @@ use super::name::{
 };
 use super::ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 
-/// The memory that may be in use on a GPU without an explanation. A CUDA context takes a few hundred MiB.
+/// The memory that may be in use on a GPU without an explanation. A CUDA context takes a few
+/// hundred MiB.
 pub const GPU_OVERHEAD_BYTES: u64 = 1 << 30;
 
-/// Whether a worker accepts new allocations. Its existing allocations keep their ports and GPUs in every phase.
+/// Whether a worker accepts new allocations. Its existing allocations keep their ports and GPUs in
+/// every phase.
 #[derive(
     Debug,
     Clone,
@@ -75,7 +78,8 @@ pub struct WorkerSpec {
     pub reserved: BTreeSet<Port>,
     pub gpus: Vec<GpuSpec>,
     pub gpu_links: GpuLinks,
-    /// The memory of each GPU that can be granted to allocations that share it, in percent of its size. 0 means 100.
+    /// The memory of each GPU that can be granted to allocations that share it, in percent of its
+    /// size. 0 means 100.
     pub gpu_overcommit_percent: u32,
     /// The CPUs and the host memory that claims can reserve.
     pub cpus: u32,
@@ -104,7 +108,8 @@ pub struct GpuSpec {
     pub vendor: String,
     /// The GPU has no memory of its own, so `memory_bytes` is that of the host.
     pub unified_memory: bool,
-    /// The memory that a desktop uses. New shares cannot have it, but it does not prevent an exclusive grant.
+    /// The memory that a desktop uses. New shares cannot have it, but it does not prevent an
+    /// exclusive grant.
     pub resident_bytes: u64,
 }
 
@@ -230,8 +235,8 @@ pub struct WorkerPatch {
 }
 
 impl WorkerPatch {
-    /// Checks the fields that are set, as if the worker had nothing else. The whole spec is checked when the
-    /// patch is applied.
+    /// Checks the fields that are set, as if the worker had nothing else. The whole spec is checked
+    /// when the patch is applied.
     pub fn validate(&self) -> Result<(), Invalid> {
         let blank = WorkerSpec { address: "unset".into(), ..WorkerSpec::default() };
         self.onto(&blank).validate()
@@ -272,16 +277,19 @@ pub enum GpuShare {
     Exclusive,
 }
 
-/// A GPU and its holders. Each of them holds a part of the memory, or one of them holds the whole GPU.
+/// A GPU and its holders. Each of them holds a part of the memory, or one of them holds the whole
+/// GPU.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gpu {
     pub index: u32,
     pub(super) held_bytes: u64,
     /// Usable memory; 0 if the GPU reports no size.
     pub memory_bytes: u64,
-    /// The memory that can be granted in total. It exceeds `memory_bytes` if the worker allows over-commitment.
+    /// The memory that can be granted in total. It exceeds `memory_bytes` if the worker allows
+    /// over-commitment.
     pub capacity_bytes: u64,
-    /// As in [`GpuSpec`]. A desktop can grow after a grant, so this and `held_bytes` together may exceed the capacity.
+    /// As in [`GpuSpec`]. A desktop can grow after a grant, so this and `held_bytes` together may
+    /// exceed the capacity.
     pub resident_bytes: u64,
     pub(super) holders: OrdMap<InstanceName, GpuShare>,
 }
@@ -327,7 +335,8 @@ impl Gpu {
         }
     }
 
-    /// Like [`Gpu::fits`], for a share that was granted earlier. Residents never displace such a share.
+    /// Like [`Gpu::fits`], for a share that was granted earlier. Residents never displace such a
+    /// share.
     pub(super) fn can_keep(&self, share: GpuShare) -> bool {
         match share {
             GpuShare::Exclusive => self.is_idle(),
@@ -364,39 +373,42 @@ impl Gpu {
     }
 }
 
-/// The sums of the amounts in the claims on one worker, each in the order of [`Counted::ALL`](crate::Counted::ALL).
+/// The sums of the amounts in the claims on one worker, each in the order of
+/// [`Counted::ALL`](crate::Counted::ALL).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HeldAmounts {
     pub(super) with_gpus: [u64; 2],
     pub(super) without_gpus: [u64; 2],
 }
 
-/// A worker with the state of its ports and GPUs. A clone is cheap, because the large parts are persistent.
+/// A worker with the state of its ports and GPUs. A clone is cheap, because the large parts are
+/// persistent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Worker {
     pub name: WorkerName,
     pub spec: Arc<WorkerSpec>,
     pub phase: WorkerPhase,
-    /// The phase that a `Lost` worker returns to when its agent reports again, and an `Unverified` worker when
-    /// it is verified. In the other phases it is equal to `phase`.
+    /// The phase that a `Lost` worker returns to when its agent reports again, and an `Unverified`
+    /// worker when it is verified. In the other phases it is equal to `phase`.
     pub phase_before: WorkerPhase,
-    /// The state of the ports, in the order of `spec.ranges`. A single pool is stored inline, which saves a
-    /// memory access.
+    /// The state of the ports, in the order of `spec.ranges`. A single pool is stored inline, which
+    /// saves a memory access.
     pub pools: SmallVec<[Pool; 1]>,
     /// In the order of `spec.gpus`.
     pub gpus: SmallVec<[Gpu; 1]>,
     /// The CPUs and the host memory in the claims of the allocations.
     pub held: HeldAmounts,
-    /// The last state of ports that were used before and are now reserved or outside all ranges. A port gets
-    /// this state back if a range contains it again.
+    /// The last state of ports that were used before and are now reserved or outside all ranges. A
+    /// port gets this state back if a range contains it again.
     pub past: OrdMap<u16, PastPortState>,
-    /// Quarantined GPUs by index. They are not granted to new allocations, but current holders keep them.
+    /// Quarantined GPUs by index. They are not granted to new allocations, but current holders keep
+    /// them.
     ///
-    /// An operator's quarantine stays even if the GPU is removed or replaced. Other quarantines describe one
-    /// particular GPU, and are removed with it.
+    /// An operator's quarantine stays even if the GPU is removed or replaced. Other quarantines
+    /// describe one particular GPU, and are removed with it.
     pub quarantined_gpus: OrdMap<u32, Arc<Quarantine>>,
-    /// The indexes of the GPUs on which the agent has seen a compute process without an allocation. Placement chooses
-    /// them last. A mark is removed with its GPU.
+    /// The indexes of the GPUs on which the agent has seen a compute process without an allocation.
+    /// Placement chooses them last. A mark is removed with its GPU.
     pub foreign_use: BTreeSet<u32>,
     /// The names of the allocations on this worker.
     pub allocations: OrdMap<InstanceName, ()>,
@@ -404,11 +416,11 @@ pub struct Worker {
     pub created: Revision,
     /// The revision of the last change of the spec, phase, quarantines or marks.
     pub version: Revision,
-    /// The revision at which the agent first reported the current boot. An instance that was confirmed before
-    /// it cannot have survived the reboot.
+    /// The revision at which the agent first reported the current boot. An instance that was
+    /// confirmed before it cannot have survived the reboot.
     ///
-    /// For the first boot that an agent reports, this is the revision of the registration, because earlier
-    /// boots are unknown. Without an agent it is 0.
+    /// For the first boot that an agent reports, this is the revision of the registration, because
+    /// earlier boots are unknown. Without an agent it is 0.
     pub booted: Revision,
 }
 
@@ -444,9 +456,9 @@ impl Worker {
         }
     }
 
-    /// Returns the worker with another spec. Holders and quarantines stay. The caller must have checked with
-    /// [`Worker::describe_loss`] that nothing held is lost. If the spec has other ports, it must then call
-    /// [`Worker::rebuild_pools`].
+    /// Returns the worker with another spec. Holders and quarantines stay. The caller must have
+    /// checked with [`Worker::describe_loss`] that nothing held is lost. If the spec has other
+    /// ports, it must then call [`Worker::rebuild_pools`].
     pub(super) fn with_spec(&self, spec: WorkerSpec, revision: Revision) -> Worker {
         let gpus = spec
             .gpus
@@ -495,7 +507,8 @@ impl Worker {
         }
     }
 
-    /// Replaces the pools with those of the current spec. Holders, quarantines and the order of freed ports stay.
+    /// Replaces the pools with those of the current spec. Holders, quarantines and the order of
+    /// freed ports stay.
     pub(super) fn rebuild_pools(&mut self, revision: Revision) {
         let inherit = |range: &RangeSpec| {
             let mut pool = new_pool(range, &self.spec);
@@ -509,8 +522,9 @@ impl Worker {
         self.pools = pools;
     }
 
-    /// Gives ports that are in a range again their last state back. Returns the states that remain to be stored
-    /// in `past`, including those of ports that have just left their range or become reserved.
+    /// Gives ports that are in a range again their last state back. Returns the states that remain
+    /// to be stored in `past`, including those of ports that have just left their range or become
+    /// reserved.
     fn restore_past(&self, pools: &mut [Pool], revision: Revision) -> OrdMap<u16, PastPortState> {
         let mut past = OrdMap::new();
         for (number, before) in &self.past {
@@ -530,7 +544,8 @@ impl Worker {
         past
     }
 
-    /// Describes a held port, GPU or allocation that would be lost with another spec; `None` if there is none.
+    /// Describes a held port, GPU or allocation that would be lost with another spec; `None` if
+    /// there is none.
     pub(super) fn describe_loss(&self, spec: &WorkerSpec) -> Option<String> {
         let reserved: BTreeSet<u16> = spec.reserved.iter().map(|port| port.get()).collect();
         for pool in self.pools.iter().filter(|_| !self.spec.has_same_ports(spec)) {
@@ -595,8 +610,8 @@ impl Worker {
         label_bytes(&self.spec.labels) + gpus + links + pools + past
     }
 
-    /// The part of [`Worker::data_bytes`] that a later version does not share. It differs between replicas, so no rule may
-    /// use it.
+    /// The part of [`Worker::data_bytes`] that a later version does not share. It differs between
+    /// replicas, so no rule may use it.
     pub fn unshared_bytes(&self, later: &Worker) -> usize {
         if !Arc::ptr_eq(&self.spec, &later.spec) {
             return self.data_bytes();
@@ -610,8 +625,8 @@ impl Worker {
         in_pools + self.past.len() as u64
     }
 
-    /// Whether an agent has registered for this worker, even if it is not currently reporting. If so, an allocation
-    /// without a live holder is only freed on evidence from the agent.
+    /// Whether an agent has registered for this worker, even if it is not currently reporting. If
+    /// so, an allocation without a live holder is only freed on evidence from the agent.
     pub fn has_agent(&self) -> bool {
         self.spec.identity.is_some()
     }
@@ -660,7 +675,8 @@ impl Worker {
         self.gpus.iter().filter(|gpu| self.offers(gpu))
     }
 
-    /// The free memory of the GPU that has the most. No request for a share of one GPU can get more.
+    /// The free memory of the GPU that has the most. No request for a share of one GPU can get
+    /// more.
     pub fn most_free_gpu_bytes(&self) -> u64 {
         self.offered_gpus().map(Gpu::free_bytes).max().unwrap_or(0)
     }

@@ -1,11 +1,12 @@
 //! Coalesces the small writes of a connection into fewer, larger ones.
 //!
-//! The HTTP/2 library flushes a connection as soon as one stream has written something. With many calls in flight,
-//! every response would then be a write of its own, and so a packet of its own. A packet costs more than the response
-//! itself: a system call, the way through the kernel's network stack, and a wake-up of the receiver.
+//! The HTTP/2 library flushes a connection as soon as one stream has written something. With many
+//! calls in flight, every response would then be a write of its own, and so a packet of its own. A
+//! packet costs more than the response itself: a system call, the way through the kernel's network
+//! stack, and a wake-up of the receiver.
 //!
-//! [`Coalesced`] delays each flush until the other ready tasks of the runtime have run once. Their responses go out
-//! with the same write. If no other task is ready, the flush happens at once.
+//! [`Coalesced`] delays each flush until the other ready tasks of the runtime have run once. Their
+//! responses go out with the same write. If no other task is ready, the flush happens at once.
 
 use std::error::Error;
 use std::io;
@@ -108,8 +109,8 @@ pub fn channel(endpoint: &Endpoint, tls: Option<&ClientTls>) -> Channel {
     channel_to(endpoint, None, tls)
 }
 
-/// Like [`channel`]. With an `address`, it connects there instead of resolving the host name. The certificate of the
-/// server must still be valid for the name.
+/// Like [`channel`]. With an `address`, it connects there instead of resolving the host name. The
+/// certificate of the server must still be valid for the name.
 pub fn channel_to(
     endpoint: &Endpoint,
     address: Option<SocketAddr>,
@@ -141,7 +142,8 @@ pub fn channel_to(
             Ok::<_, Box<dyn Error + Send + Sync>>(TokioIo::new(Coalesced::new(socket)))
         }
     });
-    // tonic's own timeout has no error that shows that there was no connection. So the connector has the timeout.
+    // tonic's own timeout has no error that shows that there was no connection. So the connector
+    // has the timeout.
     endpoint.clone().connect_timeout(Duration::MAX).connect_with_connector_lazy(connector)
 }
 
@@ -160,8 +162,8 @@ async fn connect_unix(path: PathBuf) -> io::Result<UnixStream> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             Err(io::ErrorKind::ConnectionRefused.into())
         }
-        // The backlog is full. The kernel queues only blocking calls, so a flood would win against each retry. The
-        // thread is not one of the runtime, whose shutdown would wait for it.
+        // The backlog is full. The kernel queues only blocking calls, so a flood would win against
+        // each retry. The thread is not one of the runtime, whose shutdown would wait for it.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             let (done, connected) = tokio::sync::oneshot::channel();
             let connect = move || done.send(std::os::unix::net::UnixStream::connect(path));
@@ -175,10 +177,11 @@ async fn connect_unix(path: PathBuf) -> io::Result<UnixStream> {
     }
 }
 
-/// Performs the TLS handshake, and waits for the first bytes of the server, which HTTP/2 servers send at once.
+/// Performs the TLS handshake, and waits for the first bytes of the server, which HTTP/2 servers
+/// send at once.
 ///
-/// A server refuses a certificate only after the client's part of the handshake. Without the wait, the first call
-/// would fail with an unknown outcome.
+/// A server refuses a certificate only after the client's part of the handshake. Without the wait,
+/// the first call would fail with an unknown outcome.
 async fn secure(tls: &ClientTls, host: &str, tcp: TcpStream) -> io::Result<Socket> {
     let mut stream = tls.connect(host, tcp).await?;
     match stream.fill_buf().await?.is_empty() {

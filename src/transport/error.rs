@@ -7,23 +7,27 @@ use std::iter::successors;
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMessage};
 use tonic::Status;
 
-/// The texts of [`describe_cause`] about TLS settings that do not match. An alert can follow the last one.
+/// The texts of [`describe_cause`] about TLS settings that do not match. An alert can follow the
+/// last one.
 const NODE_HAS_TLS: &str = "the node uses TLS: pass --ca";
 const NODE_HAS_NO_TLS: &str = "the node does not use TLS: omit --ca";
 const OTHER_CA: &str = "the certificate of the node was not signed by the CA in --ca";
 const CERTIFICATE_REFUSED: &str = "the node refuses the certificate in --cert";
 
 /// The texts of [`describe_cause`] about the time.
-const NOT_VALID_YET: &str = "the certificate of the node is not valid yet: correct the clock of this machine or of the node";
+const NOT_VALID_YET: &str = "the certificate of the node is not valid yet: correct the clock of \
+                             this machine or of the node";
 const EXPIRED: &str =
     "the certificate of the node has expired: replace it, or correct the clock of this machine";
 
-/// The texts of [`describe_cause`] about an endpoint that cannot be reached. A reason can follow the last one.
+/// The texts of [`describe_cause`] about an endpoint that cannot be reached. A reason can follow
+/// the last one.
 const REFUSED: &str = "connection refused";
 const UNRESOLVED: &str = "the name cannot be resolved";
 
-/// The text of the HTTP/2 library for a response that is not HTTP/2. A node with TLS answers a request without TLS with
-/// an alert, and the library reads the first bytes of the alert as the length of a frame.
+/// The text of the HTTP/2 library for a response that is not HTTP/2. A node with TLS answers a
+/// request without TLS with an alert, and the library reads the first bytes of the alert as the
+/// length of a frame.
 const NOT_HTTP2: &str = "connection error detected: frame with invalid size";
 
 /// The text of the HTTP library for a host name that it cannot resolve.
@@ -85,13 +89,14 @@ pub fn is_tls_mismatch(error: &str) -> bool {
         .any(|text| error.contains(text))
 }
 
-/// Whether an error contains a text of [`describe_cause`] about an endpoint that cannot be reached: the connection is
-/// refused, or its name cannot be resolved.
+/// Whether an error contains a text of [`describe_cause`] about an endpoint that cannot be reached:
+/// the connection is refused, or its name cannot be resolved.
 pub fn is_unreachable(error: &str) -> bool {
     [REFUSED, UNRESOLVED].iter().any(|text| error.contains(text))
 }
 
-/// Whether the call failed before there was a connection. Then the other side has certainly not received it.
+/// Whether the call failed before there was a connection. Then the other side has certainly not
+/// received it.
 pub fn is_connect_error(status: &Status) -> bool {
     causes(status).any(|error| error.is::<tonic::ConnectError>())
 }

@@ -1,7 +1,8 @@
 //! Resolves host names, optionally with a fallback to their last known addresses.
 //!
-//! A DNS query needs an ephemeral port, and any user can bind all of them. The fallback keeps that user from cutting an
-//! enforcing agent off its cluster. Its addresses are in files, because the attack can begin before the agent starts.
+//! A DNS query needs an ephemeral port, and any user can bind all of them. The fallback keeps that
+//! user from cutting an enforcing agent off its cluster. Its addresses are in files, because the
+//! attack can begin before the agent starts.
 
 use std::fs;
 use std::io;

@@ -7,8 +7,8 @@
 //! - [`reloaded`] reloads certificates and access tokens after their files have changed.
 //! - [`error`] finds the cause of a failed call.
 //!
-//! The Rust client depends on this crate, so it contains nothing that only a listener needs. Listeners are in
-//! `portwarden_net`.
+//! The Rust client depends on this crate, so it contains nothing that only a listener needs.
+//! Listeners are in `portwarden_net`.
 
 pub mod coalesce;
 pub mod error;

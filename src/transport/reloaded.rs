@@ -1,8 +1,8 @@
 //! Values that are built from files, and reloaded after the files have changed.
 //!
-//! Certificates and access tokens can therefore be replaced while a process runs. [`Reloaded::current`] looks for
-//! changes at most once a second. If the changed files cannot be used, the previous value stays in use, and the log
-//! has the reason.
+//! Certificates and access tokens can therefore be replaced while a process runs.
+//! [`Reloaded::current`] looks for changes at most once a second. If the changed files cannot be
+//! used, the previous value stays in use, and the log has the reason.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -29,7 +29,8 @@ struct Built<T> {
     value: T,
     versions: Vec<Option<FileVersion>>,
     checked_at: Instant,
-    /// The reason why the changed files cannot be used. It is logged once, although each check retries.
+    /// The reason why the changed files cannot be used. It is logged once, although each check
+    /// retries.
     failure: Option<String>,
 }
 

@@ -1,7 +1,8 @@
 //! Connects to a node although the machine has no free ephemeral port.
 //!
-//! Any user can bind all ephemeral ports. Without a fallback, that user could keep an agent from reconnecting. The agent
-//! would then never receive the end of the user's grants. Only root can bind the ports below 1024, so they stay available.
+//! Any user can bind all ephemeral ports. Without a fallback, that user could keep an agent from
+//! reconnecting. The agent would then never receive the end of the user's grants. Only root can
+//! bind the ports below 1024, so they stay available.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -16,8 +17,9 @@ use super::hosts::resolve;
 /// The local ports of the fallback. Linux's NFS client uses the same range, which few servers need.
 const PRIVILEGED_PORTS: Range<u16> = 665..1024;
 
-/// Repeats an attempt to connect to `endpoint` (`HOST:PORT`) from a privileged port, if it has failed for lack of a local
-/// port. A process without `CAP_NET_BIND_SERVICE` gets the original error.
+/// Repeats an attempt to connect to `endpoint` (`HOST:PORT`) from a privileged port, if it has
+/// failed for lack of a local port. A process without `CAP_NET_BIND_SERVICE` gets the original
+/// error.
 pub async fn or_from_privileged_port<E: Error + 'static>(
     attempt: Result<TcpStream, E>,
     endpoint: &str,
@@ -34,7 +36,8 @@ fn lacks_local_port(error: &(dyn Error + 'static)) -> bool {
     kinds.any(|kind| matches!(kind, ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse))
 }
 
-/// Tries the privileged ports for each address of the endpoint. Returns `None` if no attempt succeeds.
+/// Tries the privileged ports for each address of the endpoint. Returns `None` if no attempt
+/// succeeds.
 async fn connect(endpoint: &str) -> Option<TcpStream> {
     for address in resolve(endpoint.into()).await.ok()? {
         for port in PRIVILEGED_PORTS {

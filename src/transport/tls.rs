@@ -1,6 +1,7 @@
 //! The client side of TLS, and the PEM files and the configuration that both sides share.
 //!
-//! `portwarden_net::tls` has the server side, and describes how certificates are replaced while a process runs.
+//! `portwarden_net::tls` has the server side, and describes how certificates are replaced while a
+//! process runs.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,8 @@ use tracing::warn;
 
 use super::reloaded::Reloaded;
 
-/// The application protocol (ALPN) of the connection through which a machine relays those of its users.
+/// The application protocol (ALPN) of the connection through which a machine relays those of its
+/// users.
 pub const TUNNEL_PROTOCOL: &[u8] = b"portwarden-tunnels";
 
 /// A PEM file that cannot be used.
@@ -53,8 +55,8 @@ pub fn invalid(file: &Path, problem: impl fmt::Display) -> TlsError {
     TlsError::Invalid { file: file.into(), problem: problem.to_string() }
 }
 
-/// The client side of TLS. It checks that the server's certificate is valid for the host name, and shows its own
-/// certificate if it has one.
+/// The client side of TLS. It checks that the server's certificate is valid for the host name, and
+/// shows its own certificate if it has one.
 #[derive(Clone)]
 pub struct ClientTls {
     connector: Arc<Reloaded<TlsConnector>>,
@@ -91,7 +93,8 @@ impl ClientTls {
         Reloaded::new(Vec::new(), move || connector(roots.clone(), None)).map(ClientTls::new)
     }
 
-    /// Makes [`ClientTls::connect`] fail unless `accepts` returns true for the certificate of the server.
+    /// Makes [`ClientTls::connect`] fail unless `accepts` returns true for the certificate of the
+    /// server.
     pub fn only_to(
         self,
         accepts: impl Fn(&CertificateDer<'_>) -> bool + Send + Sync + 'static,
@@ -99,11 +102,11 @@ impl ClientTls {
         ClientTls { accepts: Some(Arc::new(accepts)), ..self }
     }
 
-    /// Performs the handshake with the server at `host`, which is a DNS name or an IP address. The caller must set a
-    /// timeout.
+    /// Performs the handshake with the server at `host`, which is a DNS name or an IP address. The
+    /// caller must set a timeout.
     ///
-    /// The server checks the client's certificate after the client's part of the handshake. If the server refuses the
-    /// certificate, only the first read fails.
+    /// The server checks the client's certificate after the client's part of the handshake. If the
+    /// server refuses the certificate, only the first read fails.
     pub async fn connect<IO>(&self, host: &str, io: IO) -> io::Result<client::TlsStream<IO>>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
@@ -154,8 +157,8 @@ fn connector(
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// The cryptography of all connections. rustls also has a default for the whole process, which another library could
-/// set.
+/// The cryptography of all connections. rustls also has a default for the whole process, which
+/// another library could set.
 #[expect(
     deprecated,
     reason = "aws-lc-rs has post-quantum key exchange, but needs a C compiler and minutes to build"

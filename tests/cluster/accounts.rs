@@ -1,4 +1,5 @@
-//! One account cannot stop the others (decision 32). bob attacks a machine of `portwarden up`, while alice and root use it.
+//! One account cannot stop the others (decision 32). bob attacks a machine of `portwarden up`,
+//! while alice and root use it.
 //!
 //! The attacks whose effect on time and memory matters are in `floods.rs`.
 
@@ -11,7 +12,8 @@ use crate::up::Host;
 use crate::users::Machine;
 
 impl Machine {
-    /// Starts a machine with two GPUs. They are so large that an account can fill its share of the table on this one worker.
+    /// Starts a machine with two GPUs. They are so large that an account can fill its share of the
+    /// table on this one worker.
     pub fn with_gpus(flags: &str) -> (Machine, Spawned) {
         let machine = Machine::new(Host::new(), 2001);
         let up = machine.up("root", &format!("--worker w1 {flags}"));
@@ -36,7 +38,8 @@ impl Machine {
         flood
     }
 
-    /// Returns the durations of alice's `run` for this resource, and of root's `stop`. alice must also get a port.
+    /// Returns the durations of alice's `run` for this resource, and of root's `stop`. alice must
+    /// also get a port.
     pub fn assert_usable(&self, name: &str, resource: &str) -> [Duration; 2] {
         let timed = |user, line: &str| {
             let began = Instant::now();
@@ -108,7 +111,8 @@ fn every_way_to_start_a_program_skips_the_ports_that_another_user_has_bound() {
     }
 }
 
-/// `run` asks with a dry run whether the range has another port. Its name and the quota must not decide that.
+/// `run` asks with a dry run whether the range has another port. Its name and the quota must not
+/// decide that.
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn run_replaces_closing_ports_although_its_dry_run_is_refused() {
@@ -216,7 +220,8 @@ fn users_of_a_worker_need_no_new_connection_and_keep_their_places_through_an_out
     waiting.wait_for_stderr("is number 1 in the queue");
 
     block("");
-    // This lease expires after that of the request. The outage then ends during a backoff of TCP, which lasts 13 s.
+    // This lease expires after that of the request. The outage then ends during a backoff of TCP,
+    // which lasts 13 s.
     let lease = node.cli("root", "lease grant --ttl 16s -o json").ok()["id"].clone();
     wait_for("the expiry", || {
         (node.cli("root", &format!("lease get {lease}")).code() == 3).then_some(())

@@ -1,5 +1,5 @@
-//! The agent with real processes and sockets. Agents report the ports and processes of their host, and the
-//! leader reclaims allocations or quarantines ports accordingly.
+//! The agent with real processes and sockets. Agents report the ports and processes of their host,
+//! and the leader reclaims allocations or quarantines ports accordingly.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -13,10 +13,11 @@ use crate::spawned::{
 };
 use crate::support::{Cluster, assert_unique, port, ports, wait_for};
 
-/// Short limits for the tests: the leader reclaims a bound allocation after its ports were closed for 4 s,
-/// and marks a worker LOST after 5 s without a report.
+/// Short limits for the tests: the leader reclaims a bound allocation after its ports were closed
+/// for 4 s, and marks a worker LOST after 5 s without a report.
 pub const SERVE: [&str; 4] = ["--zombie-after", "4s", "--worker-lost-after", "5s"];
-/// The limits for tests in which the worker must not become LOST. A busy machine can delay reports for 5 s.
+/// The limits for tests in which the worker must not become LOST. A busy machine can delay reports
+/// for 5 s.
 pub const ZOMBIE_AFTER: [&str; 2] = [SERVE[0], SERVE[1]];
 /// Agent flags: worker `w`, and one report a second.
 const EVERY_SECOND: [&str; 4] = ["--worker", "w", "--interval", "1s"];
@@ -30,8 +31,8 @@ fn worker(cluster: &Cluster) -> Value {
     cluster.cli(&["worker", "get", "w", "-o", "json", "--timeout", "20s"]).ok()
 }
 
-/// Starts a cluster, a worker `w` on this host with `count` free ports, and its agent. Returns them with
-/// the first port.
+/// Starts a cluster, a worker `w` on this host with `count` free ports, and its agent. Returns them
+/// with the first port.
 pub fn cluster_with_agent(count: u16) -> (Cluster, u16, Spawned) {
     cluster_with_agent_and_flags(count, &ZOMBIE_AFTER)
 }
@@ -120,14 +121,14 @@ fn was_open(cluster: &Cluster, port: u16) {
     wait_for_reports(cluster, 2.0);
 }
 
-/// The leader reclaims a bound allocation only if the agent has seen its port open, the port is closed now,
-/// and no process of it runs.
+/// The leader reclaims a bound allocation only if the agent has seen its port open, the port is
+/// closed now, and no process of it runs.
 #[test]
 #[ignore = "slow"]
 fn allocation_is_reclaimed_once_its_port_is_closed() {
     let (cluster, first, _agent) = cluster_with_agent(5);
-    // The agent has never seen this port open. The program may use it in a place that the agent cannot see,
-    // so the allocation stays.
+    // The agent has never seen this port open. The program may use it in a place that the agent
+    // cannot see, so the allocation stays.
     let unseen = allocate(&cluster, "unseen", &["--ports", "1"]);
     confirm(&cluster, &unseen, &[]);
     let zombie = allocate(&cluster, "zombie", &["--ports", "1"]);
@@ -137,14 +138,14 @@ fn allocation_is_reclaimed_once_its_port_is_closed() {
     was_open(&cluster, port(&zombie));
     confirm(&cluster, &zombie, &[]);
     confirm(&cluster, &listening, &[]);
-    // The port of this one is closed, but its process runs. The agent reports the difference, and the
-    // allocation stays.
+    // The port of this one is closed, but its process runs. The agent reports the difference, and
+    // the allocation stays.
     let me = std::process::id().to_string();
     confirm(&cluster, &living, &["--pid", &me]);
     wait_for("the zombie to be reclaimed", || get(&cluster, "zombie").is_none().then_some(()));
     cluster.cli(&["get", "zombie"]).refused(3, "its ports were closed for 4s");
-    // When the second zombie is reclaimed, the other allocations have been bound for longer than the limit
-    // too.
+    // When the second zombie is reclaimed, the other allocations have been bound for longer than
+    // the limit too.
     let again = allocate(&cluster, "zombie", &["--ports", "1"]);
     assert_eq!(port(&again), first + 4);
     was_open(&cluster, first + 4);
@@ -186,9 +187,9 @@ fn zombie_is_reclaimed_after_a_restart_of_everything() {
     });
 }
 
-/// Field failure nomad-1728: among sixty instances a static and a dynamic port collided, because the
-/// dynamic choice ignored other programs on the host. In portwarden the ports that an agent sees in use are
-/// quarantined.
+/// Field failure nomad-1728: among sixty instances a static and a dynamic port collided, because
+/// the dynamic choice ignored other programs on the host. In portwarden the ports that an agent
+/// sees in use are quarantined.
 #[test]
 #[ignore = "slow"]
 fn nomad_1728() {
@@ -228,9 +229,10 @@ fn connected(port: u16, to: SocketAddr) -> rustix::fd::OwnedFd {
     fd
 }
 
-/// Field failures gpustack-4557 and nomad-4285: a port was granted while an outgoing connection of the
-/// platform used it as its local port. A probe that connects to the port does not find such a socket. The
-/// agent of portwarden reads all local ports in use, and `run` probes a port by binding it.
+/// Field failures gpustack-4557 and nomad-4285: a port was granted while an outgoing connection of
+/// the platform used it as its local port. A probe that connects to the port does not find such a
+/// socket. The agent of portwarden reads all local ports in use, and `run` probes a port by binding
+/// it.
 #[test]
 #[ignore = "slow"]
 fn gpustack_4557_and_nomad_4285() {
@@ -261,8 +263,9 @@ fn gpustack_4557_and_nomad_4285() {
     });
 }
 
-/// Field failure gpustack-5181: the managed range overlapped with the ephemeral range of the kernel,
-/// without a warning. The agent of portwarden warns, and prints the `sysctl` command that resolves it.
+/// Field failure gpustack-5181: the managed range overlapped with the ephemeral range of the
+/// kernel, without a warning. The agent of portwarden warns, and prints the `sysctl` command that
+/// resolves it.
 #[test]
 #[ignore = "needs root, ip and sysctl"]
 fn gpustack_5181() {
@@ -285,8 +288,8 @@ fn gpustack_5181() {
     let ports = warning.lines().find_map(|l| l.trim().strip_prefix(line)).expect("the line");
     assert!(ports.ends_with(&format!("{}-{last}", last - 9)), "{ports}");
 
-    // After that command the agent does not warn. The setting belongs to a network namespace, so the test
-    // runs the command in a new one.
+    // After that command the agent does not warn. The setting belongs to a network namespace, so
+    // the test runs the command in a new one.
     let apart = Namespace::new(&cluster);
     let changed = apart
         .command(Path::new("sysctl"))
@@ -302,8 +305,8 @@ fn gpustack_5181() {
     assert!(!silent.stderr().contains(line), "{}", silent.stderr());
 }
 
-/// The supervisor (`portwarden run`) is killed, but a process of its program survives. The allocation stays
-/// until that process has ended, and its port is granted again once it is closed.
+/// The supervisor (`portwarden run`) is killed, but a process of its program survives. The
+/// allocation stays until that process has ended, and its port is granted again once it is closed.
 #[test]
 #[ignore = "slow"]
 fn orphaned_process_keeps_its_port_until_it_ends() {
@@ -344,8 +347,9 @@ fn orphaned_process_keeps_its_port_until_it_ends() {
     });
 }
 
-/// A supervisor is paused for longer than its lease. Its program continues, and the allocation lingers. After
-/// it resumes, it confirms the allocation again, with the same token and a new lease.
+/// A supervisor is paused for longer than its lease. Its program continues, and the allocation
+/// lingers. After it resumes, it confirms the allocation again, with the same token and a new
+/// lease.
 #[test]
 #[ignore = "slow"]
 fn resumed_supervisor_recovers_lingering_allocation() {
@@ -369,8 +373,8 @@ fn resumed_supervisor_recovers_lingering_allocation() {
     assert_eq!(cluster.list(), Vec::<Value>::new());
 }
 
-/// A worker is disconnected for longer than every timeout. Its ports are not granted to others, and after
-/// it reconnects its allocation is the same.
+/// A worker is disconnected for longer than every timeout. Its ports are not granted to others, and
+/// after it reconnects its allocation is the same.
 #[test]
 #[ignore = "needs root and ip"]
 fn ports_of_disconnected_worker_are_not_granted_twice() {
@@ -412,7 +416,8 @@ fn ports_of_disconnected_worker_are_not_granted_twice() {
     assert!(get(&cluster, "a").is_none());
 }
 
-/// Two agents in different network namespaces are started for one worker. Only the first one reports.
+/// Two agents in different network namespaces are started for one worker. Only the first one
+/// reports.
 #[test]
 #[ignore = "needs root and ip"]
 fn second_agent_waits_until_the_first_is_silent() {
@@ -429,7 +434,8 @@ fn second_agent_waits_until_the_first_is_silent() {
     assert_eq!(elsewhere.ended(), 4, "{}", elsewhere.stderr());
     assert!(elsewhere.stderr().contains("is not this machine"), "{}", elsewhere.stderr());
     first.assert_running();
-    // Once the first agent is silent, the second one takes over. When the first one resumes, it exits.
+    // Once the first agent is silent, the second one takes over. When the first one resumes, it
+    // exits.
     first.signal("STOP");
     second.wait_for_stderr("listed the worker's allocations");
     first.signal("CONT");
@@ -453,8 +459,8 @@ fn agent_survives_outage_and_exits_when_its_worker_is_removed() {
     cluster.cli(&["worker", "get", "w"]).refused(3, "no worker w");
 }
 
-/// Starts an agent that reads another boot id, as on a clone of this machine, or after a reboot. The boot
-/// id is replaced in a new mount namespace.
+/// Starts an agent that reads another boot id, as on a clone of this machine, or after a reboot.
+/// The boot id is replaced in a new mount namespace.
 fn agent_with_other_boot_id(cluster: &Cluster) -> Spawned {
     let boot_id = cluster.dir().join("boot_id");
     std::fs::write(&boot_id, "00000000-0000-4000-8000-000000000001\n").expect("a file");
@@ -468,8 +474,8 @@ fn agent_with_other_boot_id(cluster: &Cluster) -> Spawned {
     Spawned::start(cluster, "the agent with another boot id".into(), command)
 }
 
-/// After a reboot no earlier process is alive, even if another process has its pid now. So once the agent
-/// has registered the new boot id, allocations from before the reboot are reclaimed at once.
+/// After a reboot no earlier process is alive, even if another process has its pid now. So once the
+/// agent has registered the new boot id, allocations from before the reboot are reclaimed at once.
 #[test]
 #[ignore = "needs root"]
 fn reboot_reclaims_confirmed_allocations() {
@@ -484,8 +490,9 @@ fn reboot_reclaims_confirmed_allocations() {
     cluster.cli(&["get", "a"]).refused(3, "its worker has booted since");
 }
 
-/// Field failure gpustack-4578: machines made from one image had the same id, and overwrote each other's
-/// worker record. In portwarden the agent of a clone must wait as long as the original reports.
+/// Field failure gpustack-4578: machines made from one image had the same id, and overwrote each
+/// other's worker record. In portwarden the agent of a clone must wait as long as the original
+/// reports.
 #[test]
 #[ignore = "needs root"]
 fn gpustack_4578() {
@@ -518,8 +525,9 @@ fn shared_listener(port: u16) -> rustix::fd::OwnedFd {
     fd
 }
 
-/// Field failure llama.cpp-20963: with SO_REUSEPORT a second server shared a port, and answered the clients
-/// of the first. The agent of portwarden reports such a listener, although the holder listens as well.
+/// Field failure llama.cpp-20963: with SO_REUSEPORT a second server shared a port, and answered the
+/// clients of the first. The agent of portwarden reports such a listener, although the holder
+/// listens as well.
 #[test]
 #[ignore = "slow"]
 fn llama_cpp_20963() {
@@ -538,7 +546,8 @@ fn llama_cpp_20963() {
     agent.wait_for_stderr("kind=\"HELD_BY_ANOTHER\" name=\"a\"");
 }
 
-/// The agent logs each difference between the table and the host, and the leader counts them in a metric.
+/// The agent logs each difference between the table and the host, and the leader counts them in a
+/// metric.
 #[test]
 #[ignore = "slow"]
 fn agent_logs_and_leader_counts_drift() {
@@ -566,7 +575,8 @@ fn agent_logs_and_leader_counts_drift() {
     wait_for("both to be reclaimed", || cluster.list().is_empty().then_some(()));
 }
 
-/// An agent without free file descriptors can read nothing, but keeps its connection to the cluster.
+/// An agent without free file descriptors can read nothing, but keeps its connection to the
+/// cluster.
 #[test]
 #[ignore = "slow"]
 fn status_names_an_agent_that_cannot_sample_its_host() {

@@ -1,4 +1,5 @@
-//! The nodes compare digests of their tables. A replica that differs must exit; a planted bug makes it differ.
+//! The nodes compare digests of their tables. A replica that differs must exit; a planted bug makes
+//! it differ.
 
 use std::process::Command;
 
@@ -33,7 +34,8 @@ fn replicas_compare_their_tables_only_after_changes() {
         assert_eq!(cluster.metric(at, "portwarden_replicas_differ_total"), Some(0.0));
     }
 
-    // A checkpoint does not change the table. So without other changes there are no further checkpoints.
+    // A checkpoint does not change the table. So without other changes there are no further
+    // checkpoints.
     let settled = wait_for("the last comparison", || {
         let status = cluster.cli(&["status", "-o", "json"]).ok();
         let revision = status["revision"].as_f64()?;
@@ -45,10 +47,10 @@ fn replicas_compare_their_tables_only_after_changes() {
     assert_eq!(settled, 25.0, "one revision for the worker, and one for each allocation");
 }
 
-/// Starts one replica with a bug that makes the result of a command depend on the process. The replica must
-/// detect the difference and exit with a message that contains its id and both digests. The other two
-/// continue and still agree. `choose` gets the index of the leader and returns the index of the replica
-/// with the bug.
+/// Starts one replica with a bug that makes the result of a command depend on the process. The
+/// replica must detect the difference and exit with a message that contains its id and both
+/// digests. The other two continue and still agree. `choose` gets the index of the leader and
+/// returns the index of the replica with the bug.
 fn replica_with_bug_exits(choose: impl Fn(usize) -> usize) {
     let mut cluster = Cluster::start_with(3, &["--checkpoint-every", "4"]);
     cluster.worker("w", 40_063);

@@ -33,8 +33,8 @@ fn leader_behind_a_firewall_is_replaced() {
 
     nft(
         &hosts[leader - 1],
-        "add table inet firewall; add chain inet firewall input { type filter hook input priority 0; }; \
-         add rule inet firewall input iifname eth0 tcp dport { 7601, 7701 } drop",
+        "add table inet firewall; add chain inet firewall input { type filter hook input priority \
+         0; }; add rule inet firewall input iifname eth0 tcp dport { 7601, 7701 } drop",
     );
     cli(follower - 1, &format!("allocate a --worker w{follower} --ports 1 --timeout 60s")).ok();
     let link = format!("member {follower} cannot call member {leader} at 10.65.0.{leader}:7701");

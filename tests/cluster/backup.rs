@@ -42,9 +42,9 @@ pub fn same_holdings(a: &[Value], b: &[Value]) {
     assert_eq!(plain(a), plain(b));
 }
 
-/// A backup is taken while clients write, and restored into a new cluster. The new cluster has the same
-/// table, but a worker grants nothing until an operator has verified it. Tokens of the old cluster are
-/// refused.
+/// A backup is taken while clients write, and restored into a new cluster. The new cluster has the
+/// same table, but a worker grants nothing until an operator has verified it. Tokens of the old
+/// cluster are refused.
 #[test]
 #[ignore = "slow"]
 fn restored_cluster_allocates_only_on_verified_workers_under_load() {
@@ -124,8 +124,8 @@ fn restored_cluster_starts_with_two_empty_nodes() {
     new.cli(&["allocate", "b", "--worker", "w", "--ports", "1", "--timeout", "30s"]).ok();
 }
 
-/// A file that is truncated, damaged, of a newer format, or no backup at all is refused, and so is a target
-/// directory that is not empty. No incomplete directory remains.
+/// A file that is truncated, damaged, of a newer format, or no backup at all is refused, and so is
+/// a target directory that is not empty. No incomplete directory remains.
 #[test]
 #[ignore = "slow"]
 fn damaged_backup_is_refused_and_leaves_no_files() {
@@ -213,8 +213,8 @@ fn backups_are_written_on_schedule() {
     assert_eq!(cluster.metric(0, "portwarden_backups_total{result=\"failed\"}"), Some(0.0));
 }
 
-/// A cluster lost two of three nodes permanently. `recover` creates a new cluster from the data of the third
-/// one. It refuses to do so while the other nodes may be alive.
+/// A cluster lost two of three nodes permanently. `recover` creates a new cluster from the data of
+/// the third one. It refuses to do so while the other nodes may be alive.
 #[test]
 #[ignore = "slow"]
 fn cluster_is_recovered_from_one_surviving_node() {

@@ -1,5 +1,5 @@
-//! The bootstrap of a cluster, also with invalid settings. Either one correct cluster starts, or the nodes
-//! exit with an error that contains the solution. Two clusters must never start.
+//! The bootstrap of a cluster, also with invalid settings. Either one correct cluster starts, or
+//! the nodes exit with an error that contains the solution. Two clusters must never start.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -86,8 +86,8 @@ fn different_initial_cluster_lists_are_refused() {
     assert_one_cluster(&cluster);
 }
 
-/// Two lists overlap, and have different lowest ids. So two nodes try to bootstrap a cluster, and both must
-/// fail.
+/// Two lists overlap, and have different lowest ids. So two nodes try to bootstrap a cluster, and
+/// both must fail.
 #[test]
 #[ignore = "slow"]
 fn overlapping_lists_start_no_cluster() {
@@ -111,8 +111,8 @@ fn nodes_can_start_in_any_order() {
         let mut cluster = Cluster::prepare(3);
         cluster.spawn(order[0]);
         cluster.spawn(order[1]);
-        // The last node starts only when both others have logged that they wait. The node with the lowest
-        // id logs it every 5 s, and must have logged it twice.
+        // The last node starts only when both others have logged that they wait. The node with the
+        // lowest id logs it every 5 s, and must have logged it twice.
         let waits = |at: usize, cluster: &Cluster| {
             let text =
                 if at == 0 { "the cluster begins when" } else { "the cluster has not begun" };
@@ -155,8 +155,8 @@ fn two_emptied_nodes_start_no_new_cluster() {
     }
 }
 
-/// A node that lost its data exits with an error that names its id and the solution. It has forgotten its
-/// votes and log entries, so it must not vote.
+/// A node that lost its data exits with an error that names its id and the solution. It has
+/// forgotten its votes and log entries, so it must not vote.
 #[test]
 #[ignore = "slow"]
 fn emptied_node_is_refused_and_does_not_vote() {
@@ -172,8 +172,9 @@ fn emptied_node_is_refused_and_does_not_vote() {
             assert!(why.contains("join"), "{why}");
         };
         check(&refusal(&mut cluster, emptied));
-        // In the second case there is no leader. Only one node with data is up, and the vote of the emptied
-        // node would make a majority. All nodes were restarted, so they use only the state on their disks.
+        // In the second case there is no leader. Only one node with data is up, and the vote of the
+        // emptied node would make a majority. All nodes were restarted, so they use only the state
+        // on their disks.
         let up = 1 - emptied;
         cluster.kill_all();
         fs::remove_dir_all(cluster.data_dir(emptied)).expect("the removal");
@@ -189,7 +190,8 @@ fn emptied_node_is_refused_and_does_not_vote() {
     }
 }
 
-/// Prepares nodes that find each other. Each gets the id that a new cluster of all these nodes gives it.
+/// Prepares nodes that find each other. Each gets the id that a new cluster of all these nodes
+/// gives it.
 pub fn prepare_expected(count: usize) -> Cluster {
     let mut cluster = Cluster::prepare(count);
     let mut peers: Vec<_> = cluster.nodes.iter().map(Node::peer).collect();
@@ -205,7 +207,8 @@ pub fn first_peers(cluster: &Cluster, count: usize) -> String {
     cluster.nodes[..count].iter().map(Node::peer).collect::<Vec<_>>().join(",")
 }
 
-/// Starts a node that finds or bootstraps a cluster of three nodes. `failpoint` stops it before one of the steps.
+/// Starts a node that finds or bootstraps a cluster of three nodes. `failpoint` stops it before one
+/// of the steps.
 pub fn spawn_expecting(cluster: &mut Cluster, at: usize, list: &str, failpoint: Option<&str>) {
     let mut args = cluster.serve_args(at);
     let id = args.iter().position(|arg| arg == "--id").expect("an id");
@@ -307,7 +310,8 @@ fn killed_nodes_finish_their_proposal() {
     }
 }
 
-/// A node loses its disk after all have accepted the proposal. No cluster is bootstrapped, and the logs show what to do.
+/// A node loses its disk after all have accepted the proposal. No cluster is bootstrapped, and the
+/// logs show what to do.
 #[test]
 #[ignore = "slow"]
 fn disk_lost_between_the_steps_bootstraps_no_cluster() {

@@ -1,4 +1,5 @@
-//! The command line as scripts use it: the JSON output, the sources of settings, exit codes, and pipes.
+//! The command line as scripts use it: the JSON output, the sources of settings, exit codes, and
+//! pipes.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Output, Stdio};
@@ -11,8 +12,8 @@ use crate::support::{BINARY, Cluster, assert_unique, wait_for};
 /// Asserts that a JSON value has the given shape. A shape is
 /// - an object: the value has exactly these keys, each with its shape;
 /// - an array with one shape: an array of any length whose items have that shape;
-/// - a string with a type: `string`, `number`, `decimal`, `bool`, or `map` (with string values). After a
-///   `?` the value may also be null.
+/// - a string with a type: `string`, `number`, `decimal`, `bool`, or `map` (with string values).
+///   After a `?` the value may also be null.
 ///
 /// `at` is the path of the value, for failure messages.
 fn assert_shape(value: &Value, shape: &Value, at: &str) {
@@ -260,9 +261,11 @@ fn claims_and_workers_are_read_from_files_and_stdin() {
         json_of(&run(&[&["--endpoints", &endpoints, "-o", "json"], args].concat(), &[], stdin))
     };
     let workers = "workers:\n\
-        - {name: w1, address: 10.0.0.1, labels: {zone: a}, reserved: [40010], \
-           ranges: [{name: service, first: 40000, last: 40063}], gpus: [{memory: 24GiB, uuid: GPU-1}]}\n\
-        - {name: w2, address: 10.0.0.2, ranges: [{name: service, first: 40000, last: 40003}]}\n";
+                   - {name: w1, address: 10.0.0.1, labels: {zone: a}, reserved: [40010], ranges: \
+                   [{name: service, first: 40000, last: 40063}], gpus: [{memory: 24GiB, uuid: \
+                   GPU-1}]}\n\
+                   - {name: w2, address: 10.0.0.2, ranges: [{name: service, first: 40000, last: \
+                   40003}]}\n";
     let path = cluster.dir().join("workers.yaml");
     std::fs::write(&path, workers).expect("a file");
     let path = path.display().to_string();
@@ -279,8 +282,10 @@ fn claims_and_workers_are_read_from_files_and_stdin() {
     }
 
     let gang = "claims:\n\
-        - {name: rank-0, worker: w1, ports: [{name: http, count: 1}], gpus: {count: 1, memory: 8GiB}}\n\
-        - {name: rank-1, selector: '!zone', ports: [{contiguous: 2}], labels: {job: j}, bound: true}\n";
+                - {name: rank-0, worker: w1, ports: [{name: http, count: 1}], gpus: {count: 1, \
+                memory: 8GiB}}\n\
+                - {name: rank-1, selector: '!zone', ports: [{contiguous: 2}], labels: {job: j}, \
+                bound: true}\n";
     let granted = json(&["allocate", "-f", "-"], gang);
     assert_shape(&granted, &json!([allocation()]), "a gang");
     assert_eq!(granted.as_array().map(Vec::len), Some(2));
@@ -295,7 +300,8 @@ fn claims_and_workers_are_read_from_files_and_stdin() {
     assert_eq!(json(&["allocate", "-f", "-"], one), granted, "its uid makes it a retry");
 
     // The second claim does not fit, so the first one gets nothing either.
-    let gang = "- {name: g1, worker: w1, ports: [{count: 1}]}\n- {name: g2, worker: w2, ports: [{count: 9}]}\n";
+    let gang = "- {name: g1, worker: w1, ports: [{count: 1}]}\n- {name: g2, worker: w2, ports: \
+                [{count: 9}]}\n";
     let out = run(&["--endpoints", &endpoints, "allocate", "-f", "-"], &[], gang);
     assert_eq!(out.status.code(), Some(5), "{}", String::from_utf8_lossy(&out.stderr));
     assert_eq!(cluster.list().len(), 3);
@@ -344,8 +350,13 @@ fn serve_prefers_flags_to_environment_to_config_file() {
     let host = cluster.nodes[0].client().trim_end_matches(":7601").to_string();
     let config = cluster.dir().join("node.toml");
     let text = format!(
-        "id = 1\ndata-dir = {:?}\nlisten = \"{host}:7621\"\nlisten-peer = \"{host}:7701\"\n\
-         listen-http = \"{host}:7801\"\ninitial-cluster = \"1={host}:7701\"\nlog-level = \"info\"\n",
+        "id = 1\n\
+         data-dir = {:?}\n\
+         listen = \"{host}:7621\"\n\
+         listen-peer = \"{host}:7701\"\n\
+         listen-http = \"{host}:7801\"\n\
+         initial-cluster = \"1={host}:7701\"\n\
+         log-level = \"info\"\n",
         cluster.data_dir(0)
     );
     std::fs::write(&config, &text).expect("a file");
@@ -380,7 +391,8 @@ fn serve_prefers_flags_to_environment_to_config_file() {
         assert_eq!(cluster.terminate(0), Some(0));
     }
 
-    // `--insecure` has no value on the command line, but it has one in the environment and in the file.
+    // `--insecure` has no value on the command line, but it has one in the environment and in the
+    // file.
     let public_address = ["serve", "--config", &config, "--listen", "0.0.0.0:7621"];
     let out = run(&public_address, &[], "");
     assert_eq!(out.status.code(), Some(2));

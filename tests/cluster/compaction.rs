@@ -1,5 +1,5 @@
-//! Snapshots and log purges under load. The size of the log is limited, and a follower that needs purged
-//! entries gets a snapshot.
+//! Snapshots and log purges under load. The size of the log is limited, and a follower that needs
+//! purged entries gets a snapshot.
 
 use std::path::Path;
 use std::process::Command;
@@ -48,8 +48,8 @@ fn follower_catches_up_by_snapshot_under_load() {
     let target = applied(&cluster, leader);
     wait_for("the follower to catch up", || (applied(&cluster, away) >= target).then_some(()));
     assert!(load.try_wait().expect("its status").is_none(), "the load was still running");
-    // The log keeps about three times the snapshot interval, and the entries that arrive while a snapshot
-    // is written.
+    // The log keeps about three times the snapshot interval, and the entries that arrive while a
+    // snapshot is written.
     let kept = applied(&cluster, leader) - purged(&cluster, leader);
     assert!(kept < 10.0 * EVERY, "{kept} entries are kept");
 
@@ -77,8 +77,8 @@ fn follower_catches_up_by_snapshot_under_load() {
     wait_for_same_table(&cluster);
 }
 
-/// A few large entries must trigger a snapshot too. If only the number of entries counted, the log could
-/// grow without bound.
+/// A few large entries must trigger a snapshot too. If only the number of entries counted, the log
+/// could grow without bound.
 #[test]
 #[ignore = "slow"]
 fn log_is_limited_in_bytes() {

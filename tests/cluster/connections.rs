@@ -1,5 +1,5 @@
-//! Clients that open connections and leave them idle. They must lock out neither other clients, nor the other nodes, nor
-//! health checks.
+//! Clients that open connections and leave them idle. They must lock out neither other clients, nor
+//! the other nodes, nor health checks.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -24,7 +24,8 @@ fn open_idle(address: &str, text: &str) -> Vec<TcpStream> {
     (0..IDLE).map(open).collect()
 }
 
-/// The connections exceed the leader's limit on open files. Its log and its connections to the other nodes need files too.
+/// The connections exceed the leader's limit on open files. Its log and its connections to the
+/// other nodes need files too.
 #[test]
 #[ignore = "slow"]
 fn idle_connections_lock_out_neither_clients_nor_members() {

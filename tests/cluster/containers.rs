@@ -1,5 +1,5 @@
-//! Workers and programs in containers. The tests need no container engine: they create the same namespaces,
-//! port proxies and firewall rules themselves.
+//! Workers and programs in containers. The tests need no container engine: they create the same
+//! namespaces, port proxies and firewall rules themselves.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -16,9 +16,9 @@ use crate::run::{get, wait_until_bound};
 use crate::spawned::{Spawned, as_child, free_ports, is_child, server};
 use crate::support::{Cluster, port, wait_for};
 
-/// Field failure nomad-12216: the container that held a network namespace was restarted, and the workloads
-/// in it could not come back. In portwarden the agent of the new namespace takes the worker over, and
-/// allocations of the old namespace are reclaimed.
+/// Field failure nomad-12216: the container that held a network namespace was restarted, and the
+/// workloads in it could not come back. In portwarden the agent of the new namespace takes the
+/// worker over, and allocations of the old namespace are reclaimed.
 #[test]
 #[ignore = "needs root and ip"]
 fn nomad_12216() {
@@ -53,9 +53,9 @@ fn nomad_12216() {
     assert_eq!(port(&get(&cluster, "b").expect("it is held")), port(&held));
 }
 
-/// Field failure moby-13024: a port that a firewall rule published had no socket, so it was granted to
-/// another program. The agent of portwarden reads the firewall rules and reports such a port as in use. So
-/// it is not granted, and the allocation that holds it is not reclaimed.
+/// Field failure moby-13024: a port that a firewall rule published had no socket, so it was granted
+/// to another program. The agent of portwarden reads the firewall rules and reports such a port as
+/// in use. So it is not granted, and the allocation that holds it is not reclaimed.
 #[test]
 #[ignore = "needs root and ip"]
 fn moby_13024() {
@@ -90,8 +90,8 @@ fn moby_13024() {
     assert_eq!(quarantined(&cluster), [u64::from(first) + 1]);
     assert!(!agent.stderr().contains("BOUND_BUT_CLOSED"), "{}", agent.stderr());
 
-    // Without an agent the cluster grants the published ports. `run` finds that they are in use, and gets
-    // another one.
+    // Without an agent the cluster grants the published ports. `run` finds that they are in use,
+    // and gets another one.
     cluster.cli(&["worker", "register", "v", "--address", "10.0.0.2", "--range", &range]).ok();
     let program = server();
     let run = ["run", "c", "--worker", "v", "--ports", "1", "--"];
@@ -100,8 +100,8 @@ fn moby_13024() {
     assert_eq!(port(&wait_until_bound(&cluster, "c")), first + 2);
 }
 
-/// The port proxy of Docker listens on the host for a container, but is neither its child nor in its
-/// cgroup. The agent must match it to the container by its arguments.
+/// The port proxy of Docker listens on the host for a container, but is neither its child nor in
+/// its cgroup. The agent must match it to the container by its arguments.
 #[test]
 #[ignore = "needs root and ip"]
 fn port_proxy_belongs_to_its_container() {
@@ -115,7 +115,8 @@ fn port_proxy_belongs_to_its_container() {
     };
     let (own, _others) = (main(&container), main(&other));
     let program = cluster.dir().join("docker-proxy");
-    // A child of a parallel test could inherit a descriptor for writing, and `exec` would fail with ETXTBSY.
+    // A child of a parallel test could inherit a descriptor for writing, and `exec` would fail with
+    // ETXTBSY.
     assert!(Command::new("cp").arg("/bin/sh").arg(&program).status().expect("cp runs").success());
     let proxy = |port: u16, to: &Namespace| {
         let listener = crate::spawned::foreign_listener(port);
@@ -160,8 +161,8 @@ fn expression(name: &[u8], parts: &[Vec<u8>]) -> Vec<u8> {
     attribute(1, &[attribute(1, name), attribute(2, &parts.concat())].concat())
 }
 
-/// Adds the firewall rule `tcp dport PORT redirect` for each port in the environment variable `PORTS`. It sends netlink
-/// messages, because many hosts have no `nft`.
+/// Adds the firewall rule `tcp dport PORT redirect` for each port in the environment variable
+/// `PORTS`. It sends netlink messages, because many hosts have no `nft`.
 fn publish_ports() {
     let message = |kind: u16, flags: u16, family: u8, subsystem: u8, content: &[u8]| {
         let length = content.len() as u32 + 20;

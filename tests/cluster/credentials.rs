@@ -1,4 +1,5 @@
-//! Every method with every role and every kind of credential, and credentials that no listener accepts.
+//! Every method with every role and every kind of credential, and credentials that no listener
+//! accepts.
 
 use std::fs;
 use std::path::PathBuf;
@@ -87,7 +88,8 @@ fn each_method_accepts_only_its_roles() {
     });
 }
 
-/// Creates a certificate and a token with this role. Both have the name of the role. Returns the token.
+/// Creates a certificate and a token with this role. Both have the name of the role. Returns the
+/// token.
 fn create(certificates: &Certificates, cluster: &Cluster, role: Role) -> String {
     let name = role.name();
     if role != Role::Admin {

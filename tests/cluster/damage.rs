@@ -1,8 +1,9 @@
-//! Damaged files. A test stops one node, damages a file in its data directory, and starts it again. The
-//! node must either recover, or exit with an error that names the file. It must never serve a wrong table.
+//! Damaged files. A test stops one node, damages a file in its data directory, and starts it again.
+//! The node must either recover, or exit with an error that names the file. It must never serve a
+//! wrong table.
 //!
-//! `PORTWARDEN_ROUNDS` sets the number of rounds, and `PORTWARDEN_SEED` repeats a run. The first rounds
-//! damage each file once, and the rest random ones.
+//! `PORTWARDEN_ROUNDS` sets the number of rounds, and `PORTWARDEN_SEED` repeats a run. The first
+//! rounds damage each file once, and the rest random ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -57,8 +58,8 @@ impl TestCluster {
         test
     }
 
-    /// Allocates or releases this many times, and records the table after each change. No other client
-    /// changes the table.
+    /// Allocates or releases this many times, and records the table after each change. No other
+    /// client changes the table.
     fn write(&mut self, times: u64) {
         for _ in 0..times {
             let mut table = self.history.last_entry().map(|e| e.get().clone()).unwrap_or_default();
@@ -103,8 +104,8 @@ impl TestCluster {
         assert_eq!(&listed.items, self.newest().1, "at revision {}", listed.revision);
     }
 
-    /// Reads the copy of one node (a stale read), and asserts that it equals the table at its revision.
-    /// Returns the revision, or `None` if the node does not respond.
+    /// Reads the copy of one node (a stale read), and asserts that it equals the table at its
+    /// revision. Returns the revision, or `None` if the node does not respond.
     fn check_copy(&self, at: usize) -> Option<u64> {
         let endpoint = vec![self.cluster.nodes[at].client()];
         let listed = self.runtime.block_on(async {
@@ -121,8 +122,8 @@ impl TestCluster {
         Some(listed.revision)
     }
 
-    /// Starts a damaged node, and waits until it serves the latest table or exits. Returns `None` if it
-    /// recovered, or else its log since `log_start`.
+    /// Starts a damaged node, and waits until it serves the latest table or exits. Returns `None`
+    /// if it recovered, or else its log since `log_start`.
     fn start_damaged(&mut self, at: usize, log_start: usize) -> Option<String> {
         self.cluster.spawn(at);
         let began = Instant::now();
@@ -171,8 +172,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Damages a file in a random way: it flips a bit, overwrites or zeroes some bytes, or truncates the file.
-/// Returns a description.
+/// Damages a file in a random way: it flips a bit, overwrites or zeroes some bytes, or truncates
+/// the file. Returns a description.
 fn damage(path: &Path, rng: &mut StdRng) -> String {
     let mut bytes = fs::read(path).expect("it reads");
     let place = rng.random_range(0..bytes.len().max(1));
@@ -215,7 +216,8 @@ fn damaged_node_recovers_or_exits() {
     let seed =
         number_from_env("PORTWARDEN_SEED").unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
     eprintln!(
-        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test cluster damaged_node -- --ignored --nocapture"
+        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test cluster damaged_node \
+         -- --ignored --nocapture"
     );
     let mut test = TestCluster::start(seed);
     let (mut recovered, mut refused) = (0, 0);
@@ -246,8 +248,8 @@ fn damaged_node_recovers_or_exits() {
                 let error = error.unwrap_or("");
                 eprintln!("round {round}: node {at}, {name} {what}: {error}");
                 assert!(is_named(error, &file), "{what}: {log}");
-                // The node has not served any request since it was stopped. So its original data is still
-                // valid.
+                // The node has not served any request since it was stopped. So its original data is
+                // still valid.
                 fs::remove_dir_all(&dir).expect("the removal");
                 copy(&backup, &dir);
                 test.cluster.spawn(at);
@@ -262,8 +264,8 @@ fn damaged_node_recovers_or_exits() {
     eprintln!("{rounds} damaged nodes: {recovered} recovered automatically, {refused} exited");
 }
 
-/// If the leader did not exit, it would send the same damaged snapshot again and again, and the member
-/// would always reject it.
+/// If the leader did not exit, it would send the same damaged snapshot again and again, and the
+/// member would always reject it.
 #[test]
 #[ignore = "slow"]
 fn leader_exits_if_a_member_needs_its_damaged_snapshot() {
@@ -298,8 +300,8 @@ fn leader_exits_if_a_member_needs_its_damaged_snapshot() {
     test.check_cluster();
 }
 
-/// A file with a newer format version: the node names the file and the version, and exits before it serves
-/// any request.
+/// A file with a newer format version: the node names the file and the version, and exits before it
+/// serves any request.
 #[test]
 #[ignore = "slow"]
 fn newer_format_version_is_refused_in_every_file() {
@@ -340,7 +342,8 @@ fn newer_format_version_is_refused_in_every_file() {
         assert!(log.contains("start the build that wrote it"), "{log}");
         fs::write(&file, sound).expect("it is written");
     }
-    // The log entries, the vote and the log positions are values in sled. The test changes them there.
+    // The log entries, the vote and the log positions are values in sled. The test changes them
+    // there.
     let values: [(&str, &[u8], usize, &str); 4] = [
         ("entries", b"", 0, "the log has format version 9"),
         ("meta", b"vote", 1, "vote has format version 9"),

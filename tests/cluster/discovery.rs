@@ -1,5 +1,5 @@
-//! Commands and agents that know only some nodes of the cluster, and nodes that accept connections and never
-//! answer.
+//! Commands and agents that know only some nodes of the cluster, and nodes that accept connections
+//! and never answer.
 
 use std::fs;
 use std::process::{Command, Stdio};

@@ -31,9 +31,10 @@ impl Trace {
     }
 }
 
-/// Field failures sled-1351 and sled-1452: flushed data was gone after a power loss, because sled calls
-/// `sync_file_range`, which makes nothing durable. portwarden replaces that function with one that calls
-/// `fdatasync` (docs/decisions/0002-sled-durability.md). This test fails if the replacement stops working.
+/// Field failures sled-1351 and sled-1452: flushed data was gone after a power loss, because sled
+/// calls `sync_file_range`, which makes nothing durable. portwarden replaces that function with one
+/// that calls `fdatasync` (docs/decisions/0002-sled-durability.md). This test fails if the
+/// replacement stops working.
 #[test]
 #[ignore = "needs strace"]
 fn acknowledged_writes_are_synced_on_a_majority() {
@@ -42,8 +43,8 @@ fn acknowledged_writes_are_synced_on_a_majority() {
         (0..3).map(|at| Trace(cluster.dir().join(format!("strace-{at}")))).collect();
     for (at, trace) in traces.iter().enumerate() {
         let mut command = Command::new("strace");
-        // With -D, `strace` runs as a grandchild. So the pid, the signals and the exit code of the child
-        // are those of the node. `strace` ends with the node.
+        // With -D, `strace` runs as a grandchild. So the pid, the signals and the exit code of the
+        // child are those of the node. `strace` ends with the node.
         command.args([
             "-D",
             "-f",

@@ -1,4 +1,5 @@
-//! The end of instances, and instances that outlive their allocations: `stop`, `release`, `adopt`, and a restore.
+//! The end of instances, and instances that outlive their allocations: `stop`, `release`, `adopt`,
+//! and a restore.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,7 +15,8 @@ fn cli(cluster: &Cluster, line: &str) -> CliOutput {
     cluster.cli(&line.split(' ').collect::<Vec<_>>())
 }
 
-/// Starts a cluster, and the agent of a worker `w` with two ports and one GPU. Also returns the first port.
+/// Starts a cluster, and the agent of a worker `w` with two ports and one GPU. Also returns the
+/// first port.
 fn cluster_with_agent() -> (Cluster, Spawned, u16) {
     let cluster = Cluster::start(1);
     let first = free_ports(2);
@@ -105,7 +107,8 @@ fn restarted_instance_gets_its_own_port_again() {
     cli(&cluster, "allocate sibling --worker w --ports 2 --timeout 60s").ok();
 }
 
-/// The orphan has neither the process group nor the environment of the program, like a daemon below `sudo`.
+/// The orphan has neither the process group nor the environment of the program, like a daemon below
+/// `sudo`.
 #[test]
 #[ignore = "slow"]
 fn orphan_keeps_the_gpu_while_run_waits_for_it() {
@@ -118,7 +121,8 @@ fn orphan_keeps_the_gpu_while_run_waits_for_it() {
     send(child_of(run.pid()), "KILL");
     run.wait_for_stderr("stopping its orphaned child processes");
 
-    // The reports that prove the end of this later process would also have proven that of the program.
+    // The reports that prove the end of this later process would also have proven that of the
+    // program.
     let mut sleep = Command::new("sleep");
     sleep.arg("600");
     let mut sleep = Spawned::start(&cluster, "sleep".into(), sleep);
@@ -159,7 +163,8 @@ fn release_and_exit_code_arrive_after_an_outage() {
 fn grant_of_a_suspended_run_returns_and_the_run_waits_again() {
     let (cluster, _agent, _) = cluster_with_agent();
     cli(&cluster, "allocate first --gpus 1").ok();
-    let line = "run a --worker w --gpus 1 --lease-ttl 1h --start-timeout 3s --confirm-within 3s -- echo started";
+    let line = "run a --worker w --gpus 1 --lease-ttl 1h --start-timeout 3s --confirm-within 3s -- \
+                echo started";
     let mut run = Spawned::cli(&cluster, &line.split(' ').collect::<Vec<_>>());
     run.wait_for_stderr("in the queue");
     run.signal("STOP");

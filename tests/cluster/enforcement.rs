@@ -1,5 +1,5 @@
-//! `up --enforce`, with real accounts and filters, and with made-up device nodes. The root cgroup of each machine is one
-//! that the test has created, so no filter applies to any other process.
+//! `up --enforce`, with real accounts and filters, and with made-up device nodes. The root cgroup
+//! of each machine is one that the test has created, so no filter applies to any other process.
 
 use std::fs;
 use std::io::Write as _;
@@ -109,7 +109,8 @@ impl Machine {
         up
     }
 
-    /// Sends the request with which `run` shares the grant with this name and holder. Returns the response.
+    /// Sends the request with which `run` shares the grant with this name and holder. Returns the
+    /// response.
     fn share(&self, user: &str, (name, holder): (&str, &str), cgroups: &[u64]) -> String {
         let held = self.try_sh(user, &format!("portwarden get {name} -o json")).ok();
         let key = json!({ "name": held["name"], "uid": held["uid"], "user": holder });
@@ -259,8 +260,8 @@ fn only_the_owner_connects_to_a_private_port() {
     assert_eq!(machine.sh("bob", &format!("probe {others}")), others);
 
     // With IP_MINTTL (21), a socket ignores the refusal of its connection, and keeps trying.
-    let connect = "from socket import *; import time; tcp, udp = socket(), socket(type=SOCK_DGRAM); \
-                   tcp.setsockopt(0, 21, 255); tcp.setblocking(False); \
+    let connect = "from socket import *; import time; tcp, udp = socket(), \
+                   socket(type=SOCK_DGRAM); tcp.setsockopt(0, 21, 255); tcp.setblocking(False); \
                    tcp.connect_ex(('127.0.0.1', 20000)); udp.connect(('127.0.0.1', 20002)); \
                    print(flush=True); time.sleep(600)";
     let early = machine.spawn("bob", &format!("python3 -c \"{connect}\""));
@@ -542,7 +543,8 @@ fn jobs_keep_their_grants_through_a_restore() {
 fn container_of_a_killed_run_loses_its_right_and_delays_the_next_job() {
     let machine = Machine::new(GPUS);
     let up = machine.up("--enforce");
-    // The agent judges containers only in the initial cgroup namespace, so it is shown that of this process.
+    // The agent judges containers only in the initial cgroup namespace, so it is shown that of this
+    // process.
     let links = format!(
         "/proc/{}/ns/cgroup /proc/thread-self/ns/net /proc/thread-self/ns/pid",
         std::process::id()

@@ -1,5 +1,6 @@
-//! Public bugs of other allocators, reproduced against a real cluster. Each test has the name of the bug
-//! report. Its comment states the cause of that bug, and the rule that prevents it in portwarden.
+//! Public bugs of other allocators, reproduced against a real cluster. Each test has the name of
+//! the bug report. Its comment states the cause of that bug, and the rule that prevents it in
+//! portwarden.
 //!
 //! `docs/internals/field-failures.md` lists all of them, also those that other files test.
 
@@ -11,7 +12,8 @@ use serde_json::Value;
 
 use crate::support::{Cluster, assert_unique, port, ports, wait_for};
 
-/// Allocates each name with its own CLI process, all at the same time. They start at different nodes.
+/// Allocates each name with its own CLI process, all at the same time. They start at different
+/// nodes.
 fn allocate_each(cluster: &Cluster, names: &[String], flags: &[&str]) -> Vec<Value> {
     std::thread::scope(|scope| {
         let started: Vec<_> = names
@@ -36,8 +38,8 @@ fn token(allocation: &Value) -> String {
     allocation["token"].as_u64().expect("a token").to_string()
 }
 
-/// Two of ten replicas got the same port, because the worker picked random ports and kept no record of them.
-/// In portwarden every allocation goes through one log.
+/// Two of ten replicas got the same port, because the worker picked random ports and kept no record
+/// of them. In portwarden every allocation goes through one log.
 #[test]
 #[ignore = "slow"]
 fn gpustack_1466() {
@@ -51,8 +53,9 @@ fn gpustack_1466() {
     assert_eq!(ports(&cluster.list()), ports(&granted), "the table has the granted ports");
 }
 
-/// Requests reached the old port of a deleted instance, because the port was reused at once. In portwarden
-/// an allocation gets unused ports first, and then the port that has been free for longest.
+/// Requests reached the old port of a deleted instance, because the port was reused at once. In
+/// portwarden an allocation gets unused ports first, and then the port that has been free for
+/// longest.
 #[test]
 #[ignore = "slow"]
 fn gpustack_4063() {
@@ -73,8 +76,9 @@ fn gpustack_4063() {
     assert_eq!(order, [40002, 40003, 40001, 40000]);
 }
 
-/// "Reserved port collision" within one plan: the ports of one request were chosen one by one, without
-/// regard to each other. In portwarden the claims of a gang, and the ports of a claim, exclude each other.
+/// "Reserved port collision" within one plan: the ports of one request were chosen one by one,
+/// without regard to each other. In portwarden the claims of a gang, and the ports of a claim,
+/// exclude each other.
 #[test]
 #[ignore = "slow"]
 fn nomad_9506_and_16410() {
@@ -115,9 +119,9 @@ fn nomad_9506_and_16410() {
     assert_eq!(cluster.list().len(), 3);
 }
 
-/// A single duplicate reservation in the configuration of a host blocked every allocation on it. The table
-/// of portwarden merges duplicates. It refuses overlapping ranges when the worker is registered, and never
-/// later.
+/// A single duplicate reservation in the configuration of a host blocked every allocation on it.
+/// The table of portwarden merges duplicates. It refuses overlapping ranges when the worker is
+/// registered, and never later.
 #[test]
 #[ignore = "slow"]
 fn nomad_13505() {
@@ -133,15 +137,15 @@ fn nomad_13505() {
     assert_eq!(port(&only), 40001);
 }
 
-/// Three API servers gave one NodePort to two Services, because each allocated from a local copy. In
-/// portwarden only the leader grants ports, through the log.
+/// Three API servers gave one NodePort to two Services, because each allocated from a local copy.
+/// In portwarden only the leader grants ports, through the log.
 #[test]
 #[ignore = "slow"]
 fn kubernetes_43233_and_85894() {
     let cluster = Cluster::start(3);
     cluster.worker("w", 40063);
-    // Three clients request the same port at the same time, each from another node. Only one request
-    // succeeds. The errors of the others name the holder.
+    // Three clients request the same port at the same time, each from another node. Only one
+    // request succeeds. The errors of the others name the holder.
     let answers: Vec<_> = std::thread::scope(|scope| {
         let asked: Vec<_> = cluster
             .nodes
@@ -166,8 +170,8 @@ fn kubernetes_43233_and_85894() {
     assert_eq!(ports(&cluster.list()), [("w".to_string(), 40052)]);
 }
 
-/// Deleting one of two Services with the same port freed the port of the other, because the release named
-/// only the port. In portwarden a release names the allocation and its token.
+/// Deleting one of two Services with the same port freed the port of the other, because the release
+/// named only the port. In portwarden a release names the allocation and its token.
 #[test]
 #[ignore = "slow"]
 fn kubernetes_64466() {
@@ -187,8 +191,9 @@ fn kubernetes_64466() {
     take("other").ok();
 }
 
-/// A client that leaked connections used up the descriptors of the servers, and locked out all others. A node of portwarden
-/// closes idle connections of the address that has the most. If none is idle, its refusal names the limit.
+/// A client that leaked connections used up the descriptors of the servers, and locked out all
+/// others. A node of portwarden closes idle connections of the address that has the most. If none
+/// is idle, its refusal names the limit.
 #[test]
 fn nomad_3686() {
     const LIMIT: usize = 256;

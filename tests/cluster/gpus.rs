@@ -1,5 +1,5 @@
-//! GPUs as the agent reports them. A replacement for NVIDIA's management library (`stand_in`) simulates the
-//! GPUs, so these tests need no GPU.
+//! GPUs as the agent reports them. A replacement for NVIDIA's management library (`stand_in`)
+//! simulates the GPUs, so these tests need no GPU.
 
 use std::process::Command;
 
@@ -52,9 +52,9 @@ fn allocate(cluster: &Cluster, name: &str) -> Value {
     cluster.cli(&[&["allocate", name][..], &flags[..]].concat()).ok()["gpus"][0]["uuid"].clone()
 }
 
-/// Field failures gpustack-6044 and volcano-1818: a GPU that a foreign process had filled counted as idle,
-/// and a GPU that had fallen off the bus was granted again and again. In portwarden the agent reports both,
-/// and the leader quarantines them.
+/// Field failures gpustack-6044 and volcano-1818: a GPU that a foreign process had filled counted
+/// as idle, and a GPU that had fallen off the bus was granted again and again. In portwarden the
+/// agent reports both, and the leader quarantines them.
 #[test]
 #[ignore = "slow"]
 fn gpustack_6044_and_volcano_1818() {
@@ -81,9 +81,9 @@ fn gpustack_6044_and_volcano_1818() {
     index("1").ok();
 }
 
-/// Field failures k8s-device-plugin-414 and pai-4344: a driver that was loaded after the plugin was never
-/// found. And if one of several GPUs failed to start, the machine counted as having none. The agent of
-/// portwarden reads the driver for every report, and each GPU on its own.
+/// Field failures k8s-device-plugin-414 and pai-4344: a driver that was loaded after the plugin was
+/// never found. And if one of several GPUs failed to start, the machine counted as having none. The
+/// agent of portwarden reads the driver for every report, and each GPU on its own.
 #[test]
 #[ignore = "slow"]
 fn k8s_device_plugin_414_and_pai_4344() {
@@ -95,8 +95,8 @@ fn k8s_device_plugin_414_and_pai_4344() {
     wait_until(&cluster, &json!([[0, "GPU-a", false], [3, "GPU-d", false]]));
 }
 
-/// A GPU is replaced while an allocation holds it. The worker keeps the old GPU, quarantined, until that
-/// allocation is released. Then it offers the new one.
+/// A GPU is replaced while an allocation holds it. The worker keeps the old GPU, quarantined, until
+/// that allocation is released. Then it offers the new one.
 #[test]
 #[ignore = "slow"]
 fn replacement_gpu_is_offered_once_the_old_one_is_released() {
@@ -138,8 +138,8 @@ fn gpu_is_not_offered_whole_while_its_mig_mode_is_unknown() {
     wait_for_problem(&cluster, "an internal driver error occurred");
 }
 
-/// Field failures DeepSpeed-5278 and vllm-20939: a launcher read `CUDA_VISIBLE_DEVICES` as integers, and crashed on
-/// UUIDs.
+/// Field failures DeepSpeed-5278 and vllm-20939: a launcher read `CUDA_VISIBLE_DEVICES` as
+/// integers, and crashed on UUIDs.
 #[test]
 fn deepspeed_5278_and_vllm_20939() {
     let all = "gpu GPU-a 8192 0\ngpu GPU-b 8192 0\ngpu GPU-c 8192 0\n";
@@ -169,7 +169,8 @@ fn deepspeed_5278_and_vllm_20939() {
     }
 }
 
-/// Field failure k8s-device-plugin-546: the two GPUs of a job had no NVLink, although a linked pair was free.
+/// Field failure k8s-device-plugin-546: the two GPUs of a job had no NVLink, although a linked pair
+/// was free.
 #[test]
 fn k8s_device_plugin_546() {
     let gpus = ["a", "b", "c", "d"].map(|name| format!("gpu GPU-{name} 8192 0\n")).concat();

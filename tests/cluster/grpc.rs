@@ -1,5 +1,5 @@
-//! The gRPC API, called without the client library. Every request must have the same result on the leader
-//! and on the followers, which forward it.
+//! The gRPC API, called without the client library. Every request must have the same result on the
+//! leader and on the followers, which forward it.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -186,8 +186,8 @@ fn every_node_serves_every_method() {
     });
 }
 
-/// An error that the leader returns must reach the client unchanged through a follower: code, message and
-/// details.
+/// An error that the leader returns must reach the client unchanged through a follower: code,
+/// message and details.
 #[test]
 #[ignore = "slow"]
 fn errors_are_the_same_through_every_node() {
@@ -582,8 +582,8 @@ fn all_pages_of_a_listing_have_one_revision() {
             if token.is_empty() {
                 break;
             }
-            // Meanwhile the table changes, through both nodes: new allocations before the current page and
-            // after it, and the last one is released.
+            // Meanwhile the table changes, through both nodes: new allocations before the current
+            // page and after it, and the last one is released.
             let name = format!("p{}x", pages.len());
             client.allocate(claim(&name, "w", 1)).await.unwrap();
             if pages.len() == 1 {
@@ -712,8 +712,8 @@ fn restarted_node_refuses_stale_reads_until_it_has_caught_up() {
 
 /// Asserts that the node ends a read of `i0` with an error before the deadline.
 ///
-/// The node responds only a tenth of the timeout early. If the response is delayed, the gRPC library reports
-/// `CANCELLED` instead, and this function sends the read again.
+/// The node responds only a tenth of the timeout early. If the response is delayed, the gRPC
+/// library reports `CANCELLED` instead, and this function sends the read again.
 async fn assert_read_times_out(client: &mut NodeClient, read: v1::ReadOptions, timeout: Duration) {
     let request = v1::GetRequest { name: "i0".into(), read: Some(read) };
     let began = std::time::Instant::now();
@@ -728,8 +728,8 @@ async fn assert_read_times_out(client: &mut NodeClient, read: v1::ReadOptions, t
     assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable), "{status:?}");
 }
 
-/// With a deadline of 1 ms most requests fail. Each error must be true: a request that was reported as not
-/// executed must not appear in the table.
+/// With a deadline of 1 ms most requests fail. Each error must be true: a request that was reported
+/// as not executed must not appear in the table.
 #[test]
 fn requests_with_a_tiny_deadline_get_true_errors() {
     let cluster = Cluster::start(3);

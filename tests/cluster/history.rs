@@ -213,7 +213,8 @@ fn history_survives_a_crash_and_reports_its_loss() {
     assert!(cluster.data_dir(0).join("history.damaged").exists());
 }
 
-/// Each new node gets a snapshot, so it must copy the history from a node that is removed right afterwards.
+/// Each new node gets a snapshot, so it must copy the history from a node that is removed right
+/// afterwards.
 #[test]
 #[ignore = "slow"]
 fn history_survives_the_replacement_of_every_node() {

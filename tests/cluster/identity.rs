@@ -1,5 +1,6 @@
-//! Identity checks between nodes. A node refuses a peer that lost its disk, runs on a copy of another data
-//! directory, or belongs to another cluster. It also refuses requests that are addressed to another node.
+//! Identity checks between nodes. A node refuses a peer that lost its disk, runs on a copy of
+//! another data directory, or belongs to another cluster. It also refuses requests that are
+//! addressed to another node.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -16,9 +17,9 @@ use crate::wire::block_on;
 /// A node that is refused must exit within 10 s. The limit is higher for busy machines.
 const REFUSED_WITHIN: Duration = Duration::from_secs(15);
 
-/// Kills all nodes, deletes the data of node `wiped`, and starts it with node `other` alone. The wiped node
-/// has forgotten its votes and log entries. If it could vote, these two would be a majority without the
-/// third node, and could lose acknowledged changes.
+/// Kills all nodes, deletes the data of node `wiped`, and starts it with node `other` alone. The
+/// wiped node has forgotten its votes and log entries. If it could vote, these two would be a
+/// majority without the third node, and could lose acknowledged changes.
 fn check_wiped_node_is_refused(wiped: usize, other: usize) {
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40063);
@@ -59,15 +60,16 @@ fn wiped_node_is_refused() {
     check_wiped_node_is_refused(1, 2);
 }
 
-/// The node with the lowest id bootstraps new clusters. If it is wiped, it must not bootstrap another one.
+/// The node with the lowest id bootstraps new clusters. If it is wiped, it must not bootstrap
+/// another one.
 #[test]
 #[ignore = "slow"]
 fn wiped_node_with_the_lowest_id_starts_no_new_cluster() {
     check_wiped_node_is_refused(0, 1);
 }
 
-/// The data directory has its identity file, but no log. The node exits without contacting its peers. A
-/// remaining snapshot does not help, because it lacks later votes and log entries.
+/// The data directory has its identity file, but no log. The node exits without contacting its
+/// peers. A remaining snapshot does not help, because it lacks later votes and log entries.
 #[test]
 #[ignore = "slow"]
 fn node_without_its_log_does_not_start() {
@@ -99,9 +101,9 @@ pub fn copy(from: &Path, to: &Path) {
     assert!(copied.success());
 }
 
-/// Two processes run on copies of one data directory, with the same incarnation. The process that is not at
-/// the address of the member is refused and exits. The other one continues, and still counts for the
-/// majority.
+/// Two processes run on copies of one data directory, with the same incarnation. The process that
+/// is not at the address of the member is refused and exits. The other one continues, and still
+/// counts for the majority.
 #[test]
 #[ignore = "slow"]
 fn copy_of_a_data_directory_is_refused() {
@@ -135,7 +137,8 @@ fn copy_of_a_data_directory_is_refused() {
     assert!(!twin.status.success(), "{said}");
     let id = cluster.nodes[original].id;
     let runs = format!("node {id} runs at {address}");
-    // The peers may also notice that the copy lacks entries which the original has acknowledged since.
+    // The peers may also notice that the copy lacks entries which the original has acknowledged
+    // since.
     let older = format!("node {id} started over a copy of its data directory that is outdated");
     assert!(said.contains(&runs) || said.contains(&older), "{said}");
     assert!(said.contains("a copy of its data directory"), "{said}");
@@ -148,8 +151,8 @@ fn copy_of_a_data_directory_is_refused() {
     assert_unique(&cluster.list());
 }
 
-/// A data directory is replaced with an older copy, as after a restore of a disk image. The node lacks
-/// entries that it has acknowledged. It must exit before it votes, and the others continue.
+/// A data directory is replaced with an older copy, as after a restore of a disk image. The node
+/// lacks entries that it has acknowledged. It must exit before it votes, and the others continue.
 #[test]
 #[ignore = "slow"]
 fn outdated_data_directory_is_refused() {
@@ -197,7 +200,8 @@ fn outdated_data_directory_is_refused() {
     assert_unique(&cluster.list());
 }
 
-/// A node of another cluster runs at the address of a member. Both sides refuse the requests of each other.
+/// A node of another cluster runs at the address of a member. Both sides refuse the requests of
+/// each other.
 #[test]
 #[ignore = "slow"]
 fn node_of_another_cluster_is_refused() {
@@ -216,8 +220,8 @@ fn node_of_another_cluster_is_refused() {
     let mut command = Command::new(BINARY);
     command.args(args);
     ours.spawn_as(0, command);
-    // A remaining node becomes the leader, commits this write, and sends requests to the address of the
-    // third member.
+    // A remaining node becomes the leader, commits this write, and sends requests to the address of
+    // the third member.
     let two = [1, 2].map(|at| ours.nodes[at].client()).join(",");
     let args = ["allocate", "a", "--worker", "ours", "--ports", "1", "--timeout", "30s"];
     ours.cli_at(&two, &args).ok();
@@ -248,8 +252,8 @@ impl Peer {
         Ok(self.0.probe(request).await?.into_inner())
     }
 
-    /// Sends every request of the peer protocol with this header. Each request would do harm if the node
-    /// accepted it. Returns the name and the error of each.
+    /// Sends every request of the peer protocol with this header. Each request would do harm if the
+    /// node accepted it. Returns the name and the error of each.
     pub async fn send_all(&mut self, header: &Header) -> Vec<(&'static str, Option<Status>)> {
         let leader = peer::LeaderId { term: 1000, node: header.from };
         let vote = |committed| Some(peer::Vote { leader: Some(leader), committed });
@@ -299,8 +303,8 @@ fn incarnation(cluster: &Cluster, at: usize) -> String {
     line.expect("an incarnation").into()
 }
 
-/// Each request with a wrong or incomplete header fails with FAILED_PRECONDITION and the kind of the error,
-/// and changes nothing.
+/// Each request with a wrong or incomplete header fails with FAILED_PRECONDITION and the kind of
+/// the error, and changes nothing.
 #[test]
 #[ignore = "slow"]
 fn every_peer_request_checks_its_header() {

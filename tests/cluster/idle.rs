@@ -1,4 +1,5 @@
-//! Time limits, idle GPUs and holds, with three nodes and an agent. The worker `w` has one simulated GPU.
+//! Time limits, idle GPUs and holds, with three nodes and an agent. The worker `w` has one
+//! simulated GPU.
 
 use std::time::{Duration, Instant};
 
@@ -79,7 +80,8 @@ fn spawn(cluster: &Cluster, flags: &[String], line: &str) -> Spawned {
     Spawned::cli(cluster, &args)
 }
 
-/// Field failures TensorHive-336, Determined-1585 and dstack-2374: a forgotten session held its GPUs for days.
+/// Field failures TensorHive-336, Determined-1585 and dstack-2374: a forgotten session held its
+/// GPUs for days.
 #[test]
 #[ignore = "slow"]
 fn idle_notebook_is_reported_and_then_stopped_for_a_waiting_job() {

@@ -1,4 +1,5 @@
-//! Invalid, oversized and random input. A request gets a clear error, and the nodes neither crash nor run out of memory.
+//! Invalid, oversized and random input. A request gets a clear error, and the nodes neither crash
+//! nor run out of memory.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -97,7 +98,8 @@ fn oversized_messages_are_refused() {
                     "the message must contain size and limit: {status:?}"
                 );
             }
-            // Each empty claim takes two bytes in the message, and about a hundred times that in memory.
+            // Each empty claim takes two bytes in the message, and about a hundred times that in
+            // memory.
             let million = Bytes::from([0x0a, 0x00].repeat(1_000_000));
             let status = refused(Code::OutOfRange, send(&client, ALLOCATE, million).await);
             assert!(status.message().contains("2000000"), "{status:?}");

@@ -1,5 +1,5 @@
-//! Submitted jobs and `run --anywhere`, on machines with real accounts, sshd and a shared `/home`. Each machine also has a
-//! PID namespace and a boot id, so that it can reboot.
+//! Submitted jobs and `run --anywhere`, on machines with real accounts, sshd and a shared `/home`.
+//! Each machine also has a PID namespace and a boot id, so that it can reboot.
 
 mod gangs;
 
@@ -17,8 +17,8 @@ use crate::spawned::{Spawned, is_running};
 use crate::support::{BINARY, CliOutput, number_from_env, wait_for, wait_within};
 use crate::up::{Host, Namespace};
 
-/// The first process of a machine. The arguments are the program, the directory with the disks, the machine's name,
-/// and `true` if it has a cgroup namespace.
+/// The first process of a machine. The arguments are the program, the directory with the disks, the
+/// machine's name, and `true` if it has a cgroup namespace.
 const BOOT: &str = r#"
 cd "$1"
 mkdir -p home $2/etc/systemd $2/var
@@ -54,7 +54,8 @@ while :; do sleep 3600; done
 /// A program that records its start, and runs until the file `go` exists.
 const JOB: &str = "sh -c 'echo {i} >>starts; echo output {i}; until [ -e go ]; do sleep 0.2; done'";
 
-/// Fills the disk, and also each block that becomes free, until it is stopped or the file `filler` is deleted.
+/// Fills the disk, and also each block that becomes free, until it is stopped or the file `filler`
+/// is deleted.
 const FILL: &str =
     "sh -c 'exec >filler 2>&-; while [ -e filler ]; do cat /dev/zero; sleep 0.1; done'";
 const FULL: &str = "cannot write to the disk /home,";
@@ -74,7 +75,8 @@ struct Machine {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// The machine has a PID namespace. So it can reboot, but its agent does not report the end of a process.
+    /// The machine has a PID namespace. So it can reboot, but its agent does not report the end of
+    /// a process.
     Rebootable,
     /// The machine has a cgroup instead, and its agent sees all processes.
     Watched,
@@ -101,7 +103,8 @@ impl Drop for SmallDisk {
 }
 
 impl Machine {
-    /// Starts a cluster whose machines w1, w2 and so on have two GPUs each. The roles are those of the further machines.
+    /// Starts a cluster whose machines w1, w2 and so on have two GPUs each. The roles are those of
+    /// the further machines.
     fn cluster<const N: usize>(roles: &[&str]) -> (Namespace, [Machine; N]) {
         Machine::cluster_with(roles, Kind::Rebootable)
     }
@@ -338,7 +341,8 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_
         let votes = |member: &Value| !text(&member["role"]).eq_ignore_ascii_case("learner");
         members.iter().all(votes).then(|| text(&leader["endpoint"]))
     });
-    // The third connection is the first start on another machine. It is cut, and its command continues after that.
+    // The third connection is the first start on another machine. It is cut, and its command
+    // continues after that.
     let cut = "for n in 1 2 3 4; do mkdir login-$n 2>&- && break; done
         [ $n = 3 ] && kill -9 $(ps -o ppid= -p $(ps -o sid= -p $$)) && echo yes >cut";
     first.sh("alice", &format!("echo '{cut}' >.ssh/rc")).ok();
@@ -363,7 +367,8 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_
     leader.start_up("");
     wait_for("the requests", || (machines[1].count("queue") > 0).then_some(()));
 
-    // The jobs on the other machines end on a full disk, and their GPUs go to the requests of the dead schedulers.
+    // The jobs on the other machines end on a full disk, and their GPUs go to the requests of the
+    // dead schedulers.
     machines[0].power_off();
     let other = &machines[1];
     let _filler =
@@ -578,7 +583,8 @@ fn bare_name_never_changes_or_resolves_that_of_another_user() {
         "bob/train"
     );
 
-    // The name of a scheduler stays as it is, but an ordinary user cannot take the traffic of others with it.
+    // The name of a scheduler stays as it is, but an ordinary user cannot take the traffic of
+    // others with it.
     machine.cli("bob", "allocate web --ports 1 --bound").ok();
     machine.cli("alice", "resolve web").refused(3, "belongs to unix:bob");
     machine.cli("alice", "resolve web --owner unix:bob").ok();
@@ -593,7 +599,8 @@ fn bare_name_never_changes_or_resolves_that_of_another_user() {
 #[test]
 #[ignore = "needs root, ip and sshd"]
 fn training_continues_behind_the_others_until_it_finishes_or_is_stopped() {
-    // The program needs three attempts. It exits with 0 at SIGTERM, as soon as the file `slow` is missing.
+    // The program needs three attempts. It exits with 0 at SIGTERM, as soon as the file `slow` is
+    // missing.
     const TRAIN: &str = r#"--gpus 2 --time 1h -- sh -c '
         trap "echo saving; while [ -e slow ]; do sleep 0.1; done; exit 0" TERM
         echo $PORTWARDEN_NAME $PORTWARDEN_ATTEMPT | tee -a starts
@@ -624,7 +631,8 @@ fn training_continues_behind_the_others_until_it_finishes_or_is_stopped() {
     assert_eq!(alice("logs short --follow").code(), 124);
     assert_eq!(machine.jobs("alice", "short")[0]["attempt"], 2);
 
-    // An operator cannot write the records, so this stop must reach the next attempt through the cluster.
+    // An operator cannot write the records, so this stop must reach the next attempt through the
+    // cluster.
     machine.sh("alice", "touch slow").ok();
     alice(&format!("submit stopped --continue 9 {TRAIN}")).ok();
     expire("stopped", 1);
@@ -697,7 +705,8 @@ fn job_has_the_context_of_its_shell_or_is_refused() {
     machine.sh("alice", &format!("{shell} submit second {show}")).ok();
     assert_eq!(last_line("second"), attached);
 
-    let inner = "portwarden submit inner --gpus 1 -- sh -c 'echo $PORT$PORTS$PORT_HTTP$PORTWARDEN_ARRAY_INDEX.'";
+    let inner = "portwarden submit inner --gpus 1 -- sh -c 'echo \
+                 $PORT$PORTS$PORT_HTTP$PORTWARDEN_ARRAY_INDEX.'";
     alice(&format!("submit outer --array 1 --port http=any -- {inner}")).ok();
     machine.wait_for_states("outer", "succeeded");
     assert_eq!(last_line("inner"), ".\n");

@@ -1,4 +1,5 @@
-//! Leases through the CLI: a lease keeps its allocations, and they end when it expires or is revoked.
+//! Leases through the CLI: a lease keeps its allocations, and they end when it expires or is
+//! revoked.
 
 use serde_json::Value;
 

@@ -39,7 +39,8 @@ fn allocation_is_granted_confirmed_swapped_and_released() {
     assert!(a["lease"].is_null());
     let token = a["token"].to_string();
 
-    // A repeated request with the same uid gets the same allocation. With another uid, the name is taken.
+    // A repeated request with the same uid gets the same allocation. With another uid, the name is
+    // taken.
     let flags = [
         "allocate",
         "qwen-1",
@@ -65,8 +66,8 @@ fn allocation_is_granted_confirmed_swapped_and_released() {
     let confirmed = cluster.cli(&["confirm", "qwen-1", "--token", &token, "-o", "json"]).ok();
     assert_eq!(confirmed["phase"], "BOUND");
 
-    // The port that was chosen by the cluster is in use. It is quarantined, and the allocation gets the
-    // next port of the range.
+    // The port that was chosen by the cluster is in use. It is quarantined, and the allocation gets
+    // the next port of the range.
     let report = ["report-conflict", "qwen-1", "--token", &token, "-o", "json", "--port"];
     let swapped = cluster.cli(&[&report[..], &["40000"]].concat()).ok();
     let worker = cluster.cli(&["worker", "get", "gpu1", "-o", "json"]).ok();

@@ -1,4 +1,5 @@
-//! Clients that allocate and release ports without pause, while a test kills, pauses or replaces nodes.
+//! Clients that allocate and release ports without pause, while a test kills, pauses or replaces
+//! nodes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,8 +31,8 @@ pub struct Load {
     done: AtomicBool,
 }
 
-/// Runs `disturb` while the given number of clients write. Each client allocates two ports at a time, and
-/// releases every third allocation.
+/// Runs `disturb` while the given number of clients write. Each client allocates two ports at a
+/// time, and releases every third allocation.
 ///
 /// Afterwards it checks that
 /// - every acknowledged allocation is in the table, with the same ports and token;

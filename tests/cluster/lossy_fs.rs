@@ -1,19 +1,20 @@
-//! An in-memory file system (FUSE) that simulates a power loss: it drops all data that was not synced.
+//! An in-memory file system (FUSE) that simulates a power loss: it drops all data that was not
+//! synced.
 //!
-//! The normal path: mount a [`Disk`], run a node on it, kill the node, call [`Disk::cut`], and start the
-//! node again. After the cut,
+//! The normal path: mount a [`Disk`], run a node on it, kill the node, call [`Disk::cut`], and
+//! start the node again. After the cut,
 //! - a file has the content of its last `fsync` or `fdatasync`;
-//! - a directory has the entries of its own last `fsync`. Most real file systems sync the name of a file
-//!   together with the file, but POSIX does not guarantee it.
+//! - a directory has the entries of its own last `fsync`. Most real file systems sync the name of a
+//!   file together with the file, but POSIX does not guarantee it.
 //!
-//! A real disk also writes some pages on its own before the power fails. [`Cut::ForgetsSome`] simulates
-//! this: it keeps a random part of the unsynced pages, sizes and directories.
+//! A real disk also writes some pages on its own before the power fails. [`Cut::ForgetsSome`]
+//! simulates this: it keeps a random part of the unsynced pages, sizes and directories.
 //!
-//! The kernel must not cache anything, because the file system stays mounted during the cut. So files use
-//! direct I/O, and names and attributes expire at once.
+//! The kernel must not cache anything, because the file system stays mounted during the cut. So
+//! files use direct I/O, and names and attributes expire at once.
 //!
-//! The kernel does not pass `sync_file_range` to a file system. So the flush of unmodified sled, which uses
-//! that call, makes nothing durable here.
+//! The kernel does not pass `sync_file_range` to a file system. So the flush of unmodified sled,
+//! which uses that call, makes nothing durable here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -117,7 +118,8 @@ impl File {
         }
     }
 
-    /// Returns the file to its durable state. For [`Cut::ForgetsSome`] some changed pages become durable first.
+    /// Returns the file to its durable state. For [`Cut::ForgetsSome`] some changed pages become
+    /// durable first.
     fn cut(&mut self, cut: &mut Cut) {
         if let Cut::ForgetsSome(rng) = cut {
             if rng.random() {
@@ -202,7 +204,8 @@ impl Disk {
 type FsResult<T> = Result<T, Errno>;
 
 impl Tree {
-    /// Returns all files and directories to their durable state, and deletes inodes that have no name any more.
+    /// Returns all files and directories to their durable state, and deletes inodes that have no
+    /// name any more.
     fn cut(&mut self, cut: &mut Cut) {
         for inode in self.inodes.values_mut() {
             match inode {
@@ -305,8 +308,8 @@ impl Tree {
             Some(Inode::Dir { names, .. }) if !names.is_empty() => return Err(Errno::ENOTEMPTY),
             _ => {}
         }
-        // The inode stays: open descriptors still use it, and the durable state of the directory may name
-        // it. The next cut deletes it.
+        // The inode stays: open descriptors still use it, and the durable state of the directory
+        // may name it. The next cut deletes it.
         self.dir(parent)?.remove(name);
         Ok(())
     }

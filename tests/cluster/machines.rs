@@ -1,4 +1,5 @@
-//! Machines of `portwarden up` that join, misbehave and are removed, and the revocation of certificates.
+//! Machines of `portwarden up` that join, misbehave and are removed, and the revocation of
+//! certificates.
 
 use std::fs;
 
@@ -20,11 +21,13 @@ impl Host {
         self.files.dir().join(name).display().to_string()
     }
 
-    /// The flags with which a command calls the first machine with a certificate in the data directory, such as `tls/admin`.
+    /// The flags with which a command calls the first machine with a certificate in the data
+    /// directory, such as `tls/admin`.
     fn certificate(&self, name: &str) -> String {
         let data = self.path("data");
         format!(
-            "--endpoints 10.65.0.1:7601 --ca {data}/ca/ca.crt --cert {data}/{name}.crt --key {data}/{name}.key"
+            "--endpoints 10.65.0.1:7601 --ca {data}/ca/ca.crt --cert {data}/{name}.crt --key \
+             {data}/{name}.key"
         )
     }
 
@@ -86,8 +89,9 @@ fn removed_voter_has_no_access_even_with_the_key_of_the_ca() {
         let node = spawn(
             removed,
             &format!(
-                "serve --id 7 --data-dir {} --listen 10.65.0.2:7601 --listen-peer 10.65.0.2:7701 --join 10.65.0.1:7701 \
-             --ca {ca}/ca.crt --cert {ca}/{name}.crt --key {ca}/{name}.key",
+                "serve --id 7 --data-dir {} --listen 10.65.0.2:7601 --listen-peer 10.65.0.2:7701 \
+                 --join 10.65.0.1:7701 --ca {ca}/ca.crt --cert {ca}/{name}.crt --key \
+                 {ca}/{name}.key",
                 removed.path(name)
             ),
         );
@@ -132,8 +136,9 @@ fn certificates_end_with_their_join_token_unless_the_machine_has_joined() {
     let node = spawn(
         thief,
         &format!(
-            "serve --id 7 --data-dir {data}/own --listen 10.65.0.3:7601 --listen-peer 10.65.0.3:7701 \
-         --join 10.65.0.1:7701 --ca {data}/ca/ca.crt --cert {data}/tls/node.crt --key {data}/tls/node.key"
+            "serve --id 7 --data-dir {data}/own --listen 10.65.0.3:7601 --listen-peer \
+             10.65.0.3:7701 --join 10.65.0.1:7701 --ca {data}/ca/ca.crt --cert {data}/tls/node.crt \
+             --key {data}/tls/node.key"
         ),
     );
     node.wait_for_stderr(REFUSED);

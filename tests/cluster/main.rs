@@ -1,7 +1,9 @@
-//! Tests of the `portwarden` binary with real processes, sockets and disks. `support` starts the clusters.
+//! Tests of the `portwarden` binary with real processes, sockets and disks. `support` starts the
+//! clusters.
 //!
-//! A test that is slow, or needs root or a tool, is `#[ignore]`d with that reason. `.ci/run` runs it, unless it
-//! is in [`stress`]. If it generates load, its name ends in `_under_load`, and only one such test runs at a time.
+//! A test that is slow, or needs root or a tool, is `#[ignore]`d with that reason. `.ci/run` runs
+//! it, unless it is in [`stress`]. If it generates load, its name ends in `_under_load`, and only
+//! one such test runs at a time.
 
 mod accounts;
 mod agent;

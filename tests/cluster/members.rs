@@ -40,8 +40,8 @@ fn start_joining(cluster: &mut Cluster, id: u64) -> usize {
     at
 }
 
-/// While clients write, a fourth node joins and is promoted. The leadership is transferred to it, and the
-/// old leader is removed. No write may fail.
+/// While clients write, a fourth node joins and is promoted. The leadership is transferred to it,
+/// and the old leader is removed. No write may fail.
 #[test]
 #[ignore = "slow"]
 fn replacing_the_leader_fails_no_write_under_load() {
@@ -70,8 +70,8 @@ fn replacing_the_leader_fails_no_write_under_load() {
     assert!(cluster.log(old).contains("was removed from the cluster"), "{}", cluster.log(old));
 }
 
-/// A learner does not start elections, so it must ask the members whether it still belongs to the cluster.
-/// The leader that removed it is not the leader any more, and does not contact it.
+/// A learner does not start elections, so it must ask the members whether it still belongs to the
+/// cluster. The leader that removed it is not the leader any more, and does not contact it.
 #[test]
 #[ignore = "slow"]
 fn learner_removed_while_down_exits_at_its_next_start() {
@@ -95,8 +95,8 @@ fn removing_the_leader_fails_no_write_under_load() {
     let id = cluster.nodes[leader].id;
     under_load(&mut cluster, 2, |cluster, load| {
         load.wait_for_progress(5);
-        // If another node is still starting, the removal would leave no majority, and the leader refuses
-        // it.
+        // If another node is still starting, the removal would leave no majority, and the leader
+        // refuses it.
         cluster.wait_until_healthy();
         cluster.cli(&["member", "remove", &id.to_string()]).ok();
         load.wait_for_progress(10);
@@ -106,8 +106,8 @@ fn removing_the_leader_fails_no_write_under_load() {
     assert_eq!(ids(&cluster).len(), 2);
 }
 
-/// The cluster grows from three nodes to five, and shrinks to three others. Clients write all the time, and
-/// the leader is killed during each change.
+/// The cluster grows from three nodes to five, and shrinks to three others. Clients write all the
+/// time, and the leader is killed during each change.
 #[test]
 #[ignore = "slow"]
 fn membership_changes_survive_leader_crashes_under_load() {
@@ -187,8 +187,8 @@ fn dead_node_is_replaced() {
     assert_unique(&cluster.list());
 }
 
-/// `member add` and `serve --join` can run in either order, and are idempotent. `status` shows a member
-/// that has not joined yet, and this member cannot vote.
+/// `member add` and `serve --join` can run in either order, and are idempotent. `status` shows a
+/// member that has not joined yet, and this member cannot vote.
 #[test]
 #[ignore = "slow"]
 fn member_add_and_join_work_in_either_order() {
@@ -222,7 +222,8 @@ fn member_add_and_join_work_in_either_order() {
     assert!(cluster.log(at).contains("must join under a new id"), "{}", cluster.log(at));
 }
 
-/// Every invalid change is refused with the reason and a solution, and the membership stays the same.
+/// Every invalid change is refused with the reason and a solution, and the membership stays the
+/// same.
 #[test]
 #[ignore = "slow"]
 fn invalid_membership_changes_are_refused() {
@@ -254,8 +255,8 @@ fn invalid_membership_changes_are_refused() {
     cluster.kill(down);
     let live = cluster.nodes.iter().map(|n| n.id.to_string());
     let live = live.take(3).find(|id| *id != down_id && *id != leader).expect("another follower");
-    // The leader refuses it at once, while the last response of the dead node is still recent, and also
-    // later.
+    // The leader refuses it at once, while the last response of the dead node is still recent, and
+    // also later.
     refused(cluster.cli(&["member", "remove", &live]), "no majority");
     refused(cluster.cli(&["member", "transfer-leader", &down_id]), "does not respond");
     assert_eq!(
@@ -267,8 +268,9 @@ fn invalid_membership_changes_are_refused() {
     assert_eq!(ids(&cluster), [1, 2, 3]);
 }
 
-/// An operator adds an address at which somebody else listens. This server answers each call with the refusal that the
-/// caller was removed from the cluster. A node ends only if more than half of the other voters claim this.
+/// An operator adds an address at which somebody else listens. This server answers each call with
+/// the refusal that the caller was removed from the cluster. A node ends only if more than half of
+/// the other voters claim this.
 #[test]
 #[ignore = "slow"]
 fn added_member_cannot_end_the_others() {
@@ -339,8 +341,8 @@ fn feature_level_rises_only_to_a_level_that_all_support() {
     assert_eq!(revision(), before);
 }
 
-/// The log that a new learner needs is purged, so it gets a snapshot. It must catch up before it becomes a
-/// voter.
+/// The log that a new learner needs is purged, so it gets a snapshot. It must catch up before it
+/// becomes a voter.
 #[test]
 #[ignore = "slow"]
 fn learner_catches_up_by_snapshot_before_promotion() {
@@ -404,8 +406,8 @@ fn client_address_can_change_at_a_restart() {
     assert!(shown(&cluster), "the new address must be known while the node is down");
 }
 
-/// A machine often replaces a dead one at the same address. The error must name the command that removes
-/// the dead member.
+/// A machine often replaces a dead one at the same address. The error must name the command that
+/// removes the dead member.
 #[test]
 #[ignore = "slow"]
 fn joining_at_the_address_of_a_dead_member_is_refused() {

@@ -1,5 +1,5 @@
-//! The alert rules, the dashboard and the runbook use only metrics and labels that every node exports from
-//! its start.
+//! The alert rules, the dashboard and the runbook use only metrics and labels that every node
+//! exports from its start.
 
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixDatagram;
@@ -16,8 +16,8 @@ const RUNBOOK: &str = include_str!("../../docs/guides/monitoring.md");
 const OPERATIONS: &str = include_str!("../../docs/guides/operations.md");
 const REFERENCE: &str = include_str!("../../docs/reference/settings.md");
 
-/// The names of all metrics in a text. The suffixes `_bucket`, `_count` and `_sum` of histograms are
-/// removed.
+/// The names of all metrics in a text. The suffixes `_bucket`, `_count` and `_sum` of histograms
+/// are removed.
 fn families(text: &str) -> BTreeSet<String> {
     let word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     text.match_indices("portwarden_")
@@ -152,7 +152,8 @@ fn last_node_reports_that_there_is_no_leader() {
     wait_for("the missing leader to be shown", || shows(&cluster, 0.0, "503 Service Unavailable"));
 }
 
-/// Every alert has an entry in the runbook (`docs/guides/monitoring.md`), and fires in a test of the rules.
+/// Every alert has an entry in the runbook (`docs/guides/monitoring.md`), and fires in a test of
+/// the rules.
 #[test]
 fn every_alert_is_documented_and_tested() {
     let names = || RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
@@ -160,8 +161,8 @@ fn every_alert_is_documented_and_tested() {
     assert!(missing.is_empty(), "docs/guides/monitoring.md lacks the alerts {missing:?}");
     let fires = |name: &&str| {
         let tests = RULE_TESTS.split("alertname: ").skip(1);
-        // The part up to the next `alertname`. It contains `exp_alerts` if the test expects the alert to
-        // fire.
+        // The part up to the next `alertname`. It contains `exp_alerts` if the test expects the
+        // alert to fire.
         tests
             .filter(|test| test.split(['\n', '}', ',']).next() == Some(name))
             .any(|test| test.contains("exp_alerts"))
@@ -170,7 +171,8 @@ fn every_alert_is_documented_and_tested() {
     assert!(untested.is_empty(), "no test of the rules expects {untested:?}");
 }
 
-/// With its feature `runtime-stats`, openraft allocates tables of 25 MiB for histograms, also if nothing reads them.
+/// With its feature `runtime-stats`, openraft allocates tables of 25 MiB for histograms, also if
+/// nothing reads them.
 #[test]
 #[ignore = "measures memory"]
 fn idle_node_has_no_statistics_of_openraft_in_memory() {

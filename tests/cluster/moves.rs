@@ -88,7 +88,8 @@ fn member_continues_at_another_address_and_votes_there() {
     assert_unique(&cluster.list());
 }
 
-/// A single other voter is not enough. A copy at the old address could form a majority with the third one.
+/// A single other voter is not enough. A copy at the old address could form a majority with the
+/// third one.
 #[test]
 #[ignore = "slow"]
 fn moved_member_waits_for_a_majority_of_the_others() {
@@ -110,7 +111,8 @@ fn moved_member_waits_for_a_majority_of_the_others() {
     allocate(&cluster, "a");
 }
 
-/// The node ends before it receives the entry with its new address, and the next election needs its vote.
+/// The node ends before it receives the entry with its new address, and the next election needs its
+/// vote.
 #[test]
 #[ignore = "slow"]
 fn recorded_move_needs_no_leader_after_a_restart() {
@@ -171,8 +173,8 @@ fn copy_is_refused_while_the_original_runs() {
     assert_eq!(peer_address(&cluster, original), Some(address));
 }
 
-/// Copies the directory of a follower, lets it acknowledge a further entry, and kills it. Returns the follower, the copy,
-/// and the term of that entry.
+/// Copies the directory of a follower, lets it acknowledge a further entry, and kills it. Returns
+/// the follower, the copy, and the term of that entry.
 fn outdated_copy(cluster: &mut Cluster) -> (usize, PathBuf, f64) {
     cluster.worker("w", 40_063);
     let leader = cluster.leader();
@@ -225,7 +227,8 @@ fn leader_refuses_an_outdated_copy_that_has_passed_its_own_check() {
     });
 }
 
-/// The original is only slow, and the cluster needs it. A move in the log would cut it off for ever.
+/// The original is only slow, and the cluster needs it. A move in the log would cut it off for
+/// ever.
 #[test]
 #[ignore = "slow"]
 fn leader_begins_no_move_that_the_other_voters_cannot_commit() {
@@ -242,7 +245,8 @@ fn leader_begins_no_move_that_the_other_voters_cannot_commit() {
     allocate(&cluster, "a");
 }
 
-/// A machine is frozen, and its disk continues on another machine. When the first one wakes up, it must not vote.
+/// A machine is frozen, and its disk continues on another machine. When the first one wakes up, it
+/// must not vote.
 #[test]
 #[ignore = "slow"]
 fn process_that_wakes_up_after_the_move_ends() {
@@ -278,7 +282,8 @@ fn learner_follows_the_only_voter_to_another_address() {
     cluster.cli(&["member", "promote", &id]).ok();
 }
 
-/// The member that was down has the old address in its log. The leader at the new one must be able to send it the rest.
+/// The member that was down has the old address in its log. The leader at the new one must be able
+/// to send it the rest.
 #[test]
 #[ignore = "slow"]
 fn member_that_missed_a_move_accepts_the_moved_leader() {
@@ -301,7 +306,8 @@ fn member_that_missed_a_move_accepts_the_moved_leader() {
     allocate(&cluster, "a");
 }
 
-/// The log of the learner has no address at which a voter still runs, so only the leader can report its own move.
+/// The log of the learner has no address at which a voter still runs, so only the leader can report
+/// its own move.
 #[test]
 #[ignore = "slow"]
 fn member_that_missed_the_moves_of_all_voters_catches_up() {

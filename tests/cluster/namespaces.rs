@@ -85,8 +85,8 @@ impl Namespace {
         Spawned::start(cluster, format!("in {}: {}", self.name, args.join(" ")), command)
     }
 
-    /// Like [`Namespace::cli`], in a new PID namespace, as in a container. When its first process ends, the
-    /// kernel kills all others.
+    /// Like [`Namespace::cli`], in a new PID namespace, as in a container. When its first process
+    /// ends, the kernel kills all others.
     pub fn contained(&self, cluster: &Cluster, args: &[&str]) -> Spawned {
         let mut command = self.command(Path::new("unshare"));
         command.args(["--pid", "--fork", "--kill-child", "--mount-proc", BINARY]);

@@ -1,9 +1,9 @@
-//! Tests the table of `src/server/outcome.rs`, row by row: which failures mean "not done", and which mean
-//! "outcome unknown".
+//! Tests the table of `src/server/outcome.rs`, row by row: which failures mean "not done", and
+//! which mean "outcome unknown".
 //!
-//! Most tests run three nodes in this process and inject failures at failpoints. Each call is a single
-//! attempt at one node, without the client library and its retries, so that the test sees the response of
-//! the server.
+//! Most tests run three nodes in this process and inject failures at failpoints. Each call is a
+//! single attempt at one node, without the client library and its retries, so that the test sees
+//! the response of the server.
 //!
 //! Every test checks these rules:
 //! - A change that was reported as done is in the table.
@@ -30,15 +30,16 @@ use tonic::{Code, Request, Status};
 use crate::support::{Cluster, number_from_env, wait_for};
 use crate::wire::{NodeClient, block_on, claim, reason, spec};
 
-/// Three nodes in this process. Failpoints are global, so only one test with [`Nodes`] can run at a time.
+/// Three nodes in this process. Failpoints are global, so only one test with [`Nodes`] can run at a
+/// time.
 struct Nodes<'a> {
     servers: Vec<Server>,
     _dir: tempfile::TempDir,
     _failures: FailScenario<'a>,
 }
 
-/// The number of log entries that the nodes proposed since the counter was created. Proposals that Raft
-/// refused before it appended them do not count, because the node may propose them again.
+/// The number of log entries that the nodes proposed since the counter was created. Proposals that
+/// Raft refused before it appended them do not count, because the node may propose them again.
 type Proposals = Arc<AtomicUsize>;
 
 /// Starts the nodes, waits until they have a leader, and registers worker `w`.
@@ -155,9 +156,9 @@ fn outcome_of(answer: &Result<v1::Allocation, Status>) -> CallOutcome {
     }
 }
 
-/// Each row is a failure of a single request. Its columns are: the failpoint, its action, whether the
-/// request goes to a follower, the reported outcome, whether the change was made, and the number of
-/// proposals.
+/// Each row is a failure of a single request. Its columns are: the failpoint, its action, whether
+/// the request goes to a follower, the reported outcome, whether the change was made, and the
+/// number of proposals.
 #[test]
 fn each_failure_reports_the_right_outcome() {
     use CallOutcome::*;
@@ -167,15 +168,16 @@ fn each_failure_reports_the_right_outcome() {
         // The change is committed and applied, but the result is lost inside the leader.
         ("propose-after-append", "1*return", false, Unknown, true, 1),
         ("propose-after-append", "1*return", true, Unknown, true, 1),
-        // Raft refuses the proposal before it appends it. The server retries until a leader accepts it.
+        // Raft refuses the proposal before it appends it. The server retries until a leader accepts
+        // it.
         ("propose-not-leader", "3*return", false, Done, true, 1),
         ("propose-not-leader", "3*return", true, Done, true, 1),
         ("propose-full", "1*return", false, NotDone, false, 0),
         ("propose-full", "1*return", true, NotDone, false, 0),
         // The follower cannot connect to the leader. It retries, and then forwards the request.
         ("forward-before-send", "3*return", true, Done, true, 1),
-        // The connection fails after the request was sent: before the leader executes it, after that, or
-        // when the response arrives.
+        // The connection fails after the request was sent: before the leader executes it, after
+        // that, or when the response arrives.
         ("forward-received", "1*return", true, Unknown, false, 0),
         ("forward-executed", "1*return", true, Unknown, true, 1),
         ("forward-answer-lost", "1*return", true, Unknown, true, 1),
@@ -197,7 +199,8 @@ fn each_failure_reports_the_right_outcome() {
             assert_eq!(outcome_of(&answer), expected, "{point}: {answer:?}");
             assert_eq!(proposals.load(Ordering::Acquire), proposed, "{point}: proposals");
             assert_eq!(nodes.held().await.contains(&name), done, "{point}");
-            // A repetition with the same uid succeeds, and returns the existing allocation if there is one.
+            // A repetition with the same uid succeeds, and returns the existing allocation if there
+            // is one.
             let again = allocate(&mut client, &name, LONG).await.unwrap();
             if let Ok(first) = &answer {
                 assert_eq!(first, &again, "{point}");
@@ -214,7 +217,8 @@ fn each_failure_reports_the_right_outcome() {
     });
 }
 
-/// A removal takes several log entries. Once the first is applied, an error must not promise that nothing was changed.
+/// A removal takes several log entries. Once the first is applied, an error must not promise that
+/// nothing was changed.
 #[test]
 fn interrupted_removal_of_a_machine_has_unknown_outcome() {
     block_on(async {
@@ -278,8 +282,8 @@ fn random_failures_report_the_right_outcome() {
     });
 }
 
-/// A node that gets a forwarded request, and is not the leader, does not forward it again. It refuses the
-/// request, and the first node looks for the leader again.
+/// A node that gets a forwarded request, and is not the leader, does not forward it again. It
+/// refuses the request, and the first node looks for the leader again.
 #[test]
 fn request_is_forwarded_only_once() {
     block_on(async {
@@ -306,8 +310,8 @@ fn request_is_forwarded_only_once() {
     });
 }
 
-/// Raft stops while a proposal waits for its quorum. The entry is in the log, so a later leader may still
-/// commit it.
+/// Raft stops while a proposal waits for its quorum. The entry is in the log, so a later leader may
+/// still commit it.
 #[test]
 fn pending_proposal_of_a_stopping_node_is_unknown() {
     block_on(async {
@@ -329,7 +333,8 @@ fn pending_proposal_of_a_stopping_node_is_unknown() {
     });
 }
 
-/// If the stream ended without an error, the client would take an incomplete backup for a complete one.
+/// If the stream ended without an error, the client would take an incomplete backup for a complete
+/// one.
 #[test]
 fn failed_backup_ends_with_an_error() {
     block_on(async {
@@ -344,8 +349,8 @@ fn failed_backup_ends_with_an_error() {
     });
 }
 
-/// Each backup needs a thread and a copy of the table. So the number of concurrent backups is limited, or
-/// slow readers would use up the threads.
+/// Each backup needs a thread and a copy of the table. So the number of concurrent backups is
+/// limited, or slow readers would use up the threads.
 #[test]
 fn fifth_concurrent_backup_is_refused() {
     block_on(async {
@@ -371,8 +376,8 @@ fn fifth_concurrent_backup_is_refused() {
     });
 }
 
-/// A node without a cluster has no leader. It reports "not done" within the deadline, and the change is not
-/// made later either.
+/// A node without a cluster has no leader. It reports "not done" within the deadline, and the
+/// change is not made later either.
 #[test]
 #[ignore = "slow"]
 fn request_without_a_leader_is_not_done() {
@@ -383,8 +388,8 @@ fn request_without_a_leader_is_not_done() {
         wait_for("the node to listen", || {
             std::net::TcpStream::connect(cluster.nodes[0].client()).ok()
         });
-        // On a busy machine the deadline of the client can expire before the server responds. Then the test
-        // tries again with more time.
+        // On a busy machine the deadline of the client can expire before the server responds. Then
+        // the test tries again with more time.
         for attempt in 0.. {
             let name = format!("early{attempt}");
             let answer = allocate(&mut client, &name, Duration::from_secs(1 + attempt)).await;
@@ -402,8 +407,8 @@ fn request_without_a_leader_is_not_done() {
     assert!(cluster.list().is_empty());
 }
 
-/// The leader has no followers until the deadline. Entries in its log are reported as unknown. Requests
-/// that still wait in its queue are not done, and must not be done later.
+/// The leader has no followers until the deadline. Entries in its log are reported as unknown.
+/// Requests that still wait in its queue are not done, and must not be done later.
 #[test]
 #[ignore = "slow"]
 fn leader_without_a_majority_responds_at_the_deadline() {
@@ -440,8 +445,8 @@ fn leader_without_a_majority_responds_at_the_deadline() {
     let held: Vec<_> =
         cluster.list().iter().map(|a| a["name"].as_str().unwrap().to_string()).collect();
     for (name, answer, _) in &answers {
-        // If the deadline of the client expired first, the status has no reason, and the outcome is unknown
-        // too.
+        // If the deadline of the client expired first, the status has no reason, and the outcome is
+        // unknown too.
         let not_done = answer.as_ref().err().and_then(reason).is_some_and(|why| {
             matches!(why, Reason::NotExecuted | Reason::NotReady | Reason::Overloaded)
         });
@@ -449,8 +454,8 @@ fn leader_without_a_majority_responds_at_the_deadline() {
     }
 }
 
-/// A leader without followers appends an entry, and is paused. The others elect a new leader, and the entry
-/// is discarded when the old leader resumes. The outcome is reported as unknown.
+/// A leader without followers appends an entry, and is paused. The others elect a new leader, and
+/// the entry is discarded when the old leader resumes. The outcome is reported as unknown.
 #[test]
 #[ignore = "slow"]
 fn discarded_log_entry_is_unknown() {

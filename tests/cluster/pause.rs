@@ -1,4 +1,5 @@
-//! Nodes that are paused for longer than an election. They must not serve stale data, and must recover afterwards.
+//! Nodes that are paused for longer than an election. They must not serve stale data, and must
+//! recover afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -8,9 +9,9 @@ use crate::support::{Cluster, assert_unique};
 const PAUSE: Duration = Duration::from_millis(1500);
 const FLAGS: [&str; 4] = ["--timeout", "30s", "-o", "json"];
 
-/// Pauses the leader and the followers in turn. Meanwhile the other nodes change the table, and a client
-/// waits for the paused node. After it resumes, its reads must show the latest table, and the waiting
-/// request must report its true outcome.
+/// Pauses the leader and the followers in turn. Meanwhile the other nodes change the table, and a
+/// client waits for the paused node. After it resumes, its reads must show the latest table, and
+/// the waiting request must report its true outcome.
 #[test]
 #[ignore = "slow"]
 fn resumed_node_serves_no_stale_reads_under_load() {
@@ -35,7 +36,8 @@ fn resumed_node_serves_no_stale_reads_under_load() {
                 let args = ["allocate", &name, "--worker", "w", "--ports", "1"];
                 cluster.cli_at(&endpoint, &[&args[..], &FLAGS].concat())
             });
-            // Releases and allocates the same name again and again. Each allocation has a new token.
+            // Releases and allocates the same name again and again. Each allocation has a new
+            // token.
             let mut writes = 0;
             while writes < 3 || paused_at.elapsed() < PAUSE {
                 let token = held["token"].to_string();

@@ -1,6 +1,7 @@
-//! Attacks on the listener for nodes, in a cluster with TLS. The attacker has a certificate with the role `node`: one
-//! that belongs to no member, one of another member, or one of a learner. Each request would do harm if a node
-//! accepted it. All nodes must keep serving, and nothing may change.
+//! Attacks on the listener for nodes, in a cluster with TLS. The attacker has a certificate with
+//! the role `node`: one that belongs to no member, one of another member, or one of a learner. Each
+//! request would do harm if a node accepted it. All nodes must keep serving, and nothing may
+//! change.
 
 use std::fs;
 use std::net::TcpStream;
@@ -91,8 +92,8 @@ impl Scene {
         Peer(PeerClient::new(connect(&self.certificates, &to.peer(), Some(name))))
     }
 
-    /// Returns the correct header of a call from one node to another. `attacker` has the certificate `name`. Probes
-    /// show it all ids.
+    /// Returns the correct header of a call from one node to another. `attacker` has the
+    /// certificate `name`. Probes show it all ids.
     async fn header(&self, (name, attacker): (&str, u64), from: usize, to: usize) -> Header {
         let mut states = Vec::new();
         for node in [from, to].map(|at| &self.cluster.nodes[at]) {
@@ -225,7 +226,8 @@ fn member_can_only_act_as_itself() {
     scene.check_unharmed(&before);
 }
 
-/// Every node with a certificate of the cluster can join as a learner. It has no other rights until an operator promotes it.
+/// Every node with a certificate of the cluster can join as a learner. It has no other rights until
+/// an operator promotes it.
 #[test]
 #[ignore = "slow"]
 fn learner_cannot_vote_lead_or_change_anything() {
@@ -304,7 +306,8 @@ fn only_voters_get_the_key_of_the_ca() {
     });
 }
 
-/// A node checks the sender of a message after it has received the message. Until then, the message takes memory.
+/// A node checks the sender of a message after it has received the message. Until then, the message
+/// takes memory.
 #[test]
 #[ignore = "slow"]
 fn unfinished_messages_use_little_memory() {
@@ -350,7 +353,8 @@ fn idle_connections_do_not_separate_the_members() {
             });
             let known: Vec<_> = join_all(known).await.into_iter().flatten().collect();
             assert!(!known.is_empty(), "the node accepts some of them");
-            // These come last: while they stall all handshakes, the node refuses every connection from their address.
+            // These come last: while they stall all handshakes, the node refuses every connection
+            // from their address.
             let silent: Vec<_> = (0..IDLE).map(|_| TcpStream::connect(node.peer())).collect();
             idle.push((silent, known));
         }

@@ -1,7 +1,7 @@
 //! The answers of real machines, replayed through `doctor`, `up`, `run` and `hold`.
 //!
-//! Each file in `profiles/` has the facts of a published capture, and its source. To add a machine, save the `profile` of
-//! `portwarden doctor -o json` there, and add a row to [`MACHINES`].
+//! Each file in `profiles/` has the facts of a published capture, and its source. To add a machine,
+//! save the `profile` of `portwarden doctor -o json` there, and add a row to [`MACHINES`].
 
 use std::process::Command;
 use std::{fs, thread};
@@ -12,7 +12,8 @@ use crate::enforcement::Machine;
 use crate::gpus::stand_in::StandIn;
 use crate::support::{BINARY, CliOutput, wait_for};
 
-/// The number of machines that run at the same time. They mostly wait for the reports of their agents.
+/// The number of machines that run at the same time. They mostly wait for the reports of their
+/// agents.
 const MACHINES_AT_ONCE: usize = 5;
 
 /// The behaviour that a machine must show.
@@ -126,7 +127,8 @@ fn each_enforced_machine_hands_its_gpu_over_under_load() {
     on_each_machine(|expected| check_day(expected, "--enforce"));
 }
 
-/// Takes a machine through a share, a time limit and a hold. Each of them must leave the GPU to the next user.
+/// Takes a machine through a share, a time limit and a hold. Each of them must leave the GPU to the
+/// next user.
 fn check_day(expected: &Expected, flags: &str) {
     let machine = Machine::with_driver(expected.driver());
     let _up = machine.up(flags);

@@ -1,7 +1,7 @@
 //! The queue with real nodes and `portwarden run`.
 //!
-//! A job is a shell that runs until the test closes its standard input. So the test decides when each job ends, and
-//! nothing depends on timing.
+//! A job is a shell that runs until the test closes its standard input. So the test decides when
+//! each job ends, and nothing depends on timing.
 
 use std::collections::VecDeque;
 use std::io::PipeWriter;
@@ -69,7 +69,8 @@ impl Site {
         Job { name: name.into(), run, input }
     }
 
-    /// Waits until programs have started `count` times. Returns the name and the GPUs of each start.
+    /// Waits until programs have started `count` times. Returns the name and the GPUs of each
+    /// start.
     fn starts(&self, count: usize) -> Vec<(String, String)> {
         let starts = wait_for(&format!("{count} starts"), || {
             let text = std::fs::read_to_string(self.starts_file()).ok()?;

@@ -1,4 +1,5 @@
-//! Invalid input and invalid starts. Each error names the field or the object, and the node keeps serving.
+//! Invalid input and invalid starts. Each error names the field or the object, and the node keeps
+//! serving.
 
 use std::io::Write;
 
@@ -88,8 +89,8 @@ fn invalid_starts_are_refused() {
     ran.refused(1, &data);
 }
 
-/// A command that releases many allocations asks for confirmation on a terminal, and needs `--yes` in a
-/// script.
+/// A command that releases many allocations asks for confirmation on a terminal, and needs `--yes`
+/// in a script.
 #[test]
 fn releasing_many_allocations_needs_confirmation() {
     let cluster = Cluster::start(1);

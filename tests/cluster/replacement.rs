@@ -1,4 +1,5 @@
-//! The nodes of a replaced cluster return. Clients of the successor refuse them, and `status` reports them.
+//! The nodes of a replaced cluster return. Clients of the successor refuse them, and `status`
+//! reports them.
 
 use std::fs;
 use std::path::Path;
@@ -115,7 +116,8 @@ fn restore_replaces_the_old_cluster_only_on_request() {
 fn replaced_node_with_another_ca_is_reported() {
     let (_switch, hosts) = Host::network(3);
     let (_first, token) = first(&hosts[0]);
-    // The key of a joining machine is in the membership at once, and that of the first one only after a moment.
+    // The key of a joining machine is in the membership at once, and that of the first one only
+    // after a moment.
     let _joined = hosts[2].up_with(&join(&hosts[2], 3, "10.65.0.1", &token));
     let backup = hosts[0].files.dir().join("backup").display().to_string();
     hosts[0].cli(&["snapshot", "save", &backup]).ok();

@@ -9,7 +9,8 @@ fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-/// Allocates the ports `http` and `admin` with the label `app=llm`. Returns the number of the first.
+/// Allocates the ports `http` and `admin` with the label `app=llm`. Returns the number of the
+/// first.
 fn allocate(cluster: &Cluster, name: &str, flags: &str) -> u16 {
     let claim = "--worker w --label app=llm --port http=any --port admin=any";
     port(&cluster.cli(&words(&format!("allocate {name} {claim} {flags}"))).ok())

@@ -1,7 +1,7 @@
 //! `portwarden run` with real processes and sockets.
 //!
-//! `run` allocates ports, starts a program, waits until it listens, and confirms the allocation. It keeps
-//! the lease alive, and releases everything when the program ends.
+//! `run` allocates ports, starts a program, waits until it listens, and confirms the allocation. It
+//! keeps the lease alive, and releases everything when the program ends.
 
 use std::io::Read as _;
 use std::net::{Ipv4Addr, TcpStream};
@@ -15,7 +15,8 @@ use crate::spawned::{
 };
 use crate::support::{BINARY, Cluster, port, wait_for};
 
-/// Registers worker `w` on this host with `count` free ports in range `service`. Returns the first port.
+/// Registers worker `w` on this host with `count` free ports in range `service`. Returns the first
+/// port.
 pub fn worker_here(cluster: &Cluster, count: u16) -> u16 {
     let first = free_ports(count);
     let range = format!("service={first}-{}", first + count - 1);
@@ -23,7 +24,8 @@ pub fn worker_here(cluster: &Cluster, count: u16) -> u16 {
     first
 }
 
-/// Starts `portwarden run NAME --worker w FLAGS -- PROGRAM` without a terminal, and so in its own process group.
+/// Starts `portwarden run NAME --worker w FLAGS -- PROGRAM` without a terminal, and so in its own
+/// process group.
 fn run_program(cluster: &Cluster, name: &str, flags: &[&str], program: &[&str]) -> Spawned {
     let args = [&["run", name, "--worker", "w"], flags, &["--"], program].concat();
     let mut command = Command::new("setsid");
@@ -64,15 +66,16 @@ pub fn child_of(pid: u32) -> u32 {
 
 /// Asserts that there are no allocations and no leases.
 ///
-/// The cluster must have one node. With more, a client repeats its request for a lease at another node if the first
-/// one is silent for 800 ms. The first lease then stays until it expires.
+/// The cluster must have one node. With more, a client repeats its request for a lease at another
+/// node if the first one is silent for 800 ms. The first lease then stays until it expires.
 fn assert_nothing_left(cluster: &Cluster) {
     assert_eq!(cluster.list(), Vec::<Value>::new());
     assert_eq!(cluster.cli(&["lease", "list", "-o", "json"]).ok(), json!([]));
 }
 
-/// Nomad granted a port that another program on the host used. `portwarden run` binds each port before it
-/// starts the program. If a port is in use, it reports the conflict and gets another port.
+/// Nomad granted a port that another program on the host used. `portwarden run` binds each port
+/// before it starts the program. If a port is in use, it reports the conflict and gets another
+/// port.
 #[test]
 fn run_skips_ports_in_use() {
     let cluster = Cluster::start(1);
@@ -83,8 +86,8 @@ fn run_skips_ports_in_use() {
     assert_eq!(port(&allocation), first + 3);
     assert!(is_listened_on(first + 3), "the program listens on its port");
     let worker = cluster.cli(&["worker", "get", "w", "-o", "json"]).ok();
-    // Reports of holders can quarantine at most a quarter of a range, here one port. The other reported
-    // ports only move to the end of the queue.
+    // Reports of holders can quarantine at most a quarter of a range, here one port. The other
+    // reported ports only move to the end of the queue.
     assert_eq!(worker["ranges"][0]["quarantined_count"], 1);
     let program = child_of(run.pid());
     assert_eq!(run.terminate(), 128 + 15, "{}", run.stderr());
@@ -121,8 +124,8 @@ fn run_lists_all_ports_that_it_tried() {
     assert_nothing_left(&cluster);
 }
 
-/// `run` exits with the exit code of its program, with 128 plus the signal that killed it, or with the
-/// codes 126 and 127 of a shell. In each case it releases everything.
+/// `run` exits with the exit code of its program, with 128 plus the signal that killed it, or with
+/// the codes 126 and 127 of a shell. In each case it releases everything.
 #[test]
 fn run_exits_with_the_code_of_its_program() {
     let cluster = Cluster::start(1);
@@ -148,8 +151,8 @@ fn run_exits_with_the_code_of_its_program() {
     run_program(&cluster, "a", &["--ports", "1"], &["x", "{port:http}"]).ended();
 }
 
-/// The program leaves a process behind that listens on one of its two ports. `run` must not mistake it for another
-/// program, and start the program again on the next port.
+/// The program leaves a process behind that listens on one of its two ports. `run` must not mistake
+/// it for another program, and start the program again on the next port.
 #[test]
 fn failed_start_is_not_a_port_conflict() {
     const PROGRAM: &str = "import os, socket, time
@@ -164,8 +167,8 @@ os._exit(3)";
     assert_nothing_left(&cluster);
 }
 
-/// Field failure itchysats-2916: CI repeated tests because of port conflicts, and so hid real failures. The closed
-/// connection of this program is no conflict, with or without SO_REUSEADDR.
+/// Field failure itchysats-2916: CI repeated tests because of port conflicts, and so hid real
+/// failures. The closed connection of this program is no conflict, with or without SO_REUSEADDR.
 #[test]
 fn itchysats_2916() {
     const SUITE: &str = "import os, socket as s, sys
@@ -211,8 +214,9 @@ fn port_with_closing_connections_is_replaced_if_there_is_another() {
     port_of_program(&["--ports", "1"]);
 }
 
-/// Field failure web-1951: parallel test runners chose the same free port. Here every runner starts, although each
-/// leaves a closing connection behind, and all of them compete for the one spare port.
+/// Field failure web-1951: parallel test runners chose the same free port. Here every runner
+/// starts, although each leaves a closing connection behind, and all of them compete for the one
+/// spare port.
 #[test]
 #[ignore = "slow"]
 fn web_1951() {
@@ -232,8 +236,9 @@ client.recv(1)";
     }
 }
 
-/// Field failure llama-swap-804: a server that a script started without `exec` never got the signal to stop. Here
-/// the server gets one SIGTERM, whether the signal goes to `run` or to its process group, and outlives the script.
+/// Field failure llama-swap-804: a server that a script started without `exec` never got the signal
+/// to stop. Here the server gets one SIGTERM, whether the signal goes to `run` or to its process
+/// group, and outlives the script.
 #[test]
 fn llama_swap_804() {
     const SERVER: &str = "import signal as s
@@ -310,9 +315,9 @@ fn starting_program_is_stopped_when_its_allocation_is_released() {
     assert!(!is_running(program));
 }
 
-/// An inference engine chose its own second port, and another instance held that port. In portwarden
-/// one claim can have several named ports and a contiguous block. The program gets all of them in its
-/// environment and its arguments.
+/// An inference engine chose its own second port, and another instance held that port. In
+/// portwarden one claim can have several named ports and a contiguous block. The program gets all
+/// of them in its environment and its arguments.
 #[test]
 fn gpustack_4312() {
     let cluster = Cluster::start(1);
@@ -321,7 +326,8 @@ fn gpustack_4312() {
     let _listeners = [first + 1, first + 4].map(foreign_listener);
     let received = cluster.dir().join("received");
     let script = format!(
-        "echo $PORT $PORT_HTTP $PORT_VLLM $PORTS \"$@\" > {0}.new && mv {0}.new {0}; exec sleep 1000",
+        "echo $PORT $PORT_HTTP $PORT_VLLM $PORTS \"$@\" > {0}.new && mv {0}.new {0}; exec sleep \
+         1000",
         received.display()
     );
     let program = ["sh", "-c", &script, "sh", "--api={port:http}", "--vllm={port:vllm}", "{ports}"];
@@ -374,8 +380,8 @@ fn program_that_lost_its_port_is_restarted_on_the_next() {
     assert_nothing_left(&cluster);
 }
 
-/// The program becomes a daemon: the process that holds the port leaves the process group and the session,
-/// and has no parent.
+/// The program becomes a daemon: the process that holds the port leaves the process group and the
+/// session, and has no parent.
 #[test]
 fn daemon_is_stopped_before_its_port_is_released() {
     let cluster = Cluster::start(1);
@@ -401,7 +407,8 @@ fn daemon_is_stopped_before_its_port_is_released() {
     assert_nothing_left(&cluster);
 }
 
-/// Without a terminal, SIGTSTP suspends only the program. It keeps its lease, and can still be terminated.
+/// Without a terminal, SIGTSTP suspends only the program. It keeps its lease, and can still be
+/// terminated.
 #[test]
 #[ignore = "slow"]
 fn suspended_program_keeps_its_lease() {
@@ -429,7 +436,8 @@ fn suspended_program_keeps_its_lease() {
     assert_nothing_left(&cluster);
 }
 
-/// systemd stops a service like this: it sends SIGTERM to each process, to `run` and to its program.
+/// systemd stops a service like this: it sends SIGTERM to each process, to `run` and to its
+/// program.
 #[test]
 #[ignore = "slow"]
 fn term_to_run_and_its_program_releases_everything() {
@@ -455,7 +463,8 @@ fn program_gets_one_sigterm() {
     worker_here(&cluster, 4);
     let term_received = cluster.dir().join("term_received");
     let script = format!(
-        "trap 'echo x >> {}; got=1' TERM; while [ -z \"$got\" ]; do sleep 0.02; done; sleep 1; exit 3",
+        "trap 'echo x >> {}; got=1' TERM; while [ -z \"$got\" ]; do sleep 0.02; done; sleep 1; \
+         exit 3",
         term_received.display()
     );
     let flags = ["--ports", "1", "--start-timeout", "1s"];
@@ -468,7 +477,8 @@ fn program_gets_one_sigterm() {
 fn listener_of_another_process_does_not_count_as_the_program() {
     let cluster = Cluster::start(3);
     let first = worker_here(&cluster, 2);
-    // The program starts on a free port and does not listen. Then another process listens on that port.
+    // The program starts on a free port and does not listen. Then another process listens on that
+    // port.
     let started = cluster.dir().join("started");
     let server = server().join(" ");
     let script = format!(
@@ -496,7 +506,8 @@ fn signals_are_forwarded_and_leftover_processes_stopped() {
     run.signal("USR1");
     assert_eq!(run.ended(), 42, "{}", run.stderr());
 
-    // The shell ends at once on SIGTERM. `run` must also stop the server that the shell has started.
+    // The shell ends at once on SIGTERM. `run` must also stop the server that the shell has
+    // started.
     let script = format!("{} & wait", server().join(" "));
     let mut run = run_program(&cluster, "b", &["--ports", "1"], &["sh", "-c", &script]);
     let at = port(&wait_until_bound(&cluster, "b"));
@@ -522,8 +533,8 @@ fn program_ends_with_its_supervisor() {
     cluster.cli(&["get", "a"]).refused(3, "expired");
 }
 
-/// On a worker without an agent the ports are granted to others as soon as the lease expires. So `run`
-/// stops its program before that, even if no node responds.
+/// On a worker without an agent the ports are granted to others as soon as the lease expires. So
+/// `run` stops its program before that, even if no node responds.
 #[test]
 #[ignore = "slow"]
 fn program_without_agent_is_stopped_before_its_lease_expires() {
@@ -540,7 +551,8 @@ fn program_without_agent_is_stopped_before_its_lease_expires() {
     assert!(run.stderr().contains("the lease could not be kept alive"), "{}", run.stderr());
 }
 
-/// The supervisor is paused until its lease has expired. When it resumes, it stops the program at once.
+/// The supervisor is paused until its lease has expired. When it resumes, it stops the program at
+/// once.
 #[test]
 #[ignore = "slow"]
 fn resumed_supervisor_without_lease_stops_its_program() {

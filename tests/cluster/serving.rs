@@ -30,7 +30,8 @@ fn allocation_is_confirmed_only_after_the_path_has_responded_with_success() {
     let mut loading = run_python(&cluster, "a --ports 1 --ready /health", &server);
     loading.wait_for_stderr(": 404 Not Found");
 
-    // This start takes longer than the default deadline of the cluster, which the first one must survive.
+    // This start takes longer than the default deadline of the cluster, which the first one must
+    // survive.
     let flags = "b --ports 1 --listens none --ready /health --start-timeout 2s";
     let mut late = run_python(&cluster, flags, &server);
     assert_eq!(late.ended(), 6);
@@ -45,7 +46,8 @@ fn allocation_is_confirmed_only_after_the_path_has_responded_with_success() {
     cli(&cluster, "run --ports 1 --ready health -- true").refused(2, "such as /health");
 }
 
-/// Starts a server that prints each signal, and exits with 3 after SIGUSR1. Returns when it is discoverable.
+/// Starts a server that prints each signal, and exits with 3 after SIGUSR1. Returns when it is
+/// discoverable.
 fn run_stubborn_server(cluster: &Cluster, flags: &str) -> Spawned {
     const SERVER: &str = "import os, signal as s, socket
 handled = {s.SIGTERM, s.SIGHUP, s.SIGUSR1}
@@ -62,7 +64,8 @@ fn wait_for_stdout(run: &Spawned, expected: &str) {
     wait_for(expected, || (run.stdout() == expected).then_some(()));
 }
 
-/// Field failures nomad-15602 and nomad-2441: a server that was shutting down stayed in service discovery.
+/// Field failures nomad-15602 and nomad-2441: a server that was shutting down stayed in service
+/// discovery.
 #[test]
 fn nomad_15602_and_2441() {
     let cluster = Cluster::start(1);

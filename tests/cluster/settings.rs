@@ -1,11 +1,13 @@
-//! The settings that `up` and `dev` share with `serve`: as flags, as variables, and in the file of `--config`.
+//! The settings that `up` and `dev` share with `serve`: as flags, as variables, and in the file of
+//! `--config`.
 
 use std::fs;
 
 use crate::support::{CliOutput, wait_for};
 use crate::up::{Host, join};
 
-/// Checks that the node reclaims an unconfirmed allocation. With the default of 10 minutes, the wait would fail.
+/// Checks that the node reclaims an unconfirmed allocation. With the default of 10 minutes, the
+/// wait would fail.
 fn assert_reclaims_soon(host: &Host) {
     host.line("allocate a --ports 1").ok();
     wait_for("the end of the allocation", || (host.line("get a").code() == 3).then_some(()));

@@ -1,4 +1,5 @@
-//! A cluster that keeps its number of voters automatically. After each failure, the tests only start nodes again.
+//! A cluster that keeps its number of voters automatically. After each failure, the tests only
+//! start nodes again.
 
 use std::fs;
 
@@ -9,7 +10,8 @@ use crate::load::{failed_calls, under_load};
 use crate::support::{CliOutput, Cluster, wait_for};
 use crate::tls::{Certificates, call, certify};
 
-/// Waits until the cluster has exactly these members, and all voters are healthy. `list` runs `member list`.
+/// Waits until the cluster has exactly these members, and all voters are healthy. `list` runs
+/// `member list`.
 fn wait_for_members(list: impl Fn() -> CliOutput, voters: &[u64], spares: &[u64]) {
     let ids = |members: &[Value], which: &dyn Fn(&Value) -> bool| {
         let found = members.iter().filter(|member| which(member));
@@ -36,7 +38,8 @@ fn lose_disk(cluster: &mut Cluster, at: usize) {
     fs::remove_dir_all(cluster.data_dir(at)).expect("the removal");
 }
 
-/// A single node grows to three voters and a spare. Then a machine is permanently lost, with its disk.
+/// A single node grows to three voters and a spare. Then a machine is permanently lost, with its
+/// disk.
 #[test]
 #[ignore = "slow"]
 fn spare_replaces_a_lost_voter_under_load() {

@@ -44,8 +44,8 @@ impl Disk {
         let take = self.free_bytes().saturating_sub(leave_bytes);
         let flags = rustix::fs::FallocateFlags::empty();
         if take > 0 {
-            // This fails if the node has used some of the space meanwhile. The disk is almost full then,
-            // too.
+            // This fails if the node has used some of the space meanwhile. The disk is almost full
+            // then, too.
             let _ = rustix::fs::fallocate(&file, flags, length, take);
         }
     }
@@ -69,8 +69,8 @@ impl Drop for Disk {
     }
 }
 
-/// Starts three nodes, each on its own disk, and waits until they have their reserve files. The caller must
-/// drop the disks after the nodes.
+/// Starts three nodes, each on its own disk, and waits until they have their reserve files. The
+/// caller must drop the disks after the nodes.
 fn start() -> (Cluster, Vec<Disk>) {
     let mut cluster = Cluster::prepare(3);
     cluster.flags = ["--low-space", LOW, "--checkpoint-every", "0"].map(String::from).to_vec();
@@ -120,7 +120,8 @@ fn cluster_tolerates_one_full_disk_under_load() {
     });
     allocate(&cluster, "low").ok();
 
-    // The disk is completely full, and the reserve is gone. The node cannot write its log, so it must exit.
+    // The disk is completely full, and the reserve is gone. The node cannot write its log, so it
+    // must exit.
     cluster.pause(full);
     let _ = std::fs::remove_file(cluster.data_dir(full).join("reserve"));
     disks[full].fill_up();

@@ -1,4 +1,5 @@
-//! Processes that run beside a test: agents, watches, `portwarden run`, and the programs that `run` starts.
+//! Processes that run beside a test: agents, watches, `portwarden run`, and the programs that `run`
+//! starts.
 
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::OwnedFd;
@@ -12,8 +13,8 @@ use serde_json::Value;
 
 use crate::support::{BINARY, Cluster, PROCESSES_MAX, process_number, wait_for};
 
-/// A running child process, and the files with its output. Dropping it kills the process. If the test is
-/// panicking, it also prints the output.
+/// A running child process, and the files with its output. Dropping it kills the process. If the
+/// test is panicking, it also prints the output.
 pub struct Spawned {
     what: String,
     child: Child,
@@ -29,8 +30,8 @@ impl Spawned {
         Spawned::start(cluster, args.join(" "), command)
     }
 
-    /// Starts any command. `what` names it in failure messages. The output goes to files in the directory
-    /// of the cluster.
+    /// Starts any command. `what` names it in failure messages. The output goes to files in the
+    /// directory of the cluster.
     pub fn start(cluster: &Cluster, what: String, command: Command) -> Spawned {
         Spawned::with_stdin(cluster, what, command, Stdio::null())
     }
@@ -64,7 +65,8 @@ impl Spawned {
         std::fs::read_to_string(&self.err).unwrap_or_default()
     }
 
-    /// The standard output as JSON, one value a line. It leaves out a last line that is not complete yet.
+    /// The standard output as JSON, one value a line. It leaves out a last line that is not
+    /// complete yet.
     pub fn json_lines(&self) -> Vec<Value> {
         let text = self.stdout();
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
@@ -128,8 +130,8 @@ pub fn send(pid: u32, signal: &str) {
 
 /// Whether a process has a thread that has not ended. A zombie is not running.
 pub fn is_running(pid: u32) -> bool {
-    // The main thread can be a zombie while others run. The files stay open until the last thread has
-    // ended.
+    // The main thread can be a zombie while others run. The files stay open until the last thread
+    // has ended.
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let stats =
         threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
@@ -140,8 +142,8 @@ pub fn is_running(pid: u32) -> bool {
 /// Finds `count` contiguous free ports, and returns the first. No other test gets the same
 /// ports. They lie below the ephemeral range of the kernel, so no outgoing connection takes them.
 ///
-/// This function binds no port, because a process that a parallel test is starting would inherit the socket. It also
-/// skips ports with closing connections, which `run` would replace.
+/// This function binds no port, because a process that a parallel test is starting would inherit
+/// the socket. It also skips ports with closing connections, which `run` would replace.
 pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 20_000 + (process_number() % PROCESSES_MAX) as u16 * 100;
@@ -165,7 +167,8 @@ pub fn foreign_listener(port: u16) -> TcpListener {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("the port is free")
 }
 
-/// A TCP socket that is not bound yet. Without `CLOEXEC`, the processes that parallel tests start would keep it open.
+/// A TCP socket that is not bound yet. Without `CLOEXEC`, the processes that parallel tests start
+/// would keep it open.
 pub fn tcp_socket() -> OwnedFd {
     socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)
         .expect("a socket")
@@ -181,11 +184,12 @@ pub fn server() -> Vec<String> {
     as_child("spawned::server_listens_on_all_its_ports")
 }
 
-/// The argument that marks a child process. The test harness takes it for a filter that matches no test.
+/// The argument that marks a child process. The test harness takes it for a filter that matches no
+/// test.
 const CHILD: &str = "as-child";
 
-/// The command that re-executes a test of this binary as a child process. `test` is its full path. The test begins
-/// with a check of [`is_child`], and then acts as the program instead.
+/// The command that re-executes a test of this binary as a child process. `test` is its full path.
+/// The test begins with a check of [`is_child`], and then acts as the program instead.
 pub fn as_child(test: &str) -> Vec<String> {
     let binary = std::env::current_exe().expect("the path of this test").display().to_string();
     [&binary, "--exact", test, CHILD, "--include-ignored", "--nocapture"].map(String::from).into()

@@ -1,5 +1,5 @@
-//! `portwarden run` with transient errors: an earlier run that was killed, an agent that
-//! does not report, a port that is not closed yet. Also `run` with a program that only starts a container,
+//! `portwarden run` with transient errors: an earlier run that was killed, an agent that does not
+//! report, a port that is not closed yet. Also `run` with a program that only starts a container,
 //! as `docker run` does.
 
 use std::fs;
@@ -32,8 +32,8 @@ fn run(cluster: &Cluster, name: &str, flags: &[&str], program: &[&str]) -> Spawn
 }
 
 /// Field failure kubernetes-42412: a GPU container died, and its successor found the GPU in use. In
-/// portwarden the next run under the same name releases the allocation of the killed run, long before that
-/// lease expires.
+/// portwarden the next run under the same name releases the allocation of the killed run, long
+/// before that lease expires.
 #[test]
 #[ignore = "slow"]
 fn kubernetes_42412() {
@@ -74,15 +74,15 @@ fn kubernetes_42412() {
     assert!(cluster.list().is_empty());
 }
 
-/// The supervisor was killed, but a process of its program still uses the port. The next run under this
-/// name logs that process, and waits for its end.
+/// The supervisor was killed, but a process of its program still uses the port. The next run under
+/// this name logs that process, and waits for its end.
 #[test]
 fn next_run_waits_for_leftover_processes() {
     let cluster = Cluster::start(3);
     worker_here(&cluster, 2);
     let pid = cluster.dir().join("survivor");
-    // The kernel kills the shell when its supervisor dies. The server survives, because it has left the
-    // session of the shell.
+    // The kernel kills the shell when its supervisor dies. The server survives, because it has left
+    // the session of the shell.
     let script = format!("setsid {} & echo $! > {}; wait", server().join(" "), pid.display());
     let mut killed = run(&cluster, "a", &LONG_LEASE, &["sh", "-c", &script]);
     let before = wait_until_bound(&cluster, "a");
@@ -120,8 +120,8 @@ fn nomad_24904() {
     assert!(get(&cluster, "b").is_none());
     drop(shutting_down);
     assert_eq!(port(&wait_until_bound(&cluster, "b")), first);
-    // `run` has checked that its port is closed, and reports that with the release. So the next allocation
-    // need not wait for the agent.
+    // `run` has checked that its port is closed, and reports that with the release. So the next
+    // allocation need not wait for the agent.
     assert_eq!(waits.terminate(), 128 + 15);
     cluster.cli(&next).ok();
 }
@@ -156,8 +156,9 @@ fn is_closing(port: u16) -> bool {
     })
 }
 
-/// Field failure vllm-9737: a restarted server found its own port in use, because old connections were
-/// still in TIME_WAIT. `portwarden run` starts the program once the kernel has removed them, after one minute.
+/// Field failure vllm-9737: a restarted server found its own port in use, because old connections
+/// were still in TIME_WAIT. `portwarden run` starts the program once the kernel has removed them,
+/// after one minute.
 #[test]
 #[ignore = "slow"]
 fn vllm_9737() {
@@ -219,8 +220,8 @@ impl Cgroup {
         Cgroup { id, path }
     }
 
-    /// Starts a program in the cgroup. Its parent is the test, as the Docker daemon is the parent of a
-    /// container.
+    /// Starts a program in the cgroup. Its parent is the test, as the Docker daemon is the parent
+    /// of a container.
     fn start(&self, cluster: &Cluster, program: &[String], port: &str) -> Spawned {
         let mut command = Command::new("sh");
         let enter = format!("echo $$ > {}/cgroup.procs && exec \"$@\"", self.path.display());
@@ -243,8 +244,8 @@ impl Drop for Cgroup {
 }
 
 /// The command of a program that behaves like `docker run --cidfile FILE -p PORT:80`. It writes the
-/// container id, requests the container, and waits until SIGUSR1 makes it fail. The test acts as the Docker daemon. It reads the
-/// requested port from the returned file.
+/// container id, requests the container, and waits until SIGUSR1 makes it fail. The test acts as
+/// the Docker daemon. It reads the requested port from the returned file.
 fn client(cluster: &Cluster, container: &Cgroup) -> (Vec<String>, PathBuf) {
     let request_file = cluster.dir().join(format!("request_file-{}", container.id));
     let script = format!(
@@ -264,9 +265,9 @@ fn requested_port(file: &PathBuf) -> String {
     })
 }
 
-/// Field failure moby-4469: the daemon starts the container of `docker run`, so the container is no child
-/// of the client. For portwarden a listener in the container belongs to the program. If the client is
-/// killed, the allocation stays as long as the container runs.
+/// Field failure moby-4469: the daemon starts the container of `docker run`, so the container is no
+/// child of the client. For portwarden a listener in the container belongs to the program. If the
+/// client is killed, the allocation stays as long as the container runs.
 #[test]
 #[ignore = "needs root"]
 fn moby_4469() {
@@ -309,7 +310,8 @@ fn container_keeps_its_allocation_while_its_engine_cannot_be_asked() {
         started.display(),
         id.display()
     );
-    // A child of a parallel test could inherit a descriptor for writing, and `exec` would fail with ETXTBSY.
+    // A child of a parallel test could inherit a descriptor for writing, and `exec` would fail with
+    // ETXTBSY.
     let mut write = Command::new("sh");
     write.args(["-c", r#"printf %s "$1" > "$0" && chmod +x "$0""#]).arg(&docker).arg(script);
     assert!(write.status().expect("sh runs").success());
@@ -362,8 +364,8 @@ fn engine_kills_a_container_within_the_grace() {
     assert!(cluster.list().is_empty());
 }
 
-/// The proxy of an engine listens before anything shows that it works for the container. So only the failure of the
-/// engine proves that a port is taken.
+/// The proxy of an engine listens before anything shows that it works for the container. So only
+/// the failure of the engine proves that a port is taken.
 #[test]
 #[ignore = "needs root"]
 fn port_of_a_container_is_replaced_only_after_its_engine_has_failed() {

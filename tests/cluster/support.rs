@@ -1,6 +1,7 @@
 //! Starts a cluster of real `portwarden serve` processes for a test.
 //!
-//! A test creates a [`Cluster`], runs CLI commands against it, and kills, pauses or restarts single nodes:
+//! A test creates a [`Cluster`], runs CLI commands against it, and kills, pauses or restarts single
+//! nodes:
 //!
 //! ```ignore
 //! let mut cluster = Cluster::start(3);
@@ -11,11 +12,11 @@
 //! ```
 //!
 //! - Functions identify a node by its index in [`Cluster::nodes`], not by its node id.
-//! - Every cluster has its own loopback addresses (127.x.y.z), so many clusters run at the same time with
-//!   the same ports.
+//! - Every cluster has its own loopback addresses (127.x.y.z), so many clusters run at the same
+//!   time with the same ports.
 //! - Each wait polls for a condition with [`wait_for`], and panics after [`WAIT_MAX`].
-//! - Dropping the [`Cluster`] kills its nodes. If the test is panicking, it also prints the end of their
-//!   logs.
+//! - Dropping the [`Cluster`] kills its nodes. If the test is panicking, it also prints the end of
+//!   their logs.
 
 #[path = "../runner/mod.rs"]
 mod runner;
@@ -36,10 +37,12 @@ use tokio::runtime::{Builder, Runtime};
 pub use self::runner::{Node, PROCESSES_MAX, http_get, process_number};
 use self::runner::{PEER_PORT, loopback_addresses, metric, poll_within};
 
-/// The time after which [`wait_for`] panics. It is long enough for a busy machine: no test measures speed.
+/// The time after which [`wait_for`] panics. It is long enough for a busy machine: no test measures
+/// speed.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// The limit for the peak memory of a node under attack, in MiB. A node without load needs less than a quarter of it.
+/// The limit for the peak memory of a node under attack, in MiB. A node without load needs less
+/// than a quarter of it.
 const RESIDENT_MAX_MIB: u64 = 640;
 
 /// The path of the `portwarden` binary that Cargo built for this test.
@@ -87,7 +90,8 @@ impl Cluster {
     /// Adds a node that will join the cluster, and returns its index. The caller starts it with
     /// [`Cluster::spawn`].
     pub fn add_joining(&mut self, id: u64) -> usize {
-        // The clusters of this process use all fourth octets, so the address differs in the second one.
+        // The clusters of this process use all fourth octets, so the address differs in the second
+        // one.
         let [a, b, c, d] = self.nodes[0].address.octets();
         let address = Ipv4Addr::new(a, b + 64, c, (d & !3) + (id % 4) as u8);
         self.nodes.push(Node::joining(id, address, &self.nodes[0], self.dir.path()));
@@ -145,8 +149,8 @@ impl Cluster {
         self.nodes[at].start(&mut command).expect("the node starts");
     }
 
-    /// Starts a node that can open 512 files. It then has at most 256 connections of clients, 64 of other nodes, and 32 for
-    /// HTTP.
+    /// Starts a node that can open 512 files. It then has at most 256 connections of clients, 64 of
+    /// other nodes, and 32 for HTTP.
     pub fn spawn_with_few_files(&mut self, at: usize) {
         let mut command = Command::new("bash");
         command.args(["-c", "ulimit -n 512; exec \"$@\"", "bash", BINARY]);
@@ -205,7 +209,8 @@ impl Cluster {
         peak_resident_mib(self.nodes[at].process().pid())
     }
 
-    /// Asserts that each node still allocates a port of the worker `w`, and responds to health checks.
+    /// Asserts that each node still allocates a port of the worker `w`, and responds to health
+    /// checks.
     pub fn assert_serving(&self) {
         for node in &self.nodes {
             let name = format!("through-{}", node.id);
@@ -248,8 +253,8 @@ impl Cluster {
         })
     }
 
-    /// Runs `portwarden bench`, and returns its report. A busy machine may complete no call in a second, so the duration
-    /// doubles until it does.
+    /// Runs `portwarden bench`, and returns its report. A busy machine may complete no call in a
+    /// second, so the duration doubles until it does.
     pub fn bench(&self, flags: &str) -> Value {
         let mut seconds = 1;
         wait_for("the benchmark to complete a call", || {
@@ -271,7 +276,8 @@ impl Cluster {
         run_cli(endpoints, args)
     }
 
-    /// Registers a worker that has the ports 40000 to `last` in range `service`, and one GPU of 24 GiB.
+    /// Registers a worker that has the ports 40000 to `last` in range `service`, and one GPU of
+    /// 24 GiB.
     pub fn worker(&self, name: &str, last: u16) {
         let range = format!("service=40000-{last}");
         self.cli(&[
@@ -288,8 +294,8 @@ impl Cluster {
         .ok();
     }
 
-    /// Allocates a gang of 64 claims, one port each, in one command. Its labels make a log entry of about
-    /// 258 kB.
+    /// Allocates a gang of 64 claims, one port each, in one command. Its labels make a log entry of
+    /// about 258 kB.
     pub fn large_gang(&self, worker: &str, prefix: &str) -> CliOutput {
         let labels: serde_json::Map<_, _> =
             (0..32).map(|i| (format!("k{i:062}"), "v".repeat(63).into())).collect();
@@ -314,7 +320,8 @@ impl Cluster {
     }
 }
 
-/// Runs a CLI command, and waits until it ends. With `--timeout`, the command waits for nodes that are starting.
+/// Runs a CLI command, and waits until it ends. With `--timeout`, the command waits for nodes that
+/// are starting.
 pub fn run_cli(endpoints: &str, args: &[&str]) -> CliOutput {
     let timeout = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", "10s"][..] };
     let mut command = Command::new(BINARY);
@@ -367,13 +374,15 @@ impl CliOutput {
         serde_json::from_slice(&self.output.stdout).ok()
     }
 
-    /// Asserts that the command succeeded, and returns its JSON output, or `null` if it printed no JSON.
+    /// Asserts that the command succeeded, and returns its JSON output, or `null` if it printed no
+    /// JSON.
     pub fn ok(&self) -> Value {
         assert_eq!(self.code(), 0, "{:?}: {}", self.args, self.stderr());
         self.json().unwrap_or(Value::Null)
     }
 
-    /// Asserts that the command failed with this exit code, and that its error output contains `message`.
+    /// Asserts that the command failed with this exit code, and that its error output contains
+    /// `message`.
     pub fn refused(&self, code: i32, message: &str) {
         let stderr = self.stderr();
         assert_eq!(self.code(), code, "{:?}: {stderr}", self.args);
@@ -401,7 +410,8 @@ pub fn connect_client(cluster: &Cluster) -> (Runtime, Client) {
     (runtime, client.expect("a client"))
 }
 
-/// Reads a number from an environment variable. `None` if it is not set; panics if it is not a number.
+/// Reads a number from an environment variable. `None` if it is not set; panics if it is not a
+/// number.
 pub fn number_from_env(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")))
@@ -443,7 +453,8 @@ pub fn peak_resident_mib(pid: u32) -> u64 {
     kib / 1024
 }
 
-/// A random generator with the seed in `PORTWARDEN_SEED`, or else with a new one. It prints the command that repeats the test.
+/// A random generator with the seed in `PORTWARDEN_SEED`, or else with a new one. It prints the
+/// command that repeats the test.
 pub fn seeded_random() -> StdRng {
     let seed = number_from_env("PORTWARDEN_SEED").unwrap_or_else(rand::random);
     let thread = std::thread::current();

@@ -1,5 +1,5 @@
-//! Acknowledged changes survive crashes: of the leader under load, of random nodes, of all nodes at once, and
-//! during the bootstrap. They also survive pauses of single nodes.
+//! Acknowledged changes survive crashes: of the leader under load, of random nodes, of all nodes at
+//! once, and during the bootstrap. They also survive pauses of single nodes.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,8 +12,8 @@ use crate::support::{
     BINARY, Cluster, assert_unique, number_from_env, ports, seeded_random, wait_for,
 };
 
-/// Eight clients allocate and release ports while the leader is killed twice. [`under_load`] describes the
-/// checks.
+/// Eight clients allocate and release ports while the leader is killed twice. [`under_load`]
+/// describes the checks.
 #[test]
 #[ignore = "slow"]
 fn acknowledged_writes_survive_two_leader_crashes_under_load() {
@@ -30,8 +30,8 @@ fn acknowledged_writes_survive_two_leader_crashes_under_load() {
     });
 }
 
-/// If the process of the leader has ended, a connection to its address is refused. So the followers can
-/// start an election at once. If the leader is only silent, they wait for the election timeout.
+/// If the process of the leader has ended, a connection to its address is refused. So the followers
+/// can start an election at once. If the leader is only silent, they wait for the election timeout.
 #[test]
 #[ignore = "slow"]
 fn followers_distinguish_crashed_leader_from_silent_one() {
@@ -83,8 +83,8 @@ fn table_survives_crash_of_all_nodes() {
     assert_eq!(cluster.cli(&["worker", "get", "w", "-o", "json"]).ok(), worker);
 }
 
-/// Without a majority, writes and linearizable reads fail with exit code 6. They work again once the
-/// majority is back.
+/// Without a majority, writes and linearizable reads fail with exit code 6. They work again once
+/// the majority is back.
 #[test]
 #[ignore = "slow"]
 fn requests_fail_without_a_majority() {
@@ -114,8 +114,8 @@ fn requests_fail_without_a_majority() {
     cluster.cli(&["allocate", "c", "--worker", "w", "--ports", "1"]).ok();
 }
 
-/// While the leader is paused, the others elect a new one and release an allocation. After it resumes, the
-/// old leader must not return that allocation.
+/// While the leader is paused, the others elect a new one and release an allocation. After it
+/// resumes, the old leader must not return that allocation.
 #[test]
 #[ignore = "slow"]
 fn resumed_leader_serves_no_stale_reads() {
@@ -134,8 +134,8 @@ fn resumed_leader_serves_no_stale_reads() {
     read.refused(3, "a");
 }
 
-/// A leader that gets SIGTERM transfers its leadership before it exits with code 0. A client that writes
-/// all the time gets no error.
+/// A leader that gets SIGTERM transfers its leadership before it exits with code 0. A client that
+/// writes all the time gets no error.
 #[test]
 fn stopped_leader_transfers_leadership() {
     let mut cluster = Cluster::start(3);
@@ -197,7 +197,8 @@ fn random_crashes_lose_nothing_under_load() {
     });
 }
 
-/// Kills all nodes within their first second, again and again. Afterwards the cluster starts normally.
+/// Kills all nodes within their first second, again and again. Afterwards the cluster starts
+/// normally.
 #[test]
 #[ignore = "slow"]
 fn crashes_during_bootstrap_do_no_harm() {
@@ -257,7 +258,8 @@ fn restarted_follower_becomes_ready_under_load() {
     assert!(still_running, "the follower became ready only after the load had ended");
 }
 
-/// The log of the node goes to a closed pipe, as with `serve … 2>&1 | head`. The node must keep serving.
+/// The log of the node goes to a closed pipe, as with `serve … 2>&1 | head`. The node must keep
+/// serving.
 #[test]
 fn node_survives_a_closed_log_pipe() {
     let mut cluster = Cluster::prepare(1);

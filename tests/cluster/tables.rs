@@ -21,8 +21,8 @@ fn default_tables_fit_into_100_columns_and_keep_names_whole() {
     };
     let gpus = " --gpu memory=81559MiB,model=NVIDIA-H100-SXM5-80GB-HBM3".repeat(8);
     show(&format!(
-        "worker register {WORKER} --address {WORKER} --range service=40000-40063 --range ray=41000-41999 \
-         --label topology.example.org/zone=eu-west-1a --gpu-link NV18=0-7{gpus}"
+        "worker register {WORKER} --address {WORKER} --range service=40000-40063 --range \
+         ray=41000-41999 --label topology.example.org/zone=eu-west-1a --gpu-link NV18=0-7{gpus}"
     ));
     show(&format!("allocate {ENDED} --gpus 8 --ports 8"));
     show(&format!(
@@ -34,10 +34,12 @@ fn default_tables_fit_into_100_columns_and_keep_names_whole() {
     ));
     show(&format!("worker quarantine {WORKER} --gpu 7 --reason {}", "memory-errors-".repeat(5)));
     show(
-        "quota set @computer-vision-research --gpus 128 --gpu-memory 10TiB --ports 1000 --max-waiting 1000",
+        "quota set @computer-vision-research --gpus 128 --gpu-memory 10TiB --ports 1000 \
+         --max-waiting 1000",
     );
     show(
-        "quota team @computer-vision-research unix:maximilian.mustermann unix:alexandra.papadopoulos",
+        "quota team @computer-vision-research unix:maximilian.mustermann \
+         unix:alexandra.papadopoulos",
     );
     show("lease grant --ttl 1d");
     let long = format!("{SERVER}-canary");

@@ -114,8 +114,8 @@ impl Drop for Terminal {
     }
 }
 
-/// Field failure canhazgpu-8: a program that got its GPU from the tool could not read the keyboard. Under `run`, the
-/// program is part of the shell's foreground job.
+/// Field failure canhazgpu-8: a program that got its GPU from the tool could not read the keyboard.
+/// Under `run`, the program is part of the shell's foreground job.
 #[test]
 fn canhazgpu_8() {
     let cluster = Cluster::start(1);

@@ -108,7 +108,7 @@ fn save_after_the_time_limit_has_the_whole_grace_unless_the_job_asks_for_less() 
     let cluster = one_gpu();
     cli(&cluster, "quota set --default --max-grace 7m").ok();
     let saves = "trap 'sleep 12; echo saved; exit' TERM; echo torchrun waits \
-        $TORCH_ELASTIC_SHUTDOWN_TIMEOUT s; while :; do sleep 0.1; done";
+                 $TORCH_ELASTIC_SHUTDOWN_TIMEOUT s; while :; do sleep 0.1; done";
     for (flags, output) in [
         ("job", "torchrun waits 420 s\nsaved\n"),
         ("job --stop-timeout 1s", "torchrun waits 30 s\n"),

@@ -38,8 +38,8 @@ impl Certificates {
         ClientTls::load(self.path("ca.crt"), own).expect("certificates")
     }
 
-    /// Requests the metrics of a node, with this certificate and these header lines. Returns the whole response. It is
-    /// empty if the node does not accept the connection.
+    /// Requests the metrics of a node, with this certificate and these header lines. Returns the
+    /// whole response. It is empty if the node does not accept the connection.
     pub fn metrics(&self, node: &Node, name: Option<&str>, header: &str) -> String {
         let host = node.address.to_string();
         let request =
@@ -202,7 +202,8 @@ fn certificates_are_replaced_under_load() {
         next.create(&format!("node {} {}", name(node), node.address));
     }
     let both = [read(certificates.path("ca.crt")), read(next.path("ca.crt"))].concat();
-    // Each step must reach all processes before the next one, so it waits for a connection that needs it.
+    // Each step must reach all processes before the next one, so it waits for a connection that
+    // needs it.
     replace(both, &certificates.path("ca.crt"));
     let mut flags = next.flags("admin");
     flags[1] = certificates.path("ca.crt").display().to_string();

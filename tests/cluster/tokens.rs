@@ -1,5 +1,5 @@
-//! Access tokens on a cluster with TLS: the first one, roles and scopes, revocation, expiry, and a node without a
-//! leader.
+//! Access tokens on a cluster with TLS: the first one, roles and scopes, revocation, expiry, and a
+//! node without a leader.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -111,7 +111,8 @@ fn stale_read_that_waits_past_the_revocation_of_its_token_is_refused() {
     let read = format!("list --stale --min-revision {} --timeout 60s", revision + 8);
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| tokens.call("reader", &read));
-        // The read usually arrives during this call. If it arrives after the revocation, the result is the same.
+        // The read usually arrives during this call. If it arrives after the revocation, the result
+        // is the same.
         tokens.call("reader", "list").ok();
         tokens.call("admin", "token revoke reader").ok();
         for n in (0..).take_while(|_| !waiting.is_finished()) {
@@ -231,7 +232,8 @@ fn revoked_token_stops_working_on_all_nodes() {
     }
 }
 
-/// A node without a leader cannot know whether an unknown token is new. So it never says that the token is wrong.
+/// A node without a leader cannot know whether an unknown token is new. So it never says that the
+/// token is wrong.
 #[test]
 #[ignore = "slow"]
 fn node_without_a_leader_accepts_known_tokens_for_stale_reads() {

@@ -1,5 +1,5 @@
-//! `portwarden up`, `run` and `down` without further flags, as on a machine of its own: each host of a test has a network
-//! namespace, in which the default ports are free.
+//! `portwarden up`, `run` and `down` without further flags, as on a machine of its own: each host
+//! of a test has a network namespace, in which the default ports are free.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -78,7 +78,8 @@ impl Host {
         command.env_remove("PORTWARDEN_ONLY_ENDPOINTS");
         command.env("PORTWARDEN_DATA_DIR", self.files.dir().join("data"));
         command.env("PORTWARDEN_CLIENT_CONFIG", self.files.dir().join("client.toml"));
-        // Clients save the members of their cluster there. The hosts of other tests have the same addresses.
+        // Clients save the members of their cluster there. The hosts of other tests have the same
+        // addresses.
         command.env("XDG_CACHE_HOME", self.files.dir().join("cache"));
         command
     }
@@ -237,7 +238,8 @@ fn machines_join_with_a_token_and_voters_get_the_key_of_the_ca() {
     assert_eq!(members[2]["id"], 3);
 }
 
-/// Replaces the certificates of a host with the same ones from two years ago. `voter` has the key of the CA.
+/// Replaces the certificates of a host with the same ones from two years ago. `voter` has the key
+/// of the CA.
 fn expire_certificates(host: &Host, address: &str, voter: &Host) {
     let credentials = Credentials::new(&host.files.dir().join("data"));
     let ca = CertificateAuthority::load(&voter.files.dir().join("data/ca")).expect("the CA");
@@ -318,7 +320,8 @@ fn machine_whose_worker_is_refused_does_not_become_a_member() {
     cli(&hosts[1], "allocate a --worker w2 --ports 1").ok();
 }
 
-/// The first of two machines is lost. It cannot bootstrap a second cluster, and the other machine recovers the first one.
+/// The first of two machines is lost. It cannot bootstrap a second cluster, and the other machine
+/// recovers the first one.
 #[test]
 #[ignore = "needs root and ip"]
 fn machine_that_has_lost_its_data_bootstraps_no_second_cluster() {
@@ -419,7 +422,8 @@ impl Drop for Writer {
     }
 }
 
-/// A single machine becomes a fleet of four. Then a voter is permanently lost, and nobody types anything.
+/// A single machine becomes a fleet of four. Then a voter is permanently lost, and nobody types
+/// anything.
 #[test]
 #[ignore = "needs root and ip"]
 fn fleet_grows_from_one_machine_and_replaces_a_lost_one() {

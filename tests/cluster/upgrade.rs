@@ -1,8 +1,9 @@
 //! Upgrades from the last release, and rollbacks to it.
 //!
-//! `tests/upgrade/baseline` names the commit of the last release. `scripts/upgrade-test` builds its program, and runs
-//! these tests with the path of that program in [`BASELINE`]. `.ci/run` skips those named `baseline_*`. The data that the
-//! releases have written is in `tests/upgrade/VERSION.tar.gz`.
+//! `tests/upgrade/baseline` names the commit of the last release. `scripts/upgrade-test` builds its
+//! program, and runs these tests with the path of that program in [`BASELINE`]. `.ci/run` skips
+//! those named `baseline_*`. The data that the releases have written is in
+//! `tests/upgrade/VERSION.tar.gz`.
 //!
 //! While the file names no commit, this build is its own baseline.
 
@@ -40,9 +41,10 @@ fn status(cluster: &Cluster) -> Value {
     cluster.cli(&["status", "-o", "json"]).ok()
 }
 
-/// Three nodes are upgraded one at a time, rolled back to the last release, and upgraded again. In each mix of
-/// versions, a node of each version leads. Then the feature level is raised, and the nodes restart once more. Clients,
-/// agents and programs of both versions continue without an error, and no allocation is lost or granted twice.
+/// Three nodes are upgraded one at a time, rolled back to the last release, and upgraded again. In
+/// each mix of versions, a node of each version leads. Then the feature level is raised, and the
+/// nodes restart once more. Clients, agents and programs of both versions continue without an
+/// error, and no allocation is lost or granted twice.
 #[test]
 #[ignore = "slow"]
 fn baseline_upgrade_and_rollback_fail_no_request() {
@@ -157,7 +159,8 @@ fn start_agent(cluster: &Cluster, program: &Path) -> Spawned {
 /// Processes of one version that hold allocations, or wait for one, during the whole test.
 struct Holders {
     lease: String,
-    /// Renews the lease. Its worker has no agent, so the cluster frees the ports as soon as the lease expires.
+    /// Renews the lease. Its worker has no agent, so the cluster frees the ports as soon as the
+    /// lease expires.
     keeper: Spawned,
     /// Runs a program on the worker with the agent.
     run: Spawned,
@@ -182,7 +185,8 @@ impl Holders {
         let (name, port) =
             (format!("{version}-waiting"), held[1]["ports"][0]["number"].to_string());
         let waiting = format!(
-            "run {name} --worker host --port {port} --lease-ttl {LEASE_TTL} --listens none --wait 1h -- true"
+            "run {name} --worker host --port {port} --lease-ttl {LEASE_TTL} --listens none --wait \
+             1h -- true"
         );
         let waiting = start_cli(cluster, program, &waiting.split(' ').collect_vec());
         waiting.wait_for_stderr("in the queue");
@@ -214,8 +218,9 @@ impl Holders {
     }
 }
 
-/// Nodes of both versions bootstrap a cluster together, at the feature level that all support. Once the level is raised,
-/// the last release can neither continue nor join, and reports why. Its clients still work.
+/// Nodes of both versions bootstrap a cluster together, at the feature level that all support. Once
+/// the level is raised, the last release can neither continue nor join, and reports why. Its
+/// clients still work.
 #[test]
 #[ignore = "needs the last release: scripts/upgrade-test"]
 fn baseline_is_refused_after_the_feature_level_was_raised() {
@@ -280,8 +285,8 @@ fn assert_refused(cluster: &mut Cluster, at: usize, old: &Path) {
     println!("{error}");
 }
 
-/// The peer address of the node in the data of the releases. It has no port of this machine, so the data can be opened
-/// on each one.
+/// The peer address of the node in the data of the releases. It has no port of this machine, so the
+/// data can be opened on each one.
 const PEER: &str = "node-1:7701";
 /// The commands that fill the table. The lease gets the id 2, which is the revision of the table.
 const FILL: &str = "\
@@ -388,8 +393,8 @@ pub fn unpack(archive: &Path) -> Cluster {
     cluster
 }
 
-/// Opens the archive of each release, and data that the baseline has just written. With `UPDATE_GOLDENFILES=1`, that data
-/// becomes a further archive.
+/// Opens the archive of each release, and data that the baseline has just written. With
+/// `UPDATE_GOLDENFILES=1`, that data becomes a further archive.
 #[test]
 #[ignore = "slow"]
 fn data_of_every_release_can_be_used() {

@@ -1,5 +1,6 @@
-//! Several Unix users on the machines of `portwarden up`, with all default paths. Each machine has a network namespace,
-//! and a mount namespace with its own accounts, `/etc`, `/run`, `/tmp` and `/var`.
+//! Several Unix users on the machines of `portwarden up`, with all default paths. Each machine has
+//! a network namespace, and a mount namespace with its own accounts, `/etc`, `/run`, `/tmp` and
+//! `/var`.
 
 use std::fs::File;
 use std::process::Command;
@@ -11,7 +12,8 @@ use crate::spawned::Spawned;
 use crate::support::{BINARY, CliOutput, Cluster, wait_for};
 use crate::up::Host;
 
-/// Prepares the mount namespace, and keeps it alive. The arguments are the program and the first user id.
+/// Prepares the mount namespace, and keeps it alive. The arguments are the program and the first
+/// user id.
 const MACHINE: &str = r#"
 set -e
 exec 3<"$0"
@@ -31,7 +33,8 @@ echo ready
 exec sleep 3600
 "#;
 
-/// Imitates systemd. Alice can replace the program, whoever has built it, so `up --install` copies it.
+/// Imitates systemd. Alice can replace the program, whoever has built it, so `up --install` copies
+/// it.
 const SYSTEMD: &str = "mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl &&
     mount -t tmpfs -o mode=755 tmpfs /usr/local && mkdir -m 755 /usr/local/bin && chown alice /run/bin";
 
@@ -82,7 +85,8 @@ impl Machine {
         up
     }
 
-    /// Starts portwarden from the backup of a cluster without TLS. Its allocation `shared` has no owner.
+    /// Starts portwarden from the backup of a cluster without TLS. Its allocation `shared` has no
+    /// owner.
     fn up_from_backup(&self, flags: &str) -> Spawned {
         let cluster = Cluster::start(1);
         cluster.worker("w", 40_063);
@@ -95,7 +99,8 @@ impl Machine {
         self.up("root", &format!("{flags} --restore /tmp/backup.snap"))
     }
 
-    /// Starts portwarden with a join token of the machine at 10.65.0.1. `role` is `node` or `worker`.
+    /// Starts portwarden with a join token of the machine at 10.65.0.1. `role` is `node` or
+    /// `worker`.
     pub fn join(&self, first: &Machine, role: &str, flags: &str) -> Spawned {
         let token = first.cli("root", &format!("join-token create --role {role}")).stdout();
         self.sh("root", &format!("echo {} >/tmp/join.token", token.trim())).ok();
@@ -166,7 +171,8 @@ fn users_share_a_machine_and_then_a_cluster() {
 
     assert_eq!(alone.terminate(), 0, "{}", alone.stderr());
     let _first = first.up("root", "--address 10.65.0.1");
-    // The node of this machine stays a learner. Its alice has the user id of bob on the first machine.
+    // The node of this machine stays a learner. Its alice has the user id of bob on the first
+    // machine.
     let _second = second.join(first, "node", "--address 10.65.0.2 --worker w2");
     let mut elsewhere = second.run("alice", "elsewhere");
     assert_eq!(first.own_names("alice"), ["alice/elsewhere", "alice/of-alice"]);
@@ -196,7 +202,8 @@ fn assert_no_way_around_the_socket(machine: &Machine) {
         let response = bob(&format!("{release} {to}/portwarden.v1.Allocator/Release")).stdout();
         assert!(response.contains(says), "{to}: {response}");
     }
-    // The listener for nodes closes the connection before it reads a request. Otherwise curl would get a gRPC status.
+    // The listener for nodes closes the connection before it reads a request. Otherwise curl would
+    // get a gRPC status.
     for method in ["Forward", "Join"] {
         for to in ["--http2-prior-knowledge http", "--insecure https"] {
             let url = format!("{to}://127.0.0.1:7701/portwarden.peer.v1.Peer/{method}");
@@ -274,7 +281,8 @@ fn only_the_owner_adopts_a_process_through_the_api() {
         let ports = json!([{"specific": 20000}]);
         let claim =
             json!({"name": "a", "uid": "u", "worker": "w1", "ports": ports, "adopt": adopt});
-        let curl = "curl -sS -H content-type:application/json --unix-socket /run/portwarden/portwarden.sock";
+        let curl = "curl -sS -H content-type:application/json --unix-socket \
+                    /run/portwarden/portwarden.sock";
         let (body, url) = (json!({"claims": [claim]}), "http://localhost/portwarden.v1.Allocator");
         machine.sh(user, &format!("{curl} -d '{body}' {url}/Allocate")).stdout()
     };
@@ -409,7 +417,8 @@ fn installed_unit_has_the_flags_and_the_variables_and_reads_the_file() {
     machine.sh("root", SYSTEMD).ok();
     let prepare = r#"printf '%s\n' 'data-dir = "data"' 'worker = "w1"' 'confirm-within = "1h"' >/var/up.toml"#;
     machine.sh("root", prepare).ok();
-    let install = "cd /var && PORTWARDEN_QUARANTINE=1m portwarden up --install --config up.toml --low-space 0";
+    let install = "cd /var && PORTWARDEN_QUARANTINE=1m portwarden up --install --config up.toml \
+                   --low-space 0";
     machine.sh("root", install).ok();
 
     let unit = machine.sh("root", "cat /etc/systemd/system/portwarden-up.service").stdout();

@@ -105,8 +105,8 @@ fn filters_select_events() {
 #[test]
 #[ignore = "slow"]
 fn watch_from_a_purged_revision_is_refused() {
-    // A node keeps recent events in memory. After a restart it has only the events of the log entries that
-    // are not purged yet.
+    // A node keeps recent events in memory. After a restart it has only the events of the log
+    // entries that are not purged yet.
     let mut cluster = Cluster::start_with(1, &["--snapshot-every", "10"]);
     cluster.worker("w", 40_063);
     for i in 0..20 {

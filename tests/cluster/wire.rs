@@ -1,7 +1,7 @@
 //! Calls the gRPC API of a single node without the client library.
 //!
-//! The client library retries requests and translates errors. Tests that check the status of a response, or
-//! the behaviour of a specific node, use [`NodeClient`] instead.
+//! The client library retries requests and translates errors. Tests that check the status of a
+//! response, or the behaviour of a specific node, use [`NodeClient`] instead.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -38,8 +38,8 @@ pub fn block_on<T>(test: impl Future<Output = T>) -> T {
     })
 }
 
-/// The clients of all gRPC services of one node. They share one connection, and each call has a timeout of
-/// 20 s.
+/// The clients of all gRPC services of one node. They share one connection, and each call has a
+/// timeout of 20 s.
 #[derive(Clone)]
 pub struct NodeClient {
     pub channel: Channel,
@@ -50,8 +50,8 @@ pub struct NodeClient {
 }
 
 impl NodeClient {
-    /// Creates a client for a node of a cluster. It connects at the first call. Must be called inside a
-    /// tokio runtime.
+    /// Creates a client for a node of a cluster. It connects at the first call. Must be called
+    /// inside a tokio runtime.
     pub fn to(cluster: &Cluster, at: usize) -> NodeClient {
         NodeClient::at(&cluster.nodes[at].client())
     }
@@ -118,8 +118,8 @@ pub fn details(status: &Status) -> ErrorDetails {
     status.get_error_details()
 }
 
-/// The reason of portwarden's `ErrorInfo` in a status. `None` if the status has none, or one of another
-/// domain.
+/// The reason of portwarden's `ErrorInfo` in a status. `None` if the status has none, or one of
+/// another domain.
 pub fn reason(status: &Status) -> Option<Reason> {
     let info = status.get_details_error_info().filter(|info| info.domain == DOMAIN)?;
     Reason::from_str_name(&info.reason)
@@ -132,7 +132,8 @@ pub fn refused<T: std::fmt::Debug>(code: Code, answer: Result<T, Status>) -> Sta
     status
 }
 
-/// Asserts that a call failed with INVALID_ARGUMENT. Returns the first invalid field and its description.
+/// Asserts that a call failed with INVALID_ARGUMENT. Returns the first invalid field and its
+/// description.
 pub fn violation<T: std::fmt::Debug>(answer: Result<T, Status>) -> (String, String) {
     let status = refused(Code::InvalidArgument, answer);
     let bad = status.get_details_bad_request();

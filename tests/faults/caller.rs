@@ -1,8 +1,9 @@
 //! Clients that record every request and its outcome in the history.
 //!
-//! [`Caller`] sends each request once, to one node, and interprets errors directly from `ErrorInfo`, as
-//! the API documents them. It does not use the client library, so a bug in the library cannot hide a bug in
-//! the server. [`LibraryCaller`] uses the client library, which may send a request several times.
+//! [`Caller`] sends each request once, to one node, and interprets errors directly from
+//! `ErrorInfo`, as the API documents them. It does not use the client library, so a bug in the
+//! library cannot hide a bug in the server. [`LibraryCaller`] uses the client library, which may
+//! send a request several times.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -85,14 +86,14 @@ pub struct Caller {
     /// The index of the current endpoint.
     at: usize,
     timeout: Duration,
-    /// The newest revision in any response so far. `Allocate` requests contain it, so that the table can
-    /// detect late copies of them.
+    /// The newest revision in any response so far. `Allocate` requests contain it, so that the
+    /// table can detect late copies of them.
     known: u64,
 }
 
 impl Caller {
-    /// Starts with the endpoint at index `at`. Channels belong to the tokio runtime and the network in
-    /// which they were created, so each client creates its own.
+    /// Starts with the endpoint at index `at`. Channels belong to the tokio runtime and the network
+    /// in which they were created, so each client creates its own.
     pub fn new(recorder: Arc<Recorder>, process: u32, endpoints: Endpoints, at: usize) -> Caller {
         let at = at % endpoints.len();
         let (name, authorization) = (String::new(), None);
@@ -123,7 +124,8 @@ impl Caller {
         self.at = (self.at + 1) % self.endpoints.len();
     }
 
-    /// Sends a request once and records it. After an unknown outcome the client moves to the next node.
+    /// Sends a request once and records it. After an unknown outcome the client moves to the next
+    /// node.
     pub async fn call(&mut self, mut request: Request) -> Ended {
         if let Request::Allocate(allocate) = &mut request {
             allocate.claims.iter_mut().for_each(|claim| claim.known_revision = self.known);
@@ -150,8 +152,8 @@ impl Caller {
         self.call(read).await.ok().is_some() && self.call(grant).await.ok().is_some()
     }
 
-    /// Records a digest of the local table of a node, at `min_revision` or later. This caller must have no
-    /// other endpoint. There is no record if the node does not respond.
+    /// Records a digest of the local table of a node, at `min_revision` or later. This caller must
+    /// have no other endpoint. There is no record if the node does not respond.
     pub async fn record_copy(&mut self, node: u64, min_revision: u64) {
         let read = Some(v1::ReadOptions { stale: true, min_revision });
         let list = v1::ListRequest { read, page_size: 10_000, ..Default::default() };

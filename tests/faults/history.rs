@@ -1,15 +1,17 @@
-//! The history of a run: every request, response, watch message and fault, in the order in which the test
-//! process saw them.
+//! The history of a run: every request, response, watch message and fault, in the order in which
+//! the test process saw them.
 //!
-//! A history file contains one JSON object per line, each a [`Record`]. The first one is the [`Header`].
-//! `at` is the time in nanoseconds since the start of the run, on one monotonic clock. A request is an
-//! `Invoke` record and, later, one record with its end:
+//! A history file contains one JSON object per line, each a [`Record`]. The first one is the
+//! [`Header`]. `at` is the time in nanoseconds since the start of the run, on one monotonic clock.
+//! A request is an `Invoke` record and, later, one record with its end:
 //!
 //! - `Ok` or `Refused`: the response of the table.
 //! - `Fail`: the cluster certainly did not execute the request.
-//! - `Unknown`, or no record at all: the cluster may have executed the request, or may still execute it.
+//! - `Unknown`, or no record at all: the cluster may have executed the request, or may still
+//!   execute it.
 //!
-//! [`Recorder`] writes the file during a run. [`History`] is the parsed form that the checker reads.
+//! [`Recorder`] writes the file during a run. [`History`] is the parsed form that the checker
+//! reads.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufWriter, Write};
@@ -36,8 +38,8 @@ pub enum Record {
         /// The name of the caller. Empty if it has no identity.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         caller: String,
-        /// The client library repeats the request if its outcome is unknown, so it may be executed more
-        /// than once.
+        /// The client library repeats the request if its outcome is unknown, so it may be executed
+        /// more than once.
         #[serde(default)]
         repeats: bool,
         request: Request,
@@ -160,14 +162,15 @@ pub struct Header {
     /// The command that repeats the run.
     pub command: String,
     pub seed: u64,
-    /// The table was empty at the start, and the history contains all requests of clients. Only then can
-    /// the checker replay the history.
+    /// The table was empty at the start, and the history contains all requests of clients. Only
+    /// then can the checker replay the history.
     pub complete: bool,
     /// The default confirmation deadline of the servers, in milliseconds.
     pub confirm_within_ms: u64,
     /// Maximum time from `Healed` to `Available`, in milliseconds.
     pub available_within_ms: u64,
-    /// The size with which the nodes were started, if any. The leader stores it in the table, which takes one revision.
+    /// The size with which the nodes were started, if any. The leader stores it in the table, which
+    /// takes one revision.
     pub initial_size: Option<ClusterSize>,
 }
 
@@ -237,8 +240,8 @@ impl History {
         History::new(records)
     }
 
-    /// Groups the records by request and by watch. Fails if they contradict each other, for example if a
-    /// request ends twice.
+    /// Groups the records by request and by watch. Fails if they contradict each other, for example
+    /// if a request ends twice.
     pub fn new(records: Vec<Record>) -> Result<History, String> {
         let Some(Record::Header(header)) = records.first() else {
             return Err("a history must start with a header".into());
@@ -323,8 +326,8 @@ impl Recorder {
         self.out.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The current time in nanoseconds since the start. The caller holds the lock, and two records never
-    /// get the same time, so the order of the lines is the order of the times.
+    /// The current time in nanoseconds since the start. The caller holds the lock, and two records
+    /// never get the same time, so the order of the lines is the order of the times.
     fn now(&self, out: &mut Out) -> Nanos {
         out.last = (out.last + 1).max(self.began.elapsed().as_nanos() as Nanos);
         out.last

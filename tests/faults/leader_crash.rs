@@ -1,5 +1,6 @@
-//! The smallest fault run, which needs no root: concurrent schedulers compete for a few ports, while the leader of three
-//! real nodes is killed. The checkers of all fault runs then judge their history.
+//! The smallest fault run, which needs no root: concurrent schedulers compete for a few ports,
+//! while the leader of three real nodes is killed. The checkers of all fault runs then judge their
+//! history.
 //!
 //! The history and the report of the last run that passed are in `target/tmp/leader-crash`.
 
@@ -27,7 +28,8 @@ use crate::workload::{self, Actor, WORKLOADS};
 
 /// The number of changes before the crash, while the former leader is down, and after its restart.
 const CHANGES_PER_PHASE: u64 = 150;
-/// The factor by which the schedulers pause longer than in other fault runs, because other tests run at the same time.
+/// The factor by which the schedulers pause longer than in other fault runs, because other tests
+/// run at the same time.
 const PACE: u32 = 4;
 
 #[tokio::test]

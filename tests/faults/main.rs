@@ -1,20 +1,21 @@
-//! Fault runs in the style of Jepsen: a cluster of real processes serves clients while faults hit it, and a
-//! checker decides whether all responses were correct.
+//! Fault runs in the style of Jepsen: a cluster of real processes serves clients while faults hit
+//! it, and a checker decides whether all responses were correct.
 //!
 //! A run has five phases ([`run`]):
 //!
 //! 1. It creates hosts, disks and certificates for all nodes ([`rig`]), and starts the cluster.
-//! 2. Clients execute random workloads ([`workload`]) and watches follow the table ([`watcher`]). Every
-//!    request, response and event goes into a history file ([`history`]).
-//! 3. Meanwhile the run injects faults ([`nemesis`]): killed and paused processes, partitions, slow or full
-//!    disks, power cuts.
-//! 4. All faults end. The cluster must recover in time, and the run releases everything that is still
-//!    allocated.
-//! 5. Two independent checkers read the history ([`checker`], [`linearizability`]). Their verdicts and the charts of
-//!    the run go into one HTML file ([`report`]).
+//! 2. Clients execute random workloads ([`workload`]) and watches follow the table ([`watcher`]).
+//!    Every request, response and event goes into a history file ([`history`]).
+//! 3. Meanwhile the run injects faults ([`nemesis`]): killed and paused processes, partitions, slow
+//!    or full disks, power cuts.
+//! 4. All faults end. The cluster must recover in time, and the run releases everything that is
+//!    still allocated.
+//! 5. Two independent checkers read the history ([`checker`], [`linearizability`]). Their verdicts
+//!    and the charts of the run go into one HTML file ([`report`]).
 //!
-//! `scripts/faults` starts a run with arguments; `.ci/run full` executes a few short ones, and `cargo test` has
-//! [`leader_crash`]. docs/internals/testing.md explains the faults and the results so far.
+//! `scripts/faults` starts a run with arguments; `.ci/run full` executes a few short ones, and
+//! `cargo test` has [`leader_crash`]. docs/internals/testing.md explains the faults and the results
+//! so far.
 
 mod caller;
 mod checker;
@@ -115,7 +116,8 @@ impl Args {
         if !recover && plan.faults().is_empty() {
             let (seconds, long) = (self.seconds, nemesis::LONG);
             return Err(format!(
-                "no fault fits into --seconds {seconds}: the first begins after up to 3s, and a long one takes {long:?}"
+                "no fault fits into --seconds {seconds}: the first begins after up to 3s, and a \
+                 long one takes {long:?}"
             ));
         }
         Ok(plan)
@@ -158,7 +160,8 @@ fn check_file(file: &Path) -> Result<Verdict, String> {
     Ok(verdicts.overall())
 }
 
-/// Executes and checks a run. Keeps the data directories and certificates only if the run does not pass.
+/// Executes and checks a run. Keeps the data directories and certificates only if the run does not
+/// pass.
 fn execute(plan: Plan) -> Result<Verdict, String> {
     let (again, dir) = (command_line(&plan), plan.dir.clone());
     println!("{again}");
@@ -177,9 +180,11 @@ fn execute(plan: Plan) -> Result<Verdict, String> {
     Ok(verdict)
 }
 
-/// Executes a short run with a fixed seed. Two kinds of processes re-execute this test for another purpose:
+/// Executes a short run with a fixed seed. Two kinds of processes re-execute this test for another
+/// purpose:
 ///
-/// - `scripts/faults` passes the arguments of one run in the environment variable `PORTWARDEN_FAULTS`.
+/// - `scripts/faults` passes the arguments of one run in the environment variable
+///   `PORTWARDEN_FAULTS`.
 /// - A run with `--real` starts it as the program of an instance.
 #[test]
 #[ignore = "slow; as root, it needs ip, nft and FUSE"]
@@ -194,7 +199,8 @@ fn runs_have_no_violations() {
     }
 }
 
-/// Exits with 1 for violations, and with 2 if the run could not be completed or its verdict is unknown.
+/// Exits with 1 for violations, and with 2 if the run could not be completed or its verdict is
+/// unknown.
 fn run_for_script(arguments: &str) {
     let args =
         Args::parse_from(std::iter::once("scripts/faults").chain(arguments.split_whitespace()));

@@ -1,8 +1,8 @@
 //! Faults that a run injects while clients work. The seed chooses the faults and their times.
 //!
-//! A [`Kind`] is a name and a function. The function starts the fault and returns a closure that ends it.
-//! To add a fault, write its function and add a line to [`KINDS`]. Several brief faults can be active at the
-//! same time. A long fault outlasts every lease, and is the only active one.
+//! A [`Kind`] is a name and a function. The function starts the fault and returns a closure that
+//! ends it. To add a fault, write its function and add a line to [`KINDS`]. Several brief faults
+//! can be active at the same time. A long fault outlasts every lease, and is the only active one.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +20,8 @@ use crate::rig::{NODE_PORTS, NodeState, Rig};
 
 /// Ends a fault.
 pub type End = Box<dyn FnOnce(&mut Rig) + Send>;
-/// Starts a fault. Returns its description and its end, or `None` if the fault is impossible at the moment.
+/// Starts a fault. Returns its description and its end, or `None` if the fault is impossible at the
+/// moment.
 type Begin = fn(&mut Rig, &mut StdRng, &Clients) -> Option<(String, End)>;
 
 /// A kind of fault.
@@ -50,7 +51,8 @@ pub enum Length {
     LongOutage,
 }
 
-/// This is three times the longest lease of a client, and longer than the outage that the rule `Serving` allows.
+/// This is three times the longest lease of a client, and longer than the outage that the rule
+/// `Serving` allows.
 pub const LONG: Duration = Duration::from_secs(15);
 
 const fn kind(name: &'static str, needs: Needs, length: Length, begin: Begin) -> Kind {
@@ -98,8 +100,8 @@ pub const KINDS: &[Kind] = &[
     }),
 ];
 
-/// Faults that no system can survive. A run injects them only if `--nemesis` names them, to show that the
-/// checker detects the damage.
+/// Faults that no system can survive. A run injects them only if `--nemesis` names them, to show
+/// that the checker detects the damage.
 pub const UNFAIR: &[Kind] = &[kind("lie", Needs::Root, Length::Brief, lie)];
 
 pub fn by_name(name: &str) -> Result<&'static Kind, String> {
@@ -122,8 +124,8 @@ pub struct Planned {
 
 /// Plans random faults. All of them end before `over` has passed.
 ///
-/// The kinds take turns in a random order, so that a short run has many different ones. Beside brief faults, long
-/// ones get at most a third of the time.
+/// The kinds take turns in a random order, so that a short run has many different ones. Beside
+/// brief faults, long ones get at most a third of the time.
 pub fn plan(rng: &mut StdRng, kinds: &[&'static Kind], over: Duration) -> Vec<Planned> {
     let has_brief = kinds.iter().any(|kind| kind.length == Length::Brief);
     let mut left_for_long = if has_brief { over / 3 } else { over };
@@ -171,7 +173,8 @@ impl Planned {
 
 // Faults of processes.
 
-/// Describes and later restarts the given nodes. `cut` kills each node, or cuts the power of its disk.
+/// Describes and later restarts the given nodes. `cut` kills each node, or cuts the power of its
+/// disk.
 fn kill(rig: &mut Rig, nodes: Vec<usize>, mut cut: impl FnMut(&mut Rig, usize)) -> (String, End) {
     nodes.iter().for_each(|at| cut(rig, *at));
     let what = ids(rig, &nodes);
@@ -229,8 +232,8 @@ fn rolling_restart(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(Stri
     Some((ids(rig, &nodes), Box::new(|_| ())))
 }
 
-/// Cuts the power of some nodes with a lossy disk. The disk loses all writes that were not synced if `all`
-/// is set, and a random part of them otherwise.
+/// Cuts the power of some nodes with a lossy disk. The disk loses all writes that were not synced
+/// if `all` is set, and a random part of them otherwise.
 fn power_cut(rig: &mut Rig, rng: &mut StdRng, all: bool) -> Option<(String, End)> {
     let power_loss = |at: &usize| rig.nodes[*at].disk.is_lossy();
     let nodes: Vec<_> = rig.running().into_iter().filter(power_loss).collect();
@@ -253,7 +256,8 @@ fn torn(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
     power_cut(rig, rng, false)
 }
 
-/// All disks confirm syncs without executing them. Then the power of all nodes fails at the same time.
+/// All disks confirm syncs without executing them. Then the power of all nodes fails at the same
+/// time.
 fn lie(rig: &mut Rig, _: &mut StdRng, _: &Clients) -> Option<(String, End)> {
     rig.nodes.iter().for_each(|node| node.disk.lie());
     let end = |rig: &mut Rig| {
@@ -384,7 +388,8 @@ fn pause_leader(rig: &mut Rig, _: &mut StdRng, _: &Clients) -> Option<(String, E
     Some((ids(rig, &[leader]), Box::new(move |rig| rig.resume(leader))))
 }
 
-/// Isolates the leader from the other nodes. Clients still reach it, so it could answer them with stale data.
+/// Isolates the leader from the other nodes. Clients still reach it, so it could answer them with
+/// stale data.
 fn isolate_leader(rig: &mut Rig, _: &mut StdRng, _: &Clients) -> Option<(String, End)> {
     let leader = rig.leader()?;
     let mut others = rig.addresses();
@@ -392,7 +397,8 @@ fn isolate_leader(rig: &mut Rig, _: &mut StdRng, _: &Clients) -> Option<(String,
     Some((ids(rig, &[leader]), add_rules(rig, separate(&[address], &others))))
 }
 
-/// Enables a firewall on the host of the leader. Unlike with [`one_way`], connections from the other side still work.
+/// Enables a firewall on the host of the leader. Unlike with [`one_way`], connections from the
+/// other side still work.
 fn firewall(rig: &mut Rig, blocked: Blocked) -> Option<(String, End)> {
     let leader = rig.leader()?;
     let rule = block(rig.nodes[leader].host.address, blocked, &NODE_PORTS);
@@ -442,8 +448,8 @@ fn clock(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> 
 
 // Changes of the membership with the command line, as an operator makes them.
 
-/// Timeout of the command line. It is short because the run cannot start or end other faults while it
-/// waits.
+/// Timeout of the command line. It is short because the run cannot start or end other faults while
+/// it waits.
 const OPERATOR_MAX: &str = "4s";
 
 /// Transfers the leadership to a random node, which may fail.
@@ -460,7 +466,8 @@ fn move_leader(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, 
     Some((format!("to node {to}"), Box::new(end)))
 }
 
-/// Removes a member permanently. Another one joins under a new id on the same host, and becomes a voter later.
+/// Removes a member permanently. Another one joins under a new id on the same host, and becomes a
+/// voter later.
 fn replace(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
     let at = rig.running().into_iter().choose(rng)?;
     let id = rig.nodes[at].server.id;
@@ -488,8 +495,8 @@ fn replace(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)
     Some((format!("node {id} by node {new} (exit status {removed:?})"), Box::new(end)))
 }
 
-/// Replaces the certificates of all nodes and clients. They use the new ones for new connections, and no
-/// request may fail.
+/// Replaces the certificates of all nodes and clients. They use the new ones for new connections,
+/// and no request may fail.
 fn certificates(rig: &mut Rig, _: &mut StdRng, _: &Clients) -> Option<(String, End)> {
     let replaced = rig.certificates.replace().expect("new certificates");
     (replaced > 0).then(|| (format!("{replaced} are new"), Box::new(|_: &mut Rig| ()) as End))
@@ -519,8 +526,8 @@ fn kill_agent(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, E
     Some((site.workers[at].name.clone(), Box::new(end)))
 }
 
-/// Completes the membership at the end of a run: replaces removed members and promotes all learners. Fails
-/// after 60 s.
+/// Completes the membership at the end of a run: replaces removed members and promotes all
+/// learners. Fails after 60 s.
 pub fn complete_membership(rig: &mut Rig) -> Result<(), String> {
     let began = std::time::Instant::now();
     while began.elapsed() < Duration::from_secs(60) {

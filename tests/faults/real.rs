@@ -1,10 +1,11 @@
-//! Real workers: hosts with an agent, and instances that listen on their ports under `portwarden run`.
+//! Real workers: hosts with an agent, and instances that listen on their ports under
+//! `portwarden run`.
 //!
 //! The program of an instance is this test binary ([`listen`]). It binds the port that it got from
-//! `portwarden run`. Then it connects to the test process over a Unix socket and sends its name, token,
-//! worker and port. The kernel closes this connection when the process ends, for whatever reason. So the
-//! history contains who listened where and when, from shortly after the bind to shortly after the end of
-//! the process.
+//! `portwarden run`. Then it connects to the test process over a Unix socket and sends its name,
+//! token, worker and port. The kernel closes this connection when the process ends, for whatever
+//! reason. So the history contains who listened where and when, from shortly after the bind to
+//! shortly after the end of the process.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
@@ -65,7 +66,8 @@ pub fn names() -> Vec<String> {
 }
 
 impl Site {
-    /// Creates the hosts, and accepts the connections of instances. Agents and instances start later.
+    /// Creates the hosts, and accepts the connections of instances. Agents and instances start
+    /// later.
     pub fn build(
         net: &mut Net,
         certificates: &mut Certificates,
@@ -158,7 +160,8 @@ impl Site {
         }
     }
 
-    /// Waits until an instance listens. Otherwise a run whose instances cannot start would pass without testing them.
+    /// Waits until an instance listens. Otherwise a run whose instances cannot start would pass
+    /// without testing them.
     pub async fn wait_for_first_instance(&self, limit: Duration) -> Result<(), String> {
         let began = Instant::now();
         while !self.listened.load(Ordering::Acquire) {
@@ -199,8 +202,8 @@ struct Slot {
 }
 
 impl Slot {
-    /// Starts an instance, lets it run for 0.5 to 8 s, and terminates or kills its supervisor. Repeats this
-    /// until `stop` is set.
+    /// Starts an instance, lets it run for 0.5 to 8 s, and terminates or kills its supervisor.
+    /// Repeats this until `stop` is set.
     fn run(&mut self) {
         for round in 0.. {
             if self.stop.load(Ordering::Acquire) {
@@ -267,8 +270,8 @@ fn record_socket(stream: UnixStream, recorder: &Recorder) {
     recorder.put(|at| Record::Closed { at, name, token, worker, port });
 }
 
-/// The program of an instance. It listens until somebody kills it, and exits with status 98 if its port is
-/// in use.
+/// The program of an instance. It listens until somebody kills it, and exits with status 98 if its
+/// port is in use.
 pub fn listen() {
     let variable = |name: &str| std::env::var(name).unwrap_or_default();
     let port = variable("PORT");

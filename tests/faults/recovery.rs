@@ -1,12 +1,14 @@
 //! The fault `recover`: an operator recovers from one node, and then the lost majority returns.
 //!
-//! Two clusters then manage the same ports, and only the client library can tell them apart. So this fault has a run of
-//! its own, whose clients all use the library, with the endpoints of all nodes. They work during five equal phases:
+//! Two clusters then manage the same ports, and only the client library can tell them apart. So
+//! this fault has a run of its own, whose clients all use the library, with the endpoints of all
+//! nodes. They work during five equal phases:
 //!
 //! 1. The original cluster serves.
 //! 2. All nodes but one are lost. `portwarden recover` creates the successor from that one.
 //! 3. The lost nodes return, and form the predecessor again.
-//! 4. The successor is killed, so only the predecessor responds. A grant from it would be a double grant.
+//! 4. The successor is killed, so only the predecessor responds. A grant from it would be a double
+//!    grant.
 //! 5. The successor starts again.
 
 use std::collections::VecDeque;
@@ -26,7 +28,8 @@ use crate::workload::{HOT, hot_claim, release};
 
 pub const NAME: &str = "recover";
 const PHASES: u32 = 5;
-/// The schedulers together hold up to 12 of the 24 ports. So both clusters would soon grant the same one.
+/// The schedulers together hold up to 12 of the 24 ports. So both clusters would soon grant the
+/// same one.
 const SCHEDULERS_MAX: u32 = 3;
 const HELD_MAX: usize = 4;
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
@@ -48,7 +51,8 @@ pub async fn run(rig: &mut Rig, plan: &Plan, admin: &Credentials) -> Result<(), 
 
     work(Service::Required).await?;
 
-    // `recover` may lose changes that the survivor has not received, so the survivor first receives all.
+    // `recover` may lose changes that the survivor has not received, so the survivor first receives
+    // all.
     let before = list(rig, survivor, admin, None).await?;
     let read = v1::ReadOptions { stale: true, min_revision: before.revision };
     list(rig, survivor, admin, Some(read)).await?;
@@ -144,7 +148,8 @@ impl Scheduler {
     async fn round(&mut self) -> Option<()> {
         if self.held.len() < HELD_MAX {
             let name = format!("c{}-{}", self.process, self.grants);
-            // The checker expects that a bound allocation keeps its token, but `recover` replaces all tokens.
+            // The checker expects that a bound allocation keeps its token, but `recover` replaces
+            // all tokens.
             let claim = v1::Claim { bound: false, ..hot_claim(name.clone(), name) };
             self.allocate(&claim).await?;
             self.held.push_back(claim);

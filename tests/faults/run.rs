@@ -1,4 +1,5 @@
-//! Executes a run: starts a cluster with clients and watches, injects faults, and lets the cluster recover.
+//! Executes a run: starts a cluster with clients and watches, injects faults, and lets the cluster
+//! recover.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,16 +28,16 @@ use crate::watcher::Watcher;
 use crate::workload::{self, Actor, REAL_WORKLOADS, WORKLOADS, Workload, queue};
 use crate::{checker, leaders, recovery};
 
-/// How long the cluster may take to serve again after the last fault. Elections and the replay of the log
-/// take a few seconds; the rest is reserve for busy machines.
+/// How long the cluster may take to serve again after the last fault. Elections and the replay of
+/// the log take a few seconds; the rest is reserve for busy machines.
 pub const AVAILABLE_WITHIN: Duration = Duration::from_secs(60);
 /// The default of `serve --confirm-within`, in milliseconds.
 const CONFIRM_WITHIN_MS: u64 = 600_000;
 /// The quarantine of conflicting ports. It is short, so that some quarantines expire during a run.
 const QUARANTINE: &str = "3s";
 /// How long agents may take to prove that all instances have ended. The longest lease, the longest
-/// `--confirm-within` and some samples take half a minute. On an overloaded machine agents pause now and
-/// then, and their evidence starts again.
+/// `--confirm-within` and some samples take half a minute. On an overloaded machine agents pause
+/// now and then, and their evidence starts again.
 const EVIDENCE_WITHIN: Duration = Duration::from_secs(180);
 /// Timeout of the requests that test whether a node serves.
 const PROBE: Duration = Duration::from_secs(2);
@@ -82,8 +83,8 @@ pub fn header(command: String, seed: u64, complete: bool) -> Header {
     }
 }
 
-/// A client or a watcher: a thread in the network namespace of its own host. It runs until `stop` becomes
-/// true.
+/// A client or a watcher: a thread in the network namespace of its own host. It runs until `stop`
+/// becomes true.
 struct HostThread(std::thread::JoinHandle<()>);
 
 impl HostThread {
@@ -104,8 +105,8 @@ impl HostThread {
     }
 }
 
-/// Executes a run, and returns the path of its history. This happens on a thread of its own, because the thread moves
-/// into the network namespace of the run.
+/// Executes a run, and returns the path of its history. This happens on a thread of its own,
+/// because the thread moves into the network namespace of the run.
 pub fn run(plan: Plan) -> Result<PathBuf, String> {
     let joined = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -121,8 +122,8 @@ struct Run {
     recorder: Arc<Recorder>,
     /// The credentials of the operator, of the watchers, and of the clients that change workers.
     admin: Credentials,
-    /// The credentials of the other clients: a certificate, and an access token. Both have the same name,
-    /// because a lease belongs to the name that created it.
+    /// The credentials of the other clients: a certificate, and an access token. Both have the same
+    /// name, because a lease belongs to the name that created it.
     schedulers: [Credentials; 2],
     operator: Caller,
     clients: Vec<Host>,
@@ -149,10 +150,11 @@ impl Run {
         }
     }
 
-    /// Creates the hosts, the disks and the recorder. The seed decides which node gets which kind of disk,
-    /// and some flags of the servers.
+    /// Creates the hosts, the disks and the recorder. The seed decides which node gets which kind
+    /// of disk, and some flags of the servers.
     fn prepare(plan: Plan, history: &Path) -> Result<Run, String> {
-        // The checker cannot replay the unrecorded changes of agents, of supervisors and of `recover`.
+        // The checker cannot replay the unrecorded changes of agents, of supervisors and of
+        // `recover`.
         let header = header(command_line(&plan), plan.seed, !plan.real && !plan.recover);
         let recorder = Recorder::create(history, header).map_err(|e| e.to_string())?;
         let recorder = Arc::new(recorder);
@@ -174,7 +176,8 @@ impl Run {
             flags: flags.clone(),
             faketime: has("clock"),
             plain: plan.plain,
-            // A proxy hides refused connections from the peers, so some runs with namespaces have none.
+            // A proxy hides refused connections from the peers, so some runs with namespaces have
+            // none.
             proxies: has("slow-link") && (!plan.needs_root() || rng.random()),
             namespaces: plan.needs_root(),
         };
@@ -222,8 +225,8 @@ impl Run {
         finished
     }
 
-    /// Runs the clients under faults, and cleans up. The watches stop last, because they must deliver the releases at
-    /// the end too.
+    /// Runs the clients under faults, and cleans up. The watches stop last, because they must
+    /// deliver the releases at the end too.
     async fn run_workloads(&mut self) -> Result<(), String> {
         let (stop, stopped) = watch::channel(false);
         let (stop_watching, watching_stopped) = watch::channel(false);
@@ -246,8 +249,8 @@ impl Run {
         Ok(())
     }
 
-    /// Creates the access token of the schedulers, unless the run has no TLS. The checker expects that this is
-    /// the first change of the table.
+    /// Creates the access token of the schedulers, unless the run has no TLS. The checker expects
+    /// that this is the first change of the table.
     async fn create_token(&self) -> Result<(), String> {
         let Some(tls) = self.admin.tls.clone() else { return Ok(()) };
         let options =
@@ -301,7 +304,8 @@ impl Run {
         Err(format!("no agent registered worker {name} within {AVAILABLE_WITHIN:?}"))
     }
 
-    /// Starts one client on each host, with the workloads in turn. The clients of the queue share these hosts.
+    /// Starts one client on each host, with the workloads in turn. The clients of the queue share
+    /// these hosts.
     fn clients(&self, stopped: &watch::Receiver<bool>) -> Result<Vec<HostThread>, String> {
         let workloads = if self.plan.real { REAL_WORKLOADS } else { WORKLOADS };
         let clients = workloads.iter().cycle().take(self.clients.len());
@@ -325,8 +329,8 @@ impl Run {
         Ok(threads)
     }
 
-    /// Starts one watch of the whole table for each node, and one that is filtered by worker. Each has its
-    /// own host.
+    /// Starts one watch of the whole table for each node, and one that is filtered by worker. Each
+    /// has its own host.
     fn watchers(
         &mut self,
         stopped: &watch::Receiver<bool>,
@@ -401,8 +405,8 @@ impl Run {
         Ok(())
     }
 
-    /// Sends writes to one node without end. The rule `Serving` needs them, because all other clients may be waiting
-    /// for the faulty node.
+    /// Sends writes to one node without end. The rule `Serving` needs them, because all other
+    /// clients may be waiting for the faulty node.
     async fn keep_writing(&self, endpoint: String) {
         let caller = admin_caller(self.recorder.clone(), &self.admin, &[endpoint], 0);
         let mut caller = caller.with_timeout(PROBE);
@@ -425,7 +429,8 @@ impl Run {
         self.wait_until_available().await
     }
 
-    /// Waits until each node serves a read and a write. Fails after twice the limit that the checker applies.
+    /// Waits until each node serves a read and a write. Fails after twice the limit that the
+    /// checker applies.
     async fn wait_until_available(&mut self) -> Result<(), String> {
         let began = Instant::now();
         for at in 0..self.rig.nodes.len() {
@@ -470,8 +475,8 @@ impl Run {
         Err(format!("{request:?}: no definite response within {AVAILABLE_WITHIN:?}"))
     }
 
-    /// Releases all allocations, and records that the table must be empty. Compares the tables of all nodes
-    /// before and after.
+    /// Releases all allocations, and records that the table must be empty. Compares the tables of
+    /// all nodes before and after.
     async fn release_everything(&mut self) -> Result<(), String> {
         self.compare_copies().await?;
         // All clients have stopped, so their requests leave the queue with their leases.
@@ -479,8 +484,8 @@ impl Run {
         while began.elapsed() < AVAILABLE_WITHIN && !self.is_queue_empty().await? {
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
-        // Leased and unconfirmed allocations must end on their own: by a timer, or on evidence if their
-        // worker has an agent. This function releases the others.
+        // Leased and unconfirmed allocations must end on their own: by a timer, or on evidence if
+        // their worker has an agent. This function releases the others.
         let began = Instant::now();
         let patience = if self.plan.real { EVIDENCE_WITHIN } else { Duration::from_millis(3_500) };
         while began.elapsed() < patience
@@ -529,7 +534,8 @@ impl Run {
         }
     }
 
-    /// Records the local table of each node. The tables must be at least as new as the current revision.
+    /// Records the local table of each node. The tables must be at least as new as the current
+    /// revision.
     async fn compare_copies(&mut self) -> Result<(), String> {
         let min_revision = self.table().await?.revision;
         for node in &self.rig.nodes {
@@ -563,8 +569,8 @@ fn admin_caller(
     Caller::new(recorder, 0, admin.connect(endpoints), at).with_credentials(admin)
 }
 
-/// Runs a workload as a client that crashes every 2 to 20 s, in the middle of any request. A new client
-/// with another process number and the next credentials replaces it.
+/// Runs a workload as a client that crashes every 2 to 20 s, in the middle of any request. A new
+/// client with another process number and the next credentials replaces it.
 async fn run_crashing_client(
     workload: &Workload,
     recorder: Arc<Recorder>,
@@ -628,8 +634,9 @@ pub fn command_line(plan: &Plan) -> String {
     )
 }
 
-/// True if the cluster ends this allocation on its own. An allocation with neither a lease nor a liveness
-/// handle may persist, because a closed port proves nothing if the agent has never seen it open.
+/// True if the cluster ends this allocation on its own. An allocation with neither a lease nor a
+/// liveness handle may persist, because a closed port proves nothing if the agent has never seen it
+/// open.
 fn is_reclaimed_automatically(held: &v1::Allocation) -> bool {
     held.lease != 0 || held.liveness.is_some() || held.phase() == v1::Phase::Reserved
 }

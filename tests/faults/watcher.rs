@@ -13,12 +13,12 @@ use v1::allocator_client::AllocatorClient;
 use crate::caller::Caller;
 use crate::history::{Record, Recorder};
 
-/// A watcher leaves a watch that is silent for 3.5 s; a healthy node reports its progress every 3 s.
-/// Leaving early matters: while all watchers are connected to an isolated node, the other nodes may already
-/// discard the events that they miss.
+/// A watcher leaves a watch that is silent for 3.5 s; a healthy node reports its progress every
+/// 3 s. Leaving early matters: while all watchers are connected to an isolated node, the other
+/// nodes may already discard the events that they miss.
 const SILENCE_MAX: Duration = Duration::from_millis(3500);
-/// Maximum time until a node opens the watch. Events that no watcher receives are lost to the checker,
-/// which then has to search for an explanation.
+/// Maximum time until a node opens the watch. Events that no watcher receives are lost to the
+/// checker, which then has to search for an explanation.
 const OPEN_MAX: Duration = Duration::from_secs(1);
 
 /// One watcher. It records its messages under its number.
@@ -32,11 +32,12 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Follows the table without end; the caller drops the future. After each interruption the watcher
-    /// continues with the next revision on the next node.
+    /// Follows the table without end; the caller drops the future. After each interruption the
+    /// watcher continues with the next revision on the next node.
     pub async fn follow(self, mut caller: Caller) {
-        // The revision that a node no longer has, with the oldest one that it has. Another node may still
-        // have it. If that one lacks it too, the watcher skips to the oldest revision of both.
+        // The revision that a node no longer has, with the oldest one that it has. Another node may
+        // still have it. If that one lacks it too, the watcher skips to the oldest revision of
+        // both.
         let mut compacted: Option<(u64, u64)> = None;
         loop {
             let from = self.delivered.load(Ordering::Acquire) + 1;
@@ -55,8 +56,8 @@ impl Watcher {
         }
     }
 
-    /// Follows one watch until it ends. The error contains the oldest revision that the node still has, if
-    /// the node no longer has the requested one.
+    /// Follows one watch until it ends. The error contains the oldest revision that the node still
+    /// has, if the node no longer has the requested one.
     async fn one_stream(&self, caller: &Caller, from: u64) -> Result<(), Option<u64>> {
         let mut client = AllocatorClient::new(caller.channel()).max_decoding_message_size(16 << 20);
         // Each tick has a revision, and the checker needs all revisions.

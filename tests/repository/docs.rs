@@ -1,5 +1,5 @@
-//! Compares reference pages in `docs/` with the code: the values of limits, and the lists of dependencies,
-//! methods and tests.
+//! Compares reference pages in `docs/` with the code: the values of limits, and the lists of
+//! dependencies, methods and tests.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,8 @@ fn read(path: &str) -> String {
     fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
 
-/// The cells of the rows of all tables on a page, without backticks. The first two rows of each table are its header.
+/// The cells of the rows of all tables on a page, without backticks. The first two rows of each
+/// table are its header.
 fn rows(page: &str) -> Vec<Vec<String>> {
     let row = |line: &str| {
         let cells = line.trim_matches('|').split('|');
@@ -18,7 +19,8 @@ fn rows(page: &str) -> Vec<Vec<String>> {
     tables.flat_map(|table| table.lines().skip(2)).map(row).collect()
 }
 
-/// Each value on that page names its constant in a comment: `64 KiB <!-- net/caps.rs ACCOUNT_REQUEST_MAX_BYTES -->`.
+/// Each value on that page names its constant in a comment:
+/// `64 KiB <!-- net/caps.rs ACCOUNT_REQUEST_MAX_BYTES -->`.
 #[test]
 fn limits_page_has_the_values_of_the_code() {
     let listed = rows(&read("docs/reference/limits.md"));
@@ -82,8 +84,9 @@ fn guarantees_page_lists_every_method() {
     assert_eq!(listed, methods.collect());
 }
 
-/// Checks that each row of `docs/internals/field-failures.md` names existing tests. A cell contains the path of a
-/// file, then the names of tests in that file, and possibly further files with their tests.
+/// Checks that each row of `docs/internals/field-failures.md` names existing tests. A cell contains
+/// the path of a file, then the names of tests in that file, and possibly further files with their
+/// tests.
 #[test]
 fn field_failures_page_names_existing_tests() {
     let listed = rows(&read("docs/internals/field-failures.md"));

@@ -1,4 +1,5 @@
-//! Checks the files of the repository: the structure of the source code, and that the documentation matches the code.
+//! Checks the files of the repository: the structure of the source code, and that the documentation
+//! matches the code.
 
 mod api_docs;
 mod docs;

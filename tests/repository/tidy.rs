@@ -1,12 +1,14 @@
-//! Checks the structure of the source code: the layers of the crates, and that no import cycle within a crate has more
-//! than three files. Also checks that no probe of the host discards its error unnoticed.
+//! Checks the structure of the source code: the layers of the crates, and that no import cycle
+//! within a crate has more than three files. Also checks that no probe of the host discards its
+//! error unnoticed.
 //!
-//! A file imports another one if it names an item that the other one defines, in a `use` or in a path such as
-//! `crate::a::b`. A re-export is followed to the definition. Tests, comments and `mod` declarations do not count.
-//! Neither do method calls, because only the compiler can resolve them. `use a::*` counts as an import of `a` alone.
+//! A file imports another one if it names an item that the other one defines, in a `use` or in a
+//! path such as `crate::a::b`. A re-export is followed to the definition. Tests, comments and `mod`
+//! declarations do not count. Neither do method calls, because only the compiler can resolve them.
+//! `use a::*` counts as an import of `a` alone.
 //!
-//! A cycle is a strongly connected component of these imports: each of its files imports all the others, directly or
-//! indirectly. So a reader cannot understand one of them without the rest.
+//! A cycle is a strongly connected component of these imports: each of its files imports all the
+//! others, directly or indirectly. So a reader cannot understand one of them without the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,8 +29,8 @@ struct Exception {
 const EXCEPTIONS: &[Exception] = &[Exception {
     file: "table/state.rs",
     files_max: 34,
-    reason: "The table is one data structure. `State` contains the queue and the indexes of the placement, and each \
-             of these types shares a file with the rules that read `State`.",
+    reason: "The table is one data structure. `State` contains the queue and the indexes of the \
+             placement, and each of these types shares a file with the rules that read `State`.",
 }];
 
 #[test]
@@ -72,7 +74,8 @@ const PROBES: &[&str] = &[
 ];
 const DISCARDS: &[&str] = &[".ok()", ".is_ok", ".unwrap_or", "letOk("];
 
-/// The functions that may discard the error of a probe, by the reason why that frees nothing and stops no program.
+/// The functions that may discard the error of a probe, by the reason why that frees nothing and
+/// stops no program.
 const MAY_DISCARD: &[(&str, &[&str])] = &[
     (
         "the result says that it is unknown",
@@ -130,7 +133,8 @@ fn errors_of_probes_are_not_discarded() {
     assert_eq!(found, allowed.map(|function| function.to_string()).collect(), "{advice}");
 }
 
-/// The names of the functions with a statement that has both a probe and a call that discards an error.
+/// The names of the functions with a statement that has both a probe and a call that discards an
+/// error.
 fn discarding_functions(text: &str) -> impl Iterator<Item = &str> {
     let discards = |statement: &str| {
         let code: String = statement.split_whitespace().collect();
@@ -140,7 +144,8 @@ fn discarding_functions(text: &str) -> impl Iterator<Item = &str> {
     functions.filter(move |(_, code)| code.split(';').any(discards)).map(|(name, _)| name)
 }
 
-/// Collects the path below `src` and the text of each Rust file in `dir`, except for tests and benchmarks.
+/// Collects the path below `src` and the text of each Rust file in `dir`, except for tests and
+/// benchmarks.
 fn read_sources(src: &Path, dir: &Path, sources: &mut Vec<(String, String)>) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -204,8 +209,8 @@ fn describe(cycle: &BTreeSet<&str>, limit: usize, imports: &Imports) -> String {
         .filter(|((from, to), _)| cycle.contains(from) && cycle.contains(to))
         .map(|((from, to), names)| format!("  {from} -> {to}: {}", names.iter().join(", ")));
     format!(
-        "{} files form an import cycle, and the limit is {limit}. Move the items that several of them \
-         need into a file that imports none of them.\n{}",
+        "{} files form an import cycle, and the limit is {limit}. Move the items that several of \
+         them need into a file that imports none of them.\n{}",
         cycle.len(),
         lines.join("\n")
     )
@@ -213,7 +218,8 @@ fn describe(cycle: &BTreeSet<&str>, limit: usize, imports: &Imports) -> String {
 
 // Name resolution.
 
-/// The segments of a path such as `super::api::Api`. An absolute path begins with the directory of its crate.
+/// The segments of a path such as `super::api::Api`. An absolute path begins with the directory of
+/// its crate.
 type Segments<'a> = Vec<&'a str>;
 
 /// The modules of all crates, by their absolute paths.
@@ -240,8 +246,9 @@ fn module_path(file: &str) -> Segments<'_> {
     file.trim_end_matches(".rs").split('/').filter(|name| !["lib", "mod"].contains(name)).collect()
 }
 
-/// Follows a path from the module `at`, and returns the module and the name of the item. Returns `None` for a module,
-/// and for an item of another crate. An unknown name belongs to the last module, because a macro may define it there.
+/// Follows a path from the module `at`, and returns the module and the name of the item. Returns
+/// `None` for a module, and for an item of another crate. An unknown name belongs to the last
+/// module, because a macro may define it there.
 fn resolve<'a>(
     modules: &Modules<'a>,
     at: &[&'a str],

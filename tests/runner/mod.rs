@@ -1,8 +1,9 @@
-//! Runs nodes (`portwarden serve`) as real processes. The cluster tests, the fault runs and the benchmark `peers` share
-//! this module.
+//! Runs nodes (`portwarden serve`) as real processes. The cluster tests, the fault runs and the
+//! benchmark `peers` share this module.
 //!
-//! [`Node::new_cluster`] creates the nodes of a cluster. The caller starts each one with a command of its own, so that it
-//! can add flags, or run the node in a network namespace or under another program.
+//! [`Node::new_cluster`] creates the nodes of a cluster. The caller starts each one with a command
+//! of its own, so that it can add flags, or run the node in a network namespace or under another
+//! program.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -85,8 +86,8 @@ impl Drop for Process {
     }
 }
 
-/// The addresses and the files of a node, and its process while it is started. All nodes use the same ports, so each
-/// needs an IP address of its own.
+/// The addresses and the files of a node, and its process while it is started. All nodes use the
+/// same ports, so each needs an IP address of its own.
 pub struct Node {
     pub id: u64,
     pub address: Ipv4Addr,
@@ -101,8 +102,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates the nodes of a new cluster, with the ids from 1. Their files are in `dir`. `peer_port` differs from
-    /// [`PEER_PORT`] if there is a proxy before each node.
+    /// Creates the nodes of a new cluster, with the ids from 1. Their files are in `dir`.
+    /// `peer_port` differs from [`PEER_PORT`] if there is a proxy before each node.
     pub fn new_cluster(addresses: &[Ipv4Addr], peer_port: u16, dir: &Path) -> Vec<Node> {
         let all = (1..).zip(addresses).map(|(id, at)| format!("{id}={at}:{peer_port}")).join(",");
         let entry = ["--initial-cluster".to_string(), all];
@@ -167,7 +168,8 @@ impl Node {
         self.process = None;
     }
 
-    /// Waits for the node to exit. Returns `None` if it still runs after `limit`, or is not started.
+    /// Waits for the node to exit. Returns `None` if it still runs after `limit`, or is not
+    /// started.
     pub fn exit_status(&mut self, limit: Duration) -> Option<ExitStatus> {
         let status = self.process.as_mut()?.exit_status(limit)?;
         self.process = None;
@@ -178,8 +180,9 @@ impl Node {
 /// The number of test processes that can run on one machine at the same time.
 pub const PROCESSES_MAX: u32 = 64;
 
-/// A number from which this process derives its addresses and ports. Its remainder modulo [`PROCESSES_MAX`] differs from
-/// that of every other running test process. nextest starts one process for each test, so process ids alone would collide.
+/// A number from which this process derives its addresses and ports. Its remainder modulo
+/// [`PROCESSES_MAX`] differs from that of every other running test process. nextest starts one
+/// process for each test, so process ids alone would collide.
 pub fn process_number() -> u32 {
     // The lock is a socket with an abstract name, which the kernel frees when the process ends.
     static LOCKED: LazyLock<(u32, UnixListener)> = LazyLock::new(|| {
@@ -195,13 +198,14 @@ pub fn process_number() -> u32 {
     LOCKED.0
 }
 
-/// Returns loopback addresses for a cluster of up to four nodes. Each call returns others, also in parallel processes.
+/// Returns loopback addresses for a cluster of up to four nodes. Each call returns others, also in
+/// parallel processes.
 pub fn loopback_addresses() -> [Ipv4Addr; 4] {
     static CLUSTERS: AtomicU32 = AtomicU32::new(0);
     let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
     let process = process_number();
-    // The second octet (64 to 127) and the third depend on the process, the rest on the number of the cluster. So no
-    // address is 127.0.0.1.
+    // The second octet (64 to 127) and the third depend on the process, the rest on the number of
+    // the cluster. So no address is 127.0.0.1.
     let second = 64 + (process >> 6) as u8 % 64;
     let third = (((process & 63) << 2) + (number >> 6)) as u8;
     let fourth = ((number & 63) << 2) as u8;
@@ -218,8 +222,8 @@ pub fn http_get(address: &str, path: &str) -> io::Result<String> {
     Ok(response)
 }
 
-/// Finds a metric in a response of `/metrics`, and sums it over all label sets. `name` may contain labels
-/// (`name{label="value"}`) to select one series.
+/// Finds a metric in a response of `/metrics`, and sums it over all label sets. `name` may contain
+/// labels (`name{label="value"}`) to select one series.
 pub fn metric(response: &str, name: &str) -> Option<f64> {
     let value = |line: &str| {
         let (series, value) = line.rsplit_once(' ')?;
@@ -231,8 +235,8 @@ pub fn metric(response: &str, name: &str) -> Option<f64> {
 
 /// Calls `poll` until it returns a value. Returns `None` after `limit`.
 ///
-/// The interval is 20 ms, and up to 200 ms if `poll` is expensive. Otherwise a test that waits by starting the CLI would
-/// use most of a core.
+/// The interval is 20 ms, and up to 200 ms if `poll` is expensive. Otherwise a test that waits by
+/// starting the CLI would use most of a core.
 pub fn poll_within<T>(limit: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
     let start = Instant::now();
     loop {

@@ -1,5 +1,5 @@
-//! Changes that take a while and run beside everything else: the replacement of nodes and the reboot of
-//! workers.
+//! Changes that take a while and run beside everything else: the replacement of nodes and the
+//! reboot of workers.
 
 use std::time::Duration;
 
@@ -54,8 +54,8 @@ impl Sim {
         Ok(())
     }
 
-    /// Chooses a running node that may be replaced now. Only one replacement runs at a time. At least one
-    /// of the first nodes always remains, because clients know only these.
+    /// Chooses a running node that may be replaced now. Only one replacement runs at a time. At
+    /// least one of the first nodes always remains, because clients know only these.
     pub fn replaceable(&self, rng: &mut StdRng) -> Option<usize> {
         let replacing =
             self.pending.iter().any(|pending| matches!(pending, Pending::Replace { .. }));
@@ -71,8 +71,8 @@ impl Sim {
         self.cluster.running().filter(is_free).choose(rng)
     }
 
-    /// Starts a new node that joins the cluster, and returns its index. It gets a new machine, or the one of the
-    /// node `instead_of`. `None` if no member can accept it at the moment.
+    /// Starts a new node that joins the cluster, and returns its index. It gets a new machine, or
+    /// the one of the node `instead_of`. `None` if no member can accept it at the moment.
     pub fn add_member(&mut self, instead_of: Option<usize>) -> Option<usize> {
         let through = self.cluster.running().find_map(|at| {
             let slot = &self.cluster.nodes[at];
@@ -133,8 +133,9 @@ impl Sim {
         });
     }
 
-    /// Registers the new boot id of a site, as its agent would do. Agent and instances start afterwards.
-    /// The table refuses the request until the leader considers the agent of the old boot as lost.
+    /// Registers the new boot id of a site, as its agent would do. Agent and instances start
+    /// afterwards. The table refuses the request until the leader considers the agent of the old
+    /// boot as lost.
     pub fn register_boot(&mut self, site: usize) {
         let worker = self.sites[site].worker.clone();
         let fields = vec!["identity".to_string()];
@@ -162,7 +163,8 @@ pub async fn until_answered(mut caller: Caller, request: Request) -> Ended {
     }
 }
 
-/// Repeats a request while the table refuses it because the agent of an earlier boot still counts as alive.
+/// Repeats a request while the table refuses it because the agent of an earlier boot still counts
+/// as alive.
 async fn until_taken(mut caller: Caller, request: Request) {
     loop {
         match caller.call(request.clone()).await {

@@ -1,8 +1,8 @@
 //! A phase of some runs: the leader fails while it serves a long queue.
 //!
-//! The workloads never cause more work than one log entry may do. Here a worker becomes ready for so many requests
-//! that the leader must continue in further entries. No client writes meanwhile, because each command serves the
-//! queue too.
+//! The workloads never cause more work than one log entry may do. Here a worker becomes ready for
+//! so many requests that the leader must continue in further entries. No client writes meanwhile,
+//! because each command serves the queue too.
 
 use std::time::Duration;
 
@@ -15,13 +15,15 @@ use crate::sim::{Failure, Sim};
 use crate::workload::hot_claim;
 
 const WORKER: &str = "backlog";
-/// Each request has its own shape, so each grant moves the turns of all others. The grants need several log entries.
+/// Each request has its own shape, so each grant moves the turns of all others. The grants need
+/// several log entries.
 const REQUESTS: u32 = 200;
 /// Neither the lease nor a grant expires during the phase.
 const TTL: Duration = Duration::from_secs(3600);
 
 impl Sim {
-    /// Kills the leader, or all nodes, after the first grants. The next leader must grant the remaining requests.
+    /// Kills the leader, or all nodes, after the first grants. The next leader must grant the
+    /// remaining requests.
     pub fn check_backlog(&mut self) -> Result<(), Failure> {
         let lease = self.queue_at_cordoned_worker()?;
         let caller = self.operator_caller();

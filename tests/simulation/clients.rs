@@ -37,7 +37,8 @@ fn start_together(sim: &mut Sim, host: HostId, work: Vec<Work>) {
     });
 }
 
-/// Starts all clients. Each owner of the queue has its own host, and the other clients have no identity.
+/// Starts all clients. Each owner of the queue has its own host, and the other clients have no
+/// identity.
 pub fn start_clients(sim: &mut Sim) {
     let in_turn = WORKLOADS.iter().cycle().take(sim.plan.clients as usize);
     let clients = in_turn.map(|workload| (None, workload)).chain(queue::clients());

@@ -1,8 +1,8 @@
-//! The nodes of a simulated cluster. Each runs the complete server over a simulated disk and a simulated
-//! network.
+//! The nodes of a simulated cluster. Each runs the complete server over a simulated disk and a
+//! simulated network.
 //!
-//! A node can move to another machine with its disk, and then has another address. Clients use the name of
-//! the node, which always leads to its present machine.
+//! A node can move to another machine with its disk, and then has another address. Clients use the
+//! name of the node, which always leads to its present machine.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -84,7 +84,8 @@ pub struct NodeSlot {
     pub health: Health,
 }
 
-/// When a node responded to others, as far as the simulation can tell for certain. All times are simulated.
+/// When a node responded to others, as far as the simulation can tell for certain. All times are
+/// simulated.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Health {
     /// The last time at which something could keep the node from responding.
@@ -182,7 +183,8 @@ impl NodeSlot {
                 checkpoint_every: settings.checkpoint_every,
                 // The free space of the real disk would make the run unrepeatable.
                 low_space_bytes: 0,
-                // The history depends on that space too, and the simulated disk does not hold its file.
+                // The history depends on that space too, and the simulated disk does not hold its
+                // file.
                 history: Retention { bytes: 0, ..Retention::default() },
                 ..Upkeep::default()
             },
@@ -198,8 +200,8 @@ impl NodeSlot {
         world.start(host, || Box::pin(serve(net, host, config, disk, shown, stop)));
     }
 
-    /// Kills the process of the node, or with `silent` cuts the power of its machine. The disk keeps only
-    /// the first `kept` of the writes that were not flushed.
+    /// Kills the process of the node, or with `silent` cuts the power of its machine. The disk
+    /// keeps only the first `kept` of the writes that were not flushed.
     pub fn kill(&mut self, world: &mut World, kept: usize, silent: bool) {
         if self.state != NodeState::Runs {
             return;
@@ -233,8 +235,8 @@ fn host_name(id: NodeId) -> String {
     format!("n{id}")
 }
 
-/// Gives a machine an IP address. Members must not use names as addresses here: nodes resolve them outside
-/// of the simulated network.
+/// Gives a machine an IP address. Members must not use names as addresses here: nodes resolve them
+/// outside of the simulated network.
 fn ip_address(world: &World, host: HostId) -> String {
     let address = format!("10.0.{}.{}", host / 256, host % 256);
     world.net.set_name(&address, host);
@@ -267,8 +269,8 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Adds a node that will join the cluster through an existing member. It gets a new machine, or the one of
-    /// the node `instead_of`. It does not run yet.
+    /// Adds a node that will join the cluster through an existing member. It gets a new machine, or
+    /// the one of the node `instead_of`. It does not run yet.
     pub fn add(
         &mut self,
         world: &mut World,
@@ -300,8 +302,8 @@ impl Cluster {
         self.running().find(|at| self.nodes[*at].host == host)
     }
 
-    /// Copies the data directory and the disk of a node, as the snapshot of a virtual machine does. The copy
-    /// does not run yet, and has the address of the node.
+    /// Copies the data directory and the disk of a node, as the snapshot of a virtual machine does.
+    /// The copy does not run yet, and has the address of the node.
     pub fn copy(&mut self, at: usize) -> NodeSlot {
         self.copied += 1;
         let NodeSlot { id, host, address, disk, dir, entry, .. } = &self.nodes[at];
@@ -328,8 +330,8 @@ impl Cluster {
         self.copies.iter_mut().for_each(|copy| copy.kill(world, 0, false));
     }
 
-    /// Exchanges a node with a copy of its data directory, because the cluster has recorded the address of
-    /// the copy.
+    /// Exchanges a node with a copy of its data directory, because the cluster has recorded the
+    /// address of the copy.
     pub fn replace_by_copy(&mut self, world: &World, at: usize, copy: usize) {
         let (node, copy) = (&mut self.nodes[at], &mut self.copies[copy]);
         std::mem::swap(node, copy);
@@ -441,8 +443,8 @@ async fn serve(
     STOPPED.into()
 }
 
-/// Waits until the node is removed from the cluster, and 2 s longer, as `portwarden serve` does. Returns
-/// the reason.
+/// Waits until the node is removed from the cluster, and 2 s longer, as `portwarden serve` does.
+/// Returns the reason.
 async fn removed(node: &Node) -> String {
     let why = node.removed().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -469,8 +471,8 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Opens the channels with the settings of the client library. A channel belongs to the tokio runtime
-    /// in which it is created, so call this in the runtime of the host.
+    /// Opens the channels with the settings of the client library. A channel belongs to the tokio
+    /// runtime in which it is created, so call this in the runtime of the host.
     pub fn open(&self) -> Endpoints {
         let made = |name: &String| {
             let endpoint = Client::endpoint(name).expect("an endpoint");

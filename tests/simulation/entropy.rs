@@ -1,15 +1,16 @@
 //! A simulated clock and simulated random numbers for the whole process.
 //!
-//! All Rust code gets both from two functions of the C library. `std::time::Instant` and `SystemTime` call
-//! `clock_gettime`. The keys of `HashMap`, UUIDs, `rand::rng` and the seeds of tokio's runtimes come from
-//! `getrandom`. This module defines both functions, so the linker uses these definitions for all crates in
-//! the program.
+//! All Rust code gets both from two functions of the C library. `std::time::Instant` and
+//! `SystemTime` call `clock_gettime`. The keys of `HashMap`, UUIDs, `rand::rng` and the seeds of
+//! tokio's runtimes come from `getrandom`. This module defines both functions, so the linker uses
+//! these definitions for all crates in the program.
 //!
-//! Until [`start_simulation`] is called they pass each call on to the kernel. Afterwards the clock shows the
-//! simulated time, and the random bytes come from a generator with the seed of the run. This requires that the
-//! process has one thread and executes one run.
+//! Until [`start_simulation`] is called they pass each call on to the kernel. Afterwards the clock
+//! shows the simulated time, and the random bytes come from a generator with the seed of the run.
+//! This requires that the process has one thread and executes one run.
 //!
-//! The names of simulated hosts must not reach the resolver of the machine, so `getaddrinfo` is replaced too.
+//! The names of simulated hosts must not reach the resolver of the machine, so `getaddrinfo` is
+//! replaced too.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,8 +24,8 @@ static RANDOM: AtomicU64 = AtomicU64::new(0);
 
 /// The wall clock at the start of a run, in seconds since 1970.
 const WALL_BEGINS: i64 = 1_700_000_000;
-/// The monotonic clock at the start of a run, in seconds. It is far from zero, as on a machine that has
-/// been up for a while.
+/// The monotonic clock at the start of a run, in seconds. It is far from zero, as on a machine that
+/// has been up for a while.
 const MONOTONIC_BEGINS: i64 = 100_000;
 const NANOS: u64 = 1_000_000_000;
 
@@ -52,8 +53,8 @@ pub fn set_wall_skew(seconds: i64) {
     WALL_SKEW.set(seconds);
 }
 
-/// The next random number, from SplitMix64 (Steele, Lea, Flood: "Fast Splittable Pseudorandom Number
-/// Generators", 2014).
+/// The next random number, from SplitMix64 (Steele, Lea, Flood: "Fast Splittable Pseudorandom
+/// Number Generators", 2014).
 fn next_random() -> u64 {
     let state = RANDOM.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
     let mut z = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -81,8 +82,8 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c
     length as ssize_t
 }
 
-/// Replaces `clock_gettime` of the C library. The time is constant within a step, so additional reads of
-/// the clock, for example for a log line, change nothing.
+/// Replaces `clock_gettime` of the C library. The time is constant within a step, so additional
+/// reads of the clock, for example for a log line, change nothing.
 ///
 /// # Safety
 ///
@@ -120,7 +121,8 @@ pub fn real_now() -> Duration {
     real(libc::CLOCK_MONOTONIC)
 }
 
-/// The processor time of this process. Unlike elapsed time, it does not depend on the load of the machine.
+/// The processor time of this process. Unlike elapsed time, it does not depend on the load of the
+/// machine.
 pub fn processor_time() -> Duration {
     real(libc::CLOCK_PROCESS_CPUTIME_ID)
 }

@@ -1,9 +1,10 @@
 //! Searches for planted bugs: `scripts/planted`.
 //!
-//! Test builds contain several known bugs ([`portwarden_planted`]), and the environment variable [`CHOSEN`] enables one
-//! of them. A bug is *caught* if a seed of the simulation or another test fails with it, and passes without it. Only
-//! reported results count. A process that cannot start or that crashes catches nothing, and neither does a compile
-//! error or a filter that matches no test.
+//! Test builds contain several known bugs ([`portwarden_planted`]), and the environment variable
+//! [`CHOSEN`] enables one of them. A bug is *caught* if a seed of the simulation or another test
+//! fails with it, and passes without it. Only reported results count. A process that cannot start
+//! or that crashes catches nothing, and neither does a compile error or a filter that matches no
+//! test.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -19,7 +20,8 @@ use portwarden_runtime::guard;
 use crate::entropy::real_now;
 use crate::runner::{self, Args};
 
-/// The bugs that the simulation rarely or never finds, each with a filter for the tests to try first.
+/// The bugs that the simulation rarely or never finds, each with a filter for the tests to try
+/// first.
 const NOT_SIMULATED: [(Bug, &str); 10] = [
     (Bug::RecoveredEarly, "restarted_node_refuses_stale_reads"),
     (Bug::WipedNodeVotes, "wiped_node_is_refused"),
@@ -45,7 +47,8 @@ const CRASHES_MAX: usize = 5;
 #[derive(Debug, clap::Parser)]
 #[command(name = "scripts/planted")]
 pub struct HuntArgs {
-    /// Search only for these bugs, separated by commas; `NAME:SEED` tries that seed before 1, 2, 3 and so on
+    /// Search only for these bugs, separated by commas; `NAME:SEED` tries that seed before 1, 2, 3
+    /// and so on
     #[arg(long, value_delimiter = ',', value_parser = parse_bug)]
     bugs: Vec<ChosenBug>,
     /// Time after which the search for a bug starts no further seed, in seconds
@@ -67,7 +70,8 @@ pub struct HuntArgs {
 struct ChosenBug {
     bug: Bug,
     name: &'static str,
-    /// A seed that has detected the bug before. It saves time until a change of the code gives the seed another run.
+    /// A seed that has detected the bug before. It saves time until a change of the code gives the
+    /// seed another run.
     known_seed: Option<u64>,
 }
 
@@ -93,7 +97,8 @@ impl ChosenBug {
     }
 }
 
-/// The description of the seed or test that has caught a bug, if there is one. An error ends the search for the bug.
+/// The description of the seed or test that has caught a bug, if there is one. An error ends the
+/// search for the bug.
 type Catch = Result<Option<String>, String>;
 
 /// Searches for all chosen bugs. Returns true if each of them was caught.
@@ -128,8 +133,9 @@ pub fn hunt(args: &HuntArgs) -> bool {
     caught == bugs.len()
 }
 
-/// Searches for one bug: in the simulation until the budget is used up, and then in the other tests. `clean_seeds` has
-/// the seeds that have passed without a bug, so that several bugs share a control run.
+/// Searches for one bug: in the simulation until the budget is used up, and then in the other
+/// tests. `clean_seeds` has the seeds that have passed without a bug, so that several bugs share a
+/// control run.
 fn search(args: &HuntArgs, chosen: &ChosenBug, clean_seeds: &Mutex<BTreeSet<u64>>) -> Catch {
     let simulation = Args {
         seconds: args.seconds,
@@ -157,8 +163,8 @@ fn search(args: &HuntArgs, chosen: &ChosenBug, clean_seeds: &Mutex<BTreeSet<u64>
     if first.is_some() { Ok(first) } else { by_tests("", test) }
 }
 
-/// Finds a seed that has a violation with the bug, and none without it. `simulate` returns the first violation of a
-/// run, and fails if the run has no result.
+/// Finds a seed that has a violation with the bug, and none without it. `simulate` returns the
+/// first violation of a run, and fails if the run has no result.
 fn by_simulation(
     seeds: impl Iterator<Item = u64>,
     simulate: impl Fn(u64, Run) -> Result<Option<String>, String>,
@@ -185,8 +191,8 @@ fn by_simulation(
     Ok(None)
 }
 
-/// Finds a test that fails with the bug, also when it runs alone, and passes without it. `test` returns the output of
-/// the test harness for these arguments.
+/// Finds a test that fails with the bug, also when it runs alone, and passes without it. `test`
+/// returns the output of the test harness for these arguments.
 fn by_tests(filter: &str, test: impl Fn(&[&str], Run) -> Result<String, String>) -> Catch {
     for name in tests_with_result(&test(&[filter], Run::WithBug)?, "FAILED") {
         let has = |output: &str, result| tests_with_result(output, result).any(|t| t == name);

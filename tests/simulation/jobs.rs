@@ -1,11 +1,14 @@
-//! A phase of most runs: the real scheduler of `submit` and the real acquirer of `run` compete for the GPUs of a site, and
-//! their processes crash or stall at any step (decision 38).
+//! A phase of most runs: the real scheduler of `submit` and the real acquirer of `run` compete for
+//! the GPUs of a site, and their processes crash or stall at any step (decision 38).
 //!
-//! The files of the jobs are real. The simulation takes the place of `ssh` and of the supervised programs. It checks that:
+//! The files of the jobs are real. The simulation takes the place of `ssh` and of the supervised
+//! programs. It checks that:
 //!
-//! - A program starts only after the cluster has committed that its process has collected the grant.
+//! - A program starts only after the cluster has committed that its process has collected the
+//!   grant.
 //! - A grant that nobody collects ends at its deadline.
-//! - No job starts twice, except that one with `--requeue` starts again after its process has died before the end.
+//! - No job starts twice, except that one with `--requeue` starts again after its process has died
+//!   before the end.
 //! - All jobs end after the faults.
 
 use std::cell::RefCell;

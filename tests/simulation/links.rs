@@ -1,4 +1,5 @@
-//! Links that are blocked depending on which side connects. A healthy majority must serve in spite of such a leader.
+//! Links that are blocked depending on which side connects. A healthy majority must serve in spite
+//! of such a leader.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ const SETTLED_AFTER: Duration = Duration::from_secs(3);
 pub type Links = Vec<(HostId, HostId)>;
 
 impl Sim {
-    /// The links of a node that a block affects. A firewall blocks the connections to the node, and lost responses are
-    /// those to its own requests.
+    /// The links of a node that a block affects. A firewall blocks the connections to the node, and
+    /// lost responses are those to its own requests.
     pub fn links_of(&self, at: usize, block: Block) -> Links {
         let host = self.cluster.nodes[at].host;
         let others = (0..self.world.hosts()).filter(|other| *other != host);
@@ -34,7 +35,8 @@ impl Sim {
         }
     }
 
-    /// Blocks the links of the leader of a healthy cluster. All other voters must serve soon, under a stable leader.
+    /// Blocks the links of the leader of a healthy cluster. All other voters must serve soon, under
+    /// a stable leader.
     pub fn check_blocked_leader(&mut self, block: Block) -> Result<(), Failure> {
         self.run_for(SETTLED_AFTER)?;
         let (leader, metrics) = self.leader_with_metrics()?;
@@ -49,8 +51,8 @@ impl Sim {
         let what = format!("leader {} has the block {block:?}", metrics.id);
         self.fault(&what);
         let mut links = self.links_of(leader, block);
-        // With five voters, one still responds to the leader, and another one fails. The majority then needs the vote of
-        // the first, which it refuses as long as it receives heartbeats.
+        // With five voters, one still responds to the leader, and another one fails. The majority
+        // then needs the vote of the first, which it refuses as long as it receives heartbeats.
         let mut failed = None;
         if block == Block::Responses && voters.len() == 5 && others.len() == 4 {
             links.retain(|(_, server)| *server != self.cluster.nodes[others[0]].host);

@@ -1,11 +1,12 @@
 //! The log output of simulated hosts: `scripts/simulate --log FILTER`.
 //!
-//! Each line starts with the simulated time and the name of the host. The filter must not change the run,
-//! otherwise a failure would disappear as soon as somebody looks at it. Two rules ensure this:
+//! Each line starts with the simulated time and the name of the host. The filter must not change
+//! the run, otherwise a failure would disappear as soon as somebody looks at it. Two rules ensure
+//! this:
 //!
 //! - This module creates no hash map. Rust draws the keys for the hash maps of a thread once, and
-//!   increments them for each further map. An additional map would change the iteration order of all later ones.
-//!   `tracing_subscriber::EnvFilter` creates hash maps; [`Targets`] does not.
+//!   increments them for each further map. An additional map would change the iteration order of
+//!   all later ones. `tracing_subscriber::EnvFilter` creates hash maps; [`Targets`] does not.
 //! - Reading the simulated clock does not advance it, because log fields read it too ([`entropy`]).
 
 use std::{fmt, io};
@@ -17,8 +18,8 @@ use tracing_subscriber::layer::SubscriberExt as _;
 
 use crate::{entropy, world};
 
-/// Prints the selected log lines of this process to stderr from now on. With `unseen`, it only formats
-/// them.
+/// Prints the selected log lines of this process to stderr from now on. With `unseen`, it only
+/// formats them.
 pub fn print(filter: Targets, unseen: bool) {
     let out = move || -> Box<dyn io::Write> {
         if unseen { Box::new(io::sink()) } else { Box::new(io::stderr()) }

@@ -1,11 +1,12 @@
 //! Deterministic simulation: a whole cluster, its clients and its workers run in one thread, over a
 //! simulated network, simulated disks and a simulated clock.
 //!
-//! The code under test is the real one: the server, the client library and the agent. Only the outermost
-//! layer is replaced. The seed decides everything else: the size of the cluster, the requests, the faults,
-//! and the delay of each message. So a failure can be repeated exactly, with more log lines if necessary.
-//! After every simulated millisecond the test checks the invariants of Raft and of the table
-//! ([`invariants`]). At the end it applies the history checker of the fault runs ([`checker`]).
+//! The code under test is the real one: the server, the client library and the agent. Only the
+//! outermost layer is replaced. The seed decides everything else: the size of the cluster, the
+//! requests, the faults, and the delay of each message. So a failure can be repeated exactly, with
+//! more log lines if necessary. After every simulated millisecond the test checks the invariants of
+//! Raft and of the table ([`invariants`]). At the end it applies the history checker of the fault
+//! runs ([`checker`]).
 //!
 //! | module | content |
 //! |---|---|
@@ -26,10 +27,10 @@
 //! | [`runner`] | many seeds, each in its own process |
 //! | [`hunt`] | the search for planted bugs |
 //!
-//! Each seed runs in its own process, because libraries keep counters and caches for the whole process.
-//! `scripts/simulate` passes its arguments in the environment variable [`ARGUMENTS`]. Without them this
-//! program behaves like a test binary of cargo. docs/internals/testing.md describes the simulation and its results so
-//! far.
+//! Each seed runs in its own process, because libraries keep counters and caches for the whole
+//! process. `scripts/simulate` passes its arguments in the environment variable [`ARGUMENTS`].
+//! Without them this program behaves like a test binary of cargo. docs/internals/testing.md
+//! describes the simulation and its results so far.
 
 mod background;
 mod backlog;

@@ -1,11 +1,12 @@
 //! Nodes that move to other machines, and copies of their data directories.
 //!
-//! A copy appears, for example, when an operator starts the snapshot of a virtual machine. Its process has the
-//! id and the incarnation of the node. The committed membership decides which of the two is the node: the one
-//! at the recorded address. The cluster must refuse the other one, so that process may end at any time.
+//! A copy appears, for example, when an operator starts the snapshot of a virtual machine. Its
+//! process has the id and the incarnation of the node. The committed membership decides which of
+//! the two is the node: the one at the recorded address. The cluster must refuse the other one, so
+//! that process may end at any time.
 //!
-//! A copy becomes the node if the old machine does not respond and the copy lacks nothing. This is how an
-//! operator moves a node.
+//! A copy becomes the node if the old machine does not respond and the copy lacks nothing. This is
+//! how an operator moves a node.
 
 use std::time::Duration;
 
@@ -59,8 +60,8 @@ impl Sim {
         !self.has_lost_voter() && !self.is_moving(Some(at))
     }
 
-    /// Whether a node, apart from this one, has an address that the cluster has not recorded yet, or could fail to find
-    /// that record after a restart.
+    /// Whether a node, apart from this one, has an address that the cluster has not recorded yet,
+    /// or could fail to find that record after a restart.
     pub fn is_moving(&self, except: Option<usize>) -> bool {
         !self.is_last_move_known()
             || self.cluster.nodes.iter().enumerate().any(|(at, slot)| {
@@ -80,8 +81,8 @@ impl Sim {
         others.all(|slot| slot.disk.durable_commit() >= Some(entry))
     }
 
-    /// Moves a stopped node to a new machine, and starts it there. If too few others can record that, it starts at
-    /// its old address.
+    /// Moves a stopped node to a new machine, and starts it there. If too few others can record
+    /// that, it starts at its old address.
     pub fn start_elsewhere(&mut self, at: usize) {
         if !self.can_move(at) {
             return self.start(at);
@@ -100,7 +101,8 @@ impl Sim {
         self.cluster.running().filter(follows).collect()
     }
 
-    /// Runs a process over a copy of a node's data directory for a while. Fails if the cluster accepts it.
+    /// Runs a process over a copy of a node's data directory for a while. Fails if the cluster
+    /// accepts it.
     fn refuses(&mut self, at: usize, copy: NodeSlot, when: &str) -> Result<(), Failure> {
         let (id, host) = (self.cluster.nodes[at].id, self.cluster.nodes[at].host);
         self.fault(format!("a process over a copy of node {id} starts at {}, {when}", copy.peer()));
@@ -113,8 +115,8 @@ impl Sim {
         }
     }
 
-    /// Checks the rules for moves one by one, while nothing else disturbs the cluster. A follower is copied,
-    /// and then moves.
+    /// Checks the rules for moves one by one, while nothing else disturbs the cluster. A follower
+    /// is copied, and then moves.
     pub fn check_moves(&mut self) -> Result<(), Failure> {
         // All nodes have served since, so no move of these copies can be committed any more.
         self.cluster.copies.clear();
@@ -129,9 +131,11 @@ impl Sim {
         copy.move_to_new_machine(&mut self.world);
         self.refuses(at, copy, "while the node runs")?;
 
-        // The node acknowledges entries that the older copy does not have. The next leader has not seen this.
+        // The node acknowledges entries that the older copy does not have. The next leader has not
+        // seen this.
         self.wait_until_available()?;
-        // A late request of the operator may have made it the leader, and a leader acknowledges nothing.
+        // A late request of the operator may have made it the leader, and a leader acknowledges
+        // nothing.
         if self.cluster.leader() == Some(at) {
             return Ok(());
         }

@@ -1,8 +1,8 @@
 //! Faults that the simulation injects. The seed chooses the faults and their times.
 //!
-//! A [`Kind`] is a name and a function. The function starts the fault, and returns a description and a
-//! closure that ends it. To add a fault, write its function and add a line to [`KINDS`]. Several faults can
-//! be active at the same time.
+//! A [`Kind`] is a name and a function. The function starts the fault, and returns a description
+//! and a closure that ends it. To add a fault, write its function and add a line to [`KINDS`].
+//! Several faults can be active at the same time.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use crate::world::net::{Block, Quality};
 
 /// Ends a fault.
 type End = Box<dyn FnOnce(&mut Sim)>;
-/// Starts a fault. Returns its description and its end, or `None` if the fault is impossible at the moment.
+/// Starts a fault. Returns its description and its end, or `None` if the fault is impossible at the
+/// moment.
 type Begin = fn(&mut Sim, &mut StdRng) -> Option<(String, End)>;
 
 /// A kind of fault.
@@ -191,7 +192,8 @@ fn kill_all(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     kill(sim, rng, nodes)
 }
 
-/// Cuts the power of some machines. Their peers get no notification, because no connection is closed.
+/// Cuts the power of some machines. Their peers get no notification, because no connection is
+/// closed.
 fn power(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let count = rng.random_range(1..=majority(sim));
     let nodes = random_nodes(sim, rng, count);
@@ -202,7 +204,8 @@ fn power(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     (!nodes.is_empty()).then(|| (ids(sim, &nodes), start_again(nodes)))
 }
 
-/// Kills some nodes and restarts them at once. They must keep everything that they had just acknowledged.
+/// Kills some nodes and restarts them at once. They must keep everything that they had just
+/// acknowledged.
 fn flap(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let count = rng.random_range(1..=sim.plan.nodes as usize);
     let nodes = random_nodes(sim, rng, count);
@@ -407,7 +410,8 @@ fn broken_disk(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     Some((ids(sim, &[at]), Box::new(end)))
 }
 
-/// Changes the wall clock of a node by seconds or years. No decision of the cluster may depend on it.
+/// Changes the wall clock of a node by seconds or years. No decision of the cluster may depend on
+/// it.
 fn clock(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let at = *random_nodes(sim, rng, 1).first()?;
     let most = *[10, 100_000, 300_000_000].choose(rng)?;
@@ -437,8 +441,8 @@ fn replace(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     Some((what, Box::new(|_| ())))
 }
 
-/// Replaces the disk of a node with an empty one, and starts the node under its old id. The cluster must
-/// refuse it, because it has forgotten its votes and entries. A new node replaces it.
+/// Replaces the disk of a node with an empty one, and starts the node under its old id. The cluster
+/// must refuse it, because it has forgotten its votes and entries. A new node replaces it.
 fn lost_disk(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let old = sim.replaceable(rng)?;
     sim.cluster.nodes[old].may_end = Some("it lost its disk");
@@ -455,8 +459,8 @@ fn lost_disk(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     Some((what, Box::new(|_| ())))
 }
 
-/// Permanently loses a voter. A spare must replace it without an operator. In half of the cases, the machine starts
-/// again with an empty disk, and joins as a new member.
+/// Permanently loses a voter. A spare must replace it without an operator. In half of the cases,
+/// the machine starts again with an empty disk, and joins as a new member.
 fn lose_node(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let at = sim.expendable(rng).filter(|_| sim.has_spare())?;
     let what = ids(sim, &[at]);
@@ -485,8 +489,8 @@ fn move_node(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     Some((ids(sim, &[at]), Box::new(end)))
 }
 
-/// Copies the data directory of a running node, and starts a process over the copy on another machine. In half
-/// of the cases it starts later, and its data is outdated.
+/// Copies the data directory of a running node, and starts a process over the copy on another
+/// machine. In half of the cases it starts later, and its data is outdated.
 fn copy(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let at = sim.movable(rng)?;
     let what = ids(sim, &[at]);

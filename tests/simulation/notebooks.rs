@@ -1,4 +1,5 @@
-//! Two owners compete for one GPU, and never use it. The leader must warn its holder, and then stop it for the other.
+//! Two owners compete for one GPU, and never use it. The leader must warn its holder, and then stop
+//! it for the other.
 
 use std::time::Duration;
 

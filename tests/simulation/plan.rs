@@ -42,14 +42,16 @@ pub struct Plan {
     pub checks_members: bool,
     /// True if the run lets the leader fail while it serves a long queue.
     pub checks_backlog: bool,
-    /// The block under which the run checks, after the faults, that a majority serves without its leader.
+    /// The block under which the run checks, after the faults, that a majority serves without its
+    /// leader.
     pub blocks_leader: Option<Block>,
     /// True if the run ends with the restore of a backup.
     pub restores: bool,
 }
 
 impl Plan {
-    /// Whether the run has faults, but only three nodes, few requests, and none of the optional phases.
+    /// Whether the run has faults, but only three nodes, few requests, and none of the optional
+    /// phases.
     pub fn is_small(&self) -> bool {
         let has_three_nodes = self.nodes + u64::from(self.spares) == 3;
         let has_few_requests = self.clients <= 8 && self.pace > 10 && self.sites == 1;

@@ -1,8 +1,8 @@
 //! The last phase of some runs: restores a backup from the middle of the run as a new cluster.
 //!
-//! The new cluster lacks all changes after the backup, so it grants the same names and ports again. It must
-//! not reuse the tokens: otherwise a holder from the old cluster could release an allocation of the new
-//! one.
+//! The new cluster lacks all changes after the backup, so it grants the same names and ports again.
+//! It must not reuse the tokens: otherwise a holder from the old cluster could release an
+//! allocation of the new one.
 //!
 //! Then the old nodes return. The new cluster must report them, and its client must refuse them.
 
@@ -75,7 +75,8 @@ impl Sim {
         self.check_predecessor(&old_cluster, client)
     }
 
-    /// Checks that the new cluster reports the old one, and that its client does not fail over to the old one.
+    /// Checks that the new cluster reports the old one, and that its client does not fail over to
+    /// the old one.
     fn check_predecessor(&mut self, old: &Cluster, client: Client) -> Result<(), Failure> {
         let grant_lease = async |client: Client| client.lease_grant(Duration::from_secs(10)).await;
         let unaware = self.operator_of(old.endpoints());
@@ -104,8 +105,8 @@ impl Sim {
         }
     }
 
-    /// Kills all old hosts, writes the table to the disk of the first new node, and starts the new nodes. Returns the
-    /// old cluster.
+    /// Kills all old hosts, writes the table to the disk of the first new node, and starts the new
+    /// nodes. Returns the old cluster.
     fn start_restored_cluster(&mut self, table: State) -> Result<Cluster, Failure> {
         for host in (0..self.world.hosts()).filter(|host| *host != self.operator) {
             self.world.kill(host);
@@ -158,8 +159,8 @@ impl Sim {
         }
     }
 
-    /// Verifies the hot worker and allocates a port on it. Workers grant nothing after a restore until they
-    /// are verified. The result is empty if the worker has no free port.
+    /// Verifies the hot worker and allocates a port on it. Workers grant nothing after a restore
+    /// until they are verified. The result is empty if the worker has no free port.
     fn grant(&mut self, client: Client) -> Result<Vec<v1::Allocation>, Failure> {
         let asked = client.clone();
         self.until_answered("the verification of a worker", move || {

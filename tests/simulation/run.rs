@@ -1,5 +1,6 @@
-//! The phases of one run: the cluster starts, clients and workers use it while faults happen, the faults
-//! end, and the cluster must recover. Then everything is released, and some runs restore a backup.
+//! The phases of one run: the cluster starts, clients and workers use it while faults happen, the
+//! faults end, and the cluster must recover. Then everything is released, and some runs restore a
+//! backup.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,8 +26,8 @@ use crate::workload;
 
 /// How long the cluster may take to free resources that nobody uses any more.
 pub const FREED_WITHIN: Duration = Duration::from_secs(40);
-/// How much later than its time limit a healthy cluster may ask an allocation to end. This includes the 2 s before the
-/// limit starts, and one election.
+/// How much later than its time limit a healthy cluster may ask an allocation to end. This includes
+/// the 2 s before the limit starts, and one election.
 const EXPIRED_WITHIN: Duration = Duration::from_secs(6);
 /// The run waits for the end of time limits up to this length.
 const SHORT_TIME_MAX: Duration = Duration::from_secs(3);
@@ -55,8 +56,8 @@ impl Outcome {
     }
 }
 
-/// Executes one run. The process must be fresh, and can execute only one. `dir` gets the history and the
-/// data of the nodes.
+/// Executes one run. The process must be fresh, and can execute only one. `dir` gets the history
+/// and the data of the nodes.
 pub fn run(plan: Plan, dir: &Path, command: String) -> Result<Outcome, String> {
     let history = dir.join("history.jsonl");
     let header = Header {
@@ -77,7 +78,8 @@ pub fn run(plan: Plan, dir: &Path, command: String) -> Result<Outcome, String> {
     let simulated = sim.now();
     let revisions = sim.reference().revision.0;
     let trace = std::mem::take(&mut sim.trace).finish(&history).map_err(|e| e.to_string())?;
-    // After an early end, the history has requests without an end and no recovery. The rules accept both.
+    // After an early end, the history has requests without an end and no recovery. The rules accept
+    // both.
     let report = checker::check(&History::read(&history)?);
     Ok(Outcome { trace, report, failure, simulated, revisions })
 }
@@ -141,8 +143,8 @@ impl Sim {
         Ok(())
     }
 
-    /// Ends all faults, starts all nodes that are down, and waits until all nodes serve and all membership
-    /// changes are complete.
+    /// Ends all faults, starts all nodes that are down, and waits until all nodes serve and all
+    /// membership changes are complete.
     fn heal(&mut self) -> Result<(), Failure> {
         self.ambush = None;
         self.world.net.mend_all();
@@ -162,8 +164,8 @@ impl Sim {
         self.wait_for_size()
     }
 
-    /// Runs the simulation until `left` returns an empty list. Fails after `within`, with `what` and the
-    /// rest of the list.
+    /// Runs the simulation until `left` returns an empty list. Fails after `within`, with `what`
+    /// and the rest of the list.
     pub fn run_until_empty(
         &mut self,
         what: &str,
@@ -186,7 +188,8 @@ impl Sim {
         }
     }
 
-    /// Runs the simulation until each member serves a read and a write, with a process that is not stopping.
+    /// Runs the simulation until each member serves a read and a write, with a process that is not
+    /// stopping.
     pub fn wait_until_available(&mut self) -> Result<(), Failure> {
         let began = self.now();
         for at in 0..self.cluster.nodes.len() {
@@ -209,8 +212,8 @@ impl Sim {
         Ok(())
     }
 
-    /// Starts all nodes that are down, and stops the processes over copies of data directories. This includes
-    /// nodes that had to stop before the end of the faults, and ended only now.
+    /// Starts all nodes that are down, and stops the processes over copies of data directories.
+    /// This includes nodes that had to stop before the end of the faults, and ended only now.
     fn start_what_is_down(&mut self) {
         self.cluster.stop_copies(&mut self.world);
         for at in 0..self.cluster.nodes.len() {
@@ -267,8 +270,9 @@ impl Sim {
         shown.collect::<Vec<_>>().join("; ")
     }
 
-    /// Stops all clients and instances, and checks that their resources become free. Allocations that only
-    /// a client can end are released here. Compares the tables of all nodes before and after.
+    /// Stops all clients and instances, and checks that their resources become free. Allocations
+    /// that only a client can end are released here. Compares the tables of all nodes before and
+    /// after.
     fn release_everything(&mut self) -> Result<(), Failure> {
         self.stop_clients();
         self.compare_copies()?;
@@ -277,17 +281,17 @@ impl Sim {
             self.sites[at].kernel.end_all();
             self.start_agent(at);
         }
-        // The cluster must reclaim leased and unconfirmed allocations automatically, and those with a liveness
-        // handle on evidence.
+        // The cluster must reclaim leased and unconfirmed allocations automatically, and those with
+        // a liveness handle on evidence.
         let sites = self.sites.iter().map(|site| (site.worker.clone(), site.agent.is_some()));
         let sites: BTreeMap<_, _> = sites.collect();
         self.run_until_empty("unused allocations are free", FREED_WITHIN, |sim| {
             let mut held = sim.table()?.allocations;
             held.retain(|held| {
                 let by_itself = held.lease != 0 || held.phase == v1::Phase::Reserved as i32;
-                // Without a liveness handle, a closed port proves something only if the agent has seen it
-                // open. The agent may have missed an instance that ended at once. An operator must release
-                // such an allocation.
+                // Without a liveness handle, a closed port proves something only if the agent has
+                // seen it open. The agent may have missed an instance that ended at once. An
+                // operator must release such an allocation.
                 let on_evidence = held.liveness.is_some();
                 sites
                     .get(&held.worker)
@@ -370,7 +374,8 @@ impl Sim {
         }
     }
 
-    /// Records the local table of each node. The tables must be at least as new as the current revision.
+    /// Records the local table of each node. The tables must be at least as new as the current
+    /// revision.
     fn compare_copies(&mut self) -> Result<(), Failure> {
         let min_revision = self.table()?.revision;
         for at in self.cluster.running().collect::<Vec<_>>() {

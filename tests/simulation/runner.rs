@@ -20,7 +20,8 @@ const RUN_MAX_SECONDS: u32 = 600;
 const MEMORY: &str = "/dev/shm";
 const HISTORY: &str = "history.jsonl";
 
-/// Simulate whole clusters with their clients, network and disks, and check them after every millisecond
+/// Simulate whole clusters with their clients, network and disks, and check them after every
+/// millisecond
 #[derive(Debug, Clone, clap::Parser)]
 #[command(name = "scripts/simulate")]
 pub struct Args {
@@ -176,8 +177,8 @@ struct Total {
     took: Duration,
 }
 
-/// Runs all seeds, several in parallel, and prints each result in the order of the seeds. Returns the
-/// number of runs with a violation.
+/// Runs all seeds, several in parallel, and prints each result in the order of the seeds. Returns
+/// the number of runs with a violation.
 pub fn run_all(args: &Args) -> Result<u64, String> {
     let jobs = jobs(args.jobs);
     let began = entropy::real_now();
@@ -195,7 +196,8 @@ pub fn run_all(args: &Args) -> Result<u64, String> {
                         return;
                     }
                     let seed = args.seed + at;
-                    // Sending only fails when the receiver has ended, and then the result is not needed.
+                    // Sending only fails when the receiver has ended, and then the result is not
+                    // needed.
                     let _ = done.send((seed, run_in_process(args, seed, None)));
                 }
             });
@@ -249,7 +251,8 @@ impl Total {
         let ratio = simulated.as_secs_f64() / took.as_secs_f64().max(1e-9);
         println!("ops: {ok} ok, {unknown} unknown");
         println!(
-            "{runs} seeds in {:.1} s; simulated {:.0} s in {:.1} s of processor time: {ratio:.1} to 1",
+            "{runs} seeds in {:.1} s; simulated {:.0} s in {:.1} s of processor time: {ratio:.1} \
+             to 1",
             elapsed.as_secs_f64(),
             simulated.as_secs_f64(),
             took.as_secs_f64(),
@@ -261,7 +264,8 @@ impl Total {
 impl Summary {
     fn show(&self, seed: u64) {
         println!(
-            "seed {seed}: {} nodes, {} faults; {} ok, {} refused, {} unknown, {} revisions; {:.1} s in {:.2} s",
+            "seed {seed}: {} nodes, {} faults; {} ok, {} refused, {} unknown, {} revisions; {:.1} \
+             s in {:.2} s",
             self.nodes,
             self.faults,
             self.ok,

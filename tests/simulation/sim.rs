@@ -1,6 +1,7 @@
 //! [`Sim`]: the complete state of a run. It contains the simulated world, the cluster, workers and clients,
 //! the history, and what the invariants have seen so far. [`Sim::step`] advances everything by one
-//! millisecond. The phases of a run and the faults are further methods of this type, in their own files.
+//! millisecond. The phases of a run and the faults are further methods of this type, in their own
+//! files.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,8 +27,8 @@ use crate::site::{self, Site};
 use crate::trace::Trace;
 use crate::world::{Exit, HostId, World};
 
-/// Number of an artificial watcher in the history that gets every committed change. Real watches may miss
-/// changes while they are disconnected, and then the checker would have to guess.
+/// Number of an artificial watcher in the history that gets every committed change. Real watches
+/// may miss changes while they are disconnected, and then the checker would have to guess.
 const LOG_WATCHER: u32 = u32::MAX;
 /// Name of the host from which an operator changes the cluster.
 const OPERATOR: &str = "operator";
@@ -64,8 +65,8 @@ pub struct Sim {
     votes: BTreeMap<usize, (u64, u64)>,
 }
 
-/// A fault that kills nodes right after they voted, and restarts them at once. A node must not forget its
-/// vote.
+/// A fault that kills nodes right after they voted, and restarts them at once. A node must not
+/// forget its vote.
 pub struct Ambush {
     pub until: Duration,
     /// The number of nodes that it may still kill.
@@ -188,7 +189,8 @@ impl Sim {
         Ok(())
     }
 
-    /// Runs a future on the operator's host, and the simulation with it, until the future is complete.
+    /// Runs a future on the operator's host, and the simulation with it, until the future is
+    /// complete.
     pub fn run_as_operator<T: 'static>(
         &mut self,
         work: impl Future<Output = T> + 'static,
@@ -202,7 +204,8 @@ impl Sim {
         }
     }
 
-    /// Starts a future on the operator's host. The caller gets its result later from the returned task.
+    /// Starts a future on the operator's host. The caller gets its result later from the returned
+    /// task.
     pub fn spawn_as_operator<T: 'static>(
         &mut self,
         work: impl Future<Output = T> + 'static,
@@ -227,8 +230,8 @@ impl Sim {
         self.world.within(self.operator, || connector.open())
     }
 
-    /// A client library on the operator's host. Its requests are not in the history, so it may only change
-    /// the membership.
+    /// A client library on the operator's host. Its requests are not in the history, so it may only
+    /// change the membership.
     pub fn operator(&self) -> Client {
         self.operator_of(self.cluster.endpoints())
     }
@@ -244,8 +247,8 @@ impl Sim {
         Client::from_channels(endpoints, options).expect("there are endpoints")
     }
 
-    /// Handles a process that ended. Decides whether this is expected: after a request to stop, a removal,
-    /// a lost or a failing disk.
+    /// Handles a process that ended. Decides whether this is expected: after a request to stop, a
+    /// removal, a lost or a failing disk.
     fn ended(&mut self, exit: Exit) -> Result<(), Failure> {
         let Exit { host, code, why } = exit;
         let is_copy = |copy: &&mut NodeSlot| copy.host == host;
@@ -289,8 +292,8 @@ impl Sim {
         Err(format!("node {node} exited on its own: {why}"))
     }
 
-    /// Kills a node. Its disk keeps the first `kept` unflushed writes; `silent` means that the machine
-    /// loses power.
+    /// Kills a node. Its disk keeps the first `kept` unflushed writes; `silent` means that the
+    /// machine loses power.
     pub fn kill(&mut self, at: usize, kept: usize, silent: bool) {
         self.cluster.kill(&mut self.world, at, kept, silent);
         self.invariants.ended(self.cluster.nodes[at].id);

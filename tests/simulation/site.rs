@@ -1,18 +1,18 @@
-//! A simulated worker machine with its instances. The simulation knows exactly which process listens on
-//! which port, so it detects a port that the cluster allocates twice.
+//! A simulated worker machine with its instances. The simulation knows exactly which process
+//! listens on which port, so it detects a port that the cluster allocates twice.
 //!
-//! - [`Kernel`] contains the processes of a machine and their sockets. The real agent reads it through the
-//!   same trait as the Linux kernel.
-//! - [`Supervisor`] does what `portwarden run` does: it allocates ports, checks that they are free, starts an
-//!   instance, confirms it, renews the lease, stops the instance, and releases. Some instances die
-//!   unnoticed, and some outlive their supervisor. Some are stopped or released while they run, and some run
-//!   before their allocation, which adopts them. An instance with a lease waits in the queue. A preempted one
-//!   continues until its own end.
-//! - On a machine without an agent, only the lease protects the ports. There the supervisor stops an
-//!   instance as soon as its lease may have expired.
+//! - [`Kernel`] contains the processes of a machine and their sockets. The real agent reads it
+//!   through the same trait as the Linux kernel.
+//! - [`Supervisor`] does what `portwarden run` does: it allocates ports, checks that they are free,
+//!   starts an instance, confirms it, renews the lease, stops the instance, and releases. Some
+//!   instances die unnoticed, and some outlive their supervisor. Some are stopped or released while
+//!   they run, and some run before their allocation, which adopts them. An instance with a lease
+//!   waits in the queue. A preempted one continues until its own end.
+//! - On a machine without an agent, only the lease protects the ports. There the supervisor stops
+//!   an instance as soon as its lease may have expired.
 //!
-//! The rule: after the confirmation of an instance is acknowledged, its ports and its GPU belong to it until
-//! its process has ended. If another allocation gets one of them meanwhile, the run fails.
+//! The rule: after the confirmation of an instance is acknowledged, its ports and its GPU belong to
+//! it until its process has ended. If another allocation gets one of them meanwhile, the run fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -40,19 +40,21 @@ use crate::world::HostId;
 /// The port range of each site: the first port and the number of ports.
 const FIRST_PORT: u32 = 41_000;
 const PORTS: u32 = 24;
-/// The model of each GPU of a site with an agent. The driver does not show GPU 0, and reports no utilization for GPU 1.
+/// The model of each GPU of a site with an agent. The driver does not show GPU 0, and reports no
+/// utilization for GPU 1.
 const GPUS: [&str; 3] = [MODEL, MODEL, notebooks::MODEL];
 /// The model that instances request.
 const MODEL: &str = "instance";
 /// A foreign process computes on GPU 1 during this time of a run.
 const FOREIGN_USE: Range<Duration> = Duration::from_secs(4)..Duration::from_secs(8);
-/// Start of the message with which an agent exits if the table has another boot id for its worker. This can
-/// happen when a request arrives late after a reboot. The simulation then restarts the agent.
+/// Start of the message with which an agent exits if the table has another boot id for its worker.
+/// This can happen when a request arrives late after a reboot. The simulation then restarts the
+/// agent.
 pub const WORKER_TAKEN: &str = "another agent has taken over worker";
 const AGENT_INTERVAL: Duration = Duration::from_millis(700);
 
-/// A worker machine. Its agent and its supervisors are separate hosts of the simulation, so that they fail
-/// independently.
+/// A worker machine. Its agent and its supervisors are separate hosts of the simulation, so that
+/// they fail independently.
 #[derive(Clone)]
 pub struct Site {
     /// The name of the worker.
@@ -62,8 +64,8 @@ pub struct Site {
     pub agent: Option<HostId>,
     /// The host of the supervisors.
     pub supervisor: HostId,
-    /// The machine has rebooted, but the table does not contain the new boot id yet. Agent and instances
-    /// must wait.
+    /// The machine has rebooted, but the table does not contain the new boot id yet. Agent and
+    /// instances must wait.
     pub booting: bool,
 }
 
@@ -87,7 +89,8 @@ impl Site {
         }
     }
 
-    /// Ends all processes whose lifetime is over. Fails if a port was allocated twice in the last step.
+    /// Ends all processes whose lifetime is over. Fails if a port was allocated twice in the last
+    /// step.
     pub fn advance_to(&self, now: Duration) -> Result<(), String> {
         self.kernel.advance_to(now)
     }
@@ -172,8 +175,8 @@ impl Kernel {
         all.into_iter().for_each(|pid| machine.end(pid));
     }
 
-    /// Returns the first port of the allocation that another process uses. If that process is a confirmed
-    /// instance, the cluster has allocated the port twice, and the run fails.
+    /// Returns the first port of the allocation that another process uses. If that process is a
+    /// confirmed instance, the cluster has allocated the port twice, and the run fails.
     fn in_use(&self, held: &v1::Allocation) -> Option<u32> {
         let mut machine = self.machine();
         let own = (held.name.as_str(), held.first_token);
@@ -197,8 +200,8 @@ impl Kernel {
             if let (true, Some((name, token))) = (user.confirmed, user.of.clone()) {
                 let worker = machine.worker.clone();
                 machine.violation = Some(format!(
-                    "given twice: {} (token {}) got port {} of {worker}, but the confirmed instance \
-                     {name} (token {token}) listens on it",
+                    "given twice: {} (token {}) got port {} of {worker}, but the confirmed \
+                     instance {name} (token {token}) listens on it",
                     held.name, held.token, port.number
                 ));
             }
@@ -207,8 +210,8 @@ impl Kernel {
         None
     }
 
-    /// Checks an allocation that the cluster has reclaimed, or whose GPU it has freed: its instance must not run
-    /// any more. The agent or its holder saw it end, or its holder gave up the lease.
+    /// Checks an allocation that the cluster has reclaimed, or whose GPU it has freed: its instance
+    /// must not run any more. The agent or its holder saw it end, or its holder gave up the lease.
     pub fn check_ended(&self, reclaimed: &v1::Allocation) -> Result<(), String> {
         let machine = self.machine();
         let own = (reclaimed.name.clone(), reclaimed.first_token);
@@ -530,8 +533,8 @@ impl Supervisor {
         }
     }
 
-    /// The life of an instance that starts on a random port without an allocation, and is adopted later. The agent may
-    /// have quarantined the port by then.
+    /// The life of an instance that starts on a random port without an allocation, and is adopted
+    /// later. The agent may have quarantined the port by then.
     async fn adopted_instance(&mut self) {
         let port = FIRST_PORT + self.rng.random_range(0..PORTS);
         if self.kernel.machine().user(port as u16).is_some() {
@@ -601,8 +604,8 @@ impl Supervisor {
         true
     }
 
-    /// Lets the instance run for a while, and reacts to the loss of its lease. At the end the instance
-    /// stops, dies unnoticed, or outlives its supervisor.
+    /// Lets the instance run for a while, and reacts to the loss of its lease. At the end the
+    /// instance stops, dies unnoticed, or outlives its supervisor.
     async fn supervise(&mut self, held: &v1::Allocation, pid: u32, mut holding: Option<Holding>) {
         let lives = Duration::from_millis(self.rng.random_range(300..6_000));
         match &mut holding {
@@ -681,8 +684,9 @@ impl Supervisor {
         }
     }
 
-    /// After the loss of its lease, an instance on a site with an agent continues under a new lease. Sometimes that is
-    /// the lease of another replica, so all later requests of this holder are refused, and the agent must end the allocation.
+    /// After the loss of its lease, an instance on a site with an agent continues under a new
+    /// lease. Sometimes that is the lease of another replica, so all later requests of this holder
+    /// are refused, and the agent must end the allocation.
     async fn replace_lease(&mut self, held: &v1::Allocation, pid: u32) -> Option<Holding> {
         self.pause(10, 1_500).await;
         let lease = self.lease().await?;

@@ -5,11 +5,12 @@
 //! - The replaced voter has not responded for the configured time.
 //! - All other voters respond, unless they can be replaced too.
 //!
-//! It knows only some of the times at which a voter responds or is silent for certain. In doubt it accepts the
-//! change.
+//! It knows only some of the times at which a voter responds or is silent for certain. In doubt it
+//! accepts the change.
 //!
-//! A lost voter is replaced if there is a spare. Otherwise it stays a voter, and `status` reports it. This also holds
-//! if an operator has promoted the last spare, so that the cluster has more voters than it needs.
+//! A lost voter is replaced if there is a spare. Otherwise it stays a voter, and `status` reports
+//! it. This also holds if an operator has promoted the last spare, so that the cluster has more
+//! voters than it needs.
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ use crate::sim::{Failure, Sim};
 const HEALTH_EVERY_MS: u128 = 100;
 /// A member that was not disturbed for this time responds to its leader.
 const RESPONDS_AFTER: Duration = Duration::from_secs(4);
-/// The leader has noticed the end of a process after this time, even if it was about to change the voters.
+/// The leader has noticed the end of a process after this time, even if it was about to change the
+/// voters.
 const NOTICED_AFTER: Duration = Duration::from_millis(5_200);
 
 impl Sim {
@@ -40,7 +42,8 @@ impl Sim {
         self.wait_until_available()
     }
 
-    /// How long a voter must be gone until a spare replaces it. `None` if only operators change the voters.
+    /// How long a voter must be gone until a spare replaces it. `None` if only operators change the
+    /// voters.
     fn replace_after(&self) -> Option<Duration> {
         let sizing = self.plan.settings.sizing?;
         Some(Duration::from_millis(sizing.replace_after.0))
@@ -88,7 +91,8 @@ impl Sim {
         if let Some(slot) = replaced.iter().find(responded) {
             let (id, ago) = (slot.id, now - slot.health.responded_at);
             return Err(format!(
-                "spares: voter {id} is replaced, but has responded {ago:?} ago; the limit is {limit:?}"
+                "spares: voter {id} is replaced, but has responded {ago:?} ago; the limit is \
+                 {limit:?}"
             ));
         }
         let is_silent = |slot: &&&NodeSlot| {
@@ -113,7 +117,8 @@ impl Sim {
         self.cluster.nodes.iter().filter(|slot| slot.state != NodeState::Gone)
     }
 
-    /// Whether a member is available to replace a voter: it does not vote, and the cluster does not need it to grow.
+    /// Whether a member is available to replace a voter: it does not vote, and the cluster does not
+    /// need it to grow.
     pub fn has_spare(&self) -> bool {
         let Some(sizing) = self.plan.settings.sizing else { return false };
         let members = &self.invariants.members;
@@ -121,8 +126,8 @@ impl Sim {
         joined.count() > members.voters().len().max(sizing.voters as usize)
     }
 
-    /// Chooses a running voter whose permanent loss the cluster tolerates. At least one of the first nodes always
-    /// remains, because clients know only these.
+    /// Chooses a running voter whose permanent loss the cluster tolerates. At least one of the
+    /// first nodes always remains, because clients know only these.
     pub fn expendable(&self, rng: &mut StdRng) -> Option<usize> {
         let voters = self.invariants.members.voters();
         let first = self.remaining_nodes().filter(|slot| slot.id <= self.plan.nodes);
@@ -142,8 +147,8 @@ impl Sim {
         self.cluster.nodes[at].state = NodeState::Gone;
     }
 
-    /// Permanently loses a voter while nothing else disturbs the cluster. If there are enough voters, another one is
-    /// down for a while when the first one could be replaced.
+    /// Permanently loses a voter while nothing else disturbs the cluster. If there are enough
+    /// voters, another one is down for a while when the first one could be replaced.
     pub fn check_spares(&mut self) -> Result<(), Failure> {
         let lost = self.expendable(&mut StdRng::seed_from_u64(self.plan.seed));
         let (Some(limit), Some(lost)) = (self.replace_after(), lost) else { return Ok(()) };
@@ -154,8 +159,8 @@ impl Sim {
             return self.check_lost_voter_stays(id);
         }
         if self.invariants.members.voters().len() >= 5 {
-            // The leader can replace the first one at `limit` after it has noticed the loss. By then it has noticed the
-            // loss of the second one, too.
+            // The leader can replace the first one at `limit` after it has noticed the loss. By
+            // then it has noticed the loss of the second one, too.
             let down_before = Duration::from_secs(4);
             self.run_for(limit.saturating_sub(down_before))?;
             let second = self.followers().into_iter().next();
@@ -166,8 +171,8 @@ impl Sim {
         self.wait_for_size()
     }
 
-    /// Checks a cluster without a spare: `status` reports the lost voter, the voters stay the same, and the remaining
-    /// nodes serve.
+    /// Checks a cluster without a spare: `status` reports the lost voter, the voters stay the same,
+    /// and the remaining nodes serve.
     fn check_lost_voter_stays(&mut self, lost: NodeId) -> Result<(), Failure> {
         let before = self.invariants.members.voters();
         let expected = format!("voters that are gone ({lost}): there is no spare");

@@ -1,4 +1,5 @@
-//! A digest of everything that happens in a run, and when. Two runs of one seed must have the same digest.
+//! A digest of everything that happens in a run, and when. Two runs of one seed must have the same
+//! digest.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -18,8 +19,8 @@ impl Trace {
         }
     }
 
-    /// Adds the whole history, with all responses, watch messages and faults. Returns the digest as 32
-    /// hexadecimal digits.
+    /// Adds the whole history, with all responses, watch messages and faults. Returns the digest as
+    /// 32 hexadecimal digits.
     pub fn finish(mut self, history: &Path) -> std::io::Result<String> {
         self.0.update(std::fs::read(history)?);
         let mut hex = String::new();

@@ -1,5 +1,5 @@
-//! Small clusters that consist only of storage, Raft and the peer network, on loopback addresses. They
-//! test replication, restarts, snapshots, leadership transfer, and nodes that are refused.
+//! Small clusters that consist only of storage, Raft and the peer network, on loopback addresses.
+//! They test replication, restarts, snapshots, leadership transfer, and nodes that are refused.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -196,8 +196,8 @@ async fn leader(nodes: &[Node]) -> usize {
 }
 
 /// Writes the commands through the current leader, and returns its index in `nodes`. A new leader
-/// accepts writes only after a quorum has confirmed it, so failed writes are repeated. A command may
-/// thus be applied twice; all commands in these tests are idempotent.
+/// accepts writes only after a quorum has confirmed it, so failed writes are repeated. A command
+/// may thus be applied twice; all commands in these tests are idempotent.
 async fn write(nodes: &[Node], commands: &[Command]) -> usize {
     loop {
         let place = leader(nodes).await;
@@ -373,8 +373,8 @@ async fn forward_errors_tell_whether_the_request_was_sent() {
     assert!(matches!(broken, Err(ForwardError::Broken(_))), "{broken:?}");
 }
 
-/// This program does not know the rules of the new level, so it must stop instead of applying entries
-/// wrongly.
+/// This program does not know the rules of the new level, so it must stop instead of applying
+/// entries wrongly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_stops_at_an_unknown_feature_level() {
     let Cluster { nodes, dirs } = cluster(1, 50_000).await;
@@ -393,9 +393,9 @@ async fn node_stops_at_an_unknown_feature_level() {
     drop(dirs);
 }
 
-/// A peer accepts connections but does not respond, and most callers give up. In an earlier version,
-/// each of them reset its stream. h2 closes a connection after 20 resets, so the outcome of the other
-/// calls was unknown.
+/// A peer accepts connections but does not respond, and most callers give up. In an earlier
+/// version, each of them reset its stream. h2 closes a connection after 20 resets, so the outcome
+/// of the other calls was unknown.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelled_calls_do_not_break_other_calls() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -447,8 +447,8 @@ async fn node_with_a_lost_disk_is_refused() {
 }
 
 /// Raft waits before it repeats a failed request. The client must not connect before it has taken a
-/// request from Raft. Otherwise Raft would see no failed request, and would reconnect without a pause
-/// and use a whole core.
+/// request from Raft. Otherwise Raft would see no failed request, and would reconnect without a
+/// pause and use a whole core.
 #[tokio::test]
 async fn unreachable_peer_is_called_once_per_request() {
     let dir = tempfile::tempdir().unwrap();
@@ -521,8 +521,9 @@ impl ReplicationStream {
 
 type Appended = openraft::raft::AppendResult<TypeConfig>;
 
-/// Otherwise the old stream would take requests that openraft intends for the next one. In an earlier
-/// version, a member that had received a snapshot then counted as behind forever, and the log grew.
+/// Otherwise the old stream would take requests that openraft intends for the next one. In an
+/// earlier version, a member that had received a snapshot then counted as behind forever, and the
+/// log grew.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_stream_takes_no_more_requests() {
     let mut stream = ReplicationStream::prepare().await;
@@ -531,8 +532,8 @@ async fn dropped_stream_takes_no_more_requests() {
     closed.expect("the requests were not dropped");
 }
 
-/// openraft would relate an error to later requests that the stream has not sent yet, and would ignore
-/// their responses.
+/// openraft would relate an error to later requests that the stream has not sent yet, and would
+/// ignore their responses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_stream_ends_without_error_when_the_connection_breaks() {
     let mut stream = ReplicationStream::prepare().await;
@@ -581,8 +582,9 @@ impl Gate {
     }
 }
 
-/// A response that a follower sent before a read must not confirm the leadership for that read, because the follower
-/// may have voted for another leader since (docs/decisions/0015-answers-and-reads.md).
+/// A response that a follower sent before a read must not confirm the leadership for that read,
+/// because the follower may have voted for another leader since
+/// (docs/decisions/0015-answers-and-reads.md).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delayed_response_does_not_confirm_a_later_read() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
@@ -599,7 +601,8 @@ async fn delayed_response_does_not_confirm_a_later_read() {
     let (leader, followers) = (&nodes[at].raft, [(at + 1) % 3, (at + 2) % 3]);
     let index = leader.metrics().borrow_watched().last_log_index.unwrap() + 1;
 
-    // Both followers store an entry. Their responses are delayed, and they receive nothing after it.
+    // Both followers store an entry. Their responses are delayed, and they receive nothing after
+    // it.
     for follower in followers {
         nodes[follower].caught_up(&nodes[at]).await;
         gates[follower].passes_responses.send_replace(false);
@@ -617,7 +620,8 @@ async fn delayed_response_does_not_confirm_a_later_read() {
     assert!(poll!(&mut read).is_pending());
     // Raft handles its calls in order, so the read has begun when this one returns.
     leader.is_initialized().await.unwrap();
-    // The first response commits the entry. The leader announces that in a request that ends at the same entry.
+    // The first response commits the entry. The leader announces that in a request that ends at the
+    // same entry.
     gates[followers[0]].passes_responses.send_replace(true);
     written.await.unwrap();
     gates[followers[1]].passes_responses.send_replace(true);

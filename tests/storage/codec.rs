@@ -1,7 +1,8 @@
 //! The format on disk and between peers: golden bytes, round trips, and damaged input.
 //!
-//! `golden.txt` has a line for each example: its name, and its bytes in hexadecimal. The encoding is derived, so even a
-//! reordered field changes the format. The golden bytes make such a change visible (decision 5).
+//! `golden.txt` has a line for each example: its name, and its bytes in hexadecimal. The encoding
+//! is derived, so even a reordered field changes the format. The golden bytes make such a change
+//! visible (decision 5).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -116,7 +117,8 @@ fn repeated_or_unordered_members_are_an_error() {
 #[test]
 fn huge_length_fails_before_memory_is_reserved() {
     let huge = [&[0xfd][..], &(1_u64 << 40).to_le_bytes()].concat();
-    // These are the lengths of a text, a map, a vector and a small list, each with the bytes after it.
+    // These are the lengths of a text, a map, a vector and a small list, each with the bytes after
+    // it.
     let cases: [(&str, &[u8]); 4] = [
         ("entry-callers", b"\x0aw1.example"),
         ("entry-callers", b"\x02\x05empty"),
@@ -251,8 +253,8 @@ fn cases() -> u32 {
 proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), failure_persistence: None, ..Default::default() })]
 
-    /// Peers and disks can deliver any bytes. Decoding them must return a value or an error, and never
-    /// panic.
+    /// Peers and disks can deliver any bytes. Decoding them must return a value or an error, and
+    /// never panic.
     #[test]
     fn decoding_damaged_values_never_panics(
         which in any::<prop::sample::Index>(),
@@ -274,8 +276,8 @@ proptest! {
         let _ = decode(std::slice::from_ref(&bytes));
     }
 
-    /// The same for a whole table, whose records refer to each other. If it is accepted, all invariants
-    /// hold.
+    /// The same for a whole table, whose records refer to each other. If it is accepted, all
+    /// invariants hold.
     #[test]
     fn decoding_a_damaged_table_keeps_the_invariants(
         place in any::<prop::sample::Index>(),

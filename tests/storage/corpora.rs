@@ -1,5 +1,5 @@
-//! Runs the fuzz targets on their stored inputs (`fuzz/corpus`). This needs neither a fuzzer nor a nightly
-//! compiler.
+//! Runs the fuzz targets on their stored inputs (`fuzz/corpus`). This needs neither a fuzzer nor a
+//! nightly compiler.
 
 #[path = "../../fuzz/targets.rs"]
 mod targets;
@@ -13,7 +13,8 @@ fn corpus(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target)
 }
 
-/// Runs a target on an input, and on damaged copies: truncated at about 64 positions, and with one changed bit at each.
+/// Runs a target on an input, and on damaged copies: truncated at about 64 positions, and with one
+/// changed bit at each.
 fn run_with_damage(target: targets::Target, name: &str, bytes: &[u8]) {
     let ran = std::panic::catch_unwind(|| {
         target(bytes);
@@ -48,7 +49,8 @@ fn targets_accept_each_example() {
     }
 }
 
-/// A target returns at once for an input that it cannot decode, so an outdated input gives a fuzzer nothing to start from.
+/// A target returns at once for an input that it cannot decode, so an outdated input gives a fuzzer
+/// nothing to start from.
 #[test]
 fn golden_inputs_have_the_current_format() {
     let keep = |target: &str, name: &str, bytes: &[u8]| {
@@ -82,7 +84,8 @@ mod seeds {
         peer::Entry { id, payload: payload.to_vec().into() }.encode_to_vec()
     }
 
-    /// Log entries and snapshots. One entry has all commands, so a change of the format rewrites few files.
+    /// Log entries and snapshots. One entry has all commands, so a change of the format rewrites
+    /// few files.
     pub fn stored_values(keep: &Keep) {
         let encoded = examples::encoded();
         let all_commands = encode_payload(&examples::batch(&examples::commands()));
@@ -97,16 +100,16 @@ mod seeds {
         keep("snapshot_files", "snapshot-file", &encoded["snapshot-file"]);
     }
 
-    /// A request in the format of the target `requests`: one byte for its type, two for its length, and the
-    /// message.
+    /// A request in the format of the target `requests`: one byte for its type, two for its length,
+    /// and the message.
     fn framed(kind: u8, message: &impl Message) -> Vec<u8> {
         let bytes = message.encode_to_vec();
         let length = u16::try_from(bytes.len()).expect("a short message");
         [&[kind][..], &length.to_be_bytes(), &bytes].concat()
     }
 
-    /// Requests for the life of an allocation: a worker, a gang, a confirmation, a conflict report and a
-    /// release.
+    /// Requests for the life of an allocation: a worker, a gang, a confirmation, a conflict report
+    /// and a release.
     pub fn requests(keep: &Keep) {
         let spec = v1::WorkerSpec {
             address: "h".into(),

@@ -117,7 +117,8 @@ fn damaged_log_is_recovered_or_rejected() {
     let seed =
         number_from("PORTWARDEN_SEED").unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
     println!(
-        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test storage damaged_log -- --ignored"
+        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test storage damaged_log \
+         -- --ignored"
     );
     let mut rng = StdRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().unwrap();

@@ -1,7 +1,8 @@
 //! Checks which system calls reach the disk, with strace. sled alone would not write durably (see
 //! `storage::sync`).
 //!
-//! Each test starts this test binary again, where the same test finds [`DIR`] set and acts as the child process.
+//! Each test starts this test binary again, where the same test finds [`DIR`] set and acts as the
+//! child process.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -102,8 +103,8 @@ fn failed_sync_ends_the_process() {
     assert!(kept.len() as u64 >= answered, "{} of {answered}", kept.len());
 }
 
-/// Appends, truncates and purges until it is killed. Prints each truncation before it begins, and each
-/// append after its acknowledgement.
+/// Appends, truncates and purges until it is killed. Prints each truncation before it begins, and
+/// each append after its acknowledgement.
 fn write_until_killed(dir: &Path) {
     let log = LogStore::open(dir).unwrap();
     let mut term = log.bounds().1.map_or(1, |last| last.term + 1);

@@ -1,4 +1,5 @@
-//! Examples of every stored value, by name. The golden bytes, the round trips and the fuzzers use them.
+//! Examples of every stored value, by name. The golden bytes, the round trips and the fuzzers use
+//! them.
 
 use std::collections::BTreeMap;
 

@@ -98,8 +98,8 @@ fn truncated_entries_do_not_return() {
     assert_eq!(all(&log), (0..3).map(|i| record(3, i, 10)).collect::<Vec<_>>());
 }
 
-/// openraft truncates entries that conflict with a snapshot, and then installs it. If a crash brought
-/// the entries back, the next start would find two conflicting histories.
+/// openraft truncates entries that conflict with a snapshot, and then installs it. If a crash
+/// brought the entries back, the next start would find two conflicting histories.
 #[test]
 fn truncation_survives_a_kill() {
     let dir = tempfile::tempdir().unwrap();

@@ -225,8 +225,8 @@ pub fn plain() -> Vec<Command> {
     ]
 }
 
-/// Commands for leases, reclaimed allocations and lost workers, all from one leader. The first one gets
-/// revision 20.
+/// Commands for leases, reclaimed allocations and lost workers, all from one leader. The first one
+/// gets revision 20.
 fn lifecycle() -> Vec<Command> {
     let leader = Actor::Leader(ORIGIN.leader);
     let under = ORIGIN.leader;

@@ -44,7 +44,8 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     paths
 }
 
-/// The largest possible record is a worker of which every port is quarantined with the longest reason.
+/// The largest possible record is a worker of which every port is quarantined with the longest
+/// reason.
 #[test]
 fn largest_record_fits_in_a_block() {
     let Command::RegisterWorker { name, spec } = samples::register("large", 0) else { panic!() };

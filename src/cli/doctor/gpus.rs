@@ -51,15 +51,15 @@ fn driver(look: &Look, cards: usize) -> Check {
         Some(version) if shown < cards => (
             Verdict::Warning,
             format!(
-                "NVIDIA {version} shows {shown} of the {cards} GPUs on the PCI bus; outside of a container, look for \
-                 the reason in `dmesg`"
+                "NVIDIA {version} shows {shown} of the {cards} GPUs on the PCI bus; outside of a \
+                 container, look for the reason in `dmesg`"
             ),
         ),
         Some(version) => (Verdict::Ok, format!("NVIDIA {version}")),
         None if cards > 0 => (
             if has_amd { Verdict::Warning } else { Verdict::Failed },
-            "the machine has NVIDIA GPUs, but their driver or libnvidia-ml.so.1 is missing; install the driver, and \
-             check it with `nvidia-smi`"
+            "the machine has NVIDIA GPUs, but their driver or libnvidia-ml.so.1 is missing; \
+             install the driver, and check it with `nvidia-smi`"
                 .into(),
         ),
         None if *look != Look::default() => (Verdict::Ok, "amdgpu".into()),
@@ -85,8 +85,8 @@ fn describe(gpu: &GpuSeen, seen: &Seen) -> (u32, Verdict, String) {
         "the driver cannot list its processes, so end each hold with `portwarden release NAME --force`".into()
     } else if !users.strangers.is_empty() {
         format!(
-            "it has processes that are no part of a desktop ({}); unless they have a grant, end or adopt them, \
-             because they keep a hold from ending",
+            "it has processes that are no part of a desktop ({}); unless they have a grant, end or \
+             adopt them, because they keep a hold from ending",
             users.strangers.len()
         )
     } else if gpu.devices.as_ref().is_none_or(|devices| devices.drives_display) {

@@ -1,6 +1,7 @@
 //! The answers of NVIDIA's driver in the form that the tests replay (`tests/cluster/profiles`).
 //!
-//! A profile has no UUIDs and no pids. It names a program only if portwarden itself knows that name.
+//! A profile has no UUIDs and no pids. It names a program only if portwarden itself knows that
+//! name.
 
 use std::collections::BTreeMap;
 

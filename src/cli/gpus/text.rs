@@ -1,6 +1,7 @@
 //! Formats the overview of `portwarden gpus`: compact by default, and complete with `-o wide`.
 //!
-//! Models, programs, owners and reasons come from other users, so they pass [`printable`] before they get a color.
+//! Models, programs, owners and reasons come from other users, so they pass [`printable`] before
+//! they get a color.
 
 use console::{Alignment, measure_text_width, pad_str, style, truncate_str};
 use itertools::Itertools as _;
@@ -67,8 +68,8 @@ pub(super) fn compact(overview: &Overview, now_ms: u64, columns: usize) -> Strin
     lines.iter().map(|line| truncate_str(line, columns, "…")).join("\n")
 }
 
-/// Returns the escape sequences and the text that replace the content of a terminal with this size. The first line has
-/// the time, so that a screen that is no longer updated does not look current.
+/// Returns the escape sequences and the text that replace the content of a terminal with this size.
+/// The first line has the time, so that a screen that is no longer updated does not look current.
 pub(super) fn frame(text: &str, (rows, columns): (usize, usize)) -> String {
     let title = format!("{}  Ctrl-C quits", output::timestamp(wall_clock_ms()));
     let mut lines = vec![style(title).dim().to_string()];
@@ -173,8 +174,9 @@ fn remarks(gpu: &Gpu, now_ms: u64) -> Vec<String> {
     holders.chain(marks).collect()
 }
 
-/// Appends remarks to the cells of a row. If they do not fit into one line, each one gets a line of its own. These
-/// lines are aligned with the column HOLDERS, or begin further left if the longest remark needs more room.
+/// Appends remarks to the cells of a row. If they do not fit into one line, each one gets a line of
+/// its own. These lines are aligned with the column HOLDERS, or begin further left if the longest
+/// remark needs more room.
 fn with_remarks(cells: String, remarks: &[String], columns: usize) -> Vec<String> {
     let line = format!("{cells}{}", remarks.join("; "));
     if measure_text_width(&line) <= columns {

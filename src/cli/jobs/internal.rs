@@ -1,4 +1,5 @@
-//! The processes that submitted jobs consist of: the scheduler, and the receiver and the executor of an order.
+//! The processes that submitted jobs consist of: the scheduler, and the receiver and the executor
+//! of an order.
 
 use std::path::Path;
 use std::time::Duration;

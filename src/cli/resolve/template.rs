@@ -26,7 +26,8 @@ use crate::output;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before a failed update is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Minimum pause between two updates, so that a hundred new instances do not cause a hundred reloads.
+/// Minimum pause between two updates, so that a hundred new instances do not cause a hundred
+/// reloads.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct Template {
@@ -53,7 +54,8 @@ impl Template {
         Ok(Template { environment, name, to, command })
     }
 
-    /// Applies each change of the instances. Returns only if the file cannot be written the first time.
+    /// Applies each change of the instances. Returns only if the file cannot be written the first
+    /// time.
     pub async fn keep_current(self, mut current: watch::Receiver<Instances>) -> anyhow::Error {
         let (mut written, mut needs_command) = (None, false);
         let mut reported = String::new();
@@ -113,8 +115,8 @@ impl Template {
     }
 }
 
-/// Replaces a file atomically. It keeps its mode and, if this process may set them, its owner and group. Otherwise the
-/// program that reads it could lose access.
+/// Replaces a file atomically. It keeps its mode and, if this process may set them, its owner and
+/// group. Otherwise the program that reads it could lose access.
 fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
     let old = fs::symlink_metadata(file).ok();
     // The rename would replace the link or the device itself, such as /dev/stdout.

@@ -1,7 +1,8 @@
 //! Finds the directives and the variables of Slurm in a job, and names their equivalents.
 //!
-//! portwarden neither obeys `#SBATCH` nor sets `SLURM_*`. Libraries such as Lightning would conclude from these variables
-//! that `srun` has started them. So an array with `$SLURM_ARRAY_TASK_ID` would succeed with the same parameter in each job.
+//! portwarden neither obeys `#SBATCH` nor sets `SLURM_*`. Libraries such as Lightning would
+//! conclude from these variables that `srun` has started them. So an array with
+//! `$SLURM_ARRAY_TASK_ID` would succeed with the same parameter in each job.
 
 use std::env;
 use std::ffi::OsString;
@@ -15,7 +16,8 @@ use tracing::warn;
 
 use crate::output;
 
-/// The search reads only the first files of a command, because the later ones can be thousands of inputs.
+/// The search reads only the first files of a command, because the later ones can be thousands of
+/// inputs.
 const SEARCHED_FILES: usize = 8;
 
 /// The options of `sbatch` and the variables of Slurm, each with its equivalent.
@@ -110,8 +112,11 @@ mod tests {
 
     #[test]
     fn each_option_and_variable_is_named_once() {
-        let script = "#!/bin/bash\n#SBATCH --gres=gpu:2 -N2 # -t later\n#SBATCH --qos high\n\
-            ##SBATCH --mem=1G\ntrain --time 3 ${SLURM_ARRAY_TASK_ID} $SLURM_ARRAY_TASK_ID $NO_SLURM_X";
+        let script = "#!/bin/bash\n\
+                      #SBATCH --gres=gpu:2 -N2 # -t later\n\
+                      #SBATCH --qos high\n\
+                      ##SBATCH --mem=1G\n\
+                      train --time 3 ${SLURM_ARRAY_TASK_ID} $SLURM_ARRAY_TASK_ID $NO_SLURM_X";
         let expected = [
             "instead of #SBATCH --gres, use --gpus N",
             "instead of #SBATCH -N, use --nodes N",

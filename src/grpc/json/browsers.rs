@@ -1,12 +1,14 @@
 //! Protects the HTTP interfaces from web pages.
 //!
-//! A browser on the machine of an operator can reach nodes that others cannot, and any page in it can send requests.
-//! Two checks stop unknown pages:
+//! A browser on the machine of an operator can reach nodes that others cannot, and any page in it
+//! can send requests. Two checks stop unknown pages:
 //!
-//! - **Origin.** The browser adds this header to the requests of a page, and the node must know its value.
-//! - **Host.** A page can give its own host name the address of a node (DNS rebinding). The browser then sees no
-//!   foreign request, but the header still has the name of the page. Over TLS this is impossible, because the
-//!   certificate of the node does not have that name. All plaintext listeners share [`check_host`].
+//! - **Origin.** The browser adds this header to the requests of a page, and the node must know its
+//!   value.
+//! - **Host.** A page can give its own host name the address of a node (DNS rebinding). The browser
+//!   then sees no foreign request, but the header still has the name of the page. Over TLS this is
+//!   impossible, because the certificate of the node does not have that name. All plaintext
+//!   listeners share [`check_host`].
 
 use std::net::IpAddr;
 
@@ -22,15 +24,16 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// The headers that a page may send.
-const ALLOWED_HEADERS: &str = "authorization, content-type, connect-protocol-version, connect-timeout-ms, \
-                               last-event-id, x-request-id";
+const ALLOWED_HEADERS: &str = "authorization, content-type, connect-protocol-version, \
+                               connect-timeout-ms, last-event-id, x-request-id";
 
 /// The web pages that may use a node, and the names of the node.
 #[derive(Debug, Clone, Default)]
 pub struct WebAccess {
     /// The origins of the pages, such as `https://console.example.com`.
     pub origins: Vec<String>,
-    /// The host names and addresses of the node. `localhost` and loopback addresses are always accepted.
+    /// The host names and addresses of the node. `localhost` and loopback addresses are always
+    /// accepted.
     pub hosts: Vec<String>,
 }
 
@@ -55,8 +58,8 @@ impl WebAccess {
     }
 }
 
-/// Checks that the client has used `localhost`, an address of this listener, or one of its `names`. The port is not
-/// checked, because `ssh -L` can change it.
+/// Checks that the client has used `localhost`, an address of this listener, or one of its `names`.
+/// The port is not checked, because `ssh -L` can change it.
 pub fn check_host<B>(
     request: &Request<B>,
     connection: Option<&ConnectInfo>,
@@ -80,8 +83,8 @@ pub fn check_host<B>(
     match is_own {
         true => Ok(()),
         false => Err(Status::permission_denied(format!(
-            "the host {host:?} is not a name of this listener: use localhost or its address. A node also \
-             accepts the name in --advertise, and with TLS every name in its certificate"
+            "the host {host:?} is not a name of this listener: use localhost or its address. A \
+             node also accepts the name in --advertise, and with TLS every name in its certificate"
         ))),
     }
 }

@@ -1,7 +1,7 @@
 //! Errors as JSON: `{"code", "message", "details"}`, as the Connect protocol defines them.
 //!
-//! Each detail of a gRPC status has the name of its type, its encoded message in `value`, and the same message as JSON
-//! in `debug`. So clients without protobuf can read everything.
+//! Each detail of a gRPC status has the name of its type, its encoded message in `value`, and the
+//! same message as JSON in `debug`. So clients without protobuf can read everything.
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Response, StatusCode};

@@ -1,12 +1,14 @@
 //! The stream `Watch` as server-sent events, which browsers can read with `EventSource`.
 //!
-//! Each change is one event. The `id` of an event is the last revision whose changes the client has received
-//! completely. When a client connects again, it sends this id in the header `Last-Event-ID`, and gets all later
-//! revisions. If it has received a part of a revision, it gets that part again. Events of progress arrive every few
-//! seconds, so proxies do not close the connection.
+//! Each change is one event. The `id` of an event is the last revision whose changes the client has
+//! received completely. When a client connects again, it sends this id in the header
+//! `Last-Event-ID`, and gets all later revisions. If it has received a part of a revision, it gets
+//! that part again. Events of progress arrive every few seconds, so proxies do not close the
+//! connection.
 //!
-//! The events of one message are converted into one text, which counts towards the limit of unsent responses. That is
-//! why this module does not use `axum::response::Sse`, which takes one event at a time.
+//! The events of one message are converted into one text, which counts towards the limit of unsent
+//! responses. That is why this module does not use `axum::response::Sse`, which takes one event at
+//! a time.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -44,8 +46,8 @@ pub async fn watch(
     let api = api.clone();
     let account = Account::current();
     let responses = watch::serve(&api, call, read_request(&request)?).await?;
-    // The HTTP library stops polling a body whose client does not read. So the conversion needs a task of its own,
-    // which cannot stall while it has a turn.
+    // The HTTP library stops polling a body whose client does not read. So the conversion needs a
+    // task of its own, which cannot stall while it has a turn.
     let events = responses.then(move |response| {
         let api = api.clone();
         let (task, converted) = account
@@ -62,7 +64,8 @@ pub async fn watch(
         converted
     });
     let mut has_ended = false;
-    // The stream ends at its first error. If it continued, the client would not notice that changes are missing.
+    // The stream ends at its first error. If it continued, the client would not notice that changes
+    // are missing.
     let events = events.take_while(move |events| ready(!replace(&mut has_ended, events.is_err())));
     let events = events.map(|events| Ok::<_, Infallible>(events.unwrap_or_else(end)));
     let headers = [(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache")];
@@ -147,7 +150,8 @@ fn event(complete: u64, kind: &str, data: &Value) -> String {
     format!("id: {complete}\nevent: {kind}\ndata: {data}\n\n")
 }
 
-/// The last event of a watch that the node ends. It has no id, so the client keeps the previous one.
+/// The last event of a watch that the node ends. It has no id, so the client keeps the previous
+/// one.
 fn end(status: Status) -> Bytes {
     format!("event: end\ndata: {}\n\n", error_json(&status)).into()
 }

@@ -1,7 +1,8 @@
 //! Converts messages between protobuf and JSON, by their descriptors.
 //!
-//! The JSON is the canonical one of protobuf: names in lowerCamelCase, 64-bit numbers as strings, and enum values by
-//! name. In a request, the names of the fields in `proto/` and 64-bit numbers are valid too.
+//! The JSON is the canonical one of protobuf: names in lowerCamelCase, 64-bit numbers as strings,
+//! and enum values by name. In a request, the names of the fields in `proto/` and 64-bit numbers
+//! are valid too.
 
 use std::fmt::Display;
 
@@ -23,8 +24,9 @@ pub(super) const JSON: &str = "application/json";
 /// Maximum length of the reason why a request is invalid.
 const ERROR_MAX_CHARS: usize = 500;
 
-/// Whether JSON has the fields whose value is the default of protobuf: 0, `false`, empty, or the first value of an
-/// enum. An unset message, `optional` field or member of a `oneof` is always absent.
+/// Whether JSON has the fields whose value is the default of protobuf: 0, `false`, empty, or the
+/// first value of an enum. An unset message, `optional` field or member of a `oneof` is always
+/// absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Defaults {
     /// A client without protobuf needs these fields. Otherwise GPU 0 would have no index.
@@ -75,7 +77,8 @@ pub fn encode_fields(path: &str, fields: Value) -> Result<Bytes, Status> {
     Ok(message.map_err(|error| invalid(&kind, error))?.encode_to_vec().into())
 }
 
-/// Converts the encoded response of a method into JSON. `None`: it is not a response of this method.
+/// Converts the encoded response of a method into JSON. `None`: it is not a response of this
+/// method.
 pub fn decode_response(path: &str, response: &[u8], defaults: Defaults) -> Option<Vec<u8>> {
     let message = DynamicMessage::decode(method(path)?.output(), response).ok()?;
     let mut json = Serializer::new(Vec::new());
@@ -83,14 +86,15 @@ pub fn decode_response(path: &str, response: &[u8], defaults: Defaults) -> Optio
     Some(json.into_inner())
 }
 
-/// Converts an encoded message into JSON. `None`: the type is unknown, or the message has another one.
+/// Converts an encoded message into JSON. `None`: the type is unknown, or the message has another
+/// one.
 pub fn decode(kind: &str, message: &[u8], defaults: Defaults) -> Option<Value> {
     let message = DynamicMessage::decode(TYPES.get_message_by_name(kind)?, message).ok()?;
     message.serialize_with_options(serde_json::value::Serializer, &defaults.options()).ok()
 }
 
-/// Runs a conversion of a message with this size. A large one waits for its turn among the large responses, and runs
-/// outside the async runtime like them.
+/// Runs a conversion of a message with this size. A large one waits for its turn among the large
+/// responses, and runs outside the async runtime like them.
 pub(super) async fn convert<T: Send + 'static>(
     api: &Api,
     bytes: usize,

@@ -4,15 +4,17 @@
 //! takes these steps:
 //!
 //! 1. [`browsers`] refuses requests that come from an unknown web page.
-//! 2. The request takes the path of a gRPC request, so it has the same identity, deadline, limits and metrics.
-//! 3. Instead of the gRPC codec, [`unary`] converts the messages. The descriptors of the API define their JSON
-//!    ([`messages`]), so a new method needs no code here. [`events`] converts the stream `Watch`, and
-//!    [`mod@targets`] serves the service discovery of Prometheus.
+//! 2. The request takes the path of a gRPC request, so it has the same identity, deadline, limits
+//!    and metrics.
+//! 3. Instead of the gRPC codec, [`unary`] converts the messages. The descriptors of the API define
+//!    their JSON ([`messages`]), so a new method needs no code here. [`events`] converts the stream
+//!    `Watch`, and [`mod@targets`] serves the service discovery of Prometheus.
 //! 4. [`mod@error_response`] converts an error, which is a gRPC status until then.
 //!
-//! The paths, the errors and the timeout follow <https://connectrpc.com/docs/protocol>. The node does not implement the
-//! binary encoding or the streams of that protocol, because its libraries also speak gRPC. `docs/guides/http.md` and
-//! `docs/reference/openapi.yaml` describe the interface for its users.
+//! The paths, the errors and the timeout follow <https://connectrpc.com/docs/protocol>. The node
+//! does not implement the binary encoding or the streams of that protocol, because its libraries
+//! also speak gRPC. `docs/guides/http.md` and `docs/reference/openapi.yaml` describe the interface
+//! for its users.
 
 mod browsers;
 mod error_response;
@@ -56,7 +58,8 @@ const TIMEOUT_DIGITS: usize = 10;
 /// How long the node waits for the body of a request that it has refused.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Checks a request that is not gRPC, passes it to `serve`, and converts the status of a failed one.
+/// Checks a request that is not gRPC, passes it to `serve`, and converts the status of a failed
+/// one.
 pub(super) async fn respond<F: Future<Output = Result<http::Response<Body>, Status>>>(
     web: &WebAccess,
     connection: Option<&ConnectInfo>,
@@ -84,8 +87,8 @@ pub(super) async fn respond<F: Future<Output = Result<http::Response<Body>, Stat
     browsers::allow(response, origin)
 }
 
-/// Reads the small body of a refused request. HTTP/2 resets a stream whose request is incomplete, and curl then drops the
-/// response.
+/// Reads the small body of a refused request. HTTP/2 resets a stream whose request is incomplete,
+/// and curl then drops the response.
 pub(super) async fn discard(request: http::Request<Body>) {
     if request.version() == Version::HTTP_2 && is_small(request.body()) {
         let mut body = pin!(request.into_body());
@@ -107,8 +110,8 @@ fn is_json(headers: &HeaderMap) -> bool {
     kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case(JSON))
 }
 
-/// Returns true if the request or the response can be large, so that converting it takes long. Such a call counts
-/// against the limit of its caller on large responses.
+/// Returns true if the request or the response can be large, so that converting it takes long. Such
+/// a call counts against the limit of its caller on large responses.
 pub(super) fn is_large(path: &str, body: &Body) -> bool {
     let has_many_parts = [methods::ALLOCATE.info.path, methods::BATCH.info.path].contains(&path);
     has_many_parts || !is_small(body)
@@ -127,7 +130,8 @@ fn refuse(request: &http::Request<Body>) -> Option<http::Response<Body>> {
     if !is_get && !is_unary {
         let example = methods::GET.info.path;
         let why = format!(
-            "there is no method {path} with JSON: send POST /package.Service/Method, such as {example}"
+            "there is no method {path} with JSON: send POST /package.Service/Method, such as \
+             {example}"
         );
         return refused(StatusCode::NOT_FOUND, why);
     }

@@ -1,8 +1,9 @@
-//! The HTTP service discovery of Prometheus, <https://prometheus.io/docs/prometheus/latest/http_sd/>.
+//! The HTTP service discovery of Prometheus,
+//! <https://prometheus.io/docs/prometheus/latest/http_sd/>.
 //!
-//! The node builds the response from the pages of `Allocator.List`, which it calls with the identity of the client. So
-//! the request needs the same role, and is linearizable. If a page fails, the whole request fails, and Prometheus keeps
-//! its current targets.
+//! The node builds the response from the pages of `Allocator.List`, which it calls with the
+//! identity of the client. So the request needs the same role, and is linearizable. If a page
+//! fails, the whole request fails, and Prometheus keeps its current targets.
 
 use std::collections::BTreeMap;
 
@@ -88,8 +89,8 @@ impl Targets {
     }
 }
 
-/// Converts a discoverable allocation into a group with one target. Prometheus drops the labels that begin with `__meta`
-/// after relabeling.
+/// Converts a discoverable allocation into a group with one target. Prometheus drops the labels
+/// that begin with `__meta` after relabeling.
 fn target(held: &v1::Allocation, port: Option<&str>) -> Option<Value> {
     let endpoint = held.endpoint(held.discoverable_port(port)?);
     let own = [

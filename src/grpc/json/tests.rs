@@ -29,12 +29,14 @@ async fn node() -> (TestNode, String) {
     (node, address)
 }
 
-/// Sends a request with HTTP/1.1. `headers` are complete lines, and replace the header `Host` if they have one.
+/// Sends a request with HTTP/1.1. `headers` are complete lines, and replace the header `Host` if
+/// they have one.
 async fn send(address: &str, start: &str, headers: &str, body: &str) -> TcpStream {
     let host = if headers.contains("Host:") { "" } else { "Host: localhost\r\n" };
     let length = body.len();
     let request = format!(
-        "{start} HTTP/1.1\r\n{host}{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+        "{start} HTTP/1.1\r\n{host}{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n\
+         {body}"
     );
     let mut stream = TcpStream::connect(address).await.unwrap();
     // The node may refuse a large request before it has read all of it.
@@ -221,7 +223,8 @@ async fn request_size_is_limited() {
 
     let start = format!("POST {path}");
     let mut refused = send(&address, &start, JSON, &padded(REQUEST_MAX_BYTES + 1)).await;
-    // The node closes the connection without reading the rest, so the end of the response may be lost.
+    // The node closes the connection without reading the rest, so the end of the response may be
+    // lost.
     let mut received = Vec::new();
     let _ = refused.read_to_end(&mut received).await;
     let received = String::from_utf8_lossy(&received);

@@ -1,21 +1,27 @@
 //! The leader's check of an adoption, with evidence from the worker's agent (decision 22).
 //!
-//! An adoption is a claim for the ports and GPUs that a running process already uses. The table grants them even if
-//! they are quarantined, but it cannot see processes. So unless the caller is an operator, the
-//! leader proposes an adoption only in these cases:
+//! An adoption is a claim for the ports and GPUs that a running process already uses. The table
+//! grants them even if they are quarantined, but it cannot see processes. So unless the caller is
+//! an operator, the leader proposes an adoption only in these cases:
 //!
-//! - An ordinary claim for the same ports and GPUs would be granted. The adoption then gains nothing.
-//! - The agent has seen that the instance is alive, that it belongs to the caller, and that no other process has its ports
-//!   and GPUs. An ordinary claim would be granted for those of them that the instance does not use.
+//! - An ordinary claim for the same ports and GPUs would be granted. The adoption then gains
+//!   nothing.
+//! - The agent has seen that the instance is alive, that it belongs to the caller, and that no
+//!   other process has its ports and GPUs. An ordinary claim would be granted for those of them
+//!   that the instance does not use.
 //!
-//! The leader cannot call an agent. It sends an inquiry in its response to a report, and the next report has the finding.
-//! Until then the call fails with `NOT_READY`, which clients retry.
+//! The leader cannot call an agent. It sends an inquiry in its response to a report, and the next
+//! report has the finding. Until then the call fails with `NOT_READY`, which clients retry.
 //!
-//! For example, alice has started a server on port 40001 by hand, so the port is quarantined. She adopts the server:
+//! For example, alice has started a server on port 40001 by hand, so the port is quarantined. She
+//! adopts the server:
 //!
-//! 1. An ordinary claim for the port would be refused. The leader stores an inquiry, and responds with `NOT_READY`.
-//! 2. The agent receives the inquiry. It reports that the process is alive, belongs to alice, and has the port.
-//! 3. Her client retries, and the leader proposes the claim. It would refuse the same request from bob.
+//! 1. An ordinary claim for the port would be refused. The leader stores an inquiry, and responds
+//!    with `NOT_READY`.
+//! 2. The agent receives the inquiry. It reports that the process is alive, belongs to alice, and
+//!    has the port.
+//! 3. Her client retries, and the leader proposes the claim. It would refuse the same request from
+//!    bob.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -41,8 +47,8 @@ const CALLER_INQUIRIES_MAX: usize = 256;
 /// How long the leader keeps an inquiry, with its finding.
 const INQUIRY_TTL: Duration = Duration::from_secs(60);
 
-/// The open inquiries, the oldest first. An inquiry stays open until a retry of its call takes the finding, or it
-/// expires.
+/// The open inquiries, the oldest first. An inquiry stays open until a retry of its call takes the
+/// finding, or it expires.
 #[derive(Default)]
 pub(crate) struct Inquiries(Mutex<Vec<OpenInquiry>>);
 
@@ -55,8 +61,8 @@ struct OpenInquiry {
 }
 
 impl Inquiries {
-    /// Returns the finding for an inquiry, and closes the inquiry. If there is no finding yet, it queues the inquiry
-    /// for the agent and returns `None`.
+    /// Returns the finding for an inquiry, and closes the inquiry. If there is no finding yet, it
+    /// queues the inquiry for the agent and returns `None`.
     fn ask(
         &self,
         worker: &WorkerName,
@@ -93,13 +99,14 @@ impl Inquiries {
             open.finding = found.cloned();
             found.is_none().then(|| open.inquiry.clone())
         });
-        // The iterator stores the findings as it runs. `take` skips none of them, because the agent answers the oldest
-        // inquiries, which come first.
+        // The iterator stores the findings as it runs. `take` skips none of them, because the agent
+        // answers the oldest inquiries, which come first.
         unanswered.take(FINDINGS_MAX).collect()
     }
 }
 
-/// Refuses an adoption that the caller may not make, or that needs a finding first. Other claims always pass.
+/// Refuses an adoption that the caller may not make, or that needs a finding first. Other claims
+/// always pass.
 pub(crate) async fn check(
     api: &Api,
     inquiries: &Arc<Inquiries>,
@@ -158,9 +165,9 @@ impl Adoption {
         if unused.ports.is_empty() && unused.gpus.is_none() {
             return Ok(());
         }
-        // After a restore, a worker is unverified and refuses ordinary claims, because unknown processes may use its
-        // ports and GPUs. The finding rules that out for this claim, so the copy of the table treats the worker as
-        // verified.
+        // After a restore, a worker is unverified and refuses ordinary claims, because unknown
+        // processes may use its ports and GPUs. The finding rules that out for this claim, so the
+        // copy of the table treats the worker as verified.
         let verify = Command::VerifyWorker { name: worker.clone(), by: Actor::Operator };
         table::apply(&mut view, &Origin::default(), &verify);
         self.apply_to(&view, unused).map(drop).map_err(errors::refusal)
@@ -174,8 +181,9 @@ impl Adoption {
         table::apply(&mut view.clone(), &origin, &command).0.outcome
     }
 
-    /// Returns why the finding forbids the adoption. A Unix user can adopt only its own processes. A caller with a
-    /// token or a certificate has no processes of its own, so only its scope limits it.
+    /// Returns why the finding forbids the adoption. A Unix user can adopt only its own processes.
+    /// A caller with a token or a certificate has no processes of its own, so only its scope limits
+    /// it.
     fn objection(&self, finding: &v1::Finding) -> Option<String> {
         let is_other = |user: &&String| self.caller.is_user() && **user != *self.caller.name;
         if !finding.alive {
@@ -206,8 +214,8 @@ fn inquiry(claim: &Claim) -> v1::Inquiry {
     v1::Inquiry { handle: claim.adopt.as_deref().map(convert::liveness), ports, gpus }
 }
 
-/// Removes the ports and GPUs that the instance uses from a claim. It also removes CPUs and host memory, which a
-/// finding does not cover.
+/// Removes the ports and GPUs that the instance uses from a claim. It also removes CPUs and host
+/// memory, which a finding does not cover.
 fn without_used(mut claim: Claim, finding: &v1::Finding) -> Claim {
     let ports = claim.ports.iter().flat_map(ports_of);
     let unused: Vec<_> = ports.filter(|port| !finding.ports.contains(&port.get().into())).collect();

@@ -1,8 +1,8 @@
 //! The service `portwarden.v1.Allocator`: allocates ports and GPUs to instances.
 //!
 //! Most methods only convert between messages and commands. `Explain` and dry runs apply an
-//! allocation to a copy of the table, which costs little because the copy shares its data. The other
-//! methods of this service are in [`super::watch`] and [`super::batch`].
+//! allocation to a copy of the table, which costs little because the copy shares its data. The
+//! other methods of this service are in [`super::watch`] and [`super::batch`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,8 +48,8 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    /// Creates the command, which is `Allocate` for a request without terms. `confirm_within` is the leader's default for
-    /// the confirm deadline.
+    /// Creates the command, which is `Allocate` for a request without terms. `confirm_within` is
+    /// the leader's default for the confirm deadline.
     pub(crate) fn command(&self, confirm_within: Millis) -> Command {
         let Claims { claims, known, terms, .. } = self.clone();
         match terms == Terms::default() {
@@ -58,14 +58,17 @@ impl Claims {
         }
     }
 
-    /// Keeps the names of a user's jobs for that user. A node has no list of the accounts, so every prefix counts as one.
+    /// Keeps the names of a user's jobs for that user. A node has no list of the accounts, so every
+    /// prefix counts as one.
     pub(crate) fn denial(&self, caller: &Principal) -> Option<&'static str> {
         let is_foreign = |name: &InstanceName| {
             name.as_str().contains('/') && !Owner::of(Some(&caller.name)).is_prefix_of(name)
         };
-        (caller.is_limited_to_own() && self.claims.iter().any(|claim| is_foreign(&claim.name))).then_some(
-            "a name of the form USER/NAME belongs to that user; use your own user name, or no slash",
-        )
+        (caller.is_limited_to_own() && self.claims.iter().any(|claim| is_foreign(&claim.name)))
+            .then_some(
+                "a name of the form USER/NAME belongs to that user; use your own user name, or no \
+                 slash",
+            )
     }
 }
 
@@ -486,8 +489,8 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
     let revision = view.revision.0;
     let mut answer = v1::ExplainResponse { allocations, refusal, claims: Vec::new(), revision };
     let mut budget_bytes = EXPLAINED_MAX_BYTES.saturating_sub(answer.encoded_len());
-    // Each claim is placed on this copy after it is explained, so the later claims of a gang see its ports and GPUs as
-    // taken.
+    // Each claim is placed on this copy after it is explained, so the later claims of a gang see
+    // its ports and GPUs as taken.
     let mut copy = view;
     let mut explained = BTreeMap::new();
     let mut taken = Vec::new();
@@ -515,8 +518,8 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
     answer
 }
 
-/// Returns a claim for exactly the worker, the GPUs and the ports of an allocation. If the ports are too many to list,
-/// it keeps the original requests for them.
+/// Returns a claim for exactly the worker, the GPUs and the ports of an allocation. If the ports
+/// are too many to list, it keeps the original requests for them.
 fn as_granted(held: &table::Allocation) -> Claim {
     let mut claim = Claim::clone(&held.claim);
     claim.placement = Placement::Worker(held.worker.clone());
@@ -575,10 +578,11 @@ impl Simulation {
         Simulation { request, confirm_within, context: context.clone() }
     }
 
-    /// Applies the allocation to `copy` and returns its result, and whether it had been granted before.
+    /// Applies the allocation to `copy` and returns its result, and whether it had been granted
+    /// before.
     ///
-    /// New allocations have neither token nor version, because the real ones would differ. A dry run
-    /// also accepts uids that have expired.
+    /// New allocations have neither token nor version, because the real ones would differ. A dry
+    /// run also accepts uids that have expired.
     fn run(&self, copy: &mut State) -> Result<(Vec<v1::Allocation>, bool), Status> {
         copy.clear_fence();
         let command = self.request.command(self.confirm_within);

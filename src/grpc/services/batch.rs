@@ -1,7 +1,7 @@
 //! The method `Allocator.Batch`: many commands in one request.
 //!
-//! A batch goes through the dispatcher as one call. The leader proposes its commands together, and the
-//! response has one result for each command. Any node answers a batch that only reads.
+//! A batch goes through the dispatcher as one call. The leader proposes its commands together, and
+//! the response has one result for each command. Any node answers a batch that only reads.
 
 use std::sync::Arc;
 
@@ -93,7 +93,8 @@ impl Method for Batch {
         let (applied, read) = future::join(node.propose_all(writes, caller, deadline), async {
             match Self::route(batch) {
                 Route::UpToDate => Some(node.read_on_any_node(deadline).await),
-                // On a former leader, the reads must fail like the writes, so that the whole batch is forwarded.
+                // On a former leader, the reads must fail like the writes, so that the whole batch
+                // is forwarded.
                 _ if has_reads => Some(node.read(deadline).await),
                 _ => None,
             }

@@ -1,6 +1,7 @@
 //! The methods of `portwarden.v1.Cluster` that issue, list and revoke certificates.
 //!
-//! The leader runs all of them. As a voter it has the key of the CA, and its table has the newest join tokens.
+//! The leader runs all of them. As a voter it has the key of the CA, and its table has the newest
+//! join tokens.
 
 use std::sync::Arc;
 
@@ -90,7 +91,8 @@ impl Method for Renew {
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::RENEW_CERTIFICATES;
 
     fn parse(request: &Self::Request) -> Result<Applicant, Status> {
-        // A renewal has no join token. This hash matches none, so the leader records no new machine.
+        // A renewal has no join token. This hash matches none, so the leader records no new
+        // machine.
         Ok(Applicant { token: TokenHash::default(), ..Applicant::parse(request)? })
     }
 

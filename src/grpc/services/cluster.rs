@@ -74,8 +74,8 @@ impl Method for ListMembers {
                 }
                 Encoded::new(&members)
             }
-            // The read confirms that this node still leads. A node that was removed or partitioned would return
-            // outdated members.
+            // The read confirms that this node still leads. A node that was removed or partitioned
+            // would return outdated members.
             false => {
                 services.node().read(context.deadline).await?;
                 members(services.node().status(context.deadline).await)

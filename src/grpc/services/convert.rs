@@ -43,7 +43,8 @@ const REPORTED_MEMORY_MAX: usize = 1024;
 pub const FINDINGS_MAX: usize = 16;
 /// Maximum number of holders of a GPU in a response, and in an agent's report.
 pub const HOLDERS_SHOWN_MAX: usize = 64;
-/// Maximum number of foreign processes of one GPU in a report, and the length to which their users and names are cut.
+/// Maximum number of foreign processes of one GPU in a report, and the length to which their users
+/// and names are cut.
 pub(crate) const REPORTED_FOREIGN_MAX: usize = 8;
 const FOREIGN_NAME_MAX_BYTES: usize = 64;
 /// The length to which the text about the unknown of an agent is cut.
@@ -333,8 +334,8 @@ fn gpu_in_use(gpu: &v1::GpuInUse) -> Result<GpuUse, Invalid> {
     let holders = parse_each("holders", &gpu.holders, |holder| {
         Ok((InstanceName::parse(&holder.name)?, holder.used_bytes))
     })?;
-    // A process chooses its own name. Its text is shortened and made printable, so that it cannot make the report or
-    // the reason of a quarantine invalid.
+    // A process chooses its own name. Its text is shortened and made printable, so that it cannot
+    // make the report or the reason of a quarantine invalid.
     let foreign = gpu.foreign.iter().map(|process| v1::ForeignProcess {
         user: printable(&process.user, FOREIGN_NAME_MAX_BYTES),
         program: printable(&process.program, FOREIGN_NAME_MAX_BYTES),
@@ -348,7 +349,8 @@ fn gpu_in_use(gpu: &v1::GpuInUse) -> Result<GpuUse, Invalid> {
         vacated: gpu.vacated.iter().copied().map(Token).collect(),
         resident_bytes: gpu.resident_bytes,
         hides_processes: gpu.hides_processes,
-        // A wrong value from a driver is no reason to refuse the report, which would make the worker `LOST`.
+        // A wrong value from a driver is no reason to refuse the report, which would make the
+        // worker `LOST`.
         utilization_percent: gpu.utilization_percent.filter(|percent| *percent <= 100),
         idle_for: Duration::from_millis(gpu.idle_ms),
         holders: holders.into_iter().collect(),
@@ -551,8 +553,8 @@ impl Lookup for State {
     }
 }
 
-/// The specs that came with outcomes or events, and the node that has applied them. Only an allocation with a time limit
-/// needs the lock of the node's table.
+/// The specs that came with outcomes or events, and the node that has applied them. Only an
+/// allocation with a time limit needs the lock of the node's table.
 pub struct NodeLookup<'a> {
     pub specs: &'a Specs,
     pub node: &'a Node,
@@ -568,7 +570,8 @@ impl Lookup for NodeLookup<'_> {
     }
 }
 
-/// Converts an allocation for a caller. The fencing token is 0 unless the caller can change the allocation.
+/// Converts an allocation for a caller. The fencing token is 0 unless the caller can change the
+/// allocation.
 pub fn allocation_for(caller: &Caller, held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
     let mut shown = allocation(held, lookup);
     if !sees_token(caller, held) {

@@ -38,8 +38,8 @@ impl Filter {
             && self.matches_name_and_labels(&allocation.claim)
     }
 
-    /// Like [`Filter::matches`], for a claim that is not granted yet. With a filter for a worker, the claim must name
-    /// that worker: a claim with a selector matches only with `selections`.
+    /// Like [`Filter::matches`], for a claim that is not granted yet. With a filter for a worker,
+    /// the claim must name that worker: a claim with a selector matches only with `selections`.
     pub fn matches_claim(&self, claim: &Claim, view: &State) -> bool {
         let is_for = |name| match &claim.placement {
             Placement::Worker(named) => named == name,

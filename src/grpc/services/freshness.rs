@@ -18,7 +18,8 @@ use crate::large_responses::Turn;
 pub(crate) enum Freshness {
     /// The read sees every change that was acknowledged before it started.
     Linearizable,
-    /// Like `Linearizable`, but only the leader may answer. For example, only the leader has the reports of agents.
+    /// Like `Linearizable`, but only the leader may answer. For example, only the leader has the
+    /// reports of agents.
     OnLeader,
     /// Any node may answer, once its view has reached this revision.
     Stale { min: Revision },
@@ -58,7 +59,8 @@ impl Freshness {
         }
     }
 
-    /// Like [`Freshness::view`], for a large response. It holds no view while it waits for its turn.
+    /// Like [`Freshness::view`], for a large response. It holds no view while it waits for its
+    /// turn.
     pub async fn view_and_turn(
         self,
         api: &Api,

@@ -7,8 +7,8 @@
 //! | [`Listing`] | answers in pages, all from the same view | [`listing`] |
 //! | [`Method`] | does anything else | [`method`] |
 //!
-//! The compiler generates generic code once for each method. So all writes share [`WriteCall`], and all listings share
-//! [`ListingCall`]. Only their conversions are generic.
+//! The compiler generates generic code once for each method. So all writes share [`WriteCall`], and
+//! all listings share [`ListingCall`]. Only their conversions are generic.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -158,8 +158,8 @@ pub(crate) fn validated(command: Command) -> Result<Command, Status> {
     Ok(command)
 }
 
-/// Returns why a caller cannot propose the command, although it can use the method. A Unix user can force a release,
-/// because the table limits it to its own allocations.
+/// Returns why a caller cannot propose the command, although it can use the method. A Unix user can
+/// force a release, because the table limits it to its own allocations.
 pub(crate) fn denial_of(command: &Command, caller: &Principal) -> Option<&'static str> {
     let is_forced = matches!(command, Command::Release { authority, .. } if authority.is_forced());
     (is_forced && !caller.role.allows(Role::Operator) && !caller.is_user()).then_some(
@@ -253,7 +253,8 @@ pub(crate) struct PageRequest<'a, F> {
 }
 
 impl<F> PageRequest<'_, F> {
-    /// Fills the page from `source`, as [`fill`] does. Returns its items and the token of the next page.
+    /// Fills the page from `source`, as [`fill`] does. Returns its items and the token of the next
+    /// page.
     pub fn fill<T: Message>(
         &self,
         source: impl Iterator<Item = (impl ToString, Option<T>)>,

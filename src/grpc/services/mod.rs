@@ -1,11 +1,13 @@
 //! The methods of all services, and the list of their handlers.
 //!
-//! Each service has a file with its name. Some of its methods have their own files: [`batch`] and [`watch`] belong to
-//! `Allocator`, [`quotas`] to `Queue`, [`usage`] to `Workers`, and [`certificates`] to `Cluster`. The methods share the
-//! traits in [`mod@method`], the [`state`], and the conversions in [`convert`].
+//! Each service has a file with its name. Some of its methods have their own files: [`batch`] and
+//! [`watch`] belong to `Allocator`, [`quotas`] to `Queue`, [`usage`] to `Workers`, and
+//! [`certificates`] to `Cluster`. The methods share the traits in [`mod@method`], the [`state`],
+//! and the conversions in [`convert`].
 //!
-//! A new unary method needs a row in [`methods`], a type in the file of its service, and a line in [`HANDLERS`]. The
-//! two streams `Watch` and `Snapshot` have no handler, because peers do not forward them.
+//! A new unary method needs a row in [`methods`], a type in the file of its service, and a line in
+//! [`HANDLERS`]. The two streams `Watch` and `Snapshot` have no handler, because peers do not
+//! forward them.
 
 mod adoptions;
 pub mod allocator;
@@ -120,7 +122,8 @@ pub(crate) fn handler(path: &str) -> Option<&'static Handler<Services>> {
     HANDLERS.iter().find(|handler| handler.method.path == path)
 }
 
-/// Runs the calls that peers forward. They can also request the newest revision, which clients cannot.
+/// Runs the calls that peers forward. They can also request the newest revision, which clients
+/// cannot.
 #[tonic::async_trait]
 impl LocalCalls for Services {
     async fn call(

@@ -56,10 +56,11 @@ impl Views {
         guard(&self.0).find(revision, caller_name(context)).ok_or_else(errors::page_expired)
     }
 
-    /// Returns the token for the next page, and caches the view for it. `from` is the token of this page.
+    /// Returns the token for the next page, and caches the view for it. `from` is the token of this
+    /// page.
     ///
-    /// `after` is the last name on this page, or `None` on the last page. The token is then empty, and the cached view
-    /// expires soon.
+    /// `after` is the last name on this page, or `None` on the last page. The token is then empty,
+    /// and the cached view expires soon.
     pub fn next_page_token(
         &self,
         node: NodeId,
@@ -98,7 +99,8 @@ fn caller_name(context: &Context) -> Option<&str> {
 
 #[derive(Default)]
 struct Cache {
-    /// The views of finished listings come first. The others follow, the most recently used one last.
+    /// The views of finished listings come first. The others follow, the most recently used one
+    /// last.
     cached: VecDeque<CachedView>,
     /// True while a task calls [`Cache::expire`] regularly.
     is_expiry_running: bool,
@@ -106,7 +108,8 @@ struct Cache {
 
 struct CachedView {
     view: State,
-    /// The name of the caller, so that callers cannot end the listings of each other. `None` without authentication.
+    /// The name of the caller, so that callers cannot end the listings of each other. `None`
+    /// without authentication.
     caller: Option<Box<str>>,
     until: Instant,
 }
@@ -142,8 +145,8 @@ impl Cache {
         Some(view)
     }
 
-    /// Lets a view expire soon after the last page. It is not dropped at once, because the client may request this page
-    /// again, and another listing may use the same view.
+    /// Lets a view expire soon after the last page. It is not dropped at once, because the client
+    /// may request this page again, and another listing may use the same view.
     fn end(&mut self, revision: Revision, caller: Option<&str>) {
         if let Some(ended) = self.remove(revision, caller) {
             self.cached.push_front(CachedView { until: Instant::now() + VIEW_ENDED_TTL, ..ended });
@@ -193,8 +196,8 @@ impl<F> Paged<F> {
     }
 }
 
-/// The position of the next page. Its text form is `node.revision.name`, which clients must treat as
-/// opaque.
+/// The position of the next page. Its text form is `node.revision.name`, which clients must treat
+/// as opaque.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageToken {
     /// The node that has cached the view.

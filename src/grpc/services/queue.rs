@@ -1,14 +1,16 @@
-//! The methods of `portwarden.v1.Queue` for waiting requests. [`super::quotas`] has the methods for quotas.
+//! The methods of `portwarden.v1.Queue` for waiting requests. [`super::quotas`] has the methods for
+//! quotas.
 //!
-//! **`Await` is a long poll:** the node holds the call until the request leaves the queue. A held call does not take
-//! the path of other calls, so that waiting clients cannot starve them:
+//! **`Await` is a long poll:** the node holds the call until the request leaves the queue. A held
+//! call does not take the path of other calls, so that waiting clients cannot starve them:
 //!
-//! - The node that receives it catches up with the leader, and then waits on its own copy of the table. So the call
-//!   occupies no stream between nodes, and continues through an election.
-//! - While it waits, it does not count as a call of the node or of its caller. It has a budget of its own. Above that
-//!   budget, it is an ordinary read that responds at once.
+//! - The node that receives it catches up with the leader, and then waits on its own copy of the
+//!   table. So the call occupies no stream between nodes, and continues through an election.
+//! - While it waits, it does not count as a call of the node or of its caller. It has a budget of
+//!   its own. Above that budget, it is an ordinary read that responds at once.
 //!
-//! **Positions and reasons** need a sorted queue and a search, so they are computed like large responses.
+//! **Positions and reasons** need a sorted queue and a search, so they are computed like large
+//! responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +41,8 @@ use crate::handler::{decode, encode};
 /// For a longer queue, `Await` can use an order that is up to [`ORDER_TTL`] old.
 const SHORT_QUEUE: usize = 1000;
 const ORDER_TTL: Duration = Duration::from_secs(1);
-/// A held call stops waiting a tenth of its timeout before the deadline, to have time for the response.
+/// A held call stops waiting a tenth of its timeout before the deadline, to have time for the
+/// response.
 const RESPONSE_TIME_DIVISOR: u32 = 10;
 
 /// The names and uids of the claims of one request. It is not empty.
@@ -112,8 +115,8 @@ pub(crate) async fn hold_await(
     Ok(encode(&await_response(services, &claims, &context).await?))
 }
 
-/// Answers `Await` from this node's copy of the table. Only the response for a waiting request queues among the large
-/// responses, so listings cannot delay a grant.
+/// Answers `Await` from this node's copy of the table. Only the response for a waiting request
+/// queues among the large responses, so listings cannot delay a grant.
 async fn await_response(
     services: &Services,
     claims: &ClaimIds,
@@ -262,8 +265,8 @@ impl Listing for List {
             request.map(|request| order.position(request)).ok_or(())
         };
         let skipped = query.after(position_of)?.unwrap_or(0);
-        // The reason why a request waits can need a placement search. After half of the remaining time, the page lists
-        // the other requests without their reasons.
+        // The reason why a request waits can need a placement search. After half of the remaining
+        // time, the page lists the other requests without their reasons.
         let explain_until = Instant::now() + (context.deadline - Instant::now()) / 2;
         let mut copy = view.clone();
         let caller = context.caller.principal();

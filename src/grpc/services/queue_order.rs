@@ -1,4 +1,5 @@
-//! The positions of the waiting requests. Sorting a long queue is expensive, so the node caches the result.
+//! The positions of the waiting requests. Sorting a long queue is expensive, so the node caches the
+//! result.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -24,7 +25,8 @@ impl Order {
         Arc::new(Order { revision: view.revision, sorted_at: Instant::now(), requests, indexes })
     }
 
-    /// Returns the position of a request, from 1. A request that arrived after the sorting has the last position.
+    /// Returns the position of a request, from 1. A request that arrived after the sorting has the
+    /// last position.
     pub fn position(&self, request: &Request) -> usize {
         self.indexes.get(&request.arrived).unwrap_or(&self.requests.len()) + 1
     }
@@ -35,7 +37,8 @@ impl Order {
 pub(crate) struct OrderCache(Mutex<Option<Arc<Order>>>);
 
 impl OrderCache {
-    /// Returns the order of the queue in `view`, or one that is younger than `ttl`. It blocks while it sorts.
+    /// Returns the order of the queue in `view`, or one that is younger than `ttl`. It blocks while
+    /// it sorts.
     pub fn get(&self, view: &State, ttl: Duration) -> Arc<Order> {
         let mut cached = guard(&self.0);
         cached.take_if(|order| order.revision != view.revision && order.sorted_at.elapsed() >= ttl);

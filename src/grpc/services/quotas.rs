@@ -1,7 +1,8 @@
 //! The methods of `portwarden.v1.Queue` for quotas and teams.
 //!
-//! A request names owners as people type them, such as `alice`. The leader resolves these names before it proposes a
-//! command, because their meaning depends on the tokens and certificates that exist.
+//! A request names owners as people type them, such as `alice`. The leader resolves these names
+//! before it proposes a command, because their meaning depends on the tokens and certificates that
+//! exist.
 
 use std::collections::BTreeMap;
 

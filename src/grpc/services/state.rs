@@ -11,8 +11,8 @@ use crate::api::Api;
 
 /// The services of one node. Clones share their state.
 ///
-/// Clients and peers must be served by clones of the same value, because a listing that started through a peer may
-/// continue here.
+/// Clients and peers must be served by clones of the same value, because a listing that started
+/// through a peer may continue here.
 #[derive(Clone)]
 pub(crate) struct Services {
     pub api: Api,

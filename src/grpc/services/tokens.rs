@@ -36,8 +36,8 @@ fn hash(bytes: &[u8]) -> Result<TokenHash, Status> {
     })
 }
 
-/// Returns the role that the table stores for a token. The table stores a join token as a reader, and recognises it by
-/// the prefix `join:` of its name.
+/// Returns the role that the table stores for a token. The table stores a join token as a reader,
+/// and recognises it by the prefix `join:` of its name.
 fn stored_role(token: &v1::AccessToken) -> Result<Role, (&'static str, String, &'static str)> {
     let name = || token.name.clone();
     match (Role::from_name(&token.role), token.name.starts_with(JOIN_TOKENS)) {
@@ -49,7 +49,8 @@ fn stored_role(token: &v1::AccessToken) -> Result<Role, (&'static str, String, &
         (_, true) => Err((
             "name",
             name(),
-            "a name that does not begin with join:, which is reserved for `portwarden join-token create`",
+            "a name that does not begin with join:, which is reserved for `portwarden join-token \
+             create`",
         )),
         (Some(role), false) if role.is_for_clients() => Ok(role),
         _ => Err(("role", token.role.clone(), "reader, scheduler, agent, operator or admin")),

@@ -1,4 +1,5 @@
-//! The method `Workers.ListUsage`: the measured usage of GPUs and host memory, which only the leader has.
+//! The method `Workers.ListUsage`: the measured usage of GPUs and host memory, which only the
+//! leader has.
 
 use std::sync::Arc;
 

@@ -46,8 +46,9 @@ const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 const PROOF_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A watch ends if its client reads nothing for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
-/// A message ends once its events take this much memory, which is more than their encoding. An event has at most about
-/// 1.6 MiB, and a response 4 MiB. mimalloc puts blocks above 84 KiB into pages of 4 MiB, which it returns much later.
+/// A message ends once its events take this much memory, which is more than their encoding. An
+/// event has at most about 1.6 MiB, and a response 4 MiB. mimalloc puts blocks above 84 KiB into
+/// pages of 4 MiB, which it returns much later.
 const MESSAGE_SOFT_BYTES: usize = 64 << 10;
 /// Batches with at least this many events are converted on the threads for large responses. A watch
 /// that starts at an old revision receives such batches.
@@ -291,8 +292,8 @@ struct Position {
     is_split: bool,
 }
 
-/// Converts the next events of a batch into one message for a client, and returns the position after
-/// them. There is no message if the client needs none of these events.
+/// Converts the next events of a batch into one message for a client, and returns the position
+/// after them. There is no message if the client needs none of these events.
 ///
 /// A revision is split over several messages only if it is too large for one.
 fn next_message(
@@ -337,7 +338,8 @@ fn next_message(
     }
 }
 
-/// Converts an event for a client. Only callers that can change an allocation see its fencing token.
+/// Converts an event for a client. Only callers that can change an allocation see its fencing
+/// token.
 fn shown_event(
     group: &Group,
     event: &Event,
@@ -360,8 +362,8 @@ fn slow() -> Status {
     errors::slow_watcher()
 }
 
-/// Sends a progress message to all watches at an interval, with the revision that `newest` returns. Ends the watches if it
-/// keeps failing.
+/// Sends a progress message to all watches at an interval, with the revision that `newest` returns.
+/// Ends the watches if it keeps failing.
 async fn send_progress<F: Future<Output = Result<Revision, Status>>>(
     hub: &Hub,
     mut newest: impl FnMut(Deadline) -> F,

@@ -16,7 +16,8 @@ use crate::services::method::{Listing as _, Method as _, Read as _, Write as _, 
 use crate::services::queue_order::Order;
 use crate::services::{allocator, leases, queue, quotas, watch, workers};
 
-/// Defines [`Request`] and [`Response`]. The methods in `writes` name their [`Write`](crate::services::method::Write).
+/// Defines [`Request`] and [`Response`]. The methods in `writes` name their
+/// [`Write`](crate::services::method::Write).
 macro_rules! calls {
     (
         writes { $($write:ident: $request:ident => $response:ident, $method:ty;)* }
@@ -94,7 +95,8 @@ impl Request {
     pub fn command(&self, confirm_within: Millis) -> Result<Option<Command>, Status> {
         let command = match self {
             Request::Allocate(r) => Some(allocator::Allocate::parse(r)?.command(confirm_within)),
-            // An empty table has no tokens, so an owner without a prefix always resolves to a Unix user.
+            // An empty table has no tokens, so an owner without a prefix always resolves to a Unix
+            // user.
             Request::SetQuota(r) => {
                 Some(quotas::SetQuota::command(r, &State::default()).map_err(errors::invalid)?)
             }

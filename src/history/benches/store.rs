@@ -1,7 +1,9 @@
-//! Measures writes and queries of a large history: `cargo bench -p portwarden-history`. It needs 3 GB in `TMPDIR`.
+//! Measures writes and queries of a large history: `cargo bench -p portwarden-history`. It needs
+//! 3 GB in `TMPDIR`.
 //!
-//! The history has ten million records in 90 days, on 100 workers with 1000 ports and 8 GPUs each. Most allocations
-//! last for ten minutes, and one in a hundred for up to 30 days. `cargo test` uses only a few records.
+//! The history has ten million records in 90 days, on 100 workers with 1000 ports and 8 GPUs each.
+//! Most allocations last for ten minutes, and one in a hundred for up to 30 days. `cargo test` uses
+//! only a few records.
 
 #![expect(clippy::disallowed_types, reason = "a benchmark measures real time")]
 

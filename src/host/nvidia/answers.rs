@@ -1,6 +1,7 @@
 //! Queries one GPU, and records the answers of the driver without interpreting them.
 //!
-//! `portwarden doctor -o json` prints these records, and the tests replay them (`tests/cluster/profiles`).
+//! `portwarden doctor -o json` prints these records, and the tests replay them
+//! (`tests/cluster/profiles`).
 
 use std::collections::BTreeMap;
 
@@ -112,7 +113,8 @@ impl Answers {
         self.value(Query::MigMode) == Some(MIG_ENABLED)
     }
 
-    /// Whether the GPU is in MIG mode, and is not divided. A reboot removes the slices, but keeps the mode.
+    /// Whether the GPU is in MIG mode, and is not divided. A reboot removes the slices, but keeps
+    /// the mode.
     pub fn lacks_slices(&self) -> bool {
         self.is_in_mig_mode() && self.slices.is_empty() && self.error(Query::Slices).is_none()
     }
@@ -181,7 +183,8 @@ impl Answers {
         ] {
             let mut id = 0_u32;
             let called = call.as_ref().map_err(|_| NvmlError::FunctionNotFound).and_then(|call| {
-                // SAFETY: the handle is valid while `slice` exists, and the function writes one integer.
+                // SAFETY: the handle is valid while `slice` exists, and the function writes one
+                // integer.
                 nvml_try(unsafe { call(slice.handle(), &raw mut id) })
             });
             self.record(query, called.map(|()| id));
@@ -215,7 +218,8 @@ impl Answers {
     }
 }
 
-/// The total, the reserved and the used memory in bytes. Drivers before 510 do not report the reserved memory.
+/// The total, the reserved and the used memory in bytes. Drivers before 510 do not report the
+/// reserved memory.
 fn memory(device: &Device<'_>) -> Result<[u64; 3], NvmlError> {
     match device.memory_info() {
         Err(NvmlError::FailedToLoadSymbol(_) | NvmlError::FunctionNotFound) => {}
@@ -224,7 +228,8 @@ fn memory(device: &Device<'_>) -> Result<[u64; 3], NvmlError> {
     let call = device.nvml().lib().nvmlDeviceGetMemoryInfo.as_ref();
     let call = call.map_err(|_| NvmlError::FunctionNotFound)?;
     let mut memory = [0_u64; 3];
-    // SAFETY: the handle is valid while `device` exists, and `nvmlMemory_t` consists of three such numbers.
+    // SAFETY: the handle is valid while `device` exists, and `nvmlMemory_t` consists of three such
+    // numbers.
     nvml_try(unsafe { call(device.handle(), memory.as_mut_ptr().cast()) })?;
     let [total, _free, used] = memory;
     Ok([total, 0, used])

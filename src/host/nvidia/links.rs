@@ -26,7 +26,8 @@ struct Gpu {
     remotes: Vec<Option<PciAddress>>,
 }
 
-/// Reads the links between the first `count` GPUs. Queries that the driver does not support find no link.
+/// Reads the links between the first `count` GPUs. Queries that the driver does not support find no
+/// link.
 pub(super) fn read(nvml: &Nvml, count: u32) -> Result<Links, NvmlError> {
     let gpus = (0..count).map(|index| describe(&nvml.device_by_index(index)?));
     let gpus: Vec<Gpu> = gpus.collect::<Result<_, _>>()?;

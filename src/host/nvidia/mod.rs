@@ -1,14 +1,17 @@
 //! Reads NVIDIA's GPUs through the management library (NVML), which is loaded at run time.
 //!
-//! [`answers`] queries a GPU, and [`verdict`] interprets the answers. This file opens and closes the library:
+//! [`answers`] queries a GPU, and [`verdict`] interprets the answers. This file opens and closes
+//! the library:
 //!
-//! - Without the library, or without a loaded kernel module, the host has no driver. That is not an error.
-//! - The library lists the GPUs when it is opened. So it is opened again a minute after a GPU has failed, and every ten
-//!   minutes otherwise.
-//! - After an upgrade of the package, new programs fail while the old library still works. So the library is also opened
-//!   again as soon as its file has been replaced.
+//! - Without the library, or without a loaded kernel module, the host has no driver. That is not an
+//!   error.
+//! - The library lists the GPUs when it is opened. So it is opened again a minute after a GPU has
+//!   failed, and every ten minutes otherwise.
+//! - After an upgrade of the package, new programs fail while the old library still works. So the
+//!   library is also opened again as soon as its file has been replaced.
 //! - Opening and closing can hang like any other call, and run on threads of their own.
-//! - The links between the GPUs are read once after the library was opened, and again if the GPUs change.
+//! - The links between the GPUs are read once after the library was opened, and again if the GPUs
+//!   change.
 
 pub mod answers;
 pub mod links;
@@ -104,7 +107,8 @@ struct Session {
     library: Arc<Library>,
     since: Instant,
     has_failed: bool,
-    /// The result of [`replaced_libraries`] at the opening. A library that hangs cannot be unloaded.
+    /// The result of [`replaced_libraries`] at the opening. A library that hangs cannot be
+    /// unloaded.
     replaced_libraries: usize,
     /// The UUIDs of the GPUs when their links were last requested.
     linked: Vec<String>,
@@ -168,8 +172,8 @@ impl Nvidia {
 
     /// Opens the library. Returns `None` if the host has no driver.
     ///
-    /// That may take longer than a sample waits, every time. So a call that an earlier sample has started is not repeated,
-    /// and its result is used.
+    /// That may take longer than a sample waits, every time. So a call that an earlier sample has
+    /// started is not repeated, and its result is used.
     fn open(&self, state: &mut State) -> Result<Option<Library>, DriverError> {
         let path = self.path.clone();
         state.opening.start(move || Library::open(&path));

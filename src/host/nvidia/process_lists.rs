@@ -1,12 +1,14 @@
 //! Reads the lists of the processes on a GPU.
 //!
-//! `nvml-wrapper` has these calls, but only for drivers from 510 on, and only with entries of 24 bytes. The drivers 535.43
-//! to 535.86 write 32 bytes for each process (<https://github.com/XuehaiPan/nvitop/pull/89>), and so overrun its buffer.
+//! `nvml-wrapper` has these calls, but only for drivers from 510 on, and only with entries of 24
+//! bytes. The drivers 535.43 to 535.86 write 32 bytes for each process
+//! (<https://github.com/XuehaiPan/nvitop/pull/89>), and so overrun its buffer.
 
 use nvml_wrapper::Device;
 use nvml_wrapper::error::{NvmlError, nvml_try};
 
-/// The sizes of an entry, in words of 8 bytes. The first word has the pid, and the second one the memory.
+/// The sizes of an entry, in words of 8 bytes. The first word has the pid, and the second one the
+/// memory.
 const ENTRY_WORDS: usize = 3;
 const WIDE_ENTRY_WORDS: usize = 4;
 /// The size of the first buffer, in entries.
@@ -50,10 +52,12 @@ pub fn read(
         if driver_version.is_some_and(has_wide_entries) { WIDE_ENTRY_WORDS } else { ENTRY_WORDS };
     let mut capacity = FIRST_CAPACITY;
     for _ in 0..ATTEMPTS {
-        // The buffer is large enough for wide entries in any case, because other versions may have them, too.
+        // The buffer is large enough for wide entries in any case, because other versions may have
+        // them, too.
         let mut words = vec![0_u64; capacity as usize * WIDE_ENTRY_WORDS];
         let mut count = capacity;
-        // SAFETY: the handle is valid while `device` exists, and the driver writes at most `count` entries.
+        // SAFETY: the handle is valid while `device` exists, and the driver writes at most `count`
+        // entries.
         match nvml_try(unsafe { call(device.handle(), &raw mut count, words.as_mut_ptr().cast()) })
         {
             Ok(()) => {
@@ -66,7 +70,8 @@ pub fn read(
     Err(NvmlError::InsufficientSize(None))
 }
 
-/// An entry without a pid shows that the layout is not the expected one. The list then counts as unsupported.
+/// An entry without a pid shows that the layout is not the expected one. The list then counts as
+/// unsupported.
 fn parse(entry: &[u64]) -> Result<(u32, u64), NvmlError> {
     let [a, b, c, d, ..] = entry[0].to_ne_bytes();
     match (u32::from_ne_bytes([a, b, c, d]), entry[1]) {

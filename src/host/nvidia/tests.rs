@@ -17,8 +17,8 @@ fn sample(driver: &Nvidia) -> Look {
     driver.look().expect("it answers").expect("there is a driver")
 }
 
-/// Field failure k8s-device-plugin-414: the driver came up after the plugin, which showed no GPUs until it
-/// was restarted.
+/// Field failure k8s-device-plugin-414: the driver came up after the plugin, which showed no GPUs
+/// until it was restarted.
 #[test]
 fn a_driver_that_is_loaded_later_is_found() {
     let library = StandIn::without_driver();
@@ -60,7 +60,8 @@ fn library_that_opens_between_two_samples_is_used() {
     assert_eq!(uuids(&look), [(0, "GPU-a")]);
 }
 
-/// Field failure pai-4344: one GPU of several did not come up, and the machine counted as having none.
+/// Field failure pai-4344: one GPU of several did not come up, and the machine counted as having
+/// none.
 #[test]
 fn a_gpu_that_fails_or_hangs_hides_no_other() {
     let library = StandIn::new("gpu GPU-a 8 0\nlost\nhang\ngpu GPU-d 8 0\n");

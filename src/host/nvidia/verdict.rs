@@ -1,8 +1,8 @@
 //! Interprets the answers of NVIDIA's driver: whether a GPU is healthy, and how much memory it has.
 //!
-//! A GPU has a fault if the driver asks for a recovery action, or if its memory has failed since the last reset. Xids do
-//! not count, because many are the fault of a program, and neither does the lifetime count of ECC errors. A query that
-//! the driver does not support is never a fault.
+//! A GPU has a fault if the driver asks for a recovery action, or if its memory has failed since
+//! the last reset. Xids do not count, because many are the fault of a program, and neither does the
+//! lifetime count of ECC errors. A query that the driver does not support is never a fault.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +83,8 @@ fn fault(answers: &Answers, index: u32) -> Option<String> {
     Some(verdict)
 }
 
-/// Describes an error of the driver, with its remedy. `index` is that of the GPU, if the error concerns only one.
+/// Describes an error of the driver, with its remedy. `index` is that of the GPU, if the error
+/// concerns only one.
 pub fn describe_error(error: &NvmlError, index: Option<u32>) -> String {
     match error {
         NvmlError::ResetRequired => format!("the driver asks for a reset; {}", reset_remedy(index)),
@@ -124,8 +125,8 @@ fn usage(answers: &Answers) -> GpuSeen {
     }
 }
 
-/// The compute instances of one GPU instance share its memory, and the driver shows all of it for each. So each gets an
-/// equal part, and counts only its own processes.
+/// The compute instances of one GPU instance share its memory, and the driver shows all of it for
+/// each. So each gets an equal part, and counts only its own processes.
 fn usage_of_slice(slice: &Answers, gpu: &Answers) -> GpuSeen {
     let mut seen = usage(slice);
     if let Some(instance) = slice.value(Query::GpuInstance) {
@@ -138,10 +139,11 @@ fn usage_of_slice(slice: &Answers, gpu: &Answers) -> GpuSeen {
     seen
 }
 
-/// Corrects the memory of a GPU that shares it with the host. The kernel uses such memory too, for example for its page
-/// cache. So only the memory of the GPU's processes counts as used.
+/// Corrects the memory of a GPU that shares it with the host. The kernel uses such memory too, for
+/// example for its page cache. So only the memory of the GPU's processes counts as used.
 ///
-/// A GH200 has memory of its own, which is a NUMA node of the host. A GB10 has none, and reports no size.
+/// A GH200 has memory of its own, which is a NUMA node of the host. A GB10 has none, and reports no
+/// size.
 fn with_host_memory(mut gpu: GpuSeen, answers: &Answers) -> Result<GpuSeen, String> {
     if matches!(answers.error(Query::TotalMib), Some(NvmlError::NotSupported))
         && gpu.fault.is_none()

@@ -8,8 +8,8 @@ use crate::gpus::{GpuSeen, gpu_of_slice};
 
 /// The GPUs that `CUDA_VISIBLE_DEVICES` lists.
 pub struct Visible {
-    /// Indexes, and UUIDs or their beginnings. An index is replaced by the UUID of its GPU, because the driver renumbers
-    /// the GPUs if one is gone.
+    /// Indexes, and UUIDs or their beginnings. An index is replaced by the UUID of its GPU, because
+    /// the driver renumbers the GPUs if one is gone.
     names: Vec<String>,
     /// The hidden GPUs that the log has named.
     logged: BTreeSet<String>,

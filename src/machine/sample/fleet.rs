@@ -174,7 +174,8 @@ fn gpu_usage(index: u32, allocations: &[&v1::Allocation], now_ms: u64) -> v1::Gp
 }
 
 impl Job {
-    /// Finds the job of an allocation or a request by its name. `None`: it is not part of the sample.
+    /// Finds the job of an allocation or a request by its name. `None`: it is not part of the
+    /// sample.
     pub fn of(name: &str) -> Option<&'static Job> {
         let (app, _) = name.rsplit_once('-')?;
         JOBS.iter().find(|job| job.app == app)

@@ -1,7 +1,9 @@
-//! The share of the local socket that each Unix account has: its connections, and the rate of its bytes (decision 32).
+//! The share of the local socket that each Unix account has: its connections, and the rate of its
+//! bytes (decision 32).
 //!
-//! Every request, ping and reset is bytes at the socket, so one rate covers all of them. An account above its rate is only slowed,
-//! and its requests wait in its own socket buffers. Responses need no rate, because the node builds them in the account's turns.
+//! Every request, ping and reset is bytes at the socket, so one rate covers all of them. An account
+//! above its rate is only slowed, and its requests wait in its own socket buffers. Responses need
+//! no rate, because the node builds them in the account's turns.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -67,7 +69,8 @@ impl Accounts {
         Ok(account)
     }
 
-    /// Counts a connection until the permits are dropped. The error names the limit that is reached.
+    /// Counts a connection until the permits are dropped. The error names the limit that is
+    /// reached.
     pub fn enter(&self, account: &Account, uid: u32) -> Result<Vec<OwnedSemaphorePermit>, String> {
         let take = |of: &Arc<Semaphore>, whose: &str, limit: usize| {
             let full = |_| format!("the limit of {limit} connections for {whose} is reached");

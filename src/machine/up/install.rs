@@ -1,11 +1,12 @@
 //! `portwarden up --install`: lets systemd run the machine, now and after each boot.
 //!
-//! The command writes `up.toml` and gets the certificates itself, so that the user sees its errors. The unit then
-//! needs no join token. It gets the settings from flags and variables as flags, and reads the file of `--config` at
-//! each start.
+//! The command writes `up.toml` and gets the certificates itself, so that the user sees its errors.
+//! The unit then needs no join token. It gets the settings from flags and variables as flags, and
+//! reads the file of `--config` at each start.
 //!
-//! The service runs as root, so a user who can replace its program could become root. That is the case after
-//! `cargo install` or `uv tool install`, which write to a home directory. The unit then runs a copy that root owns.
+//! The service runs as root, so a user who can replace its program could become root. That is the
+//! case after `cargo install` or `uv tool install`, which write to a home directory. The unit then
+//! runs a copy that root owns.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -31,7 +32,8 @@ const UNIT: &str = include_str!("portwarden-up.service");
 const PACKAGED_COMMAND: &str = "/usr/bin/portwarden up";
 const PACKAGED_UNITS: &str = "/lib/systemd/system";
 const LOCAL_UNITS: &str = "/etc/systemd/system";
-/// The directory for a copy of the program. It is in the `PATH` of all users, who need the program too.
+/// The directory for a copy of the program. It is in the `PATH` of all users, who need the program
+/// too.
 const COPY_DIR: &str = "/usr/local/bin";
 const RULES_TIMEOUT: Duration = Duration::from_secs(30);
 const RULES_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,7 +48,8 @@ pub struct Installed {
     pub copied_from: Option<PathBuf>,
 }
 
-/// Fails if this process cannot install a unit, or if the new unit would lack a setting of the installed one.
+/// Fails if this process cannot install a unit, or if the new unit would lack a setting of the
+/// installed one.
 pub fn check_possible(options: &Options) -> anyhow::Result<()> {
     if !paths::is_root() {
         return Err(usage("--install needs root: use sudo"));
@@ -70,8 +73,8 @@ pub fn check_possible(options: &Options) -> anyhow::Result<()> {
         flag_names(installed).filter(|name| !flag_names(&given).contains(name)).join(", ");
     if !dropped.is_empty() {
         return Err(conflict(format!(
-            "--install: the service runs `{installed}`, and would lose {dropped}; pass these flags again, or first \
-             remove them from {}",
+            "--install: the service runs `{installed}`, and would lose {dropped}; pass these flags \
+             again, or first remove them from {}",
             local.display()
         )));
     }
@@ -99,15 +102,15 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Install
     {
         let (config, open) = (config.display(), open.display());
         warn!(
-            "the service reads {config} as root, but another user can change {open}; copy the file to \
-             /etc/portwarden, and repeat this command with the copy"
+            "the service reads {config} as root, but another user can change {open}; copy the file \
+             to /etc/portwarden, and repeat this command with the copy"
         );
     }
     if let Some(open) = open_to_users(&std::path::absolute(&machine.data_dir)?)? {
         let open = open.display();
         warn!(
-            "the service runs as root, but another user can replace its data and keys by changing {open}; use a \
-             --data-dir that only root can change"
+            "the service runs as root, but another user can replace its data and keys by changing \
+             {open}; use a --data-dir that only root can change"
         );
     }
     let command = command_line(&program, options)?;
@@ -131,7 +134,8 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Install
     Ok(Installed { unit: NAME, is_enforced, program, copied_from })
 }
 
-/// Waits until the rules of `--enforce` are in force. The unit is ready earlier, because a boot must not wait for a quorum.
+/// Waits until the rules of `--enforce` are in force. The unit is ready earlier, because a boot
+/// must not wait for a quorum.
 async fn wait_for_rules(worker: &str) -> io::Result<()> {
     let deadline = Instant::now() + RULES_TIMEOUT;
     while portwarden_enforce::is_pending(worker)? {
@@ -149,14 +153,16 @@ fn needs_copy(program: &Path) -> anyhow::Result<bool> {
     let Some(open) = open_to_users(program)? else { return Ok(false) };
     let Some(also_open) = open_to_users(Path::new(COPY_DIR))? else { return Ok(true) };
     Err(conflict(format!(
-        "--install: the service runs as root, but other users can change {}, and a copy below {} too; copy the \
-         program to a directory that only root can change, and repeat this command with the copy",
+        "--install: the service runs as root, but other users can change {}, and a copy below {} \
+         too; copy the program to a directory that only root can change, and repeat this command \
+         with the copy",
         open.display(),
         also_open.display()
     )))
 }
 
-/// Returns the file, or the nearest directory above it, that root does not own or that is writable for a group or for all.
+/// Returns the file, or the nearest directory above it, that root does not own or that is writable
+/// for a group or for all.
 fn open_to_users(file: &Path) -> anyhow::Result<Option<PathBuf>> {
     let cannot_check = || format!("cannot check who can change {}", file.display());
     let target = fs::canonicalize(file).with_context(cannot_check)?;
@@ -170,7 +176,8 @@ fn open_to_users(file: &Path) -> anyhow::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// Copies the running program, even if its file was replaced meanwhile. An earlier copy is replaced atomically.
+/// Copies the running program, even if its file was replaced meanwhile. An earlier copy is replaced
+/// atomically.
 fn copy_program() -> io::Result<PathBuf> {
     let mut temp = tempfile::NamedTempFile::new_in(COPY_DIR)?;
     io::copy(&mut File::open("/proc/self/exe")?, temp.as_file_mut())?;
@@ -183,10 +190,12 @@ fn copy_program() -> io::Result<PathBuf> {
 
 /// Returns the command of the unit.
 ///
-/// A flag would override later changes of the file of `--config`, so the settings of that file get none. A relative
-/// path in the file does, because it differs from its absolute form, and the unit has another working directory.
+/// A flag would override later changes of the file of `--config`, so the settings of that file get
+/// none. A relative path in the file does, because it differs from its absolute form, and the unit
+/// has another working directory.
 ///
-/// `up.toml` keeps `--address`, `--join` and `--worker`. The unit needs them only to override the file.
+/// `up.toml` keeps `--address`, `--join` and `--worker`. The unit needs them only to override the
+/// file.
 fn command_line(program: &Path, options: &Options) -> anyhow::Result<String> {
     let mut flags = options.flags.clone();
     if flags.iter().any(|flag| flag.starts_with("--config=")) {

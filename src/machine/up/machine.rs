@@ -40,14 +40,16 @@ const RANGE: (u32, u32) = (20_000, 23_999);
 /// The default of `--voters`.
 const VOTERS: u32 = 3;
 
-/// Fails for a directory that is shared for another purpose, such as `/tmp`, because `up` would lock its users out.
+/// Fails for a directory that is shared for another purpose, such as `/tmp`, because `up` would
+/// lock its users out.
 fn check_dedicated(data_dir: &Path) -> anyhow::Result<()> {
     let is_own = DataDir::owner(data_dir).is_ok() || UpToml::exists(data_dir);
     let is_shared = fs::metadata(data_dir).is_ok_and(|dir| dir.permissions().mode() & 0o077 != 0);
     let mut entries = fs::read_dir(data_dir).into_iter().flatten().flatten();
     match entries.find(|entry| entry.file_name() != "lost+found") {
         Some(entry) if is_shared && !is_own => Err(usage(format!(
-            "--data-dir: {} has other files, such as {}, and would become private; pass a new directory, such as {}",
+            "--data-dir: {} has other files, such as {}, and would become private; pass a new \
+             directory, such as {}",
             data_dir.display(),
             entry.file_name().display(),
             data_dir.join("portwarden").display()
@@ -56,7 +58,8 @@ fn check_dedicated(data_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Converts the error of this machine's agent. Some advice for `portwarden agent` does not apply to it.
+/// Converts the error of this machine's agent. Some advice for `portwarden agent` does not apply to
+/// it.
 pub fn agent_error(error: AgentError) -> anyhow::Error {
     match error {
         AgentError::OtherMachine { .. } => {
@@ -95,8 +98,9 @@ impl Machine {
         let shown = data_dir.display();
         if has_cluster && stored.join.is_none() && options.join.is_some() {
             return Err(conflict(format!(
-                "this machine has bootstrapped a cluster of its own, with its data in {shown}: to join another one, \
-                 delete this directory with all allocations in it, or pass another --data-dir"
+                "this machine has bootstrapped a cluster of its own, with its data in {shown}: to \
+                 join another one, delete this directory with all allocations in it, or pass \
+                 another --data-dir"
             )));
         }
         let credentials = Credentials::new(&data_dir);
@@ -116,8 +120,8 @@ impl Machine {
         let owner = DataDir::owner(&data_dir).unwrap_or_default();
         if owner > 1 && join.is_none() {
             return Err(usage(format!(
-                "{shown} has the data of node {owner} of a cluster: start it with `portwarden serve`, or pass another \
-                 --data-dir"
+                "{shown} has the data of node {owner} of a cluster: start it with `portwarden \
+                 serve`, or pass another --data-dir"
             )));
         }
         if let Some(address) = &address {
@@ -129,8 +133,8 @@ impl Machine {
             && stored.worker != worker
         {
             return Err(conflict(format!(
-                "--worker: this machine has the name {name}, which its cluster has recorded; another name needs an \
-                 empty data directory"
+                "--worker: this machine has the name {name}, which its cluster has recorded; \
+                 another name needs an empty data directory"
             )));
         }
         let has_joined = credentials.has_certificates() && stored.join == join;
@@ -147,15 +151,16 @@ impl Machine {
         {
             let shown = machine.data_dir.display();
             return Err(conflict(format!(
-                "this machine belongs to another cluster than the one that has created the join token: to join that one, \
-                 delete {shown}, or pass another --data-dir"
+                "this machine belongs to another cluster than the one that has created the join \
+                 token: to join that one, delete {shown}, or pass another --data-dir"
             )));
         }
         Ok(machine)
     }
 
-    /// Takes the ports and the backups from the settings if they have them, and otherwise from an earlier start or from
-    /// the defaults. Afterwards the settings and `up.toml` both have the result.
+    /// Takes the ports and the backups from the settings if they have them, and otherwise from an
+    /// earlier start or from the defaults. Afterwards the settings and `up.toml` both have the
+    /// result.
     fn merge_settings(&mut self) -> anyhow::Result<()> {
         let host = self.host().to_string();
         let mut ports = self.ports();
@@ -167,12 +172,14 @@ impl Machine {
         ];
         for ((flag, address), port) in listeners.into_iter().zip(&mut ports) {
             let own = HostPort::new(&host, address.as_ref().map_or(*port, |given| given.port));
-            // The certificate is only valid for this host, and on loopback the HTTP listener has no TLS.
+            // The certificate is only valid for this host, and on loopback the HTTP listener has no
+            // TLS.
             if let Some(given) = address
                 && resolve(flag, given)? != resolve(flag, &own)?
             {
                 return Err(usage(format!(
-                    "{flag}: {given} must be {own}, because `up` listens only on the host of --address"
+                    "{flag}: {given} must be {own}, because `up` listens only on the host of \
+                     --address"
                 )));
             }
             *port = own.port;
@@ -189,8 +196,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Fails if this machine was in a cluster with others, according to `client.toml`, and has lost its data. It must
-    /// not bootstrap a second cluster, because programs on this machine may still have allocations of the first one.
+    /// Fails if this machine was in a cluster with others, according to `client.toml`, and has lost
+    /// its data. It must not bootstrap a second cluster, because programs on this machine may still
+    /// have allocations of the first one.
     pub fn check_earlier_cluster(&self, client_config: &Path) -> anyhow::Result<()> {
         if self.stored.join.is_some() || DataDir::has_cluster(&self.data_dir) {
             return Ok(());
@@ -206,10 +214,11 @@ impl Machine {
         let config = client_config.display();
         let other = join::machine_at(other);
         Err(conflict(format!(
-            "{data} has no data, but this machine was in a cluster with {other}, according to {config}. To join it again, \
-             create a token there with `portwarden join-token create`, and pass --address, --join {other} and \
-             --join-token-file. If the whole cluster is lost, pass a backup with --restore. To bootstrap an empty \
-             cluster, first delete {config}"
+            "{data} has no data, but this machine was in a cluster with {other}, according to \
+             {config}. To join it again, create a token there with `portwarden join-token create`, \
+             and pass --address, --join {other} and --join-token-file. If the whole cluster is \
+             lost, pass a backup with --restore. To bootstrap an empty cluster, first delete \
+             {config}"
         )))
     }
 
@@ -241,13 +250,15 @@ impl Machine {
         self.credentials.is_worker()
     }
 
-    /// Starts the node, if this machine has one. `None`: SIGTERM or SIGINT came before the node had joined its cluster.
+    /// Starts the node, if this machine has one. `None`: SIGTERM or SIGINT came before the node had
+    /// joined its cluster.
     pub async fn start(&self, options: &Options) -> anyhow::Result<Option<Started>> {
         let data = self.open(options.join_token_file.as_deref()).await?;
         let flags = options.node_flags();
         let unused = flags.iter().filter(|flag| !flag.starts_with("--enforce")).collect_vec();
         if self.is_worker() && !unused.is_empty() {
-            warn!(flags = ?unused, "these settings have no effect, because this machine runs no node");
+            warn!(flags = ?unused, "these settings have no effect, because this machine runs no \
+                                    node");
         }
         // A full disk must not stop the machine.
         if let Err(error) = UpToml::update(&self.data_dir, |file| file.flags = flags) {
@@ -277,8 +288,9 @@ impl Machine {
         } else if self.stored.join.is_none() {
             (1, ClusterStart::Create([(1, config.advertise_peer.clone())].into()))
         } else {
-            // `--join` has the port for clients, so only the cluster has the port for other nodes. The node never
-            // bootstraps a cluster, because the seeds do not include its own address.
+            // `--join` has the port for clients, so only the cluster has the port for other nodes.
+            // The node never bootstraps a cluster, because the seeds do not include its own
+            // address.
             let addresses = [join::serving_member(&self.client()?).await?.peer_endpoint].into();
             (id, ClusterStart::Find(Seeds { addresses, expected: 1 }))
         };
@@ -297,7 +309,8 @@ impl Machine {
 
     /// Gets certificates with the join token, unless this machine does not need it.
     ///
-    /// A machine that is no member always tries the token, because its certificates may have been revoked or have expired.
+    /// A machine that is no member always tries the token, because its certificates may have been
+    /// revoked or have expired.
     async fn redeem(&self, file: Option<&Path>) -> anyhow::Result<Option<MachineCertificates>> {
         let (credentials, Some(member)) = (&self.credentials, &self.stored.join) else {
             return Ok(None);
@@ -311,8 +324,8 @@ impl Machine {
                 false => "this machine has not joined its cluster yet",
             };
             usage(format!(
-                "--join and --join-token-file are required, because {why}; `portwarden join-token create` on a machine \
-                 of the cluster creates a token"
+                "--join and --join-token-file are required, because {why}; `portwarden join-token \
+                 create` on a machine of the cluster creates a token"
             ))
         })?;
         let request = credentials.request(self.host())?;
@@ -350,7 +363,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Registers the worker before the node joins. If the cluster refused the worker later, the node would stay a member.
+    /// Registers the worker before the node joins. If the cluster refused the worker later, the
+    /// node would stay a member.
     async fn register_worker(&self) -> anyhow::Result<()> {
         // A node that cannot listen must not leave a worker behind either.
         for address in self.addresses() {
@@ -368,7 +382,8 @@ impl Machine {
         self.stored.is_name_tentative
     }
 
-    /// Stores the name of the worker as final, so that it stays the same if the name of the host changes.
+    /// Stores the name of the worker as final, so that it stays the same if the name of the host
+    /// changes.
     pub fn keep_name(&self) -> anyhow::Result<()> {
         UpToml::update(&self.data_dir, |file| {
             file.worker = Some(self.worker());
@@ -381,8 +396,8 @@ impl Machine {
         self.addresses().into_iter().next().filter(|_| !self.is_worker())
     }
 
-    /// Creates a client for the node of this machine. While the node is a learner, it forwards no changes. So the client
-    /// also has the machine through which this one has joined.
+    /// Creates a client for the node of this machine. While the node is a learner, it forwards no
+    /// changes. So the client also has the machine through which this one has joined.
     pub fn client(&self) -> anyhow::Result<Client> {
         let tls = Some(self.client_tls()?);
         let joined = self.stored.join.iter().map(|member| join::endpoint(member).to_string());
@@ -412,7 +427,8 @@ impl Machine {
         Ok(self.credentials.load_client()?)
     }
 
-    /// Creates the agent. An existing worker keeps its settings, except that its address follows `--address`.
+    /// Creates the agent. An existing worker keeps its settings, except that its address follows
+    /// `--address`.
     pub fn agent(&self, client: &Client) -> anyhow::Result<Agent> {
         let ranges = default_ranges();
         let spec = v1::WorkerSpec { address: self.host().into(), ranges, ..Default::default() };
@@ -424,7 +440,8 @@ impl Machine {
             .map_err(agent_error)
     }
 
-    /// The content of `client.toml`. With an address, it also has the members, beginning with the node of this machine.
+    /// The content of `client.toml`. With an address, it also has the members, beginning with the
+    /// node of this machine.
     pub fn client_config(&self, local: ClientConfig, members: &[v1::Member]) -> ClientConfig {
         if self.address().is_none() {
             return local;
@@ -433,7 +450,8 @@ impl Machine {
         let known =
             self.own_endpoint().into_iter().chain(others).filter(|endpoint| !endpoint.is_empty());
         let endpoints = known.unique().collect();
-        // Root is no administrator on a worker, and uses only the socket. `check_earlier_cluster` needs the endpoints.
+        // Root is no administrator on a worker, and uses only the socket. `check_earlier_cluster`
+        // needs the endpoints.
         if self.is_worker() {
             return ClientConfig { endpoints, ..local };
         }
@@ -459,7 +477,8 @@ fn check_address(host: &str) -> anyhow::Result<()> {
     }
     if ip.is_loopback() && host.parse::<IpAddr>().is_err() {
         return Err(bad(format!(
-            "has the address {ip} on this machine, which others cannot reach: pass an IP address, or correct /etc/hosts"
+            "has the address {ip} on this machine, which others cannot reach: pass an IP address, \
+             or correct /etc/hosts"
         )));
     }
     TcpListener::bind((ip, 0)).map(drop).or_else(|error| match error.kind() {
@@ -510,7 +529,10 @@ mod tests {
     #[test]
     fn file_of_version_0_2_0_is_read_and_stays_unchanged() {
         let dir = tempfile::tempdir().unwrap();
-        let text = "address = \"127.65.0.2\"\njoin = \"127.65.0.1\"\nworker = \"w2\"\nbackup_dir = \"/b\"\n\
+        let text = "address = \"127.65.0.2\"\n\
+                    join = \"127.65.0.1\"\n\
+                    worker = \"w2\"\n\
+                    backup_dir = \"/b\"\n\
                     backup_every_ms = 60000\n";
         fs::write(dir.path().join(up_toml::FILE), text).unwrap();
         let machine = machine("", dir.path()).unwrap();

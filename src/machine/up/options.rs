@@ -10,11 +10,12 @@ use crate::up_toml::UpToml;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Options {
-    /// Address at which other machines reach this one; an IP address or a host name [default: 127.0.0.1]
+    /// Address at which other machines reach this one; an IP address or a host name [default:
+    /// 127.0.0.1]
     #[arg(long, value_name = "HOST", value_parser = parse::host)]
     pub address: Option<String>,
-    /// Join the cluster of that machine; HOST:PORT if it has another port in --listen. Ignored once this machine has
-    /// joined
+    /// Join the cluster of that machine; HOST:PORT if it has another port in --listen. Ignored once
+    /// this machine has joined
     #[arg(long, value_name = "HOST", value_parser = host_with_optional_port)]
     pub join: Option<String>,
     /// File with a join token; `portwarden join-token create` writes it
@@ -29,8 +30,8 @@ pub struct Options {
     /// Bootstrap a new cluster, with a new CA, from this backup; the data directory must be empty
     #[arg(long, value_name = "FILE", conflicts_with = "join", help_heading = "Backups")]
     pub restore: Option<PathBuf>,
-    /// With --restore: replace the cluster of the backup, so that clients of the new cluster refuse the old one; omit it
-    /// for a rehearsal
+    /// With --restore: replace the cluster of the backup, so that clients of the new cluster refuse
+    /// the old one; omit it for a rehearsal
     #[arg(long, requires = "restore", help_heading = "Backups")]
     pub replace: bool,
     #[command(flatten)]
@@ -38,10 +39,12 @@ pub struct Options {
     /// The global flag `--client-config`.
     #[arg(skip)]
     pub client_config: Option<PathBuf>,
-    /// The settings that the user has chosen, as `--flag=value` with absolute paths, whatever their source was.
+    /// The settings that the user has chosen, as `--flag=value` with absolute paths, whatever their
+    /// source was.
     #[arg(skip)]
     pub flags: Vec<String>,
-    /// The settings that come from the file of `--config`, as `--flag=value` with their paths as they were written.
+    /// The settings that come from the file of `--config`, as `--flag=value` with their paths as
+    /// they were written.
     #[arg(skip)]
     pub file_flags: Vec<String>,
 }
@@ -52,7 +55,8 @@ fn host_with_optional_port(text: &str) -> Result<String, String> {
 }
 
 impl Options {
-    /// Returns true if the command asks for something that a running `up` with these settings does not do.
+    /// Returns true if the command asks for something that a running `up` with these settings does
+    /// not do.
     pub(super) fn differ_from(&self, running: &UpToml) -> bool {
         let is_changed =
             |flag: &Option<String>, stored: &Option<String>| flag.is_some() && flag != stored;

@@ -1,13 +1,17 @@
 //! The Unix socket at which the users of a machine reach the cluster (decision 23).
 //!
-//! The kernel reports the user id of each client (`SO_PEERCRED`). The socket copies the bytes of the client to a node and
-//! back, within the [share of its account](super::accounts). It parses nothing, so it serves gRPC and JSON alike, and the node
-//! checks all rights. No connection needs a handshake or passes a TCP listener, so a flood there cannot delay it:
+//! The kernel reports the user id of each client (`SO_PEERCRED`). The socket copies the bytes of
+//! the client to a node and back, within the [share of its account](super::accounts). It parses
+//! nothing, so it serves gRPC and JSON alike, and the node checks all rights. No connection needs a
+//! handshake or passes a TCP listener, so a flood there cannot delay it:
 //!
-//! - The node in this process serves it, if that node accepts changes or has last served the agent of the machine.
-//! - Otherwise it becomes a [tunnel](portwarden_net::relay) to the node that has last served the agent.
+//! - The node in this process serves it, if that node accepts changes or has last served the agent
+//!   of the machine.
+//! - Otherwise it becomes a [tunnel](portwarden_net::relay) to the node that has last served the
+//!   agent.
 //!
-//! When its node no longer qualifies, the socket closes the connection, and the client connects again.
+//! When its node no longer qualifies, the socket closes the connection, and the client connects
+//! again.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -38,7 +42,8 @@ use tracing::debug;
 use super::accounts::{Account, Accounts};
 use crate::paths;
 
-/// Maximum number of open connections of ordinary accounts, and at most an eighth of the file descriptors.
+/// Maximum number of open connections of ordinary accounts, and at most an eighth of the file
+/// descriptors.
 const LOCAL_CONNECTIONS_MAX: usize = 4096;
 /// Maximum number of refused connections that stay open until their clients have read the reason.
 const REFUSALS_MAX: usize = 64;
@@ -53,7 +58,8 @@ const NODE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub struct OwnNode {
     pub node: Node,
     pub entrance: Entrance,
-    /// The certificate for the users of this machine. They lose their access if the cluster revokes it.
+    /// The certificate for the users of this machine. They lose their access if the cluster revokes
+    /// it.
     pub certificate: Option<CertificateId>,
 }
 
@@ -79,8 +85,8 @@ impl LocalSocket {
         })
     }
 
-    /// Serves all connections in tasks of its own, until the result is dropped. `agent` is the client of the machine's
-    /// agent, and `tls` has its certificate.
+    /// Serves all connections in tasks of its own, until the result is dropped. `agent` is the
+    /// client of the machine's agent, and `tls` has its certificate.
     pub fn serve(self, own: Option<OwnNode>, agent: Client, tls: ClientTls) -> JoinSet<Infallible> {
         let relay = Arc::new(Relay {
             own,
@@ -97,8 +103,8 @@ impl LocalSocket {
     }
 }
 
-/// Creates the directory of the socket, which all users can enter. Fails if it belongs to another user, who could replace
-/// the socket.
+/// Creates the directory of the socket, which all users can enter. Fails if it belongs to another
+/// user, who could replace the socket.
 fn create_dir(dir: &Path) -> anyhow::Result<()> {
     paths::create_public_dir(dir)?;
     let owner = Uid::from_raw(fs::symlink_metadata(dir)?.uid());
@@ -127,14 +133,16 @@ impl Relay {
                     debug!("closed the connection of a local user: {error:#}");
                 }
             });
-            // The first poll counts the connection or closes it. Otherwise a flood could take all descriptors.
+            // The first poll counts the connection or closes it. Otherwise a flood could take all
+            // descriptors.
             if futures::poll!(&mut serve).is_pending() {
                 tokio::spawn(serve);
             }
         }
     }
 
-    /// Keeps a connection open while the agent uses a node on another machine: to that node, or else to the next one.
+    /// Keeps a connection open while the agent uses a node on another machine: to that node, or
+    /// else to the next one.
     async fn stay_connected(self: Arc<Self>, tls: ClientTls) -> Infallible {
         loop {
             let endpoints = self.trusted_endpoints().await;
@@ -155,8 +163,9 @@ impl Relay {
         }
     }
 
-    /// The endpoints of the agent, without those that may belong to a replaced cluster. A tunnel cannot detect these, so after
-    /// a replacement only the one that has just served the agent is left.
+    /// The endpoints of the agent, without those that may belong to a replaced cluster. A tunnel
+    /// cannot detect these, so after a replacement only the one that has just served the agent is
+    /// left.
     async fn trusted_endpoints(&self) -> Vec<String> {
         if !self.agent.refuses_replaced_clusters() {
             return self.agent.endpoints();
@@ -226,7 +235,8 @@ impl Relay {
     ) -> anyhow::Result<()> {
         let (from_client, to_client) = client.split();
         let (from_node, to_node) = split(node);
-        // A node can close its side while the client still sends, and its last response must reach the client.
+        // A node can close its side while the client still sends, and its last response must reach
+        // the client.
         let requests = async {
             let _ = self.copy(from_client, to_node, limited).await;
             pending().await

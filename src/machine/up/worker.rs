@@ -1,7 +1,7 @@
 //! A machine that has joined its cluster as a worker, and so runs no node.
 //!
-//! On other machines, the node notices a removal, stores the members, and renews the certificates. Here [`maintain`] does
-//! this through the API for clients.
+//! On other machines, the node notices a removal, stores the members, and renews the certificates.
+//! Here [`maintain`] does this through the API for clients.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ use crate::up_toml::UpToml;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps the addresses of the nodes and the certificate up to date. Returns once the cluster refuses the certificate.
+/// Keeps the addresses of the nodes and the certificate up to date. Returns once the cluster
+/// refuses the certificate.
 pub async fn maintain(machine: &Machine, client: &Client) -> anyhow::Error {
     let mut reported = String::new();
     loop {

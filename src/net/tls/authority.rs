@@ -1,7 +1,8 @@
 //! The certificate authority (CA) of a cluster: it signs the certificates of nodes and clients.
 //!
-//! `portwarden certs` signs certificates for an operator, who distributes them. A machine of `portwarden up` sends a
-//! [`MachineRequest`] to a node that has the key of the CA, so the private keys of the machine never leave it.
+//! `portwarden certs` signs certificates for an operator, who distributes them. A machine of
+//! `portwarden up` sends a [`MachineRequest`] to a node that has the key of the CA, so the private
+//! keys of the machine never leave it.
 
 use std::ops::Range;
 use std::path::Path;
@@ -87,8 +88,8 @@ impl CertificateAuthority {
         let mut params = params(principal, hosts)?;
         limit(&mut params, now, lifetime);
         let certificate = params.signed_by(key, &self.issuer)?;
-        // The certificate is parsed as a node would parse it, so that an invalid name or scope fails here and not at
-        // its first use.
+        // The certificate is parsed as a node would parse it, so that an invalid name or scope
+        // fails here and not at its first use.
         principal_of(certificate.der())?;
         Ok(certificate)
     }
@@ -132,8 +133,8 @@ pub struct MachineRequest {
     pub client: Vec<u8>,
     /// The host name or IP address at which others reach the machine.
     pub host: String,
-    /// Set by the cluster if the machine is only this worker. It then gets the role `agent` in place of `admin`, and no
-    /// certificate for a node.
+    /// Set by the cluster if the machine is only this worker. It then gets the role `agent` in
+    /// place of `admin`, and no certificate for a node.
     pub worker: Option<String>,
 }
 
@@ -141,7 +142,8 @@ pub struct MachineRequest {
 type Subject = (Principal, PublicKey);
 
 impl MachineRequest {
-    /// The subjects of the certificates of the node and of the client. Only the keys come from the signing requests.
+    /// The subjects of the certificates of the node and of the client. Only the keys come from the
+    /// signing requests.
     fn subjects(&self, name: &str) -> Result<(Option<Subject>, Subject), SigningError> {
         let subject = |role, worker: &str, request: &[u8]| {
             let key = CertificateSigningRequestParams::from_der(&request.into())?.public_key;
@@ -157,7 +159,8 @@ impl MachineRequest {
         })
     }
 
-    /// The fingerprints that the certificates of the node and of the client have if they get this name.
+    /// The fingerprints that the certificates of the node and of the client have if they get this
+    /// name.
     pub fn fingerprints(&self, name: &str) -> Result<[Option<KeyFingerprint>; 2], SigningError> {
         let (node, client) = self.subjects(name)?;
         let of =
@@ -175,7 +178,8 @@ pub struct MachineCertificates {
     pub client: String,
 }
 
-/// Returns a name for the certificates of a machine. No other machine has it, even if both have the same host name.
+/// Returns a name for the certificates of a machine. No other machine has it, even if both have the
+/// same host name.
 pub fn unique_name(machine: &str) -> String {
     let random = uuid::Uuid::new_v4().simple().to_string();
     format!("{machine}-{}", &random[..12])
@@ -195,8 +199,8 @@ pub fn id_in_file(file: &Path) -> Option<CertificateId> {
     id_of(read_certificates(file).ok()?.first()?)
 }
 
-/// Returns whether the certificate in a file can be read, belongs to this host, and is valid during the whole time. The
-/// certificate of a client has no host. The limits are Unix times.
+/// Returns whether the certificate in a file can be read, belongs to this host, and is valid during
+/// the whole time. The certificate of a client has no host. The limits are Unix times.
 pub fn is_valid_during(file: &Path, host: Option<&str>, time: Range<Duration>) -> bool {
     let validity = || {
         let certificate = read_certificates(file).ok()?.into_iter().next()?;

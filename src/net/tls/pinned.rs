@@ -1,9 +1,10 @@
 //! Finds the certificate authority (CA) of a cluster by its SHA-256.
 //!
-//! A machine that joins a cluster does not have the CA's certificate yet, so it cannot check the certificate of a node.
-//! But its join token contains the SHA-256 of the CA's certificate. The machine first connects without a check, sends
-//! nothing, and looks for the certificate with this SHA-256 in the chain that the node shows. The next connection
-//! trusts only this CA, and then everything is checked as usual.
+//! A machine that joins a cluster does not have the CA's certificate yet, so it cannot check the
+//! certificate of a node. But its join token contains the SHA-256 of the CA's certificate. The
+//! machine first connects without a check, sends nothing, and looks for the certificate with this
+//! SHA-256 in the chain that the node shows. The next connection trusts only this CA, and then
+//! everything is checked as usual.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -22,7 +23,8 @@ use tokio_rustls::rustls::client::danger::{
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
-/// Returns the CA of the node at `address`, if its certificate has this SHA-256 (in hexadecimal digits).
+/// Returns the CA of the node at `address`, if its certificate has this SHA-256 (in hexadecimal
+/// digits).
 pub async fn find_authority(
     address: &str,
     sha256: &str,
@@ -32,7 +34,8 @@ pub async fn find_authority(
     Ok(chain.into_iter().find(|certificate| fingerprint(certificate) == sha256))
 }
 
-/// Returns the certificates that the server at `address` shows. They prove nothing, because anybody can show them.
+/// Returns the certificates that the server at `address` shows. They prove nothing, because anybody
+/// can show them.
 pub async fn unverified_chain(
     address: &str,
     limit: Duration,

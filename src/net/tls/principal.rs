@@ -73,8 +73,8 @@ pub fn id_of(certificate: &CertificateDer<'_>) -> Option<CertificateId> {
     Some(CertificateId { name: principal.name, fingerprint })
 }
 
-/// Computes the fingerprint of a certificate for this caller. `public_key` is a SubjectPublicKeyInfo in DER format. The
-/// table stores the result, so it must never change.
+/// Computes the fingerprint of a certificate for this caller. `public_key` is a
+/// SubjectPublicKeyInfo in DER format. The table stores the result, so it must never change.
 pub(super) fn key_fingerprint(principal: &Principal, public_key: &[u8]) -> KeyFingerprint {
     let Principal { name, role, scope: Scope { names, worker } } = principal;
     // None of the texts can contain a line break.

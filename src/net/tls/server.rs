@@ -28,7 +28,8 @@ use crate::host_of;
 /// The PEM files of a node.
 #[derive(Debug, Clone)]
 pub struct TlsFiles {
-    /// The certificates of the CAs that sign the certificates of the other nodes and of the clients.
+    /// The certificates of the CAs that sign the certificates of the other nodes and of the
+    /// clients.
     pub ca: PathBuf,
     /// The certificate of the node. Intermediate certificates can follow it.
     pub cert: PathBuf,
@@ -94,9 +95,11 @@ impl ServerTls {
         ServerTls { is_optional: true, ..self }
     }
 
-    /// Performs the handshake with a client, and returns its identity. The caller must set a timeout.
+    /// Performs the handshake with a client, and returns its identity. The caller must set a
+    /// timeout.
     ///
-    /// A client without a certificate can connect, and gets no identity. A certificate of another CA is refused.
+    /// A client without a certificate can connect, and gets no identity. A certificate of another
+    /// CA is refused.
     pub async fn accept<IO>(&self, io: IO) -> io::Result<(server::TlsStream<IO>, Option<Principal>)>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
@@ -141,7 +144,8 @@ fn acceptor(files: &TlsFiles) -> Result<Acceptor, TlsError> {
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     config.alpn_protocols = [&b"h2"[..], b"http/1.1", TUNNEL_PROTOCOL].map(Vec::from).into();
-    // A client could resume its session after its certificate has expired. So it gets no tickets for that.
+    // A client could resume its session after its certificate has expired. So it gets no tickets
+    // for that.
     config.send_tls13_tickets = 0;
     Ok(Acceptor { tls: TlsAcceptor::from(Arc::new(config)), id, expires_at })
 }

@@ -167,7 +167,8 @@ async fn node_reads_the_certificate_at_an_address() {
     assert_eq!((&*shown.unwrap().name, &*tls.server.name()), ("a", "a"));
 }
 
-/// Anybody can show the certificate of the CA. So the next connection checks that the CA has signed that of the node.
+/// Anybody can show the certificate of the CA. So the next connection checks that the CA has signed
+/// that of the node.
 #[tokio::test]
 async fn ca_with_the_fingerprint_is_found_and_trusted() {
     let (ours, foreign) = (ca(), ca());
@@ -229,7 +230,8 @@ fn machine_gets_certificates_only_for_its_host() {
         assert!(certify(host).is_err(), "{host}");
     }
 
-    // The cluster records fingerprints before a certificate is used. The same key has another one with another role.
+    // The cluster records fingerprints before a certificate is used. The same key has another one
+    // with another role.
     let id = |pem: &str| id_of(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?);
     let of_node =
         MachineRequest { node: request(), client: request(), host: "h".into(), worker: None };
@@ -244,7 +246,8 @@ fn machine_gets_certificates_only_for_its_host() {
     assert_ne!(of_node[1], of_worker[1]);
 }
 
-/// Replaces the CA and all certificates, one file at a time. After each file, a new connection succeeds.
+/// Replaces the CA and all certificates, one file at a time. After each file, a new connection
+/// succeeds.
 #[tokio::test(start_paused = true)]
 async fn certificates_are_replaced_without_a_failed_connection() {
     let (old, new) = (ca(), ca());

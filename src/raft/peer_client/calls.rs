@@ -1,4 +1,5 @@
-//! The calls to other members that are not part of Raft: forwarded calls, probes, joins, certificates and the history.
+//! The calls to other members that are not part of Raft: forwarded calls, probes, joins,
+//! certificates and the history.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,9 +19,10 @@ const GONE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a call continues after its caller has stopped waiting.
 ///
-/// Without this, the caller would reset the HTTP/2 stream. The peer's HTTP library closes a connection on which too
-/// many streams were reset before it has read them. Then the outcome of every other write on that connection would be
-/// unknown. A slow peer usually responds within this time, and the stream ends normally.
+/// Without this, the caller would reset the HTTP/2 stream. The peer's HTTP library closes a
+/// connection on which too many streams were reset before it has read them. Then the outcome of
+/// every other write on that connection would be unknown. A slow peer usually responds within this
+/// time, and the stream ends normally.
 const ABANDONED_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a forwarded call has no response.
@@ -46,8 +48,8 @@ pub enum JoinError {
 }
 
 impl PeerNetwork {
-    /// Forwards a client's call to another node, and waits for at most `remaining_ms` of the request. This function
-    /// fills in the header and the number of the call.
+    /// Forwards a client's call to another node, and waits for at most `remaining_ms` of the
+    /// request. This function fills in the header and the number of the call.
     pub async fn forward(
         &self,
         to: NodeId,
@@ -101,7 +103,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Asks a node for its state. Works also before the cluster exists. This function fills in the header.
+    /// Asks a node for its state. Works also before the cluster exists. This function fills in the
+    /// header.
     pub async fn probe(
         &self,
         to: NodeId,
@@ -114,8 +117,8 @@ impl PeerNetwork {
         self.call_member(to, peer_addr, timeout, async move { rpc.probe(request).await }).await
     }
 
-    /// Probes a member over the connection for forwarded calls. That also keeps this connection open, so a firewall that
-    /// blocks only new connections does not interrupt forwarding.
+    /// Probes a member over the connection for forwarded calls. That also keeps this connection
+    /// open, so a firewall that blocks only new connections does not interrupt forwarding.
     pub async fn check_link(
         &self,
         to: NodeId,
@@ -144,8 +147,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Returns the id of the cluster to which the node at an address belongs, or `None` without a response. The probe names
-    /// no sender, so that nodes of other clusters accept it.
+    /// Returns the id of the cluster to which the node at an address belongs, or `None` without a
+    /// response. The probe names no sender, so that nodes of other clusters accept it.
     pub async fn cluster_at(&self, peer_addr: &str, timeout: Duration) -> Option<String> {
         let request =
             proto::ProbeRequest { header: Some(Default::default()), ..Default::default() };
@@ -154,7 +157,8 @@ impl PeerNetwork {
         Some(self.call_with_limit(timeout, call).await?.ok()?.cluster)
     }
 
-    /// Sends an empty probe and returns the response as it is. `None`: there was no response in time.
+    /// Sends an empty probe and returns the response as it is. `None`: there was no response in
+    /// time.
     async fn send_probe(
         &self,
         to: NodeId,
@@ -167,8 +171,9 @@ impl PeerNetwork {
         Ok(self.call_with_limit(timeout, async move { rpc.probe(request).await }).await)
     }
 
-    /// Whether the process of a member has certainly ended: either its host refuses connections to the address, or
-    /// another process responds there. A missing response proves nothing, so the result is then false.
+    /// Whether the process of a member has certainly ended: either its host refuses connections to
+    /// the address, or another process responds there. A missing response proves nothing, so the
+    /// result is then false.
     pub async fn has_process_ended(&self, peer: NodeId, peer_addr: &str) -> bool {
         // The first attempt can fail only because the old connection is broken.
         for _ in 0..2 {
@@ -185,7 +190,8 @@ impl PeerNetwork {
         false
     }
 
-    /// Asks the node at this address to add this node to the cluster. This function fills in the header.
+    /// Asks the node at this address to add this node to the cluster. This function fills in the
+    /// header.
     pub async fn join(
         &self,
         peer_addr: &str,
@@ -259,8 +265,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Waits for a response for at most `limit`. `None`: there was none in time. The call then continues in the
-    /// background (see [`ABANDONED_CALL_TIMEOUT`]).
+    /// Waits for a response for at most `limit`. `None`: there was none in time. The call then
+    /// continues in the background (see [`ABANDONED_CALL_TIMEOUT`]).
     async fn call_with_limit<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -278,8 +284,8 @@ impl PeerNetwork {
     }
 }
 
-/// Cancels a forwarded call when it is dropped, unless the response has arrived. It is dropped early when the client
-/// stops waiting for [`PeerNetwork::forward`].
+/// Cancels a forwarded call when it is dropped, unless the response has arrived. It is dropped
+/// early when the client stops waiting for [`PeerNetwork::forward`].
 struct CancelOnDrop {
     network: PeerNetwork,
     rpc: Rpc<Channel>,

@@ -1,7 +1,8 @@
 //! The state of the links from this node to the voters.
 //!
-//! A link has a direction, which is that of its connections. A firewall on the machine of node 1 breaks the link from
-//! node 2 to node 1, while node 1 can still call node 2 and receives its responses.
+//! A link has a direction, which is that of its connections. A firewall on the machine of node 1
+//! breaks the link from node 2 to node 1, while node 1 can still call node 2 and receives its
+//! responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -12,8 +13,8 @@ use crate::types::NodeId;
 
 /// A link is broken after this many consecutive checks without a response.
 const CHECKS_UNTIL_BROKEN: u32 = 3;
-/// A broken link is reported after this many consecutive checks during which its target was alive. With fewer, every
-/// node that stops or starts would be reported for a moment.
+/// A broken link is reported after this many consecutive checks during which its target was alive.
+/// With fewer, every node that stops or starts would be reported for a moment.
 const CHECKS_UNTIL_REPORTED: u32 = 3;
 
 /// The links whose last check has failed, by their target.
@@ -36,8 +37,8 @@ impl FailingLink {
 }
 
 impl Links {
-    /// Records the response to a check or to a forwarded call. An overloaded leader may respond to checks too late, and
-    /// its other responses then show that the link works.
+    /// Records the response to a check or to a forwarded call. An overloaded leader may respond to
+    /// checks too late, and its other responses then show that the link works.
     pub(crate) fn record_response(&self, target: NodeId) {
         guard(&self.0).remove(&target);
     }
@@ -48,8 +49,8 @@ impl Links {
         }
     }
 
-    /// Records the targets that have not responded in one round of checks. `is_reached_by_others` tells whether another
-    /// voter can call such a target.
+    /// Records the targets that have not responded in one round of checks. `is_reached_by_others`
+    /// tells whether another voter can call such a target.
     pub fn record_round(
         &self,
         silent: &BTreeSet<NodeId>,

@@ -1,4 +1,5 @@
-//! Sends Raft's own messages to one member: votes, log entries, snapshots and transfers of the leadership.
+//! Sends Raft's own messages to one member: votes, log entries, snapshots and transfers of the
+//! leadership.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -77,8 +78,8 @@ impl PeerClient {
         Ok(())
     }
 
-    /// The header for this peer. Raft can have a newer membership than the rest of the node, so its record comes
-    /// first.
+    /// The header for this peer. Raft can have a newer membership than the rest of the node, so its
+    /// record comes first.
     fn header(&self) -> Option<proto::Header> {
         let mut header = self.network.identities.header(self.target);
         if header.cluster.is_empty() {
@@ -198,7 +199,8 @@ struct AppendResponses<'a> {
 }
 
 impl AppendResponses<'_> {
-    /// Returns the next response for openraft, or `None` at the end of the stream if no request is in flight.
+    /// Returns the next response for openraft, or `None` at the end of the stream if no request is
+    /// in flight.
     async fn next(&mut self) -> Option<AppendReply> {
         let client = self.client;
         let broke = |how: &str| {
@@ -230,7 +232,8 @@ impl AppendResponses<'_> {
                         let seconds = sent.at.elapsed().as_secs_f64();
                         histogram!("portwarden_replicate_seconds").record(seconds);
                     }
-                    // A heartbeat does not keep entries in the log, and its response shows that the peer is alive.
+                    // A heartbeat does not keep entries in the log, and its response shows that the
+                    // peer is alive.
                     if sent.has_entries && client.network.needs_snapshot(&read) {
                         return broke("is too far behind for log entries and needs a snapshot");
                     }
@@ -242,8 +245,8 @@ impl AppendResponses<'_> {
                 }
                 Ok(Ok(None)) if self.flow.is_due() => return broke("did not answer all requests"),
                 Ok(Ok(None)) => return None,
-                // openraft may have new entries since the last response. It would treat an error as the response to
-                // those. If the peer is gone, the next request fails.
+                // openraft may have new entries since the last response. It would treat an error as
+                // the response to those. If the peer is gone, the next request fails.
                 Ok(Err(_)) if !self.flow.is_due() => return None,
                 Ok(Err(status)) => return Some(Err(client.rejected(&status))),
                 // The response was due during the whole time.
@@ -283,7 +286,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let (requests, flow) = paced(input);
         let mut requests = requests.map(move |request| wire_append(header.take(), &request));
         Box::pin(async move {
-            // The peer limits the number of streams that have not sent their header yet. So the call starts with a request.
+            // The peer limits the number of streams that have not sent their header yet. So the
+            // call starts with a request.
             let first = requests.next().await;
             let term = first.as_ref().and_then(|request| Some(request.vote?.leader?.term));
             client.check_not_suspended(term)?;

@@ -15,16 +15,17 @@ const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 /// Number of chunks that are read from the file before the peer has taken them.
 pub(super) const SNAPSHOT_CHUNKS_AHEAD: usize = 4;
 
-/// Exits the process if the snapshot file is damaged. Otherwise this node would send it to the peer forever. At the
-/// next start, the node renames the file to `*.damaged` and uses the older snapshot.
+/// Exits the process if the snapshot file is damaged. Otherwise this node would send it to the peer
+/// forever. At the next start, the node renames the file to `*.damaged` and uses the older
+/// snapshot.
 pub(super) async fn check_snapshot(file: SnapshotFile) {
     if let Ok(Err(error)) = spawn_blocking(move || file.check()).await {
         fatal("a snapshot that a member needs is damaged", &error);
     }
 }
 
-/// Sends the head of a snapshot, its file in chunks, and its end. Stops if the receiver is gone or the file cannot be
-/// read. The peer then misses the end, and rejects the incomplete snapshot.
+/// Sends the head of a snapshot, its file in chunks, and its end. Stops if the receiver is gone or
+/// the file cannot be read. The peer then misses the end, and rejects the incomplete snapshot.
 pub(super) async fn send_file(
     file: SnapshotFile,
     head: proto::SnapshotHead,
@@ -80,8 +81,8 @@ async fn read_chunk(file: &SnapshotFile, offset: u64) -> std::io::Result<Vec<u8>
     read.await.map_err(std::io::Error::other)?
 }
 
-/// Returns when no chunk was sent for `limit`. After the last chunk, this is how long the peer can take to install
-/// it.
+/// Returns when no chunk was sent for `limit`. After the last chunk, this is how long the peer can
+/// take to install it.
 pub(super) async fn stalled(progress: &AtomicU64, limit: Duration) {
     let mut seen = None;
     loop {

@@ -24,14 +24,15 @@ use crate::types::NodeId;
 
 /// How long a member can take to confirm that a new process with its id is really its own.
 const SESSION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long this node waits before it records a demand that can end its process. The response must be sent first.
+/// How long this node waits before it records a demand that can end its process. The response must
+/// be sent first.
 const DEMAND_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) fn refused(refusal: identity::Refusal) -> Status {
     let identity::Refusal { kind, why } = refusal;
     match kind {
-        // A node that has lost its disk receives the calls for its former member id, several times a second. The other
-        // node logs the reason.
+        // A node that has lost its disk receives the calls for its former member id, several times
+        // a second. The other node logs the reason.
         RefusalKind::Receiver => tracing::debug!(%why, "refused a call for another member"),
         _ => tracing::warn!(%why, "refused a call from another member"),
     }
@@ -40,8 +41,8 @@ pub(super) fn refused(refusal: identity::Refusal) -> Status {
     status
 }
 
-/// Checks the header of a call, and the certificate of its caller. Returns whether the caller is certainly the
-/// sender. If not, the call must have no effect yet: [`check_process`] decides.
+/// Checks the header of a call, and the certificate of its caller. Returns whether the caller is
+/// certainly the sender. If not, the call must have no effect yet: [`check_process`] decides.
 pub(super) fn check_header(
     network: &PeerNetwork,
     certificate: Option<&CertificateId>,
@@ -61,7 +62,8 @@ pub(super) fn check_header(
         if let (RefusalKind::ReceiverIncarnation, Ok(true), Some(header)) =
             (refusal.kind, &is_sender, header)
         {
-            // The sender has another incarnation for this node's id. So this node may have the wrong data directory.
+            // The sender has another incarnation for this node's id. So this node may have the
+            // wrong data directory.
             let network = network.clone();
             let by = header.from;
             let why = refusal.why.clone();
@@ -75,8 +77,8 @@ pub(super) fn check_header(
     is_sender.map_err(refused)
 }
 
-/// Checks the sender and the receiver of every call except probes and joins. In a stream, only the first message has
-/// a header.
+/// Checks the sender and the receiver of every call except probes and joins. In a stream, only the
+/// first message has a header.
 pub(super) async fn admit_member(
     network: &PeerNetwork,
     certificate: Option<&CertificateId>,
@@ -92,7 +94,8 @@ pub(super) async fn admit_member(
     Ok(())
 }
 
-/// Like [`admit_member`], for the calls of candidates and leaders. With TLS, the sender must be a voter.
+/// Like [`admit_member`], for the calls of candidates and leaders. With TLS, the sender must be a
+/// voter.
 pub(super) async fn admit_voter(
     network: &PeerNetwork,
     certificate: Option<&CertificateId>,
@@ -107,12 +110,12 @@ pub(super) async fn admit_voter(
     }
 }
 
-/// Checks the first call of a new process: it must be the process that responds at the member's address. Otherwise a
-/// second process runs on a copy of the data directory. If no certificate is bound to the member yet, the address must
-/// also show the certificate of the caller.
+/// Checks the first call of a new process: it must be the process that responds at the member's
+/// address. Otherwise a second process runs on a copy of the data directory. If no certificate is
+/// bound to the member yet, the address must also show the certificate of the caller.
 ///
-/// If this node's log does not have the sender as a member, this check is not possible. Without TLS, the call is then
-/// accepted. With TLS, another voter must confirm the sender.
+/// If this node's log does not have the sender as a member, this check is not possible. Without
+/// TLS, the call is then accepted. With TLS, another voter must confirm the sender.
 async fn check_process(
     network: &PeerNetwork,
     certificate: Option<&CertificateId>,
@@ -160,7 +163,8 @@ async fn check_process(
         let shown = network.certificate_of(*from, &address).await.map_err(unverified)?;
         if shown != name {
             let why = format!(
-                "node {from} has the certificate {shown} at {address}, and calls with the certificate {name}"
+                "node {from} has the certificate {shown} at {address}, and calls with the \
+                 certificate {name}"
             );
             return Err(refused(identity::Refusal { kind: RefusalKind::SenderCertificate, why }));
         }
@@ -169,11 +173,13 @@ async fn check_process(
     Ok(())
 }
 
-/// Whether the sender has moved to the address that it names, and the log of this node does not have the move yet.
+/// Whether the sender has moved to the address that it names, and the log of this node does not
+/// have the move yet.
 ///
-/// This is true if one voter has applied a later membership with this address. An applied membership is committed, so
-/// the report of the sender counts too, if the caller is certainly the sender (`is_sender`). A node that is far behind,
-/// or that replays the log after it has joined, may have the current address of no other voter.
+/// This is true if one voter has applied a later membership with this address. An applied
+/// membership is committed, so the report of the sender counts too, if the caller is certainly the
+/// sender (`is_sender`). A node that is far behind, or that replays the log after it has joined,
+/// may have the current address of no other voter.
 ///
 /// If the sender is the only voter, it is enough that the old address does not respond.
 async fn has_moved(
@@ -198,8 +204,8 @@ async fn has_moved(
     .await
 }
 
-/// Asks the other voters about a node, until one of them confirms what `confirms` looks for. With `own_address`, this
-/// function also asks the node itself there.
+/// Asks the other voters about a node, until one of them confirms what `confirms` looks for. With
+/// `own_address`, this function also asks the node itself there.
 async fn does_voter_confirm(
     network: &PeerNetwork,
     about: NodeId,
@@ -224,8 +230,9 @@ async fn does_voter_confirm(
 
 /// Asks other voters whether the sender is a voter with this certificate.
 ///
-/// This is necessary if the log of this node does not have the sender as a voter. A member that was just promoted can
-/// become the leader before this node has received its promotion, and must then be able to send it.
+/// This is necessary if the log of this node does not have the sender as a voter. A member that was
+/// just promoted can become the leader before this node has received its promotion, and must then
+/// be able to send it.
 async fn confirm_voter(
     network: &PeerNetwork,
     from: NodeId,
@@ -251,24 +258,25 @@ async fn confirm_voter(
         return Ok(());
     }
     Err(unverified(format!(
-        "no other voter confirms that node {from} is a voter with the certificate {name}; if all members that this \
-         node knows were replaced, start it with --join and the address of a present member"
+        "no other voter confirms that node {from} is a voter with the certificate {name}; if all \
+         members that this node knows were replaced, start it with --join and the address of a \
+         present member"
     )))
 }
 
-/// The response if the sender could not be checked. The metadata shows the sender that the call was certainly not
-/// executed.
+/// The response if the sender could not be checked. The metadata shows the sender that the call was
+/// certainly not executed.
 fn unverified(why: String) -> Status {
     let mut status = Status::unavailable(why);
     status.metadata_mut().insert(REFUSAL_KEY, MetadataValue::from_static("unverified"));
     status
 }
 
-/// Returns the name in the certificate of a member that asks for another certificate. The membership in the log of this
-/// node must bind the name to the sender.
+/// Returns the name in the certificate of a member that asks for another certificate. The
+/// membership in the log of this node must bind the name to the sender.
 ///
-/// There is no probe to the member's address. If the member has moved, it needs the new certificate before others can
-/// connect to it.
+/// There is no probe to the member's address. If the member has moved, it needs the new certificate
+/// before others can connect to it.
 pub(super) fn bound_certificate(
     network: &PeerNetwork,
     certificate: Option<CertificateId>,
@@ -288,8 +296,9 @@ pub(super) fn bound_certificate(
 
 /// Returns the response for a call that a learner has forwarded, if it can change anything.
 ///
-/// Every node with a certificate of the cluster can join as a learner. It vouches for the callers that it forwards,
-/// so an operator must promote it first. The leader itself checks the join token in a request for certificates.
+/// Every node with a certificate of the cluster can join as a learner. It vouches for the callers
+/// that it forwards, so an operator must promote it first. The leader itself checks the join token
+/// in a request for certificates.
 pub(super) fn refuse_learner(from: NodeId, method: &str) -> Option<proto::ForwardResponse> {
     let reads = methods::ALL.iter().filter(|info| info.role == Role::Reader);
     let others = [&NEWEST_REVISION.info, &ISSUE_CERTIFICATES.info];

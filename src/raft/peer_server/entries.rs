@@ -1,4 +1,5 @@
-//! The parts of a stream of log entries from the leader: its end, its backpressure, and the checks of its messages.
+//! The parts of a stream of log entries from the leader: its end, its backpressure, and the checks
+//! of its messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,10 +29,12 @@ pub(super) async fn wait_for_removal(network: PeerNetwork, member: NodeId) {
     }
 }
 
-/// A stream of entries from a leader. If the stream breaks, this node checks whether the leader is still alive.
+/// A stream of entries from a leader. If the stream breaks, this node checks whether the leader is
+/// still alive.
 pub(super) struct LeaderStream {
     pub network: PeerNetwork,
-    /// The leader has ended the stream normally. Each heartbeat has a stream of its own, so this is frequent.
+    /// The leader has ended the stream normally. Each heartbeat has a stream of its own, so this is
+    /// frequent.
     pub ended_normally: Arc<AtomicBool>,
 }
 
@@ -43,9 +46,9 @@ impl Drop for LeaderStream {
     }
 }
 
-/// Delays requests with entries while too many entries wait for the disk of this node. The delay comes before the
-/// entries are decoded. Without it, entries would pile up in memory behind a slow disk, and each new stream of the
-/// leader would send them again.
+/// Delays requests with entries while too many entries wait for the disk of this node. The delay
+/// comes before the entries are decoded. Without it, entries would pile up in memory behind a slow
+/// disk, and each new stream of the leader would send them again.
 pub(super) fn wait_for_log_space(
     messages: impl Stream<Item = Result<proto::AppendRequest, Status>>,
     log: LogStore,
@@ -61,8 +64,8 @@ pub(super) fn wait_for_log_space(
     })
 }
 
-/// Decodes a request with this vote, and checks that its entries are consecutive. The log would end the process
-/// otherwise.
+/// Decodes a request with this vote, and checks that its entries are consecutive. The log would end
+/// the process otherwise.
 pub(super) fn read_append(
     vote: Vote,
     message: proto::AppendRequest,
@@ -101,8 +104,8 @@ pub(super) fn wire_answer(
     proto::AppendResponse { result: Some(result), incarnation }
 }
 
-/// Checks that no entry of a leader is from a later term than the leader itself. A node with such an entry would
-/// refuse its vote to all others.
+/// Checks that no entry of a leader is from a later term than the leader itself. A node with such
+/// an entry would refuse its vote to all others.
 pub(super) fn check_entry_term(vote: &Vote, entry: &LogId) -> Result<(), Malformed> {
     match entry.leader_id.term > vote.leader_id.term {
         true => Err(format!("entry {entry} is from a later term than the leader, {vote}")),

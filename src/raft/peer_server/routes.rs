@@ -1,4 +1,5 @@
-//! The HTTP service of the peer listener. It limits the size and the number of calls before their sender is checked.
+//! The HTTP service of the peer listener. It limits the size and the number of calls before their
+//! sender is checked.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -30,8 +31,8 @@ const CALLS_OF_STRANGERS_MAX: usize = 64;
 /// Maximum number of parts of the history that one caller has requested and not yet received.
 const HISTORY_EXPORTS_MAX: usize = 2;
 
-/// The service for the peer listener. The sender of a message is checked after the whole message has arrived. So only
-/// requests with log entries can be large, and all others have a lower limit.
+/// The service for the peer listener. The sender of a message is checked after the whole message
+/// has arrived. So only requests with log entries can be large, and all others have a lower limit.
 #[derive(Clone)]
 pub struct PeerRoutes {
     append: PeerServer<PeerService>,
@@ -99,7 +100,8 @@ impl Service<http::Request<Body>> for PeerRoutes {
     }
 }
 
-/// Keeps a permit until the data of a response is freed. The connection buffers that data until the caller reads it.
+/// Keeps a permit until the data of a response is freed. The connection buffers that data until the
+/// caller reads it.
 fn hold_until_sent(body: Body, permit: Option<OwnedSemaphorePermit>) -> Body {
     struct Held {
         data: Bytes,
@@ -139,8 +141,8 @@ impl CallerLimit {
     }
 }
 
-/// Creates a server for [`peer_service`], with the same flow control and keepalive as the client side. The caller
-/// sets TCP_NODELAY on the accepted connections.
+/// Creates a server for [`peer_service`], with the same flow control and keepalive as the client
+/// side. The caller sets TCP_NODELAY on the accepted connections.
 pub fn peer_transport() -> tonic::transport::Server {
     tonic::transport::Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)

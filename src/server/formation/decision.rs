@@ -1,5 +1,5 @@
-//! The rules by which a node without an id finds or bootstraps its cluster. They have no I/O, so the tests can explore
-//! many orders of events. [`super`] explains why the rules are safe.
+//! The rules by which a node without an id finds or bootstraps its cluster. They have no I/O, so
+//! the tests can explore many orders of events. [`super`] explains why the rules are safe.
 
 use std::collections::BTreeMap;
 
@@ -68,8 +68,8 @@ pub fn before_accepting(own: &str, seeds: &Seeds, reports: &Reports) -> Step {
     let expected = seeds.expected;
     if count != expected {
         reasons.push(format!(
-            "--join has {count} addresses and --expect is {expected}: a new cluster needs exactly as many addresses as \
-             expected nodes"
+            "--join has {count} addresses and --expect is {expected}: a new cluster needs exactly \
+             as many addresses as expected nodes"
         ));
     }
     let mut members = BTreeMap::new();
@@ -121,8 +121,9 @@ pub fn after_accepting(proposal: &Proposal, reports: &Reports) -> Step {
         };
         match &report.state {
             NodeState::Member(other) if other != id => reasons.push(format!(
-                "{address}: the node is a member of cluster {other}, and this node had agreed to cluster {id}, which \
-                 cannot begin any more; this node has no data yet: stop it, delete its data directory, and start it again"
+                "{address}: the node is a member of cluster {other}, and this node had agreed to \
+                 cluster {id}, which cannot begin any more; this node has no data yet: stop it, \
+                 delete its data directory, and start it again"
             )),
             NodeState::Accepted(other) if other != id => {
                 reasons.push(format!("{address}: the node has agreed to another cluster, {other}"));
@@ -155,11 +156,12 @@ fn state_at<'a>(address: &str, reports: &'a Reports) -> Result<&'a Report, Strin
 fn differs(address: &str, ours: &Seeds, state: &NodeState) -> Option<String> {
     match state {
         NodeState::Empty(theirs) if theirs != ours => Some(format!(
-            "{address}: the node was started with {theirs}, and this one with {ours}; start all nodes with the same \
-             list"
+            "{address}: the node was started with {theirs}, and this one with {ours}; start all \
+             nodes with the same list"
         )),
         NodeState::Other => Some(format!(
-            "{address}: the node begins no cluster: it was started without --expect, or has joined a cluster before"
+            "{address}: the node begins no cluster: it was started without --expect, or has joined \
+             a cluster before"
         )),
         _ => None,
     }
@@ -188,15 +190,16 @@ fn shared(seeds: &Seeds, reports: &Reports) -> Vec<String> {
     let same_certificate = by_certificate.into_iter().map(|(name, addresses)| {
         let addresses = addresses.join(" and ");
         format!(
-            "the nodes at {addresses} use the same certificate, {name}: create one for each node (portwarden certs \
-             node NAME HOST)"
+            "the nodes at {addresses} use the same certificate, {name}: create one for each node \
+             (portwarden certs node NAME HOST)"
         )
     });
     same_node.chain(same_certificate).collect()
 }
 
-/// Describes a proposal that can never become a cluster, because one of its nodes has lost its data directory before
-/// all had accepted it. `None` if a node does not respond: it may be a member of a bootstrapped cluster.
+/// Describes a proposal that can never become a cluster, because one of its nodes has lost its data
+/// directory before all had accepted it. `None` if a node does not respond: it may be a member of a
+/// bootstrapped cluster.
 fn conflict(proposal: &Proposal, reports: &Reports) -> Option<String> {
     let mut accepted = Vec::new();
     let mut is_stuck = false;
@@ -213,8 +216,9 @@ fn conflict(proposal: &Proposal, reports: &Reports) -> Option<String> {
     }
     (is_stuck && !accepted.is_empty()).then(|| {
         format!(
-            "a node lost its data directory while the cluster began, so it cannot begin any more; it has no data yet: \
-             stop the nodes at {}, delete their data directories, and start them again",
+            "a node lost its data directory while the cluster began, so it cannot begin any more; \
+             it has no data yet: stop the nodes at {}, delete their data directories, and start \
+             them again",
             accepted.join(" and ")
         )
     })

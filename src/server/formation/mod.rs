@@ -1,32 +1,37 @@
-//! Finds or bootstraps the cluster of nodes that all have the same configuration: `--join A,B,C --expect 3`, without
-//! ids.
+//! Finds or bootstraps the cluster of nodes that all have the same configuration:
+//! `--join A,B,C --expect 3`, without ids.
 //!
-//! A node probes every address in the list, including its own. The address that responds with the node's own
-//! incarnation is the address of the node. Then it takes one of these steps ([`decision`]):
+//! A node probes every address in the list, including its own. The address that responds with the
+//! node's own incarnation is the address of the node. Then it takes one of these steps
+//! ([`decision`]):
 //!
 //! - If a member of a cluster responds, the node joins that cluster. The leader chooses its id.
-//! - If every address responds with a different node, all of them are empty, and all have the same flags, the node
-//!   *accepts* the proposal for a new cluster: it stores the incarnation of each node ([`Proposal`]). It never accepts
-//!   another one. The cluster id is a hash of the proposal, so nobody has to choose it, or to propose first.
-//! - If all nodes in an accepted proposal have accepted it, the node takes part in Raft. From then on, everything is
-//!   as with `--initial-cluster`, see [`bootstrap`](super::bootstrap).
+//! - If every address responds with a different node, all of them are empty, and all have the same
+//!   flags, the node *accepts* the proposal for a new cluster: it stores the incarnation of each
+//!   node ([`Proposal`]). It never accepts another one. The cluster id is a hash of the proposal,
+//!   so nobody has to choose it, or to propose first.
+//! - If all nodes in an accepted proposal have accepted it, the node takes part in Raft. From then
+//!   on, everything is as with `--initial-cluster`, see [`bootstrap`](super::bootstrap).
 //! - Otherwise it waits, and logs the reasons.
 //!
-//! There are never two clusters, because a cluster is bootstrapped only with the consent of every data directory in its
-//! proposal, and each directory accepts at most one proposal. Suppose that two proposals for the same addresses both
-//! become clusters. Then they have no directory in common, and at each address one directory was lost before the other
-//! one was created, because an address leads to one node at a time. One of the two proposals has the older, lost
-//! directory at every address. Otherwise, the proposal `P` would have the older directory at an address A, and `Q` the
-//! older one at B:
+//! There are never two clusters, because a cluster is bootstrapped only with the consent of every
+//! data directory in its proposal, and each directory accepts at most one proposal. Suppose that
+//! two proposals for the same addresses both become clusters. Then they have no directory in
+//! common, and at each address one directory was lost before the other one was created, because an
+//! address leads to one node at a time. One of the two proposals has the older, lost directory at
+//! every address. Otherwise, the proposal `P` would have the older directory at an address A, and
+//! `Q` the older one at B:
 //!
 //! 1. The older directory at B accepts `Q`, so the newer one at A exists already.
 //! 2. The older directory at B is lost, and the newer one is created.
-//! 3. The older directory at A accepts `P`, so the newer one at B exists already. But the older directory at A was
-//!    lost before step 1.
+//! 3. The older directory at A accepts `P`, so the newer one at B exists already. But the older
+//!    directory at A was lost before step 1.
 //!
-//! So a second cluster can be bootstrapped only after every data directory of the first one was lost.
+//! So a second cluster can be bootstrapped only after every data directory of the first one was
+//! lost.
 //!
-//! This holds for outdated responses too, so the timing does not matter. The tests explore a model of these rules.
+//! This holds for outdated responses too, so the timing does not matter. The tests explore a model
+//! of these rules.
 
 mod decision;
 mod peer_service;
@@ -68,9 +73,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How long open connections of other nodes can delay the start.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the settings with which the node enters its cluster, in place of [`ClusterStart::Find`]. Waits until there
-/// is one. In the meantime, the other nodes can ask for the state of this node on `listener`. If the settings have no
-/// address for clients, it gets the host of the peer address and the port `client_port`.
+/// Returns the settings with which the node enters its cluster, in place of [`ClusterStart::Find`].
+/// Waits until there is one. In the meantime, the other nodes can ask for the state of this node on
+/// `listener`. If the settings have no address for clients, it gets the host of the peer address
+/// and the port `client_port`.
 pub fn find_cluster(
     config: NodeConfig,
     seeds: &Seeds,
@@ -154,8 +160,8 @@ struct ClusterFinder<'a> {
     data: &'a DataDir,
     client_port: u16,
     network: PeerNetwork,
-    /// Sends the request to join. Unlike `network`, it sends the id that an earlier attempt may have stored, so the
-    /// leader recognises the node.
+    /// Sends the request to join. Unlike `network`, it sends the id that an earlier attempt may
+    /// have stored, so the leader recognises the node.
     joining: PeerNetwork,
     /// The state that the other nodes see.
     shown: WaitingNode,
@@ -250,8 +256,8 @@ impl<'a> ClusterFinder<'a> {
     /// Advice for the operator if the node can never join.
     fn join_hint(&self) -> String {
         match self.data.node_id() {
-            0 => "the cluster needs a majority for that; only if it has never served, delete the data directories of all \
-                  its nodes"
+            0 => "the cluster needs a majority for that; only if it has never served, delete the \
+                  data directories of all its nodes"
                 .into(),
             id => format!(
                 "if member {id} was removed, delete the data directory {}",

@@ -1,5 +1,5 @@
-//! The protocol between nodes, as a node without an id serves it. The node reports its state, and takes no part in
-//! Raft: it refuses all other calls.
+//! The protocol between nodes, as a node without an id serves it. The node reports its state, and
+//! takes no part in Raft: it refuses all other calls.
 
 use std::sync::{Arc, Mutex};
 
@@ -30,13 +30,15 @@ impl WaitingNode {
         match *guard(&self.proposal) {
             Some(_) => "the node at this address waits until its new cluster begins",
             None => {
-                "the node at this address has an empty data directory: it joins under a new id, at once if the cluster \
-                 keeps its size, and otherwise after `portwarden member remove ID`"
+                "the node at this address has an empty data directory: it joins under a new id, at \
+                 once if the cluster keeps its size, and otherwise after `portwarden member remove \
+                 ID`"
             }
         }
     }
 
-    /// Refuses a call with `FAILED_PRECONDITION`, which tells the caller that the call was not executed.
+    /// Refuses a call with `FAILED_PRECONDITION`, which tells the caller that the call was not
+    /// executed.
     fn refuse<T>(&self) -> Reply<T> {
         Err(Status::failed_precondition(self.not_a_member()))
     }
@@ -46,8 +48,8 @@ impl WaitingNode {
 impl Peer for WaitingNode {
     async fn probe(&self, request: Request<peer::ProbeRequest>) -> Reply<peer::ProbeResponse> {
         let asked_for = request.into_inner().header.unwrap_or_default().to_incarnation;
-        // The probe is meant for an earlier data directory at this address. A response would make that member seem
-        // alive.
+        // The probe is meant for an earlier data directory at this address. A response would make
+        // that member seem alive.
         if !asked_for.is_empty() && asked_for != self.local.incarnation {
             return self.refuse();
         }

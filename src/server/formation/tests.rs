@@ -1,5 +1,5 @@
-//! Explores a small model of the nodes: which clusters can begin if messages are delayed, processes are killed and
-//! disks are lost?
+//! Explores a small model of the nodes: which clusters can begin if messages are delayed, processes
+//! are killed and disks are lost?
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 
@@ -31,7 +31,8 @@ impl Host {
 
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    /// The first node receives the state of the second one. A later [`Event::Act`] may use it when it is outdated.
+    /// The first node receives the state of the second one. A later [`Event::Act`] may use it when
+    /// it is outdated.
     Ask(usize, usize),
     /// The node takes the next step.
     Act(usize),
@@ -122,7 +123,8 @@ impl Model {
     }
 }
 
-/// Visits all states that two nodes can reach. Returns their number, or the first state with two clusters.
+/// Visits all states that two nodes can reach. Returns their number, or the first state with two
+/// clusters.
 fn explore(rule: Rule, losses_max: u32) -> Result<usize, Model> {
     let mut seen = HashSet::from([Model::new(2)]);
     let mut queue = VecDeque::from([Model::new(2)]);

@@ -3,24 +3,26 @@
 //! A check has these steps:
 //!
 //! 1. The leader writes `Checkpoint::Take` to the log.
-//! 2. Every replica that applies this entry computes the digest of its table at that point. It works on a copy of
-//!    the table, in a background thread, so that `apply` does not wait.
-//! 3. The leader collects the digests of the voters, and writes the one of the majority to the log as
-//!    `Checkpoint::Compare`. Without a majority in time, it uses its own.
-//! 4. A replica with another digest for the same point logs both digests and exits at once. This may be the leader
-//!    itself.
+//! 2. Every replica that applies this entry computes the digest of its table at that point. It
+//!    works on a copy of the table, in a background thread, so that `apply` does not wait.
+//! 3. The leader collects the digests of the voters, and writes the one of the majority to the log
+//!    as `Checkpoint::Compare`. Without a majority in time, it uses its own.
+//! 4. A replica with another digest for the same point logs both digests and exits at once. This
+//!    may be the leader itself.
 //!
 //! Details:
 //!
-//! - A point is a position in the log and not a revision. So a replica with a wrong revision is found too.
-//! - A replica computes one digest at a time. If further `Take` entries arrive, only the newest waits. So a long
-//!   replay computes only as many digests as it has time for.
-//! - A `Compare` waits until the digest is ready. If the replica has skipped that digest, the result is `unknown`.
-//! - A replica that exits leaves a marker file in its data directory. From its next start until it agrees again,
-//!   the metric `portwarden_replica_differed` is 1. The leader also reports replicas that differ. For that, it
-//!   waits a while for the remaining digests after it has a majority.
-//! - There is no check while the table does not change, or while allocations are refused for lack of disk space.
-//!   After a check, the leader pauses ten times as long as its own digest took.
+//! - A point is a position in the log and not a revision. So a replica with a wrong revision is
+//!   found too.
+//! - A replica computes one digest at a time. If further `Take` entries arrive, only the newest
+//!   waits. So a long replay computes only as many digests as it has time for.
+//! - A `Compare` waits until the digest is ready. If the replica has skipped that digest, the
+//!   result is `unknown`.
+//! - A replica that exits leaves a marker file in its data directory. From its next start until it
+//!   agrees again, the metric `portwarden_replica_differed` is 1. The leader also reports replicas
+//!   that differ. For that, it waits a while for the remaining digests after it has a majority.
+//! - There is no check while the table does not change, or while allocations are refused for lack
+//!   of disk space. After a check, the leader pauses ten times as long as its own digest took.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,21 +36,24 @@ use super::digests::{Taken, from_proto};
 use crate::Node;
 use crate::probe::PROBE_TIMEOUT;
 
-/// Time after which a check starts if more than the cluster clock has changed, even if there were too few entries.
+/// Time after which a check starts if more than the cluster clock has changed, even if there were
+/// too few entries.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for a majority of digests, or ten times as long as the leader's own digest took, if that is more.
+/// Longest wait for a majority of digests, or ten times as long as the leader's own digest took, if
+/// that is more.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the leader waits for the remaining digests once it has a majority, or as long as its own digest took,
-/// if that is more.
+/// How long the leader waits for the remaining digests once it has a majority, or as long as its
+/// own digest took, if that is more.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest wait for the leader's own digest.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// The leader pauses this many times as long as its own digest took.
 const REST_FACTOR: u32 = 10;
 
-/// Starts checks while this node leads: after `every_entries` applied entries, or after [`CHECKPOINT_INTERVAL`].
+/// Starts checks while this node leads: after `every_entries` applied entries, or after
+/// [`CHECKPOINT_INTERVAL`].
 pub(crate) async fn run(node: Node, every_entries: u64) {
     let mut last = Instant::now();
     let mut rest = Duration::ZERO;
@@ -102,12 +107,13 @@ async fn round(node: &Node, before: Option<CommandAt>) -> Result<Duration, Strin
     Ok(hashing)
 }
 
-/// Collects the digests of the voters for the point of `own`. Returns the one of the majority, or `own` if there is
-/// no majority within `wait`. Once there is a majority, it waits up to `extra_wait` for the other voters, to report
-/// those that differ.
+/// Collects the digests of the voters for the point of `own`. Returns the one of the majority, or
+/// `own` if there is no majority within `wait`. Once there is a majority, it waits up to
+/// `extra_wait` for the other voters, to report those that differ.
 async fn collect_digests(node: &Node, own: Taken, wait: Duration, extra_wait: Duration) -> Taken {
     let mut deadline = Instant::now() + wait;
-    // The digests are kept across rounds of probes, because a node that has responded may be unreachable later.
+    // The digests are kept across rounds of probes, because a node that has responded may be
+    // unreachable later.
     let mut votes = BTreeMap::from([(node.id(), own)]);
     loop {
         let membership = node.inner.metrics().membership_config;

@@ -1,5 +1,5 @@
-//! The part of a [consistency check](super::consistency_check) that every replica runs: it computes digests of its table,
-//! and exits if one differs from that of the cluster.
+//! The part of a [consistency check](super::consistency_check) that every replica runs: it computes
+//! digests of its table, and exits if one differs from that of the cluster.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -23,10 +23,11 @@ pub const DISAGREES_EXIT: i32 = 70;
 
 /// Longest wait for the marker file before the process exits. The disk may not respond.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Minimum time after a restart for which a node reports that its table differed. It first replays old comparisons,
-/// whose agreement proves little and must not clear the alert.
+/// Minimum time after a restart for which a node reports that its table differed. It first replays
+/// old comparisons, whose agreement proves little and must not clear the alert.
 const MARKER_TTL: Duration = Duration::from_secs(600);
-/// Name of the marker file in the data directory. It contains the reason why the last process exited.
+/// Name of the marker file in the data directory. It contains the reason why the last process
+/// exited.
 const MARKER_FILE: &str = "differed";
 /// Number of digests that are kept for later comparisons.
 const TAKEN_KEPT: usize = 16;
@@ -65,7 +66,8 @@ struct DigestQueue {
 }
 
 impl DigestQueue {
-    /// Handles a `Take`. Returns the table to compute a digest of, unless another digest is being computed.
+    /// Handles a `Take`. Returns the table to compute a digest of, unless another digest is being
+    /// computed.
     fn take(&mut self, at: CommandAt, state: &State) -> Option<(CommandAt, State)> {
         if self.hashing.is_none() {
             self.hashing = Some(at);
@@ -75,7 +77,8 @@ impl DigestQueue {
         None
     }
 
-    /// Stores a finished digest. Returns the results of comparisons that waited for it, and the next table.
+    /// Stores a finished digest. Returns the results of comparisons that waited for it, and the
+    /// next table.
     fn hashed(&mut self, taken: Taken) -> (Vec<Verdict>, Option<(CommandAt, State)>) {
         self.taken.push_back(taken);
         if self.taken.len() > TAKEN_KEPT {
@@ -185,13 +188,14 @@ impl ConsistencyCheck {
         }
     }
 
-    /// Exits the process. The damage to this table is unknown, so no more responses may be based on it.
+    /// Exits the process. The damage to this table is unknown, so no more responses may be based on
+    /// it.
     fn exit_on_difference(&self, own: &Taken, theirs: &Taken) -> ! {
         let text = format!(
-            "node {} does not agree with the cluster: at log entry {} its table has revision {} and \
-             digest {}, but the cluster has revision {} and digest {}; the process exits. If it exits \
-             again after a restart, remove this node and let it join with an empty data directory under \
-             a new id. Please report this: the cause is a bug or faulty memory",
+            "node {} does not agree with the cluster: at log entry {} its table has revision {} \
+             and digest {}, but the cluster has revision {} and digest {}; the process exits. If \
+             it exits again after a restart, remove this node and let it join with an empty data \
+             directory under a new id. Please report this: the cause is a bug or faulty memory",
             self.0.node, own.at.0, own.revision, own.digest, theirs.revision, theirs.digest
         );
         tracing::error!("{text}");
@@ -215,7 +219,8 @@ fn show_differed(node: NodeId, differed: bool) {
     gauge!("portwarden_replica_differed", "node" => node.to_string()).set(f64::from(differed));
 }
 
-/// Writes the marker file in another thread, so that the process exits in time even if the disk does not respond.
+/// Writes the marker file in another thread, so that the process exits in time even if the disk
+/// does not respond.
 fn write_marker(marker: &Path, why: &str) {
     let marker = marker.to_path_buf();
     let why = why.to_string();

@@ -1,4 +1,5 @@
-//! The tasks that measure the disk space of this node and of its peers. [`super::disk_space`] has the rules.
+//! The tasks that measure the disk space of this node and of its peers. [`super::disk_space`] has
+//! the rules.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use crate::ticks::ticks;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the leader probes the other members.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a node checks whether it has become the leader. A new leader probes the others at once.
+/// How often a node checks whether it has become the leader. A new leader probes the others at
+/// once.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Checks the node's own disk while Raft runs.

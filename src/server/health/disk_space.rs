@@ -1,22 +1,24 @@
 //! Disk space: the behaviour of a node and of the cluster when disks fill up.
 //!
-//! Every node checks the file system of its own data directory. If less space is free than the limit
-//! (`--low-space`), the node is *low*. It reports that in its status and to its peers. When the disk is full, it
-//! deletes its reserve file to get some space back.
+//! Every node checks the file system of its own data directory. If less space is free than the
+//! limit (`--low-space`), the node is *low*. It reports that in its status and to its peers. When
+//! the disk is full, it deletes its reserve file to get some space back.
 //!
-//! The leader probes the other members. It refuses every command that makes the table grow while both of these hold:
+//! The leader probes the other members. It refuses every command that makes the table grow while
+//! both of these hold:
 //!
 //! - at least one voter is low, and
-//! - the other voters that may have space are no majority, so that a low one would be needed to commit.
+//! - the other voters that may have space are no majority, so that a low one would be needed to
+//!   commit.
 //!
 //! Releases, confirmations and renewals still work then.
 //!
-//! A new leader has not probed the other voters yet. It must not refuse allocations for that reason. So a voter
-//! without a response counts as having space for [`RESPONSE_TTL`], from the first probe or from its last
-//! response.
+//! A new leader has not probed the other voters yet. It must not refuse allocations for that
+//! reason. So a voter without a response counts as having space for [`RESPONSE_TTL`], from the
+//! first probe or from its last response.
 //!
-//! A low minority does not stop the cluster. These nodes continue while their disks accept the log, and exit when
-//! they do not. The other nodes are a majority.
+//! A low minority does not stop the cluster. These nodes continue while their disks accept the log,
+//! and exit when they do not. The other nodes are a majority.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -100,7 +102,8 @@ impl Space {
         }
     }
 
-    /// Records when this node, as the leader, began to probe the others. Later calls change nothing.
+    /// Records when this node, as the leader, began to probe the others. Later calls change
+    /// nothing.
     pub fn start_probing(&self, now: Instant) {
         self.known().probing_since.get_or_insert(now);
     }
@@ -145,8 +148,8 @@ impl Space {
     }
 }
 
-/// The rule for [`Space::refusal`]. Each voter comes with its last response and the time of that response. A voter
-/// without a response comes with the time of the first probe.
+/// The rule for [`Space::refusal`]. Each voter comes with its last response and the time of that
+/// response. A voter without a response comes with the time of the first probe.
 fn refusal(
     voters: &[(NodeId, (Option<DiskSpace>, Instant))],
     now: Instant,
@@ -166,8 +169,9 @@ fn refusal(
     Some(format!("{}; a node needs {low_bytes}", low.join(", ")))
 }
 
-/// Returns whether a command makes the table grow. Claims whose names are all taken are a retry, which adds nothing.
-/// A conflict report always passes, because its holder needs a port to keep its allocation.
+/// Returns whether a command makes the table grow. Claims whose names are all taken are a retry,
+/// which adds nothing. A conflict report always passes, because its holder needs a port to keep its
+/// allocation.
 pub fn grows(command: &Command, state: &State) -> bool {
     let Properties { growth, target, .. } = command.properties();
     let is_retry = matches!(target, Target::Claims(claims, _)
@@ -217,14 +221,15 @@ mod tests {
             refused([(enough, now), (low, now), (low, now)]).as_deref(),
             Some("node 2 has 7 bytes free, node 3 has 7 bytes free; a node needs 50")
         );
-        // The third voter does not respond. So the low one is needed for a majority, and must not fill up.
+        // The third voter does not respond. So the low one is needed for a majority, and must not
+        // fill up.
         assert!(refused([(enough, now), (low, now), (None, long_ago)]).is_some());
         assert!(refused([(enough, now), (low, now), (enough, long_ago)]).is_some());
         assert_eq!(refused([(enough, now), (enough, now), (low, long_ago)]), None);
     }
 
-    /// A disk is full, and the leader changes. The new leader must not refuse allocations before it has probed the
-    /// others.
+    /// A disk is full, and the leader changes. The new leader must not refuse allocations before it
+    /// has probed the others.
     #[tokio::test(start_paused = true)]
     async fn new_leader_does_not_refuse_before_probing() {
         let dir = tempfile::tempdir().unwrap();

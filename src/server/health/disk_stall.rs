@@ -1,12 +1,12 @@
 //! Disk stalls: the behaviour of a node whose disk accepts no log entries, or too few.
 //!
-//! A short stall has no effect on clients. A majority of the other nodes commits new entries, and this node applies
-//! them too. Most stalls end soon.
+//! A short stall has no effect on clients. A majority of the other nodes commits new entries, and
+//! this node applies them too. Most stalls end soon.
 //!
-//! Meanwhile, the entries for this node's log wait in memory. This memory is limited, and Raft stops on this node
-//! once it is full ([`LogStore::wait_for_capacity`]). Before that, a follower applies backpressure to its leader,
-//! and a leader transfers its leadership. So only clients of this node must switch to another node, and no election is
-//! needed.
+//! Meanwhile, the entries for this node's log wait in memory. This memory is limited, and Raft
+//! stops on this node once it is full ([`LogStore::wait_for_capacity`]). Before that, a follower
+//! applies backpressure to its leader, and a leader transfers its leadership. So only clients of
+//! this node must switch to another node, and no election is needed.
 
 use std::mem;
 use std::time::Duration;
@@ -48,7 +48,8 @@ pub(crate) fn problem(node: &Node) -> Option<String> {
     let waits = node.log().ok()?.oldest_pending_write_age();
     (waits >= STALL_TIMEOUT).then(|| {
         format!(
-            "the disk of member {} hangs: a write to {} has waited for {} s; check its host, or replace the node",
+            "the disk of member {} hangs: a write to {} has waited for {} s; check its host, or \
+             replace the node",
             node.id(),
             node.inner.config.data_dir.display(),
             waits.as_secs()
@@ -56,8 +57,8 @@ pub(crate) fn problem(node: &Node) -> Option<String> {
     })
 }
 
-/// Returns whether the possible successor has entries on its disk that this node lacks. If not, the other disks are
-/// stalled too, and a transfer does not help.
+/// Returns whether the possible successor has entries on its disk that this node lacks. If not, the
+/// other disks are stalled too, and a transfer does not help.
 fn successor_is_ahead(node: &Node) -> bool {
     let membership_view = node.membership_view();
     membership_view.successors().next().is_some_and(|(_, next)| {

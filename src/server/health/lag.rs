@@ -1,5 +1,5 @@
-//! Logs followers that are far behind: when a follower falls behind, its progress every few seconds, and when it
-//! has caught up.
+//! Logs followers that are far behind: when a follower falls behind, its progress every few
+//! seconds, and when it has caught up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

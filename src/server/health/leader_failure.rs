@@ -1,21 +1,22 @@
-//! Fast failover: if the leader's process has ended, the followers elect a new one without waiting for the election
-//! timeout.
+//! Fast failover: if the leader's process has ended, the followers elect a new one without waiting
+//! for the election timeout.
 //!
-//! The kernel closes the connections of a process that ends. So a follower can find out at once: it connects to the
-//! leader's address, and the host refuses the connection, or another process responds. The follower checks this in
-//! three cases:
+//! The kernel closes the connections of a process that ends. So a follower can find out at once: it
+//! connects to the leader's address, and the host refuses the connection, or another process
+//! responds. The follower checks this in three cases:
 //!
 //! - the stream of log entries from the leader has ended;
 //! - a peer requests a pre-vote;
 //! - every [`CHECK_INTERVAL`], because there may have been no stream.
 //!
-//! If the leader is gone, the follower no longer rejects votes because of its lease. The voters then start elections
-//! one after the other, in the order of their ids and [`ELECTION_INTERVAL`] apart, so that they do not compete. Each
-//! election begins with a pre-vote.
+//! If the leader is gone, the follower no longer rejects votes because of its lease. The voters
+//! then start elections one after the other, in the order of their ids and [`ELECTION_INTERVAL`]
+//! apart, so that they do not compete. Each election begins with a pre-vote.
 //!
-//! These are openraft's normal elections, only earlier. A follower that still receives messages from the leader
-//! refuses its vote, so a single follower with a wrong result changes nothing. If the leader is paused or its host
-//! is unreachable, there is no such sign. Then the election timeout applies as usual.
+//! These are openraft's normal elections, only earlier. A follower that still receives messages
+//! from the leader refuses its vote, so a single follower with a wrong result changes nothing. If
+//! the leader is paused or its host is unreachable, there is no such sign. Then the election
+//! timeout applies as usual.
 
 use std::time::Duration;
 
@@ -49,8 +50,9 @@ pub(crate) async fn watch(node: Node) {
     }
 }
 
-/// Starts an election if the leader's process has ended. Does nothing if this node follows no leader. The message
-/// about the leader is logged only once per vote, because without a majority the node keeps the old leader.
+/// Starts an election if the leader's process has ended. Does nothing if this node follows no
+/// leader. The message about the leader is logged only once per vote, because without a majority
+/// the node keeps the old leader.
 async fn start_election_if_failed(node: &Node, logged: &mut Option<Vote>) {
     let raft = &node.inner.raft;
     let seen = raft.metrics().borrow_watched().clone();
@@ -63,7 +65,8 @@ async fn start_election_if_failed(node: &Node, logged: &mut Option<Vote>) {
     if logged.replace(seen.vote) != Some(seen.vote) {
         info!(leader, "the leader's process is gone");
     }
-    // This ends the leader's lease, as if the leader itself had started a transfer. No successor is named.
+    // This ends the leader's lease, as if the leader itself had started a transfer. No successor is
+    // named.
     let request = TransferLeaderRequest::new(seen.vote, leader, None);
     match raft.handle_transfer_leader(request).await {
         Ok(Ok(())) => {}

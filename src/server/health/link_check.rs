@@ -1,16 +1,18 @@
 //! The link check: a leader with broken links gives way to a healthy majority (decision 36).
 //!
-//! Raft replaces a leader only when its heartbeats stop. But the followers also call the leader, to forward requests. So
-//! each node probes every voter once a second, and the response lists the voters that this one cannot call. Two nodes
-//! are *connected* if each can call the other. A leader that is not connected to a majority acts as follows:
+//! Raft replaces a leader only when its heartbeats stop. But the followers also call the leader, to
+//! forward requests. So each node probes every voter once a second, and the response lists the
+//! voters that this one cannot call. Two nodes are *connected* if each can call the other. A leader
+//! that is not connected to a majority acts as follows:
 //!
 //! | situation | action |
 //! |---|---|
 //! | It can call a voter that is connected to a majority. | It transfers its leadership to that voter. |
 //! | It gets no responses from a majority. | It suspends its heartbeats, so that the others can elect a leader. |
 //!
-//! For example, a firewall drops the inbound connections of leader 1. After 3 s, nodes 2 and 3 both report that they
-//! cannot call node 1. They are connected to each other, so node 1 transfers its leadership to one of them.
+//! For example, a firewall drops the inbound connections of leader 1. After 3 s, nodes 2 and 3 both
+//! report that they cannot call node 1. They are connected to each other, so node 1 transfers its
+//! leadership to one of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,7 +49,8 @@ pub(crate) async fn run(node: Node) {
         let reports = probe_voters(&node).await;
         let view = node.membership_view();
         suspend_without_responses(&node, &view, &reports);
-        // The transfer needs two consecutive rounds, because the reports about a restarted node are outdated in the first.
+        // The transfer needs two consecutive rounds, because the reports about a restarted node are
+        // outdated in the first.
         match better_connected_successor(&view, &reports) {
             Some(successor) if had_successor => {
                 warn!(successor, "a majority cannot call this leader; transferring leadership");
@@ -78,7 +81,8 @@ async fn probe_voters(node: &Node) -> Reports {
     reports
 }
 
-/// Suspends the replication while this leader gets neither acknowledgements nor responses to probes from a majority.
+/// Suspends the replication while this leader gets neither acknowledgements nor responses to probes
+/// from a majority.
 fn suspend_without_responses(node: &Node, view: &MembershipView, reports: &Reports) {
     let has_responses = view.has_leader() || view.is_majority(|id| reports.can_call(node.id(), id));
     let term = (view.leads().is_ok() && !has_responses).then(|| view.term());
@@ -104,8 +108,8 @@ pub(crate) fn problems(node: &Node) -> Vec<String> {
         let view = node.membership_view();
         let address = &view.member(id).ok()?.peer;
         Some(format!(
-            "member {own} cannot call member {id} at {address}, although member {id} is running; check the firewalls \
-             and routes between them"
+            "member {own} cannot call member {id} at {address}, although member {id} is running; \
+             check the firewalls and routes between them"
         ))
     };
     node.inner.network.links().blocked().into_iter().filter_map(describe).collect()

@@ -1,5 +1,6 @@
-//! Checks that a node runs on itself and on its peers: disk space and stalls, a failed leader, a table that differs
-//! from the one of the peers, broken links, replaced clusters that return, and followers that fall behind.
+//! Checks that a node runs on itself and on its peers: disk space and stalls, a failed leader, a
+//! table that differs from the one of the peers, broken links, replaced clusters that return, and
+//! followers that fall behind.
 
 pub(crate) mod consistency_check;
 pub(crate) mod digests;

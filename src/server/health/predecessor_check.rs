@@ -48,7 +48,8 @@ async fn find_alive(node: &Node) -> Vec<(String, String)> {
     join_all(probes).await.into_iter().flatten().collect()
 }
 
-/// Recognises an old node by its certificate. `up --restore` creates a new CA, so the old nodes accept no probe.
+/// Recognises an old node by its certificate. `up --restore` creates a new CA, so the old nodes
+/// accept no probe.
 async fn shows_old_key(old: &PredecessorNode) -> bool {
     let Some(fingerprint) = old.fingerprint else { return false };
     let Ok(chain) = unverified_chain(&old.peer, PROBE_TIMEOUT).await else { return false };

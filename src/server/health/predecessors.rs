@@ -22,7 +22,8 @@ pub(crate) struct Predecessors {
 }
 
 impl Predecessors {
-    /// Returns `None` while the table is empty, because the snapshot with the predecessors may still arrive.
+    /// Returns `None` while the table is empty, because the snapshot with the predecessors may
+    /// still arrive.
     pub fn recorded(&self, view: &TableView) -> Option<&[Predecessor]> {
         if let Some(recorded) = self.recorded.get() {
             return Some(recorded);
@@ -40,19 +41,21 @@ impl Predecessors {
         *guard(&self.refused_at) = Some(Instant::now());
     }
 
-    /// Describes each running node of a replaced cluster. That can be this node, which has the id `own`.
+    /// Describes each running node of a replaced cluster. That can be this node, which has the id
+    /// `own`.
     pub fn problems(&self, own: NodeId) -> Vec<String> {
         let describe = |(cluster, peer): &(String, String)| {
             format!(
-                "a node of the replaced cluster {cluster} is running at {peer}, and may grant the same ports and GPUs; \
-                 stop it, and move its data directory away"
+                "a node of the replaced cluster {cluster} is running at {peer}, and may grant the \
+                 same ports and GPUs; stop it, and move its data directory away"
             )
         };
         let mut problems: Vec<_> = guard(&self.alive).iter().map(describe).collect();
         if guard(&self.refused_at).is_some_and(|at| at.elapsed() < REFUSAL_TTL) {
             problems.push(format!(
-                "a client of member {own} reports that a recovery or a restore has replaced this cluster; if so, stop \
-                 all its nodes, because both clusters may grant the same ports and GPUs"
+                "a client of member {own} reports that a recovery or a restore has replaced this \
+                 cluster; if so, stop all its nodes, because both clusters may grant the same \
+                 ports and GPUs"
             ));
         }
         problems

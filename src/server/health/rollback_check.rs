@@ -1,23 +1,26 @@
 //! The rollback check: a node must not start over an outdated copy of its data directory.
 //!
-//! An outdated copy appears when a disk image or the snapshot of a virtual machine is restored. The copy has the
-//! right incarnation, and the node runs at the right address. But the node has acknowledged log entries that it no
-//! longer has. The leader would count it as a replica of these entries, and its vote could elect a leader that
-//! lacks them. Acknowledged writes would be lost.
+//! An outdated copy appears when a disk image or the snapshot of a virtual machine is restored. The
+//! copy has the right incarnation, and the node runs at the right address. But the node has
+//! acknowledged log entries that it no longer has. The leader would count it as a replica of these
+//! entries, and its vote could elect a leader that lacks them. Acknowledged writes would be lost.
 //!
-//! So before a starting node accepts messages from its peers, it asks the leader for the last entry that it has
-//! acknowledged. If its own log ends earlier, it refuses to start.
+//! So before a starting node accepts messages from its peers, it asks the leader for the last entry
+//! that it has acknowledged. If its own log ends earlier, it refuses to start.
 //!
-//! The check needs a leader that has had contact with this node. It does not find an outdated copy in these cases:
+//! The check needs a leader that has had contact with this node. It does not find an outdated copy
+//! in these cases:
 //!
-//! - All nodes start at the same time, so there is no leader, or none responds to [`ATTEMPTS`] attempts.
+//! - All nodes start at the same time, so there is no leader, or none responds to [`ATTEMPTS`]
+//!   attempts.
 //! - The leader became a member after the copy was made, so this node does not know it.
 //! - A virtual machine returns to an earlier state while this process runs, so there is no start.
 //!
-//! A single member must not be able to stop this node with a false response. So the node trusts a leader only if a
-//! majority of the other voters is in the same term, and no member is in a later one. In a cluster of three, both other
-//! nodes must therefore respond. If a member reports that it leads and that this node has lost an entry, but too few
-//! others respond, then neither starting nor exiting is safe. So the node waits, and asks again.
+//! A single member must not be able to stop this node with a false response. So the node trusts a
+//! leader only if a majority of the other voters is in the same term, and no member is in a later
+//! one. In a cluster of three, both other nodes must therefore respond. If a member reports that it
+//! leads and that this node has lost an entry, but too few others respond, then neither starting
+//! nor exiting is safe. So the node waits, and asks again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,16 +33,18 @@ use tracing::warn;
 use crate::probe::{PROBE_TIMEOUT, Probed};
 use crate::{Node, NodeId, StartError};
 
-/// Maximum number of attempts. The node retries if a member did not respond in time and no leader was found.
+/// Maximum number of attempts. The node retries if a member did not respond in time and no leader
+/// was found.
 const ATTEMPTS: u32 = 4;
-/// Pause between two probes while a member reports a lost entry, and too few others confirm that it leads.
+/// Pause between two probes while a member reports a lost entry, and too few others confirm that it
+/// leads.
 const UNCONFIRMED_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member that has responded, and its response.
 type Answer<'a> = (NodeId, &'a peer::ProbeResponse);
 
-/// Fails if the leader has received the acknowledgement of an entry that this node does not have. Returns the last
-/// responses of the other members.
+/// Fails if the leader has received the acknowledgement of an entry that this node does not have.
+/// Returns the last responses of the other members.
 pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
     let log = node.inner.data.log()?;
     let last_vote = log.vote().map_or((0, 0), |ballot| (ballot.term, ballot.node));
@@ -71,7 +76,8 @@ pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
                     member,
                     entry,
                     last,
-                    "this node may have an outdated data directory; it waits until more members respond"
+                    "this node may have an outdated data directory; it waits until more members \
+                     respond"
                 );
             }
             sleep(UNCONFIRMED_PROBE_INTERVAL).await;
@@ -105,9 +111,9 @@ fn find_leader<'a>(answers: &[Answer<'a>], voters: &BTreeSet<NodeId>) -> Option<
     leader.filter(|_| agreeing * 2 > voters.len()).copied()
 }
 
-/// Returns the last entry that this node has acknowledged to a leader, if the node does not have it. A deposed
-/// leader may remember entries that its successor has removed. Its response is ignored: this node has stored a
-/// newer term in its vote.
+/// Returns the last entry that this node has acknowledged to a leader, if the node does not have
+/// it. A deposed leader may remember entries that its successor has removed. Its response is
+/// ignored: this node has stored a newer term in its vote.
 fn missing_entry((leader, answer): Answer<'_>, last_vote: (u64, NodeId), last: u64) -> Option<u64> {
     let leads = answer.state == "leader" && (answer.term, leader) >= last_vote;
     (leads && answer.acknowledged > last).then_some(answer.acknowledged)

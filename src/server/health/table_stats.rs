@@ -1,7 +1,9 @@
-//! Statistics of the table, for metrics and for the status: free ports, full ranges, lost workers and so on.
+//! Statistics of the table, for metrics and for the status: free ports, full ranges, lost workers
+//! and so on.
 //!
-//! They are counted on a copy of the table in the background, at a cost proportional to the number of workers.
-//! Concurrent callers share one result. For a large table, a result is valid for [`LARGE_TABLE_TTL`].
+//! They are counted on a copy of the table in the background, at a cost proportional to the number
+//! of workers. Concurrent callers share one result. For a large table, a result is valid for
+//! [`LARGE_TABLE_TTL`].
 
 use std::time::Duration;
 
@@ -117,7 +119,8 @@ impl TableStats {
         stats
     }
 
-    /// Counts a GPU if the leader has warned one of its holders. Idleness is the only reason for a notice.
+    /// Counts a GPU if the leader has warned one of its holders. Idleness is the only reason for a
+    /// notice.
     fn count_if_idle(&mut self, state: &State, gpu: &Gpu) {
         let mut holders = gpu.holders().filter_map(|(name, _)| state.allocation(name));
         let Some(held) = holders.find(|held| held.notice.is_some()) else { return };
@@ -126,8 +129,8 @@ impl TableStats {
         self.idle_held_gpus += 1;
         self.idle_held_gpu.get_or_insert_with(|| {
             format!(
-                "GPU {} of worker {}, held by {name} of {owner}; ask the owner, run `portwarden stop {name}`, or \
-                 set a limit with `portwarden quota set --max-idle`",
+                "GPU {} of worker {}, held by {name} of {owner}; ask the owner, run `portwarden \
+                 stop {name}`, or set a limit with `portwarden quota set --max-idle`",
                 gpu.index, held.worker
             )
         });
@@ -202,8 +205,9 @@ impl TableStats {
 pub(crate) struct StatsCache(Mutex<(TableStats, Option<Instant>)>);
 
 impl StatsCache {
-    /// Returns statistics of the table that `now` returns with its last change. A caller that arrives while they are
-    /// being counted waits, and then shares the result if the table has not changed.
+    /// Returns statistics of the table that `now` returns with its last change. A caller that
+    /// arrives while they are being counted waits, and then shares the result if the table has not
+    /// changed.
     pub async fn of(&self, now: impl FnOnce() -> (State, Revision)) -> TableStats {
         let mut newest = self.0.lock().await;
         let (known, at) = &*newest;

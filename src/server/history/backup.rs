@@ -1,6 +1,7 @@
 //! The history in backups, and in new clusters.
 //!
-//! A restore raises the revision, so the time between the backup and the first change of the new cluster is a gap.
+//! A restore raises the revision, so the time between the backup and the first change of the new
+//! cluster is a gap.
 
 use std::io;
 use std::path::Path;

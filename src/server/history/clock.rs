@@ -1,8 +1,9 @@
 //! Detects steps of the clock, from two sources:
 //!
-//! - A log entry has an earlier time than its predecessor. Every node sees this, also across a restart or an election.
-//! - The wall clock of this node moves differently from its monotonic clock. Only this reveals a forward step, and a
-//!   backward step while the cluster is idle.
+//! - A log entry has an earlier time than its predecessor. Every node sees this, also across a
+//!   restart or an election.
+//! - The wall clock of this node moves differently from its monotonic clock. Only this reveals a
+//!   forward step, and a backward step while the cluster is idle.
 
 use std::collections::BTreeSet;
 use std::mem::replace;

@@ -1,7 +1,7 @@
 //! Copies missing revisions between the stores of the nodes.
 //!
-//! A node copies only from voters, because learners are not trusted. It repeats its request with a backoff for as long
-//! as it lacks revisions: a voter may be unreachable, or may get them later.
+//! A node copies only from voters, because learners are not trusted. It repeats its request with a
+//! backoff for as long as it lacks revisions: a voter may be unreachable, or may get them later.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
@@ -35,8 +35,8 @@ pub(crate) async fn copy_missing(node: Node) {
                 Ok(_) => history.repaired.store(count, Ordering::Relaxed),
                 Err(why) => {
                     debug!(why, "cannot copy the history yet");
-                    // While the store is unusable, each change of the table can signal a loss. The pause prevents a
-                    // busy loop.
+                    // While the store is unusable, each change of the table can signal a loss. The
+                    // pause prevents a busy loop.
                     sleep(FIRST_RETRY_DELAY).await;
                 }
             }
@@ -53,7 +53,8 @@ pub(crate) async fn copy_missing(node: Node) {
 }
 
 impl Node {
-    /// Asks each voter for all missing revisions. Returns whether the store is complete. Fails if it cannot be written.
+    /// Asks each voter for all missing revisions. Returns whether the store is complete. Fails if
+    /// it cannot be written.
     async fn copy_round(&self) -> Result<bool, String> {
         let last = self.history().flush_all().await.ok_or("the writer is busy")?;
         let mut missing = self.missing_history(last).await?;
@@ -81,8 +82,8 @@ impl Node {
         self.on_history(move |history| history.read(|reader| Ok(reader.missing(last.0)))).await
     }
 
-    /// Copies these revisions from one member, as far as it has them. If some are in an oversized segment, this copies
-    /// the rest and then fails.
+    /// Copies these revisions from one member, as far as it has them. If some are in an oversized
+    /// segment, this copies the rest and then fails.
     pub(crate) async fn copy_history_from(
         &self,
         member: NodeId,

@@ -2,12 +2,13 @@
 //!
 //! 1. `apply` puts each ended allocation into a bounded queue ([`pending`]).
 //! 2. A task writes the queue to the [`Store`], after at most a second ([`writer`]).
-//! 3. Another task copies the revisions that the store lacks from the voters ([`copier`]). This one rule repairs a new
-//!    node, an installed snapshot, an overflow of the queue and a damaged file.
+//! 3. Another task copies the revisions that the store lacks from the voters ([`copier`]). This one
+//!    rule repairs a new node, an installed snapshot, an overflow of the queue and a damaged file.
 //!
 //! The store also has the steps of the clock that this node has seen ([`clock`]).
 //!
-//! An error of the store never stops the node. The store is closed, and the writer opens and verifies it again.
+//! An error of the store never stops the node. The store is closed, and the writer opens and
+//! verifies it again.
 
 mod backup;
 mod clock;
@@ -70,7 +71,8 @@ pub struct History {
     attempted: watch::Sender<Option<u64>>,
     /// Counts the events after which the store may lack revisions.
     losses: watch::Sender<u64>,
-    /// The value of `losses` at the start of the copier's last complete round. If `losses` is higher, a round is due.
+    /// The value of `losses` at the start of the copier's last complete round. If `losses` is
+    /// higher, a round is due.
     repaired: AtomicU64,
 }
 
@@ -94,8 +96,8 @@ impl History {
         }
     }
 
-    /// Deletes the store, if there is one. A store beside an empty log is left over from another cluster, whose
-    /// revisions mean something else.
+    /// Deletes the store, if there is one. A store beside an empty log is left over from another
+    /// cluster, whose revisions mean something else.
     pub(crate) fn discard(&self) {
         let _ = std::fs::remove_file(&self.path);
     }
@@ -114,8 +116,8 @@ impl History {
         guard(&self.error).clone()
     }
 
-    /// Waits until the store has the records up to an applied revision, or until their write has failed. Readers then
-    /// see a gap.
+    /// Waits until the store has the records up to an applied revision, or until their write has
+    /// failed. Readers then see a gap.
     pub async fn flush(&self, revision: Revision, deadline: Deadline) -> Result<(), CallError> {
         let is_done = |attempted: &Option<u64>| *attempted >= Some(revision.0);
         let mut attempted = self.attempted.subscribe();
@@ -132,8 +134,8 @@ impl History {
         }
     }
 
-    /// Like [`History::flush`], for all applied revisions and for at most [`FLUSH_TIMEOUT`]. Returns the last revision,
-    /// unless the time has passed.
+    /// Like [`History::flush`], for all applied revisions and for at most [`FLUSH_TIMEOUT`].
+    /// Returns the last revision, unless the time has passed.
     pub(crate) async fn flush_all(&self) -> Option<Revision> {
         let last = guard(&self.pending).last_revision();
         self.flush(last, Instant::now() + FLUSH_TIMEOUT).await.ok().map(|()| last)
@@ -147,13 +149,15 @@ impl History {
     /// Returns all steps that this node has seen. Blocks on the disk.
     pub fn clock_steps(&self) -> Result<BTreeSet<ClockStep>, String> {
         let mut steps = guard(&self.detector).check_clocks(wall_clock(), Instant::now());
-        // The clock of the leader is ahead of this node's if its last entry seems to come from the future.
+        // The clock of the leader is ahead of this node's if its last entry seems to come from the
+        // future.
         steps.extend(ClockStep::if_later(guard(&self.detector).entry_ms, wall_clock().0));
         steps.extend(self.with_store(|store| store.clock_steps())?);
         Ok(steps)
     }
 
-    /// Writes the unsaved steps to the store. After an error, they stay in memory for the next attempt.
+    /// Writes the unsaved steps to the store. After an error, they stay in memory for the next
+    /// attempt.
     fn save_clock_steps(&self) {
         let steps = guard(&self.detector).check_clocks(wall_clock(), Instant::now());
         if !steps.is_empty() && self.with_store(|store| store.add_clock_steps(&steps)).is_ok() {
@@ -223,7 +227,8 @@ impl ApplyObserver for History {
         self.note_loss();
     }
 
-    /// A restart applies only the entries after the snapshot, so earlier records must be on the disk.
+    /// A restart applies only the entries after the snapshot, so earlier records must be on the
+    /// disk.
     fn before_snapshot(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             self.flush_all().await;

@@ -1,7 +1,8 @@
-//! The queue between `apply` and the writer. It always has all ended allocations of one range of revisions.
+//! The queue between `apply` and the writer. It always has all ended allocations of one range of
+//! revisions.
 //!
-//! An overflow drops the oldest revisions. If it happens during the replay of the log after a restart, the store
-//! usually has those already.
+//! An overflow drops the oldest revisions. If it happens during the replay of the log after a
+//! restart, the store usually has those already.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -22,7 +23,8 @@ pub(super) struct Pending {
     span: Span,
     ended: VecDeque<Ended>,
     bytes: usize,
-    /// The workers with GPUs as of the last revision, because a record has the capacity of its shared GPUs.
+    /// The workers with GPUs as of the last revision, because a record has the capacity of its
+    /// shared GPUs.
     workers: BTreeMap<WorkerName, Arc<Worker>>,
 }
 

@@ -147,8 +147,8 @@ pub(super) fn parse_batch(batch: peer::HistoryBatch) -> io::Result<(Span, Vec<Re
     let mut ports = 0;
     let records = records.into_iter().map(|data| {
         let record = decode_record(&data)?;
-        // The number of ports is limited, because a few bytes can describe a block of ports that needs an index entry
-        // for each.
+        // The number of ports is limited, because a few bytes can describe a block of ports that
+        // needs an index entry for each.
         ports += record.ports.iter().map(|period| period.numbers().len()).sum::<usize>();
         if ports > EXPORT_TERMS_MAX {
             return Err(invalid(&format!("have more than {EXPORT_TERMS_MAX} ports")));

@@ -20,7 +20,8 @@ use crate::{Node, wall_clock};
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 /// The pause after each write, so that readers cannot keep the disk busy with syncs.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
-/// The time between two attempts after an error. An idle writer checks the clock at the same interval.
+/// The time between two attempts after an error. An idle writer checks the clock at the same
+/// interval.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The history leaves twice `--low-space` free for the log, and at least this much.
 const FREE_MIN_BYTES: u64 = 64 << 20;
@@ -59,7 +60,8 @@ impl History {
         let _ = timeout(WRITE_DELAY, self.urgent.notified()).await;
     }
 
-    /// Empties the queue into the store. The queue keeps its content while the store is closed or the disk is low.
+    /// Empties the queue into the store. The queue keeps its content while the store is closed or
+    /// the disk is low.
     fn write_once(&self, opens: bool) {
         if opens {
             match open_or_replace(&self.path) {

@@ -1,10 +1,12 @@
-//! Advances the cluster clock by the time that elapses on the leader's monotonic clock (decision 31).
+//! Advances the cluster clock by the time that elapses on the leader's monotonic clock (decision
+//! 31).
 //!
-//! The cluster clock must never run ahead, or a grant would end early. It should not fall behind either:
+//! The cluster clock must never run ahead, or a grant would end early. It should not fall behind
+//! either:
 //!
 //! - A leader counts from the moment at which it has applied all entries of earlier terms.
-//! - A tick is measured only after the one before was applied. It counts from the measurement of that one, so the
-//!   duration of a commit is not lost.
+//! - A tick is measured only after the one before was applied. It counts from the measurement of
+//!   that one, so the duration of a commit is not lost.
 //! - A tick with an unknown outcome is repeated unchanged. The table applies it once.
 //! - Time during which no rule needs the clock does not count.
 

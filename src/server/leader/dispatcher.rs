@@ -1,7 +1,8 @@
 //! Continues to serve the queue when the budget of a log entry has ended.
 //!
-//! Every node serves the queue after each command, so most grants need no command of their own. If work is left after
-//! an entry, the leader proposes `Dispatch`, one at a time, until no scan is pending.
+//! Every node serves the queue after each command, so most grants need no command of their own. If
+//! work is left after an entry, the leader proposes `Dispatch`, one at a time, until no scan is
+//! pending.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,13 @@
-//! The leader's work for machines: it records and revokes their certificates, and removes them (decision 24).
+//! The leader's work for machines: it records and revokes their certificates, and removes them
+//! (decision 24).
 //!
-//! A removal takes several log entries, and can be interrupted. Each step is idempotent, so a retry finishes it. A member
-//! leaves before its certificates are revoked, because the change of the membership may need its vote. If it joins again
-//! in between, [`Node::maintain_machines`] removes it again.
+//! A removal takes several log entries, and can be interrupted. Each step is idempotent, so a retry
+//! finishes it. A member leaves before its certificates are revoked, because the change of the
+//! membership may need its vote. If it joins again in between, [`Node::maintain_machines`] removes
+//! it again.
 //!
-//! Only an operator's removal revokes certificates. A member that the leader replaces keeps them, because programs on its
-//! machine may still hold allocations.
+//! Only an operator's removal revokes certificates. A member that the leader replaces keeps them,
+//! because programs on its machine may still hold allocations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,11 +37,12 @@ pub(crate) fn name_of<'a>(certificates: &'a Certificates, member: &'a Member) ->
     machine.map_or(&member.certificate, WorkerName::as_str)
 }
 
-/// Turns an error that promises "nothing was changed" into "outcome unknown", because earlier steps of the removal may
-/// have succeeded.
+/// Turns an error that promises "nothing was changed" into "outcome unknown", because earlier steps
+/// of the removal may have succeeded.
 fn interrupted(error: NotChanged) -> NotChanged {
     match error {
-        // `NotLeader` stays, because it makes the request go to the next leader, which continues the removal.
+        // `NotLeader` stays, because it makes the request go to the next leader, which continues
+        // the removal.
         NotChanged::Call(CallError::NotLeader { .. } | CallError::Unknown(_)) => error,
         NotChanged::Call(_) => {
             CallError::Unknown("the removal was interrupted; repeat it to finish it".into()).into()
@@ -68,8 +71,8 @@ impl Node {
         revoked.map(drop).map_err(interrupted)
     }
 
-    /// Removes the member, the certificates and the worker with this name. Without `force`, this only drains the worker
-    /// while it has allocations.
+    /// Removes the member, the certificates and the worker with this name. Without `force`, this
+    /// only drains the worker while it has allocations.
     pub async fn remove_machine(
         &self,
         name: &WorkerName,
@@ -126,8 +129,9 @@ impl Node {
         }
     }
 
-    /// Revokes the certificates with this name, after the removal of the members that have them. Returns false if the
-    /// cluster already refused them. A revocation is urgent, so it does not copy the history of these members.
+    /// Revokes the certificates with this name, after the removal of the members that have them.
+    /// Returns false if the cluster already refused them. A revocation is urgent, so it does not
+    /// copy the history of these members.
     pub async fn revoke_certificates(
         &self,
         name: Arc<str>,
@@ -201,7 +205,8 @@ impl Node {
         Ok(())
     }
 
-    /// Writes the recorded fingerprints of the members into the membership, where their peers check them.
+    /// Writes the recorded fingerprints of the members into the membership, where their peers check
+    /// them.
     async fn copy_fingerprints(&self, deadline: Deadline) -> Result<(), NotChanged> {
         let (certificates, membership_view) = (self.certificates(), self.membership_view());
         let completed = membership_view.members().into_iter().filter_map(|(id, member)| {

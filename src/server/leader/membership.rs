@@ -1,20 +1,23 @@
 //! Changes of the cluster membership. The leader makes them, one at a time.
 //!
-//! A new node joins as a learner, which receives the log but has no vote. Once it has caught up, an operator or the
-//! leader ([`sizing`](super::sizing)) promotes it to a voter. Removal is permanent: its id is never used again.
+//! A new node joins as a learner, which receives the log but has no vote. Once it has caught up, an
+//! operator or the leader ([`sizing`](super::sizing)) promotes it to a voter. Removal is permanent:
+//! its id is never used again.
 //!
-//! - Every change names the membership on which it is based. If two operators make changes at the same time, the
-//!   second change is decided again on the result of the first.
-//! - Adding or removing a voter takes two log entries, with a joint configuration in between (Raft dissertation,
-//!   section 4.3). If a leader fails between the two, the next leader finishes the change.
-//! - A member that an operator has added is *pending* until its node has contacted the leader. Then the incarnation of
-//!   the node is written into the membership. It binds the id to that data directory permanently.
-//! - With TLS, the membership also binds the id to the name in the certificate that the member's address shows. If a
-//!   cluster begins to use TLS, its first leader reads these names.
-//! - Leadership is transferred only to a live voter that has the whole log. From the start of the transfer until
-//!   another node leads, openraft's leader refuses writes.
-//! - If a change may or may not be in the log, the result is [`CallError::Unknown`], as for every write. Each change is
-//!   idempotent: a change that is already done succeeds.
+//! - Every change names the membership on which it is based. If two operators make changes at the
+//!   same time, the second change is decided again on the result of the first.
+//! - Adding or removing a voter takes two log entries, with a joint configuration in between (Raft
+//!   dissertation, section 4.3). If a leader fails between the two, the next leader finishes the
+//!   change.
+//! - A member that an operator has added is *pending* until its node has contacted the leader. Then
+//!   the incarnation of the node is written into the membership. It binds the id to that data
+//!   directory permanently.
+//! - With TLS, the membership also binds the id to the name in the certificate that the member's
+//!   address shows. If a cluster begins to use TLS, its first leader reads these names.
+//! - Leadership is transferred only to a live voter that has the whole log. From the start of the
+//!   transfer until another node leads, openraft's leader refuses writes.
+//! - If a change may or may not be in the log, the result is [`CallError::Unknown`], as for every
+//!   write. Each change is idempotent: a change that is already done succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,9 +53,11 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CONCURRENT_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a promotion waits for a pending member to join.
 const PENDING_JOIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a removal waits for an unreachable voter that may have the last copy of some records of the history.
+/// How long a removal waits for an unreachable voter that may have the last copy of some records of
+/// the history.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that is kept free before the caller's deadline, so that an error with details still arrives.
+/// Time that is kept free before the caller's deadline, so that an error with details still
+/// arrives.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(300);
 /// Timeout of an automatic membership change.
 pub(super) const AUTOMATIC_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,8 +75,9 @@ const NOTIFY_INTERVAL: Duration = Duration::from_millis(300);
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Changes the membership. Works only on the leader. A change that is already done succeeds. If another change is
-    /// in progress, this one waits for up to [`CONCURRENT_CHANGE_TIMEOUT`], and is then decided on the new membership.
+    /// Changes the membership. Works only on the leader. A change that is already done succeeds. If
+    /// another change is in progress, this one waits for up to [`CONCURRENT_CHANGE_TIMEOUT`], and
+    /// is then decided on the new membership.
     pub async fn change_members(
         &self,
         change: MemberChange,
@@ -125,8 +131,8 @@ impl Node {
         let membership_view = self.membership_view();
         let certificate = &member.certificate;
         let has_same = |(other, held): &(NodeId, &Member)| {
-            // The same certificate at the same address is allowed: the node has lost its data directory, and replaces
-            // its former member.
+            // The same certificate at the same address is allowed: the node has lost its data
+            // directory, and replaces its former member.
             let is_elsewhere = held.peer != member.peer;
             let has_same = !certificate.is_empty() && held.certificate == *certificate;
             *other != id && has_same && is_elsewhere
@@ -135,11 +141,12 @@ impl Node {
             return Err(NotChanged::CertificateUsed { id, certificate: certificate.clone() });
         }
         if let Ok(held) = membership_view.member(id) {
-            // The node itself may report a new client address after a restart. An operator may not change it.
+            // The node itself may report a new client address after a restart. An operator may not
+            // change it.
             let by_operator = member.incarnation.is_empty();
             let is_unbound = held.certificate.is_empty() || certificate.is_empty();
-            // A member can change its peer address only itself, with the same data directory. `handle_join` has checked
-            // that.
+            // A member can change its peer address only itself, with the same data directory.
+            // `handle_join` has checked that.
             let may_move = !by_operator && member.incarnation == held.incarnation;
             for (what, held, given, may_change) in [
                 ("peer address", &held.peer, &member.peer, may_move),
@@ -175,7 +182,8 @@ impl Node {
             .await
     }
 
-    /// Waits until the membership is committed. An earlier request may have written it into the log.
+    /// Waits until the membership is committed. An earlier request may have written it into the
+    /// log.
     async fn wait_until_committed(
         &self,
         membership_view: &MembershipView,
@@ -205,8 +213,8 @@ impl Node {
             }
             if lag <= PROMOTE_LAG_MAX_ENTRIES && live && !pending {
                 info!(id, lag, "promoting a member");
-                // A node that has lost its data directory replaces its former member: both have one certificate, and
-                // must not have two votes.
+                // A node that has lost its data directory replaces its former member: both have one
+                // certificate, and must not have two votes.
                 let is_predecessor = |other: &NodeId| {
                     membership_view.member(*other).is_ok_and(|held| held.peer == member.peer)
                 };
@@ -241,7 +249,8 @@ impl Node {
             self.keeps_majority(id, &left, deadline).await?;
         }
         if id == self.id() {
-            // This leader cannot remove itself. It transfers the leadership, and the client retries at the next leader.
+            // This leader cannot remove itself. It transfers the leadership, and the client retries
+            // at the next leader.
             let to = self.successor(deadline).await?;
             self.hand_over_to(to).await;
             return Err(CallError::NotLeader { leader: Some(to) }.into());
@@ -268,7 +277,8 @@ impl Node {
         if !membership_view.is_live(id) || !self.answers(id).await {
             return Err(NotChanged::Dead(id));
         }
-        // The successor takes over only once it has every entry. A small lag is caught up during the transfer.
+        // The successor takes over only once it has every entry. A small lag is caught up during
+        // the transfer.
         let lag = membership_view.lag(id);
         if lag > PROMOTE_LAG_MAX_ENTRIES {
             return Err(NotChanged::Lagging { id, lag });
@@ -282,8 +292,8 @@ impl Node {
         }
     }
 
-    /// Transfers the leadership to a live follower that has the whole log, if this node leads. Call it before the
-    /// node stops serving: clients then need not wait for an election.
+    /// Transfers the leadership to a live follower that has the whole log, if this node leads. Call
+    /// it before the node stops serving: clients then need not wait for an election.
     pub async fn hand_over(&self) {
         let Ok(successor) = self.successor(Instant::now()).await else { return };
         info!(successor, "transferring leadership");
@@ -317,7 +327,8 @@ impl Node {
 
     async fn raise_level(&self, level: u32, deadline: Deadline) -> Result<(), NotChanged> {
         let held = self.table().state.feature_level;
-        // If the level is already reached, no entry may be written: members of an older build could not read it.
+        // If the level is already reached, no entry may be written: members of an older build could
+        // not read it.
         if level == held {
             return Ok(());
         }
@@ -382,9 +393,9 @@ impl Node {
         self.inner.view.with_table(|table| table.state.sizing().is_some())
     }
 
-    /// Returns whether a new node runs at the address of this member, which is unreachable: it has lost its data
-    /// directory. Only a cluster that keeps its size accepts the new node, because only there the leader removes the
-    /// old member.
+    /// Returns whether a new node runs at the address of this member, which is unreachable: it has
+    /// lost its data directory. Only a cluster that keeps its size accepts the new node, because
+    /// only there the leader removes the old member.
     async fn has_taken_place_of(&self, old: NodeId, held: &Member, new: &Member) -> bool {
         if !self.keeps_size() || new.incarnation.is_empty() || held.peer != new.peer {
             return false;
@@ -399,8 +410,8 @@ impl Node {
             && timeout(LIVENESS_TIMEOUT * 2, is_gone).await.is_ok()
     }
 
-    /// Fails unless a majority of the remaining voters responds now. A member that has just died may still count as
-    /// live, and a change that has started without a majority cannot be undone.
+    /// Fails unless a majority of the remaining voters responds now. A member that has just died
+    /// may still count as live, and a change that has started without a majority cannot be undone.
     async fn keeps_majority(
         &self,
         without: NodeId,
@@ -416,7 +427,8 @@ impl Node {
         }
     }
 
-    /// Copies the records that this leader lacks from a voter that an operator removes, unless the voter is unreachable.
+    /// Copies the records that this leader lacks from a voter that an operator removes, unless the
+    /// voter is unreachable.
     ///
     /// A leader never removes itself, so this keeps one copy of each record in the cluster.
     pub(super) async fn keep_history_of(
@@ -444,7 +456,8 @@ impl Node {
         copied.map_err(|why| NotChanged::HistoryNotCopied { id, why })
     }
 
-    /// Returns whether a member does not respond for [`SILENCE_TIMEOUT`], or for half of the remaining time.
+    /// Returns whether a member does not respond for [`SILENCE_TIMEOUT`], or for half of the
+    /// remaining time.
     async fn stays_unreachable(&self, id: NodeId, deadline: Deadline) -> bool {
         let responds = async {
             while !self.answers(id).await {
@@ -455,8 +468,8 @@ impl Node {
         timeout(limit, responds).await.is_err() && !self.membership_view().is_live(id)
     }
 
-    /// Makes one change, provided that the membership is still the one in `membership_view`. A voter that another member
-    /// replaces becomes a learner.
+    /// Makes one change, provided that the membership is still the one in `membership_view`. A
+    /// voter that another member replaces becomes a learner.
     pub(crate) async fn change(
         &self,
         membership_view: &MembershipView,
@@ -477,8 +490,8 @@ impl Node {
             return Err(CallError::Unknown(why.into()).into());
         };
         let Err(error) = answer else { return Ok(()) };
-        // A change of the voters takes two log entries. If the membership has changed, the first one may have been
-        // written.
+        // A change of the voters takes two log entries. If the membership has changed, the first
+        // one may have been written.
         if self.membership_view().at() != membership_view.at() {
             return Err(CallError::Unknown(format!("the change has started: {error}")).into());
         }
@@ -517,8 +530,8 @@ impl Node {
         }
     }
 
-    /// Handles the request of a node that wants to join. A follower responds with the address of the leader. The
-    /// caller has checked the header.
+    /// Handles the request of a node that wants to join. A follower responds with the address of
+    /// the leader. The caller has checked the header.
     pub(crate) async fn handle_join(
         &self,
         request: peer::JoinRequest,
@@ -535,7 +548,8 @@ impl Node {
             let limit = format!("an address has more than {ADDRESS_MAX_BYTES} bytes");
             return Err(Status::invalid_argument(limit));
         }
-        // The addresses are printed in terminals and written to configuration files, so control characters are refused.
+        // The addresses are printed in terminals and written to configuration files, so control
+        // characters are refused.
         if let Some(address) =
             [&peer, &client].into_iter().find(|a| !a.bytes().all(|byte| byte.is_ascii_graphic()))
         {
@@ -566,20 +580,21 @@ impl Node {
         let known = feature_level_max;
         if known < level {
             let why = format!(
-                "the cluster has feature level {level}, and node {id} supports only up to {known}: start \
-                 the build that the other nodes run, or a newer one"
+                "the cluster has feature level {level}, and node {id} supports only up to {known}: \
+                 start the build that the other nodes run, or a newer one"
             );
             return Err(Status::failed_precondition(why));
         }
-        // The member is bound to the certificate at the address that it names. That must be the certificate of the
-        // request, or a node could join as another one.
+        // The member is bound to the certificate at the address that it names. That must be the
+        // certificate of the request, or a node could join as another one.
         if !certificate.is_empty() {
             let shown = self.inner.network.certificate_of(id, &peer).await;
             let shown = shown.map_err(not_now)?;
             if shown != certificate {
                 let why = format!(
-                    "{peer} shows the certificate {shown}, and node {id} joins with the certificate {certificate}: \
-                     start the node with its own address (--advertise-peer)"
+                    "{peer} shows the certificate {shown}, and node {id} joins with the \
+                     certificate {certificate}: start the node with its own address \
+                     (--advertise-peer)"
                 );
                 return Err(Status::failed_precondition(why));
             }
@@ -606,8 +621,8 @@ impl Node {
         }
     }
 
-    /// Chooses the id of a node that joins without one. A node that retries its request gets the same id. So does the
-    /// node at an address that an operator has added.
+    /// Chooses the id of a node that joins without one. A node that retries its request gets the
+    /// same id. So does the node at an address that an operator has added.
     fn id_for(&self, incarnation: &str, peer: &str) -> NodeId {
         let membership_view = self.membership_view();
         let members = membership_view.members();
@@ -622,14 +637,16 @@ impl Node {
         let used = table.state.members().map(|(id, _)| id).chain(members.keys().copied());
         let used: BTreeSet<_> = used.collect();
         let next = used.last().map_or(1, |last| last.saturating_add(1));
-        // The search wraps around, because an operator may have given a member the id `NodeId::MAX`.
+        // The search wraps around, because an operator may have given a member the id
+        // `NodeId::MAX`.
         (next..=NodeId::MAX).chain(1..next).find(|id| !used.contains(id)).unwrap_or(next)
     }
 
     /// Joins the cluster again if the first attempt was lost.
     ///
-    /// A joining node is a learner as soon as its log has the entry that adds it. If the leader stops before this
-    /// entry is committed, the next leader does not have the entry, and never contacts the node.
+    /// A joining node is a learner as soon as its log has the entry that adds it. If the leader
+    /// stops before this entry is committed, the next leader does not have the entry, and never
+    /// contacts the node.
     async fn join_again_if_lost(&self, membership_view: &MembershipView) {
         let id = self.id();
         let Ok(own) = membership_view.member(id) else { return };
@@ -655,10 +672,10 @@ impl Node {
         }
     }
 
-    /// Returns the members whose records in the membership are incomplete or outdated, with the new records. A node
-    /// reports its incarnation when it joins, and may report a new client address after a restart. With `all`,
-    /// every member is asked; otherwise only those with incomplete records. A missing certificate is read from the
-    /// member's address.
+    /// Returns the members whose records in the membership are incomplete or outdated, with the new
+    /// records. A node reports its incarnation when it joins, and may report a new client address
+    /// after a restart. With `all`, every member is asked; otherwise only those with incomplete
+    /// records. A missing certificate is read from the member's address.
     async fn outdated(
         &self,
         membership_view: &MembershipView,
@@ -683,15 +700,16 @@ impl Node {
     }
 }
 
-/// Removes new certificates from the records if several members show the same one, because a certificate can speak for
-/// only one member. Returns their names.
+/// Removes new certificates from the records if several members show the same one, because a
+/// certificate can speak for only one member. Returns their names.
 fn remove_shared_certificates(
     members: &BTreeMap<NodeId, &Member>,
     outdated: &mut BTreeMap<NodeId, Member>,
 ) -> BTreeSet<String> {
     let newest = members.iter().map(|(id, member)| outdated.get(id).unwrap_or(member));
     let named = newest.filter(|member| !member.certificate.is_empty());
-    // Members with the same address do not count as sharing: one has lost its data directory, and replaces the other.
+    // Members with the same address do not count as sharing: one has lost its data directory, and
+    // replaces the other.
     let places = named.map(|member| (&member.certificate, &member.peer)).unique();
     let shared: BTreeSet<_> = places.map(|(name, _)| name.clone()).duplicates().collect();
     outdated.retain(|id, member| {
@@ -704,7 +722,8 @@ fn remove_shared_certificates(
     shared
 }
 
-/// Fails unless every member supports the feature level. Each member comes with the highest level that it supports.
+/// Fails unless every member supports the feature level. Each member comes with the highest level
+/// that it supports.
 fn all_support(asked: u32, members: Vec<(NodeId, Option<u32>)>) -> Result<(), NotChanged> {
     for (id, known) in members {
         let known = known.ok_or(NotChanged::LevelUntold(id))?;
@@ -715,8 +734,8 @@ fn all_support(asked: u32, members: Vec<(NodeId, Option<u32>)>) -> Result<(), No
     Ok(())
 }
 
-/// Fails unless a majority of the remaining voters is live. A new leader has not received responses from all
-/// members yet, so this waits up to [`LIVENESS_TIMEOUT`].
+/// Fails unless a majority of the remaining voters is live. A new leader has not received responses
+/// from all members yet, so this waits up to [`LIVENESS_TIMEOUT`].
 async fn keeps_majority(
     look: impl Fn() -> MembershipView,
     without: NodeId,
@@ -738,9 +757,9 @@ async fn keeps_majority(
     }
 }
 
-/// Returns the voter that should lead next: the one with the smallest lag that has caught up and responds. Waits
-/// until there is one; if the deadline has passed, it checks once. A transfer to a dead node would block all writes
-/// for an election timeout.
+/// Returns the voter that should lead next: the one with the smallest lag that has caught up and
+/// responds. Waits until there is one; if the deadline has passed, it checks once. A transfer to a
+/// dead node would block all writes for an election timeout.
 async fn successor<Answer: Future<Output = bool>>(
     look: impl Fn() -> MembershipView,
     answers: impl Fn(NodeId) -> Answer,
@@ -749,7 +768,8 @@ async fn successor<Answer: Future<Output = bool>>(
     loop {
         let membership_view = look();
         membership_view.leads()?;
-        // The successor takes over once it has every entry. A small lag is caught up during the transfer.
+        // The successor takes over once it has every entry. A small lag is caught up during the
+        // transfer.
         let (caught_up, behind): (Vec<_>, Vec<_>) =
             membership_view.successors().partition(|(lag, _)| *lag <= PROMOTE_LAG_MAX_ENTRIES);
         for (_, id) in &caught_up {
@@ -769,8 +789,8 @@ async fn successor<Answer: Future<Output = bool>>(
     }
 }
 
-/// Runs on every node. On the leader, it finishes joint configurations, and keeps the records of the members up to
-/// date. On a learner, it retries a request to join that was lost.
+/// Runs on every node. On the leader, it finishes joint configurations, and keeps the records of
+/// the members up to date. On a learner, it retries a request to join that was lost.
 pub(crate) async fn maintain(node: Node) {
     let mut every = ticks(CHECK_INTERVAL);
     let mut last_logged = None;
@@ -799,8 +819,8 @@ pub(crate) async fn maintain(node: Node) {
             shared_logged = Some(Instant::now());
             warn!(
                 ?shared,
-                "several members use the same certificate, so a node can act as another one: create one for \
-                 each node (portwarden certs node NAME HOST)"
+                "several members use the same certificate, so a node can act as another one: \
+                 create one for each node (portwarden certs node NAME HOST)"
             );
         }
         if !outdated.is_empty() {
@@ -837,8 +857,8 @@ mod tests {
 
     use super::*;
 
-    /// The view of leader 1 with voters 1 to 3 and 1000 log entries. For each follower: its lag, and whether it is
-    /// live.
+    /// The view of leader 1 with voters 1 to 3 and 1000 log entries. For each follower: its lag,
+    /// and whether it is live.
     fn membership_view(followers: [(u64, bool); 2]) -> MembershipView {
         use openraft::async_runtime::Instant as _;
         let mut metrics = Metrics::new_initial(1);

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use super::member_change::NotChanged;
 use crate::outcome::CallError;
 
-/// A follower counts as live if it has responded to the leader within this time. A leader counts as live if its
-/// follower has received a message from it within this time.
+/// A follower counts as live if it has responded to the leader within this time. A leader counts as
+/// live if its follower has received a message from it within this time.
 pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The membership from the leader's point of view, at one moment.
@@ -45,8 +45,8 @@ impl MembershipView {
         self.metrics.membership_config.membership().get_joint_config().len() > 1
     }
 
-    /// Returns whether the change in progress adds voters. The voters that it replaces then become learners. Without new
-    /// voters, it removes members.
+    /// Returns whether the change in progress adds voters. The voters that it replaces then become
+    /// learners. Without new voters, it removes members.
     pub fn is_replacing(&self) -> bool {
         let configs = self.metrics.membership_config.membership().get_joint_config();
         matches!(&configs[..], [before, .., after] if !after.is_subset(before))
@@ -62,7 +62,8 @@ impl MembershipView {
         self.metrics.vote.leader_id
     }
 
-    /// Makes a change fail if the membership is no longer this one, or if this leader's term has ended.
+    /// Makes a change fail if the membership is no longer this one, or if this leader's term has
+    /// ended.
     pub fn preconditions(&self) -> [Precondition<TypeConfig>; 2] {
         [
             Precondition::LastMembershipLogId { last_membership_log_id: self.at() },
@@ -87,7 +88,8 @@ impl MembershipView {
         members.iter().filter(|id| self.is_live(**id)).count()
     }
 
-    /// Returns whether a majority of the voters counts. A membership change needs that of both the old and the new ones.
+    /// Returns whether a majority of the voters counts. A membership change needs that of both the
+    /// old and the new ones.
     pub fn is_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let configs = self.metrics.membership_config.membership().get_joint_config();
         configs
@@ -95,8 +97,9 @@ impl MembershipView {
             .all(|voters| voters.iter().filter(|id| counts(**id)).count() * 2 > voters.len())
     }
 
-    /// Returns whether the cluster has a live leader, as far as this node can tell. A leader must have had contact
-    /// with a majority recently. A follower must have received a message from its leader recently.
+    /// Returns whether the cluster has a live leader, as far as this node can tell. A leader must
+    /// have had contact with a majority recently. A follower must have received a message from its
+    /// leader recently.
     pub fn has_leader(&self) -> bool {
         match self.metrics.state {
             ServerState::Leader => self.is_majority(|id| self.is_live(id)),
@@ -110,8 +113,8 @@ impl MembershipView {
         self.metrics.current_term
     }
 
-    /// Fails if this node does not lead. A deposed leader no longer gets responses, so its view of the members is
-    /// outdated.
+    /// Fails if this node does not lead. A deposed leader no longer gets responses, so its view of
+    /// the members is outdated.
     pub fn leads(&self) -> Result<(), CallError> {
         match self.metrics.state {
             ServerState::Leader => Ok(()),
@@ -119,14 +122,15 @@ impl MembershipView {
         }
     }
 
-    /// Returns the live voters other than this leader, each with its lag in entries. The smallest lag comes first.
+    /// Returns the live voters other than this leader, each with its lag in entries. The smallest
+    /// lag comes first.
     pub fn successors(&self) -> impl Iterator<Item = (u64, NodeId)> {
         let others = self.voters().into_iter().filter(|id| *id != self.metrics.id);
         others.filter(|id| self.is_live(*id)).map(|id| (self.lag(id), id)).sorted()
     }
 
-    /// Returns the index of the last log entry that a member has acknowledged to this leader. Returns 0 if there is
-    /// none, or if this node does not lead.
+    /// Returns the index of the last log entry that a member has acknowledged to this leader.
+    /// Returns 0 if there is none, or if this node does not lead.
     pub fn acknowledged(&self, id: NodeId) -> u64 {
         self.matched(id).map_or(0, |at| at.index())
     }

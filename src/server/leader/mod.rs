@@ -1,5 +1,6 @@
-//! Work that only the leader does: it expires leases and unconfirmed allocations, judges the reports of agents,
-//! advances the cluster clock, continues to serve the queue, and changes the membership.
+//! Work that only the leader does: it expires leases and unconfirmed allocations, judges the
+//! reports of agents, advances the cluster clock, continues to serve the queue, and changes the
+//! membership.
 
 pub(crate) mod clock;
 pub(crate) mod dispatcher;

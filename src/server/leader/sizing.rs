@@ -1,26 +1,30 @@
 //! Keeps the number of voters, in a cluster that has a [`Sizing`].
 //!
-//! Members beyond this number are *spares*: learners, which receive the log and do not vote. Once a second, the leader
-//! compares the members with the setting and takes at most one of these steps:
+//! Members beyond this number are *spares*: learners, which receive the log and do not vote. Once a
+//! second, the leader compares the members with the setting and takes at most one of these steps:
 //!
-//! - **Growth.** If there are too few voters, spares become voters, all in one joint change. The result is always an odd
-//!   number, because an even one tolerates no more failures than the odd number below it.
-//! - **Replacement.** If a voter has not responded for [`Sizing::replace_after`], a spare takes its place, also in one
-//!   joint change. The replaced member becomes a learner. If its machine comes back with its disk, it is a spare.
-//! - **Removal.** A node that has lost its disk joins as a new member at its old address. Once the new member responds
-//!   there, the old one can never respond again. The leader then removes it, if it is no voter any more.
+//! - **Growth.** If there are too few voters, spares become voters, all in one joint change. The
+//!   result is always an odd number, because an even one tolerates no more failures than the odd
+//!   number below it.
+//! - **Replacement.** If a voter has not responded for [`Sizing::replace_after`], a spare takes its
+//!   place, also in one joint change. The replaced member becomes a learner. If its machine comes
+//!   back with its disk, it is a spare.
+//! - **Removal.** A node that has lost its disk joins as a new member at its old address. Once the
+//!   new member responds there, the old one can never respond again. The leader then removes it, if
+//!   it is no voter any more.
 //!
 //! Each step needs these conditions:
 //!
 //! - A majority of the voters is healthy: they respond, and have nearly all of the log.
-//! - All voters are healthy, except those that can be replaced. So the next replacement waits until the last spare has
-//!   the log.
+//! - All voters are healthy, except those that can be replaced. So the next replacement waits until
+//!   the last spare has the log.
 //! - The spares respond, and have nearly all of the log.
 //!
-//! A voter that responds to the leader never loses its vote, also if there are more voters than necessary.
+//! A voter that responds to the leader never loses its vote, also if there are more voters than
+//! necessary.
 //!
-//! The leader measures the absence of each member itself. After an election, the new leader starts again from zero. So
-//! a replacement can take longer than the setting, but never less.
+//! The leader measures the absence of each member itself. After an election, the new leader starts
+//! again from zero. So a replacement can take longer than the setting, but never less.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,7 +46,8 @@ use super::replacements::Reported;
 use crate::{ClusterStart, Node};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval until a new cluster has its size. It is short, so that the size is set before the cluster is stopped.
+/// The interval until a new cluster has its size. It is short, so that the size is set before the
+/// cluster is stopped.
 const INITIAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The values of the label `kind` of the metric for automatic changes.
 pub(crate) const KINDS: [&str; 3] = ["growth", "replacement", "removal"];
@@ -122,8 +127,8 @@ fn is_superseded(members: &Members<'_>, id: NodeId) -> bool {
 
 /// Replaces as many voters as there are spares.
 ///
-/// A node that has lost its disk always replaces its former member. Both have the same certificate, which must not have
-/// two votes.
+/// A node that has lost its disk always replaces its former member. Both have the same certificate,
+/// which must not have two votes.
 fn replace(members: &Members<'_>, gone: BTreeSet<NodeId>, spares: BTreeSet<NodeId>) -> Step {
     let sorted = |ids: &BTreeSet<NodeId>, others: &BTreeSet<NodeId>| {
         let is_among_others =
@@ -230,7 +235,8 @@ pub(crate) async fn run(node: Node) {
 }
 
 impl Node {
-    /// Proposes the size from the flags of this node, if the node is one of those that have bootstrapped the cluster.
+    /// Proposes the size from the flags of this node, if the node is one of those that have
+    /// bootstrapped the cluster.
     async fn propose_initial_sizing(&self) {
         let Some(sizing) = self.inner.config.initial_sizing else { return };
         let agreed = self.inner.data.proposal();
@@ -238,8 +244,8 @@ impl Node {
             self.inner.cluster.get().is_some_and(|cluster| cluster == agreed.cluster_id())
         });
         let entry = &self.inner.config.entry;
-        // A single voter counts as having bootstrapped the cluster: `portwarden up` may have been restarted before it
-        // could propose the size.
+        // A single voter counts as having bootstrapped the cluster: `portwarden up` may have been
+        // restarted before it could propose the size.
         let is_alone = self.membership_view().is_only_voter();
         let has_bootstrapped = is_agreed || is_alone || matches!(entry, ClusterStart::Create(_));
         if !has_bootstrapped {
@@ -295,8 +301,8 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(60);
 
-    /// Parses members such as `1 2 3:gone 4:spare`. A member without a state is a healthy voter. `4:spare@3` has the
-    /// address of member 3.
+    /// Parses members such as `1 2 3:gone 4:spare`. A member without a state is a healthy voter.
+    /// `4:spare@3` has the address of member 3.
     fn members(text: &str) -> Members<'_> {
         let member = |word| {
             let (word, peer) = str::split_once(word, '@').unwrap_or((word, ""));

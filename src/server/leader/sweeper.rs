@@ -1,12 +1,13 @@
-//! The sweeper runs on the leader. It receives the reports of the agents, called samples, and frees ports and GPUs
-//! whose holders are gone.
+//! The sweeper runs on the leader. It receives the reports of the agents, called samples, and frees
+//! ports and GPUs whose holders are gone.
 //!
-//! An agent sends a sample of its worker every few seconds. [`evidence`] compares the sample with the table, and
-//! decides what the samples so far prove: for example, that a process has ended. The sweeper proposes the resulting
-//! commands in the background, so the agent does not wait for them.
+//! An agent sends a sample of its worker every few seconds. [`evidence`] compares the sample with
+//! the table, and decides what the samples so far prove: for example, that a process has ended. The
+//! sweeper proposes the resulting commands in the background, so the agent does not wait for them.
 //!
 //! - A new leader starts without any counts.
-//! - Every command names the version that the evidence is about. The table refuses it after any later change.
+//! - Every command names the version that the evidence is about. The table refuses it after any
+//!   later change.
 //! - The cost of a sample is proportional to the size of its worker.
 
 mod evidence;
@@ -75,8 +76,8 @@ impl Node {
         usage::of_worker(state, worker, last.as_deref(), self.worker_lost_after())
     }
 
-    /// Accepts a sample of an agent. Works only on the leader. The commands that follow from the sample are
-    /// proposed in the background.
+    /// Accepts a sample of an agent. Works only on the leader. The commands that follow from the
+    /// sample are proposed in the background.
     pub async fn report(
         &self,
         sample: Sample,
@@ -85,8 +86,8 @@ impl Node {
         let counted = |result: &'static str| {
             counter!("portwarden_reports_total", "result" => result).increment(1);
         };
-        // A linearizable read proves that this node still leads. An agent must not keep reporting to a deposed
-        // leader.
+        // A linearizable read proves that this node still leads. An agent must not keep reporting
+        // to a deposed leader.
         let state = &self.read(deadline).await?.state;
         let Some(worker) = state.worker(&sample.worker) else {
             counted("unknown_worker");
@@ -99,8 +100,8 @@ impl Node {
             let given = sample.identity;
             return Err(ReportError::OtherIdentity { worker: sample.worker, held, given });
         };
-        // The agent may report the same namespace with another machine id, or with a cookie that the table lacks.
-        // The table's identity counts.
+        // The agent may report the same namespace with another machine id, or with a cookie that
+        // the table lacks. The table's identity counts.
         let sample = Sample { identity: own.clone(), ..sample };
         let under =
             self.inner.leader.timers.leader().ok_or(CallError::NotLeader { leader: None })?;
@@ -110,9 +111,11 @@ impl Node {
         let evaluated = self.inner.leader.sweeper.sweeps().evaluate(context);
         counted(if evaluated.is_ok() { "counted" } else { "ignored" });
         let ignored = evaluated.as_ref().err().copied();
-        // The evidence comes first, so that a worker that returns does not grant a GPU that has failed meanwhile.
+        // The evidence comes first, so that a worker that returns does not grant a GPU that has
+        // failed meanwhile.
         let mut commands = evaluated.unwrap_or_default();
-        // An agent without samples would miss foreign ports and failed GPUs, so its worker gets no new allocations.
+        // An agent without samples would miss foreign ports and failed GPUs, so its worker gets no
+        // new allocations.
         if !sample.has_failed() {
             let can_be_ready = self.inner.leader.timers.agent_reported(worker);
             if worker.phase == WorkerPhase::Lost && can_be_ready {
@@ -126,9 +129,11 @@ impl Node {
         Ok(ReportAck { ignored, revision: state.revision, lost_after })
     }
 
-    /// Marks a worker as lost if its record has another boot than `boot_id`, so that a new agent can take it over at once.
+    /// Marks a worker as lost if its record has another boot than `boot_id`, so that a new agent
+    /// can take it over at once.
     ///
-    /// The caller must know that no other machine can reach the cluster. Otherwise that boot could be a running clone.
+    /// The caller must know that no other machine can reach the cluster. Otherwise that boot could
+    /// be a running clone.
     pub async fn lose_earlier_boot(
         &self,
         worker: WorkerName,

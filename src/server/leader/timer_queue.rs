@@ -1,4 +1,5 @@
-//! The running timers of the leader, and its clock. [`super::timers`] has the rules, and proposes the commands.
+//! The running timers of the leader, and its clock. [`super::timers`] has the rules, and proposes
+//! the commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,13 +17,15 @@ use tokio::time::Instant;
 use crate::config::Lifecycle;
 use crate::outcome::CallError;
 
-/// A longer pause between two ticks means that this process was stalled. Keepalives may then still be queued.
+/// A longer pause between two ticks means that this process was stalled. Keepalives may then still
+/// be queued.
 pub const TICK_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long an allocation can linger or have a stop mark until waiting requests no longer count on its end. It
-/// begins after the grace of the stop.
+/// How long an allocation can linger or have a stop mark until waiting requests no longer count on
+/// its end. It begins after the grace of the stop.
 const OVERDUE_TIMEOUT: Millis = Millis(60_000);
-/// How long a closed port stays kept for its last holder. A waiting client retries every second. With the 5 s between
-/// two reports of an agent, any other claim still gets the port within the default timeout of 10 s.
+/// How long a closed port stays kept for its last holder. A waiting client retries every second.
+/// With the 5 s between two reports of an agent, any other claim still gets the port within the
+/// default timeout of 10 s.
 const KEPT_PORT_TTL: Millis = Millis(3_000);
 /// How long an expired lease keeps its requests in the queue while their machine is away.
 const AWAY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -52,8 +55,8 @@ pub enum TimerKey {
 struct Deadline {
     /// When the timer expires, on the leader's own clock.
     at: Duration,
-    /// Builds the command to propose then. Each allocation can have a timer, and a [`Command`] is several times as large as
-    /// the values that a timer needs for it.
+    /// Builds the command to propose then. Each allocation can have a timer, and a [`Command`] is
+    /// several times as large as the values that a timer needs for it.
     command: Box<dyn Fn() -> Command + Send>,
     /// The command is being proposed, so the timer can no longer be reset.
     ending: bool,
@@ -75,9 +78,11 @@ pub struct TimerQueue {
     deadlines: BTreeMap<TimerKey, Deadline>,
     /// The same timers, ordered by the time at which they expire.
     queue: BTreeSet<(Duration, TimerKey)>,
-    /// The timers that were extended for each worker. Some may have been restarted or removed since.
+    /// The timers that were extended for each worker. Some may have been restarted or removed
+    /// since.
     extended: BTreeMap<WorkerName, BTreeSet<TimerKey>>,
-    /// Workers for which an event has arrived in this term. `None` once [`TimerQueue::catch_up`] has run.
+    /// Workers for which an event has arrived in this term. `None` once [`TimerQueue::catch_up`]
+    /// has run.
     workers_seen: Option<BTreeSet<WorkerName>>,
 }
 
@@ -105,7 +110,8 @@ pub(crate) enum Renewal {
     Renewed,
     /// The expiry of the lease is being proposed. The table may still refuse it.
     Ending,
-    /// This node does not lead, has not started its timers yet, or the lease has just ended. The client must retry.
+    /// This node does not lead, has not started its timers yet, or the lease has just ended. The
+    /// client must retry.
     Retry,
 }
 
@@ -123,8 +129,8 @@ impl Timers {
         self.timers().renew(lease)
     }
 
-    /// Restarts the timer of a worker whose agent has just reported. Returns whether the worker can become ready, which
-    /// it cannot while requests with expired leases wait for it.
+    /// Restarts the timer of a worker whose agent has just reported. Returns whether the worker can
+    /// become ready, which it cannot while requests with expired leases wait for it.
     pub fn agent_reported(&self, worker: &Worker) -> bool {
         let mut timers = self.timers();
         timers.agent_reported(worker);
@@ -184,8 +190,8 @@ impl TimerQueue {
         self.start(TimerKey::Lease(id), lease.ttl, move |under| Command::ExpireLease { id, under });
     }
 
-    /// Starts or stops the confirmation timer for the current version of an allocation. Each version gets a new
-    /// timer.
+    /// Starts or stops the confirmation timer for the current version of an allocation. Each
+    /// version gets a new timer.
     fn track(&mut self, allocation: &Allocation) {
         let name = allocation.name().clone();
         let &Allocation { token, version, .. } = allocation;
@@ -199,8 +205,8 @@ impl TimerQueue {
         });
     }
 
-    /// Starts the timer of an allocation when it begins to linger or gets a stop mark. Only a stop with a grace
-    /// restarts it.
+    /// Starts the timer of an allocation when it begins to linger or gets a stop mark. Only a stop
+    /// with a grace restarts it.
     fn track_end(&mut self, allocation: &Allocation) {
         let name = allocation.name().clone();
         let token = allocation.token;
@@ -214,8 +220,8 @@ impl TimerQueue {
         }
     }
 
-    /// Updates the timers of a worker: for its kept ports, for its silent agent, and for each quarantined port if it
-    /// has no agent.
+    /// Updates the timers of a worker: for its kept ports, for its silent agent, and for each
+    /// quarantined port if it has no agent.
     fn track_worker(&mut self, worker: &Worker) {
         self.track_kept_ports(worker);
         let key = TimerKey::Silent(worker.name.clone());
@@ -251,8 +257,8 @@ impl TimerQueue {
         }
     }
 
-    /// Starts the timers for kept ports that were seen closed. They are never stopped: the table ignores the ports
-    /// whose state has changed since.
+    /// Starts the timers for kept ports that were seen closed. They are never stopped: the table
+    /// ignores the ports whose state has changed since.
     fn track_kept_ports(&mut self, worker: &Worker) {
         let mut ports_by_revision = BTreeMap::<Revision, Vec<Port>>::new();
         for pool in &worker.pools {
@@ -261,7 +267,8 @@ impl TimerQueue {
                 ports_by_revision.entry(seen).or_default().extend(Port::new("port", number.into()));
             }
         }
-        // The table would refuse the whole command if one of its ports has left the ranges of the worker.
+        // The table would refuse the whole command if one of its ports has left the ranges of the
+        // worker.
         let is_valid = |deadline: &Deadline| {
             matches!((deadline.command)(), Command::LiftQuarantine { ports, .. }
                 if ports.iter().all(|port| worker.pool_of(port.get()).is_some()))
@@ -297,8 +304,9 @@ impl TimerQueue {
         }
     }
 
-    /// Extends the timer of a lease that is due, if its requests wait for a worker whose agent has been silent for half of
-    /// `worker_lost_after`. Returns whether it did. A lease is extended once after its last renewal.
+    /// Extends the timer of a lease that is due, if its requests wait for a worker whose agent has
+    /// been silent for half of `worker_lost_after`. Returns whether it did. A lease is extended
+    /// once after its last renewal.
     pub fn extend_if_away(&mut self, key: &TimerKey, state: &State) -> bool {
         let (TimerKey::Lease(id), Some(term)) = (key, &self.leader_term) else { return false };
         let Some(worker) = state.awaited_worker(*id) else { return false };
@@ -319,7 +327,8 @@ impl TimerQueue {
         true
     }
 
-    /// Shortens the extensions for a worker that is back to [`RETURN_TIMEOUT`]. Returns true once none is left.
+    /// Shortens the extensions for a worker that is back to [`RETURN_TIMEOUT`]. Returns true once
+    /// none is left.
     fn end_extensions(&mut self, worker: &WorkerName) -> bool {
         let (Some(keys), Some(term)) = (self.extended.get_mut(worker), &self.leader_term) else {
             return true;
@@ -442,11 +451,11 @@ impl TimerQueue {
         self.queue.first().is_some_and(|(at, _)| *at <= leader_term.now())
     }
 
-    /// Returns the expired timers, at most [`DUE_MAX`], with their commands. Until [`TimerQueue::settle`] is called,
-    /// they cannot be reset.
+    /// Returns the expired timers, at most [`DUE_MAX`], with their commands. Until
+    /// [`TimerQueue::settle`] is called, they cannot be reset.
     ///
-    /// `last` is the time up to which pauses of the clock are already accounted for. If it is longer ago than
-    /// [`TICK_TIMEOUT`], this process was paused, so the clock stops for that span.
+    /// `last` is the time up to which pauses of the clock are already accounted for. If it is
+    /// longer ago than [`TICK_TIMEOUT`], this process was paused, so the clock stops for that span.
     pub fn take_due(&mut self, last: &mut Instant) -> Vec<(TimerKey, Command)> {
         let now = Instant::now();
         let since = now.duration_since(*last);
@@ -471,7 +480,8 @@ impl TimerQueue {
         due
     }
 
-    /// Handles the result of a proposal. Does nothing if the timer was removed or restarted in the meantime.
+    /// Handles the result of a proposal. Does nothing if the timer was removed or restarted in the
+    /// meantime.
     pub fn settle(
         &mut self,
         key: &TimerKey,
@@ -483,10 +493,11 @@ impl TimerQueue {
             return;
         }
         match answer {
-            // The table has applied the command, or refused it because of a change that has updated the timers.
+            // The table has applied the command, or refused it because of a change that has updated
+            // the timers.
             Ok(_) => self.stop(key),
-            // The command is proposed again. Until then the holder may renew, unless an earlier proposal may still
-            // be applied.
+            // The command is proposed again. Until then the holder may renew, unless an earlier
+            // proposal may still be applied.
             Err(error) => {
                 deadline.may_be_in_log |= matches!(error, CallError::Unknown(_));
                 deadline.ending = deadline.may_be_in_log;
@@ -496,8 +507,8 @@ impl TimerQueue {
     }
 }
 
-/// Returns whether the leader expects reports for this worker. It does not if the worker is lost already, or if it
-/// comes from a backup and its agent has not reported yet.
+/// Returns whether the leader expects reports for this worker. It does not if the worker is lost
+/// already, or if it comes from a backup and its agent has not reported yet.
 fn expects_reports(worker: &Worker) -> bool {
     worker.has_agent() && !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified)
 }
@@ -823,7 +834,8 @@ mod tests {
         assert_eq!(TimerQueue::default().renew(&lease(7, 1_000)), Renewal::Retry);
     }
 
-    /// The timers and the table of a lost worker, for which a request waits on a lease that has just been extended.
+    /// The timers and the table of a lost worker, for which a request waits on a lease that has
+    /// just been extended.
     async fn away() -> (Timers, State) {
         let (mut timers, mut state) = (leading(), State::default());
         let spec =

@@ -1,28 +1,32 @@
-//! Timers that run on the leader. They end leases that are not renewed, allocations that are not confirmed, and
-//! quarantines on workers without an agent. They also mark workers lost whose agent has stopped reporting, and
-//! allocations overdue that do not end. They free the kept ports that their last holders have not claimed.
+//! Timers that run on the leader. They end leases that are not renewed, allocations that are not
+//! confirmed, and quarantines on workers without an agent. They also mark workers lost whose agent
+//! has stopped reporting, and allocations overdue that do not end. They free the kept ports that
+//! their last holders have not claimed.
 //!
-//! When a timer expires, the leader proposes a command for it, such as `ExpireLease`. The timer itself proves nothing:
-//! the command names the leader's term and the state that the leader has seen. The table refuses it if another node
-//! leads by then, or if the lease or allocation has changed.
+//! When a timer expires, the leader proposes a command for it, such as `ExpireLease`. The timer
+//! itself proves nothing: the command names the leader's term and the state that the leader has
+//! seen. The table refuses it if another node leads by then, or if the lease or allocation has
+//! changed.
 //!
-//! **The leader's clock.** A holder must not lose its lease because the leader could not receive its keepalives. So
-//! the timers run on a clock of their own, which stops in these cases:
+//! **The leader's clock.** A holder must not lose its lease because the leader could not receive
+//! its keepalives. So the timers run on a clock of their own, which stops in these cases:
 //!
 //! - The process was paused or starved: two ticks are further apart than [`TICK_TIMEOUT`].
-//! - The leader had no contact with a quorum. It confirms its leadership before it acts on any timer.
+//! - The leader had no contact with a quorum. It confirms its leadership before it acts on any
+//!   timer.
 //! - The leader refused urgent calls because of overload.
 //!
-//! **A new leader** restarts every timer with its full duration. So a holder that renews in time never loses its
-//! lease, but the lease of a dead holder may last longer than its time to live.
+//! **A new leader** restarts every timer with its full duration. So a holder that renews in time
+//! never loses its lease, but the lease of a dead holder may last longer than its time to live.
 //!
-//! **A machine that is away** cannot renew the leases of its waiting requests. So a lease without allocations is extended
-//! by up to ten minutes while the agent of the worker that its requests name is silent. A lost worker grants nothing. It
-//! stays lost until each such lease was renewed or has ended, so the requests of dead clients get no GPUs.
+//! **A machine that is away** cannot renew the leases of its waiting requests. So a lease without
+//! allocations is extended by up to ten minutes while the agent of the worker that its requests
+//! name is silent. A lost worker grants nothing. It stays lost until each such lease was renewed or
+//! has ended, so the requests of dead clients get no GPUs.
 //!
-//! **Keepalives** are acknowledged only after a read round that began after they arrived. So the node was the
-//! leader at that time, and had applied everything before. A keepalive is refused once the expiry of its lease has
-//! been proposed.
+//! **Keepalives** are acknowledged only after a read round that began after they arrived. So the
+//! node was the leader at that time, and had applied everything before. A keepalive is refused once
+//! the expiry of its lease has been proposed.
 
 use std::time::Duration;
 
@@ -41,7 +45,8 @@ use crate::{Deadline, Node};
 
 /// How often the leader checks for expired timers.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout of a proposal. Without a result it is retried, which is safe because the command is guarded.
+/// Timeout of a proposal. Without a result it is retried, which is safe because the command is
+/// guarded.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a keepalive waits for the outcome if the expiry of its lease is already proposed.
 const ENDING_TIMEOUT: Duration = Duration::from_millis(250);
@@ -49,8 +54,8 @@ const ENDING_TIMEOUT: Duration = Duration::from_millis(250);
 const ENDING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Node {
-    /// Renews leases, and returns the time to live of each; `None` if a lease has ended or belongs to another caller. Works
-    /// only on the leader.
+    /// Renews leases, and returns the time to live of each; `None` if a lease has ended or belongs
+    /// to another caller. Works only on the leader.
     pub async fn keep_alive(
         &self,
         ids: &[LeaseId],
@@ -144,13 +149,15 @@ pub(crate) async fn run(node: Node) {
     }
 }
 
-/// Starts all timers with their full duration, once this leader has applied all entries of earlier terms.
+/// Starts all timers with their full duration, once this leader has applied all entries of earlier
+/// terms.
 async fn begin(node: &Node, timers: &Timers, leader: Leader) {
     if node.read(Instant::now() + PROPOSE_TIMEOUT).await.is_err() || node.leads() != Some(leader) {
         return;
     }
     timers.timers().begin(leader);
-    // The table is read after events began to arrive, so each object is in the table or in an event.
+    // The table is read after events began to arrive, so each object is in the table or in an
+    // event.
     let table = node.table();
     timers.timers().catch_up(&table.state);
     info!(
@@ -161,16 +168,18 @@ async fn begin(node: &Node, timers: &Timers, leader: Leader) {
     );
 }
 
-/// Proposes the commands of all expired timers, after a quorum has confirmed that this node still leads. For `last` see
-/// [`TimerQueue::take_due`](super::timer_queue::TimerQueue::take_due).
+/// Proposes the commands of all expired timers, after a quorum has confirmed that this node still
+/// leads. For `last` see [`TimerQueue::take_due`](super::timer_queue::TimerQueue::take_due).
 async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
     let Ok(table) = node.read(Instant::now() + PROPOSE_TIMEOUT).await else {
-        // Without a quorum, no keepalive could be answered either. Clients retry with backoff, so they get more time.
+        // Without a quorum, no keepalive could be answered either. Clients retry with backoff, so
+        // they get more time.
         let since = std::mem::replace(last, Instant::now()).elapsed();
         timers.timers().pause_clock(since + TICK_TIMEOUT);
         return;
     };
-    // `take_due` also stops the clock if the read took long, or if this process was paused around it.
+    // `take_due` also stops the clock if the read took long, or if this process was paused around
+    // it.
     let mut due = timers.timers().take_due(last);
     due.retain(|(key, _)| !timers.timers().extend_if_away(key, &table.state));
     drop(table);

@@ -1,4 +1,5 @@
-//! Raft's own data, independent of the types of openraft: log positions, votes, memberships and snapshot heads.
+//! Raft's own data, independent of the types of openraft: log positions, votes, memberships and
+//! snapshot heads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +25,8 @@ pub struct Ballot {
     pub committed: bool,
 }
 
-/// The record of a member in the membership. Every record has the cluster id, so the first log entry and
-/// every snapshot have it too.
+/// The record of a member in the membership. Every record has the cluster id, so the first log
+/// entry and every snapshot have it too.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Member {
     pub cluster_id: String,
@@ -36,17 +37,20 @@ pub struct Member {
     /// The random id of the member's data directory (see [`crate::DataDir`]). Empty until the
     /// member has joined. After that it never changes.
     pub incarnation: String,
-    /// The feature level of a new cluster, in its first membership. 0 for members that joined later.
+    /// The feature level of a new cluster, in its first membership. 0 for members that joined
+    /// later.
     pub begins_at_level: u32,
-    /// The name in the certificate of the member. Only this certificate can speak for the member. Empty
-    /// if the cluster has no TLS, and until the leader has read the name. After that it never changes.
+    /// The name in the certificate of the member. Only this certificate can speak for the member.
+    /// Empty if the cluster has no TLS, and until the leader has read the name. After that it never
+    /// changes.
     pub certificate: String,
-    /// The fingerprint of that certificate, in a cluster that records its certificates. The table has it too, but a node
-    /// must check its peers before it has applied its log.
+    /// The fingerprint of that certificate, in a cluster that records its certificates. The table
+    /// has it too, but a node must check its peers before it has applied its log.
     pub fingerprint: Option<KeyFingerprint>,
 }
 
-/// The default is valid in a first membership, because the test suite of openraft builds memberships from it.
+/// The default is valid in a first membership, because the test suite of openraft builds
+/// memberships from it.
 impl Default for Member {
     fn default() -> Member {
         let [cluster_id, peer, client, incarnation, certificate] = Default::default();
@@ -64,8 +68,8 @@ impl Default for Member {
 }
 
 impl Member {
-    /// Returns the record with the incarnation and client address that the node reports, and with its certificate. An
-    /// incarnation and a certificate never change once they are set.
+    /// Returns the record with the incarnation and client address that the node reports, and with
+    /// its certificate. An incarnation and a certificate never change once they are set.
     pub fn joined(&self, incarnation: &str, client: &str, certificate: &str) -> Member {
         let is_other = !self.incarnation.is_empty() && self.incarnation != incarnation;
         if incarnation.is_empty() || is_other {

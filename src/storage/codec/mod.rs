@@ -1,13 +1,15 @@
 //! The binary format of log entries, votes and snapshots, on disk and between peers.
 //!
-//! Every value begins with a letter for its kind and a byte for the format [`VERSION`]. The rest is in bincode's standard
-//! encoding: variable-length integers, and fields and variants by position. The types of [`portwarden_table`] derive
-//! it. Those of openraft are first converted to the records in `metadata`.
+//! Every value begins with a letter for its kind and a byte for the format [`VERSION`]. The rest is
+//! in bincode's standard encoding: variable-length integers, and fields and variants by position.
+//! The types of [`portwarden_table`] derive it. Those of openraft are first converted to the
+//! records in `metadata`.
 //!
 //! Example: a vote of term 9 for node 2, not yet committed, is `V`, the version, 9, 2, 0.
 //!
-//! Decoding uses the same checking constructors as requests do, and limits the memory that a length in the input can
-//! reserve. So it rejects corrupt or malicious bytes. Decision 5 describes how to change the format.
+//! Decoding uses the same checking constructors as requests do, and limits the memory that a length
+//! in the input can reserve. So it rejects corrupt or malicious bytes. Decision 5 describes how to
+//! change the format.
 
 mod metadata;
 mod state;
@@ -28,8 +30,9 @@ pub use self::state::{StateDecoder, encode_state};
 pub use self::value::{CodecError, VERSION};
 use self::value::{Kind, decode, encode};
 
-/// The callers of the commands in a batch, in the same order: each with the number of its commands. `None` stands for the
-/// leader itself, or for a caller without an identity. Commands beyond the list have no caller.
+/// The callers of the commands in a batch, in the same order: each with the number of its commands.
+/// `None` stands for the leader itself, or for a caller without an identity. Commands beyond the
+/// list have no caller.
 pub type Callers = Vec<(u32, Option<Arc<Principal>>)>;
 
 /// The content of a log entry.
@@ -41,8 +44,8 @@ pub enum Payload {
     Membership(MembershipRecord),
 }
 
-/// The commands of one log entry, in the order in which they are applied, together with their encoded
-/// form. Clones share both, so a node encodes or decodes each entry only once.
+/// The commands of one log entry, in the order in which they are applied, together with their
+/// encoded form. Clones share both, so a node encodes or decodes each entry only once.
 #[derive(Clone, Display)]
 #[display("{} commands", self.commands().len())]
 pub struct Batch(Arc<BatchParts>);
@@ -59,7 +62,8 @@ struct BatchContent {
     callers: Callers,
 }
 
-/// The stored form of a [`Payload`]. `B` is a [`BatchContent`], or a reference to one during encoding.
+/// The stored form of a [`Payload`]. `B` is a [`BatchContent`], or a reference to one during
+/// encoding.
 #[derive(Encode, BorrowDecode)]
 enum Entry<B> {
     Blank,
@@ -68,13 +72,14 @@ enum Entry<B> {
 }
 
 fn encode_entry(entry: Entry<&BatchContent>) -> Bytes {
-    // The log counts the length of the payloads that it keeps in memory, so they must have no spare capacity.
+    // The log counts the length of the payloads that it keeps in memory, so they must have no spare
+    // capacity.
     encode(Kind::Entry, entry).into_boxed_slice().into()
 }
 
 impl Batch {
-    /// Encodes commands without callers. `at` is the wall-clock time of the leader when it proposed the
-    /// entry. It is only displayed; no decision depends on it.
+    /// Encodes commands without callers. `at` is the wall-clock time of the leader when it proposed
+    /// the entry. It is only displayed; no decision depends on it.
     pub fn new(at: Millis, commands: Vec<Command>) -> Batch {
         Batch::with_callers(at, commands, Callers::new())
     }

@@ -1,5 +1,5 @@
-//! Encodes the table as blocks of records, for snapshots and backups. Several threads encode, and one
-//! thread decodes.
+//! Encodes the table as blocks of records, for snapshots and backups. Several threads encode, and
+//! one thread decodes.
 
 use std::hint::black_box;
 use std::num::NonZero;
@@ -15,11 +15,11 @@ use portwarden_table::{
 
 use super::value::{CodecError, Kind, append, decode_part};
 
-/// Number of allocations that a thread encodes before it takes new ones. The code calls this group a
-/// *turn*.
+/// Number of allocations that a thread encodes before it takes new ones. The code calls this group
+/// a *turn*.
 const TURN: usize = 2048;
-/// Number of blocks that a thread sends to the writer at once. Each message wakes the writer, so single
-/// blocks would be slow.
+/// Number of blocks that a thread sends to the writer at once. Each message wakes the writer, so
+/// single blocks would be slow.
 const PORTION_BLOCKS: usize = 4;
 /// Number of messages of each thread that may wait for the writer.
 const PORTIONS_AHEAD: usize = 2;
@@ -28,8 +28,9 @@ const ENCODERS_MAX: usize = 4;
 /// Nice value of the encoding threads. Next to a busy thread, they get about a tenth of a core.
 const ENCODERS_NICE: i32 = 10;
 
-/// Encodes a table and passes it to `sink` in blocks of about `block_bytes`. Each block is a value of
-/// its own. [`Record`] documents the order of the records. The result does not depend on the number of cores.
+/// Encodes a table and passes it to `sink` in blocks of about `block_bytes`. Each block is a value
+/// of its own. [`Record`] documents the order of the records. The result does not depend on the
+/// number of cores.
 ///
 /// Errors: the first error of `sink` ends the encoding and is returned.
 pub fn encode_state<E>(
@@ -123,8 +124,9 @@ impl<E, S: FnMut(&[u8]) -> Result<(), E>> Blocks<S> {
     }
 }
 
-/// Encodes all allocations. Each thread repeatedly takes the next turn from `rest` and encodes it. The
-/// calling thread writes the turns in their original order. Without threads, it also does the encoding.
+/// Encodes all allocations. Each thread repeatedly takes the next turn from `rest` and encodes it.
+/// The calling thread writes the turns in their original order. Without threads, it also does the
+/// encoding.
 fn encode_allocations<E>(
     state: &State,
     block_bytes: usize,
@@ -145,8 +147,8 @@ fn encode_allocations<E>(
                 // This affects only the current thread. If it fails, other work gets slightly less
                 // processor time.
                 let _ = rustix::process::nice(ENCODERS_NICE);
-                // The lock covers both steps, so the writer receives the turns in the order in which
-                // they were taken.
+                // The lock covers both steps, so the writer receives the turns in the order in
+                // which they were taken.
                 let take = || {
                     let mut rest = guard(rest);
                     let turn = next_turn(&mut *rest);

@@ -1,4 +1,5 @@
-//! Encodes and decodes one value: a letter for its kind, its format version, and the bytes from bincode.
+//! Encodes and decodes one value: a letter for its kind, its format version, and the bytes from
+//! bincode.
 
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
@@ -6,8 +7,8 @@ use bincode::{BorrowDecode, Encode};
 /// The format version of all values, and of the data directory. This build reads no other one.
 pub const VERSION: u8 = 7;
 
-/// Largest amount of memory that decoding one value may allocate. It protects against wrong lengths in
-/// the input.
+/// Largest amount of memory that decoding one value may allocate. It protects against wrong lengths
+/// in the input.
 const DECODED_MAX_BYTES: usize = 256 << 20;
 
 /// The reasons why bytes cannot be decoded.
@@ -84,8 +85,8 @@ pub fn append(part: &impl Encode, bytes: &mut Vec<u8>) {
         .expect("writing to a Vec cannot fail");
 }
 
-/// A bincode writer for a `Vec`. It is faster than the one for `std::io::Write`, which handles an error
-/// for each field.
+/// A bincode writer for a `Vec`. It is faster than the one for `std::io::Write`, which handles an
+/// error for each field.
 struct Appender<'a>(&'a mut Vec<u8>);
 
 impl bincode::enc::write::Writer for Appender<'_> {

@@ -8,8 +8,8 @@ use std::path::Path;
 use super::frames::{self, HEADER_BYTES};
 use crate::files::open_or_create;
 
-/// Alignment and size unit of all writes, in the file and in memory. This is the largest sector size of
-/// common disks, as `O_DIRECT` requires.
+/// Alignment and size unit of all writes, in the file and in memory. This is the largest sector
+/// size of common disks, as `O_DIRECT` requires.
 pub(super) const BLOCK_BYTES: usize = 4096;
 pub(super) const NAMES: [&str; 2] = ["0", "1"];
 
@@ -100,8 +100,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Flushes, and makes the other file active. The caller makes sure that the content of that file
-    /// has been transferred.
+    /// Flushes, and makes the other file active. The caller makes sure that the content of that
+    /// file has been transferred.
     pub(super) fn seal(&mut self) -> io::Result<()> {
         self.flush()?;
         self.active = 1 - self.active;
@@ -151,8 +151,8 @@ pub(super) fn open(path: &Path) -> io::Result<[File; 2]> {
     })
 }
 
-/// Assembles whole, aligned blocks in `memory`: the existing content of the first block, the frame, and
-/// zeros up to the end.
+/// Assembles whole, aligned blocks in `memory`: the existing content of the first block, the frame,
+/// and zeros up to the end.
 fn blocks<'a>(memory: &'a mut Vec<u8>, head: &[u8], frame: &[u8]) -> &'a [u8] {
     let bytes = (head.len() + frame.len()).next_multiple_of(BLOCK_BYTES);
     memory.clear();

@@ -161,8 +161,8 @@ impl FileFrames<'_> {
         self.frames.last().map(|frame| frame.header.number)
     }
 
-    /// Returns whether a later frame proves that a frame after `last` had been synced. In that case,
-    /// the missing frame is damaged and not just incomplete.
+    /// Returns whether a later frame proves that a frame after `last` had been synced. In that
+    /// case, the missing frame is damaged and not just incomplete.
     fn proves_lost(&self, last: u64, run: u64) -> bool {
         let mut beyond =
             (self.end..self.bytes.len()).step_by(ALIGNMENT).map(|at| &self.bytes[at..]);

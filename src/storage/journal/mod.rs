@@ -1,9 +1,9 @@
 //! Write-ahead journal in front of sled.
 //!
 //! sled is slow for small durable writes: it hands each write to a pool of threads, and rewrites a
-//! whole page for a few new entries. Therefore a flush writes one frame to a journal file and syncs it,
-//! on the thread of the caller. Another thread transfers the content of the journal to sled later, in
-//! batches.
+//! whole page for a few new entries. Therefore a flush writes one frame to a journal file and syncs
+//! it, on the thread of the caller. Another thread transfers the content of the journal to sled
+//! later, in batches.
 //!
 //! The journal consists of two files that are used in turns:
 //!
@@ -14,9 +14,10 @@
 //! 4. The sealed file can be reused only when that is done. If the active file fills up earlier,
 //!    writers wait.
 //!
-//! Both files are allocated once and then overwritten within their size, so a sync has no metadata to
-//! write. Writes also bypass the page cache if the file system allows it. They consist of whole blocks:
-//! a new frame that begins inside a block is written together with the existing content of that block.
+//! Both files are allocated once and then overwritten within their size, so a sync has no metadata
+//! to write. Writes also bypass the page cache if the file system allows it. They consist of whole
+//! blocks: a new frame that begins inside a block is written together with the existing content of
+//! that block.
 //!
 //! Format and recovery:
 //!
@@ -25,12 +26,12 @@
 //! - Frames are numbered without gaps across both files. Each frame contains the number of the last
 //!   frame that was synced before it was written. This distinguishes a frame that a power cut left
 //!   incomplete, which is ignored, from a synced frame that was damaged later, which is an error.
-//! - Each time the journal is opened, a new *run* with a random id begins, with frame 1 at the start of
-//!   the first file. Frames with another run id are leftovers and are ignored. Clients cannot predict
-//!   the id, so no payload of theirs can be mistaken for a frame.
-//! - sled stores the run id and the number of the last frame that was transferred ([`Transferred`]). At
-//!   the start, later frames are replayed into sled before the next run begins. Only the last change of
-//!   each key is replayed.
+//! - Each time the journal is opened, a new *run* with a random id begins, with frame 1 at the
+//!   start of the first file. Frames with another run id are leftovers and are ignored. Clients
+//!   cannot predict the id, so no payload of theirs can be mistaken for a frame.
+//! - sled stores the run id and the number of the last frame that was transferred
+//!   ([`Transferred`]). At the start, later frames are replayed into sled before the next run
+//!   begins. Only the last change of each key is replayed.
 
 mod files;
 mod frames;
@@ -68,7 +69,8 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Key of the [`Transferred`] record in sled.
 const TRANSFERRED: &str = "journal";
 
-/// A [`Disk`] that writes to a journal first, and to the backing disk (sled) later. Reads combine both.
+/// A [`Disk`] that writes to a journal first, and to the backing disk (sled) later. Reads combine
+/// both.
 #[derive(Debug)]
 pub(super) struct JournaledDisk {
     backing: Arc<dyn Disk>,
@@ -126,8 +128,8 @@ struct TransferThread {
 }
 
 impl JournaledDisk {
-    /// Opens the journal in `dir`, and replays the changes that an earlier process left in it. Then a
-    /// new run begins. `failed` is called if the backing disk fails later, during a transfer.
+    /// Opens the journal in `dir`, and replays the changes that an earlier process left in it. Then
+    /// a new run begins. `failed` is called if the backing disk fails later, during a transfer.
     ///
     /// Errors: the disk fails, the journal is damaged, or a newer version wrote it.
     pub fn open(
@@ -230,9 +232,9 @@ impl Recent {
         waited.unwrap_or_else(PoisonError::into_inner).awaited = false;
     }
 
-    /// Pauses the transfer after `written` bytes, until the active layer has half that size. In this
-    /// way, the transfer is complete when the active file is half full, and writers are not delayed by
-    /// a burst of writes to sled.
+    /// Pauses the transfer after `written` bytes, until the active layer has half that size. In
+    /// this way, the transfer is complete when the active file is half full, and writers are not
+    /// delayed by a burst of writes to sled.
     fn pause(&self, written: usize) {
         let mut layers = self.layers();
         layers.resume_at_bytes = written / 2;
@@ -306,8 +308,8 @@ impl Disk for JournaledDisk {
         })
     }
 
-    // The layers are read before the backing disk. A layer that is transferred in between is then found
-    // in the backing disk.
+    // The layers are read before the backing disk. A layer that is transferred in between is then
+    // found in the backing disk.
     fn range(&self, bounds: (Bound<Key>, Bound<Key>)) -> Pairs<'_> {
         let mut recent = BTreeMap::new();
         for layer in self.recent.layers().all() {

@@ -144,7 +144,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks the content after a restart. It must be the flushed state or a later one of the history.
+    /// Checks the content after a restart. It must be the flushed state or a later one of the
+    /// history.
     fn check(&mut self, found: Model) {
         let known = self.states[self.flushed..].contains(&found);
         assert!(known, "{found:?} after {:?}", &self.states[self.flushed..]);
@@ -229,7 +230,8 @@ fn damage_is_distinguished_from_an_interrupted_write() {
         fs::write(&path, bytes).unwrap();
         match JournaledDisk::begin(dir.path(), Arc::new(disk), sizes) {
             Ok(found) => {
-                // The very last flush may be missing: in a real log, the high-water mark detects that.
+                // The very last flush may be missing: in a real log, the high-water mark detects
+                // that.
                 let found = Model::of(&found);
                 assert!(history.states[before..].contains(&found), "seed {seed}: {found:?}");
             }

@@ -1,11 +1,11 @@
 //! The limit on the work of one search: the placement of a request, or a search of the queue.
 //!
-//! The table has no clock, so the searches count steps. A step takes about 0.1 µs in an optimised build. The counts
-//! decide where a search ends, so they are a part of the feature level.
+//! The table has no clock, so the searches count steps. A step takes about 0.1 µs in an optimised
+//! build. The counts decide where a search ends, so they are a part of the feature level.
 //!
-//! The work of examining a worker's allocations is *overhead*. It counts against the log entry, and can stop a search from
-//! looking for fewer victims. It never makes a search fail. Otherwise, a user with many allocations could block
-//! the requests of others.
+//! The work of examining a worker's allocations is *overhead*. It counts against the log entry, and
+//! can stop a search from looking for fewer victims. It never makes a search fail. Otherwise, a
+//! user with many allocations could block the requests of others.
 
 use std::collections::BTreeMap;
 
@@ -30,8 +30,8 @@ pub(crate) const COPY_STEPS: u64 = 5;
 /// The steps to add a worker to the index of free capacity, for each of its scopes.
 pub(super) const INDEXING_STEPS: u64 = 30;
 
-/// The number of steps in one unit of work of [`EntryBudget`](crate::EntryBudget). A claim for ports that fits on the
-/// first worker takes fewer steps, and so costs no unit.
+/// The number of steps in one unit of work of [`EntryBudget`](crate::EntryBudget). A claim for
+/// ports that fits on the first worker takes fewer steps, and so costs no unit.
 const STEPS_PER_UNIT: u64 = 16;
 
 /// The steps to compare one model with the names in a filter.
@@ -44,9 +44,11 @@ pub(super) fn model_steps(filter: &GpuFilter) -> u64 {
 pub(crate) struct Budget {
     spent: u64,
     overhead: u64,
-    /// A lower limit for the steps of backtracking. Without it, backtracking can use the whole budget.
+    /// A lower limit for the steps of backtracking. Without it, backtracking can use the whole
+    /// budget.
     pub backtracking_steps_max: Option<u64>,
-    /// A cache for `State::loan_of`, by the arrival of the head. It is valid until the table changes.
+    /// A cache for `State::loan_of`, by the arrival of the head. It is valid until the table
+    /// changes.
     pub loans: BTreeMap<Revision, Loan>,
 }
 
@@ -70,8 +72,8 @@ impl Budget {
         self.spent
     }
 
-    /// Begins the search for fewer victims. The returned predicate is true for the next [`PLACEMENT_STEPS_MAX`] steps,
-    /// including the overhead.
+    /// Begins the search for fewer victims. The returned predicate is true for the next
+    /// [`PLACEMENT_STEPS_MAX`] steps, including the overhead.
     pub fn begin_improvement(&self) -> impl Fn(&Budget) -> bool + use<> {
         let limit = self.spent + self.overhead + PLACEMENT_STEPS_MAX;
         move |budget| budget.spent + budget.overhead < limit
@@ -85,8 +87,8 @@ impl Budget {
         self.spent >= PLACEMENT_STEPS_MAX
     }
 
-    /// Whether less than half of the budget is spent. Only then does a search try to improve a result; the second half
-    /// is kept for finding any result at all.
+    /// Whether less than half of the budget is spent. Only then does a search try to improve a
+    /// result; the second half is kept for finding any result at all.
     pub fn is_ample(&self) -> bool {
         self.spent < PLACEMENT_STEPS_MAX / 2
     }

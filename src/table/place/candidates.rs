@@ -1,7 +1,9 @@
-//! The order in which a claim with a selector tries the workers. It is read from the index of free capacity.
+//! The order in which a claim with a selector tries the workers. It is read from the index of free
+//! capacity.
 //!
-//! The order is a list of *tiers*. A tier merges some sets of the index, and skips the workers that have too little.
-//! `Binpack` starts each tier at the fullest worker, and `Spread` at the emptiest one. Names break ties.
+//! The order is a list of *tiers*. A tier merges some sets of the index, and skips the workers that
+//! have too little. `Binpack` starts each tier at the fullest worker, and `Spread` at the emptiest
+//! one. Names break ties.
 //!
 //! | claim | tiers |
 //! |---|---|
@@ -38,7 +40,8 @@ struct Tier {
     least: u64,
 }
 
-/// The ready workers on which the claim may fit, the preferred one first. A worker can appear several times.
+/// The ready workers on which the claim may fit, the preferred one first. A worker can appear
+/// several times.
 pub(super) fn in_order<'a>(
     state: &'a State,
     claim: &Claim,
@@ -94,8 +97,8 @@ pub(super) fn ordered<'a>(
     tiers.into_iter().flat_map(move |tier| merged(state, &scopes, &tier, policy))
 }
 
-/// Returns the number of ready workers that the selector may match, and those workers in descending order of free
-/// ports.
+/// Returns the number of ready workers that the selector may match, and those workers in descending
+/// order of free ports.
 pub(super) fn all<'a>(
     state: &'a State,
     selector: &Selector,
@@ -106,8 +109,8 @@ pub(super) fn all<'a>(
     (count as u64, merged(state, &scopes, &tier, Policy::Spread))
 }
 
-/// Orders the workers by the resource that is most likely scarce: GPU memory, else idle GPUs, else free ports,
-/// else a counted resource.
+/// Orders the workers by the resource that is most likely scarce: GPU memory, else idle GPUs, else
+/// free ports, else a counted resource.
 fn tier_of_any_kind(claim: &Claim) -> Tier {
     let (resource, least) = match claim.gpus.as_deref().map(|gpus| &gpus.which) {
         None => match claim.counted().next().filter(|_| claim.ports.is_empty()) {
@@ -174,8 +177,8 @@ fn tiers_by_kind(state: &State, request: &GpuRequest, policy: Policy, any_kind: 
     all
 }
 
-/// The smallest group of scopes that contains every ready worker which the selector may match. This is the scope of all
-/// workers, or those of the labels that one `in` term allows.
+/// The smallest group of scopes that contains every ready worker which the selector may match. This
+/// is the scope of all workers, or those of the labels that one `in` term allows.
 fn smallest_scopes(state: &State, selector: &Selector, resource: &Resource) -> Scopes {
     let by_label = selector.terms.iter().filter_map(|term| match term {
         Term::In(key, values) => {

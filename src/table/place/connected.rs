@@ -1,8 +1,9 @@
 //! The search for the best connected set among some GPUs of a worker.
 //!
-//! The *score* of a set is the sum over its pairs: NVLinks count first, then PCIe levels. The search compares all sets
-//! if that takes at most [`GPU_SETS_MAX`] partial sets, which covers every request on 16 GPUs. Otherwise it grows one
-//! set from each GPU, always by the GPU with the best links to the set.
+//! The *score* of a set is the sum over its pairs: NVLinks count first, then PCIe levels. The
+//! search compares all sets if that takes at most [`GPU_SETS_MAX`] partial sets, which covers every
+//! request on 16 GPUs. Otherwise it grows one set from each GPU, always by the GPU with the best
+//! links to the set.
 //!
 //! GPUs are named by their positions in `Worker::gpus`.
 
@@ -66,8 +67,8 @@ impl Topology {
         set.iter().enumerate().map(|(i, gpu)| self.gain(*gpu, &set[..i])).sum()
     }
 
-    /// The value of the links between a GPU and the idle ones. If the GPU is granted, later claims cannot use these
-    /// links.
+    /// The value of the links between a GPU and the idle ones. If the GPU is granted, later claims
+    /// cannot use these links.
     pub fn loss(&self, gpu: usize, idle: &[usize]) -> i64 {
         let value = |other: &usize| match self.link(gpu, *other) {
             Link::Sys => 0,
@@ -77,7 +78,8 @@ impl Topology {
         idle.iter().map(value).sum()
     }
 
-    /// Returns those of `gpus` that are in a group of at least `count` which NVLink connects, directly or indirectly.
+    /// Returns those of `gpus` that are in a group of at least `count` which NVLink connects,
+    /// directly or indirectly.
     pub fn linked(&self, gpus: &[usize], count: usize) -> Vec<usize> {
         let mut rest = gpus.to_vec();
         let mut found = Vec::new();
@@ -102,8 +104,9 @@ impl Topology {
         self.linked(set, set.len()).len() == set.len()
     }
 
-    /// Calls `visit` with candidate sets of `count` of the `gpus`, in the order of `gpus`. `visit` returns whether it
-    /// accepts a set. Sets with a lower score than an accepted one may be skipped.
+    /// Calls `visit` with candidate sets of `count` of the `gpus`, in the order of `gpus`. `visit`
+    /// returns whether it accepts a set. Sets with a lower score than an accepted one may be
+    /// skipped.
     pub fn visit_sets(
         &self,
         gpus: &[usize],
@@ -146,8 +149,8 @@ impl Topology {
     }
 }
 
-/// The number of partial sets that an exhaustive search visits, which is "`gpus` + 1 choose `count`". `None` if it is
-/// above the limit.
+/// The number of partial sets that an exhaustive search visits, which is "`gpus` + 1 choose
+/// `count`". `None` if it is above the limit.
 fn partial_sets(gpus: usize, count: usize) -> Option<u64> {
     let n = gpus as u64 + 1;
     let k = count as u64;

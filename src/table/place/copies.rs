@@ -1,5 +1,5 @@
-//! Placement on modified copies of workers. The queue uses it to find out where claims would fit, for example after
-//! some holders have ended.
+//! Placement on modified copies of workers. The queue uses it to find out where claims would fit,
+//! for example after some holders have ended.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,9 +37,10 @@ pub(crate) fn candidates_for<'a>(
     }
 }
 
-/// Chooses the workers among which a gang is placed. For each claim of a gang of n, these are the first n workers on
-/// which it fits alone; the other claims can occupy at most n - 1 of them. `view` returns a worker as the search should
-/// see it. The error is the position of a claim that fits on no worker.
+/// Chooses the workers among which a gang is placed. For each claim of a gang of n, these are the
+/// first n workers on which it fits alone; the other claims can occupy at most n - 1 of them.
+/// `view` returns a worker as the search should see it. The error is the position of a claim that
+/// fits on no worker.
 pub(crate) fn suitable<'a>(
     state: &'a State,
     claims: &'a [Arc<Claim>],
@@ -79,7 +80,8 @@ pub(crate) fn suitable<'a>(
     Ok(chosen)
 }
 
-/// Places the claims as if the cluster had only these workers. A single worker must be ready and match the claims.
+/// Places the claims as if the cluster had only these workers. A single worker must be ready and
+/// match the claims.
 pub(crate) fn place_among(
     state: &State,
     mut workers: Vec<Worker>,

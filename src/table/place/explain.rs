@@ -19,8 +19,8 @@ use crate::shortage::{KINDS_SHOWN, Lack, rounded_size};
 use crate::state::State;
 use crate::worker::{Worker, WorkerPhase};
 
-/// Shows for each worker whether a claim fits on it, and why not. The workers are in the order in which the
-/// policy of the claim prefers them. There are at most [`EXPLAINED_WORKERS_MAX`].
+/// Shows for each worker whether a claim fits on it, and why not. The workers are in the order in
+/// which the policy of the claim prefers them. There are at most [`EXPLAINED_WORKERS_MAX`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
     /// The ready workers that the selector may match; 1 if the claim names its worker.
@@ -42,8 +42,9 @@ impl Explanation {
     }
 }
 
-/// Explains where a claim would fit. `granted` is the allocation that it gets, if its request is granted. This may update
-/// the index of free capacity, so it must be called with a copy of the table.
+/// Explains where a claim would fit. `granted` is the allocation that it gets, if its request is
+/// granted. This may update the index of free capacity, so it must be called with a copy of the
+/// table.
 pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -> Explanation {
     if claim.has_selector() {
         state.refresh_free_index();

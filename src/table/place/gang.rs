@@ -1,7 +1,8 @@
 //! The placement of all claims of a request.
 //!
-//! The claims are placed one after the other, the most constrained one first ([`placement_order`]). If one of them then
-//! does not fit, [`Backtracking`] tries other workers and GPUs for the earlier ones, until the [`Budget`] is spent.
+//! The claims are placed one after the other, the most constrained one first ([`placement_order`]).
+//! If one of them then does not fit, [`Backtracking`] tries other workers and GPUs for the earlier
+//! ones, until the [`Budget`] is spent.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -26,7 +27,8 @@ use crate::worker::{GpuShare, Worker};
 
 /// The positions of the claims, in the order in which they are placed.
 ///
-/// A claim comes first if it names GPUs, ports or its worker. Then larger claims come before smaller ones.
+/// A claim comes first if it names GPUs, ports or its worker. Then larger claims come before
+/// smaller ones.
 pub fn placement_order(claims: &[Arc<Claim>]) -> SmallVec<[usize; 4]> {
     let mut order: SmallVec<_> = (0..claims.len()).collect();
     order.sort_by_key(|i: &usize| Reverse(constraints(&claims[*i])));
@@ -62,12 +64,13 @@ type Refused = Box<(usize, Refusal)>;
 
 /// The placement of all claims of a request. Claims are named by their positions in the request.
 ///
-/// A claim must see the ports and GPUs that earlier claims of its gang take. If it may use one of their workers,
-/// they first take their resources in a copy of the table. A single claim needs no copy, and neither does a gang
-/// that names different workers.
+/// A claim must see the ports and GPUs that earlier claims of its gang take. If it may use one of
+/// their workers, they first take their resources in a copy of the table. A single claim needs no
+/// copy, and neither does a gang that names different workers.
 #[derive(Default)]
 pub(crate) struct Plan {
-    /// A copy of the table in which the first claims have taken their resources, but have no allocations yet.
+    /// A copy of the table in which the first claims have taken their resources, but have no
+    /// allocations yet.
     draft: Option<Box<State>>,
     /// The resources of these first claims.
     grants: SmallVec<[(usize, Place); 1]>,
@@ -128,7 +131,8 @@ impl Plan {
         taken.chain(self.fits.iter().map(|(i, fit)| (*i, &fit.worker)))
     }
 
-    /// Takes the resources of all claims, and returns them in the order of the request. This cannot fail.
+    /// Takes the resources of all claims, and returns them in the order of the request. This cannot
+    /// fail.
     pub fn take(self, state: &mut State, claims: &[Arc<Claim>]) -> SmallVec<[(usize, Place); 1]> {
         let Plan { draft, mut grants, fits } = self;
         if let Some(draft) = draft {
@@ -140,8 +144,9 @@ impl Plan {
     }
 }
 
-/// Whether backtracking cannot help, because all claims are equal and the choice of GPUs does not matter. It matters
-/// for linked GPUs and for shares of several GPUs, where a bad choice leaves room for fewer claims.
+/// Whether backtracking cannot help, because all claims are equal and the choice of GPUs does not
+/// matter. It matters for linked GPUs and for shares of several GPUs, where a bad choice leaves
+/// room for fewer claims.
 fn is_uniform(claims: &[Arc<Claim>]) -> bool {
     let has_choices = claims[0].gpus.as_ref().is_some_and(|gpus| {
         gpus.which.count() > 1 && (gpus.filter.linked || gpus.which.largest_share_bytes().is_some())
@@ -158,8 +163,9 @@ struct Member<'a> {
 
 /// A depth-first search for a worker and GPUs for each claim.
 ///
-/// In a gang of n claims, n candidate workers for each claim are enough: the other claims can occupy at most n - 1.
-/// Ports are not part of the search. All claims on a worker take theirs together, in the order of `take_all_ports`.
+/// In a gang of n claims, n candidate workers for each claim are enough: the other claims can
+/// occupy at most n - 1. Ports are not part of the search. All claims on a worker take theirs
+/// together, in the order of `take_all_ports`.
 struct Backtracking<'a> {
     state: &'a State,
     budget: &'a mut Budget,
@@ -196,8 +202,8 @@ impl<'a> Backtracking<'a> {
             };
             search.members.push(Member { position, claim, workers });
         }
-        // Claims that name GPU indexes must stay first. `Offer::alternatives` treats equal GPUs as interchangeable, so
-        // it would not move an earlier claim away from a named GPU.
+        // Claims that name GPU indexes must stay first. `Offer::alternatives` treats equal GPUs as
+        // interchangeable, so it would not move an earlier claim away from a named GPU.
         search.members.sort_by_key(|member| (!names_gpus(member.claim), member.workers.len()));
         Ok(search)
     }
@@ -237,8 +243,8 @@ impl<'a> Backtracking<'a> {
         Some(Plan { draft: Some(draft), grants, fits: SmallVec::new() })
     }
 
-    /// Whether the candidates together have as much as the gang requests. This refuses most gangs that are too large
-    /// without a search.
+    /// Whether the candidates together have as much as the gang requests. This refuses most gangs
+    /// that are too large without a search.
     fn has_enough_in_total(&self) -> bool {
         let workers = by_name(self.members.iter().flat_map(|m| m.workers.iter().copied()));
         let has = |wanted: &dyn Fn(&Claim) -> u64, free: &dyn Fn(&Worker) -> u64| {
@@ -249,7 +255,8 @@ impl<'a> Backtracking<'a> {
             Some(GpuChoice::Count(count, GpuShare::Exclusive)) => u64::from(*count),
             _ => 0,
         };
-        // Claims with GPUs and claims without them need not compete, so only those like the first one count.
+        // Claims with GPUs and claims without them need not compete, so only those like the first
+        // one count.
         let has_counted = |kind| {
             let first = self.members[0].claim;
             let is_alike = |claim: &Claim| claim.gpus.is_some() == first.gpus.is_some();
@@ -272,7 +279,8 @@ impl<'a> Backtracking<'a> {
         (0..self.chosen.len()).filter(|i| std::ptr::eq(self.worker_of(*i), worker)).collect()
     }
 
-    /// Places the members that have not chosen yet. Returns false, with `chosen` unchanged, if that fails.
+    /// Places the members that have not chosen yet. Returns false, with `chosen` unchanged, if that
+    /// fails.
     fn place_rest(&mut self) -> bool {
         let next = self.chosen.len();
         let Some(&Member { claim, ref workers, .. }) = self.members.get(next) else { return true };
@@ -333,9 +341,9 @@ impl<'a> Backtracking<'a> {
         is_placed
     }
 
-    /// Returns a copy of the worker on which the members that have chosen it hold their resources, and the places of
-    /// these members. The claim `next` takes only its ports, because its GPUs are not chosen yet. `None` if ports are
-    /// missing.
+    /// Returns a copy of the worker on which the members that have chosen it hold their resources,
+    /// and the places of these members. The claim `next` takes only its ports, because its GPUs are
+    /// not chosen yet. `None` if ports are missing.
     fn pack(
         &mut self,
         worker: &Worker,

@@ -1,14 +1,16 @@
 //! The choice of GPUs on one worker.
 //!
-//! [`offer`] finds the GPUs that can serve a request, which is cheap. [`Offer::choose`] then ranks sets of them, only on
-//! the worker that gets the claim. These criteria apply in order:
+//! [`offer`] finds the GPUs that can serve a request, which is cheap. [`Offer::choose`] then ranks
+//! sets of them, only on the worker that gets the claim. These criteria apply in order:
 //!
-//! 1. GPUs that foreign processes use come last. The GPUs are of one model, and minor ones come after the others
-//!    ([`GpuRequest::avoids`]).
+//! 1. GPUs that foreign processes use come last. The GPUs are of one model, and minor ones come
+//!    after the others ([`GpuRequest::avoids`]).
 //! 2. The set is as well connected as possible ([`super::connected`]).
 //! 3. `Binpack` prefers GPUs that are shared already, then the least scarce model.
-//! 4. Whole GPUs have as few links to the remaining idle GPUs as possible, so well connected sets stay free.
-//! 5. `Binpack` prefers the least free memory, and `Spread` the most. For shares this counts before the broken links.
+//! 4. Whole GPUs have as few links to the remaining idle GPUs as possible, so well connected sets
+//!    stay free.
+//! 5. `Binpack` prefers the least free memory, and `Spread` the most. For shares this counts before
+//!    the broken links.
 //! 6. Lower indexes come first.
 
 use std::cmp::Reverse;
@@ -33,7 +35,8 @@ pub(super) type GpuSet = Vec<usize>;
 /// The criteria 3 to 5 for one GPU. The lowest sum is the best.
 type Cost = [i64; 4];
 
-/// The drawbacks of the best set of GPUs on a worker. If there are any, the search also tries the next workers.
+/// The drawbacks of the best set of GPUs on a worker. If there are any, the search also tries the
+/// next workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct Flaws {
     pub has_foreign_use: bool,
@@ -51,8 +54,8 @@ pub(super) struct Offer<'a> {
     topology: Topology,
     /// The GPUs that the request accepts, and that have room for it.
     usable: GpuSet,
-    /// The subsets of `usable` from which the GPUs may be chosen, normally one for each model. There is at least one,
-    /// and each is large enough for the request.
+    /// The subsets of `usable` from which the GPUs may be chosen, normally one for each model.
+    /// There is at least one, and each is large enough for the request.
     groups: Vec<GpuSet>,
     pub flaws: Flaws,
 }
@@ -149,7 +152,8 @@ fn with_room(
     if gpus.len() >= wanted as usize {
         return Ok(gpus);
     }
-    // With one GPU on the worker and one requested, the problem of that GPU is the clearest message.
+    // With one GPU on the worker and one requested, the problem of that GPU is the clearest
+    // message.
     if let ([only], 1) = (worker.gpus.as_slice(), wanted)
         && let Some(lack) = gpu_lack(worker, only, share)
     {
@@ -271,9 +275,9 @@ impl Offer<'_> {
         !self.request.filter.linked || self.topology.is_linked(set)
     }
 
-    /// The sets of GPUs that backtracking tries after `best`, those of one model first. GPUs with the same kind and
-    /// free memory are interchangeable, unless `are_distinct`, so sets that differ only in such GPUs appear once. The
-    /// list is empty if the budget is spent.
+    /// The sets of GPUs that backtracking tries after `best`, those of one model first. GPUs with
+    /// the same kind and free memory are interchangeable, unless `are_distinct`, so sets that
+    /// differ only in such GPUs appear once. The list is empty if the budget is spent.
     pub fn alternatives(
         &self,
         best: &[usize],

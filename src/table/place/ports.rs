@@ -11,8 +11,8 @@ use crate::ports::{Pool, PortUnavailable};
 use crate::shortage::Lack;
 use crate::worker::Worker;
 
-/// If the claim has a single request for any ports, and its pool has enough free ones, returns the position of
-/// that pool and the number of ports.
+/// If the claim has a single request for any ports, and its pool has enough free ones, returns the
+/// position of that pool and the number of ports.
 pub(super) fn counted_ports(worker: &Worker, claim: &Claim) -> Option<(usize, u32)> {
     let [PortRequest { range, ports: Ports::Count(count), .. }] = claim.ports.as_slice() else {
         return None;
@@ -33,9 +33,10 @@ pub(super) fn ports_to_examine(worker: &Worker, claim: &Claim) -> u64 {
 
 /// Takes the ports of all requests of some claims from a worker, and returns those of each claim.
 ///
-/// Each request sees what earlier ones took (field failures nomad-9506, nomad-16410). Requests with the least choice
-/// come first: specific ports, then contiguous ports, then any ports. So no request takes a port that another one
-/// needs. Among several claims, longer runs of contiguous ports come first.
+/// Each request sees what earlier ones took (field failures nomad-9506, nomad-16410). Requests with
+/// the least choice come first: specific ports, then contiguous ports, then any ports. So no
+/// request takes a port that another one needs. Among several claims, longer runs of contiguous
+/// ports come first.
 ///
 /// If a port is missing, the worker is left half changed, so the caller passes a copy.
 pub(super) fn take_all_ports(
@@ -78,7 +79,8 @@ pub(super) fn take_any_ports(
     out.extend(numbers.map(|number| HeldPort { request, range: range.clone(), number }));
 }
 
-/// Takes the ports of one request and appends them to `out`. Contiguous ports are in ascending order.
+/// Takes the ports of one request and appends them to `out`. Contiguous ports are in ascending
+/// order.
 pub(crate) fn take_ports(
     worker: &mut Worker,
     holder: &InstanceName,
@@ -127,7 +129,8 @@ pub(crate) fn take_ports(
     Ok(())
 }
 
-/// The pool that serves a port request: the named range, the range with the specific port, or the first range.
+/// The pool that serves a port request: the named range, the range with the specific port, or the
+/// first range.
 fn pool_for<'a>(worker: &'a mut Worker, request: &PortRequest) -> Result<&'a mut Pool, Lack> {
     match (&request.range, request.ports) {
         (Some(range), _) => worker

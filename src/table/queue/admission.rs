@@ -22,8 +22,8 @@ use crate::rules::release::Authority;
 use crate::time::check_time;
 
 impl Change<'_> {
-    /// Finds the waiting request of which these claims are a retry. Refuses them if another waiting request has one of
-    /// their names.
+    /// Finds the waiting request of which these claims are a retry. Refuses them if another waiting
+    /// request has one of their names.
     pub(crate) fn find_waiting(
         &self,
         claims: &[Arc<Claim>],
@@ -43,7 +43,8 @@ impl Change<'_> {
             None if !claims.iter().map(|c| &c.name).eq(request.claims.iter().map(|c| &c.name)) => {
                 "gang"
             }
-            // The priority and the time limit are not compared, because `Update` may have changed them.
+            // The priority and the time limit are not compared, because `Update` may have changed
+            // them.
             None if terms.preemptible != request.preemptible => "preemptible",
             None if terms.wait != Some(request.lease) => "wait",
             None => return Ok(Some(request.clone())),
@@ -51,12 +52,13 @@ impl Change<'_> {
         Err(Refusal::NameWaits { name, request: request.clone(), difference })
     }
 
-    /// Whether a new request that may wait must join the queue, without an attempt to grant it. This is so if:
+    /// Whether a new request that may wait must join the queue, without an attempt to grant it.
+    /// This is so if:
     ///
     /// - `Dispatch` has yet to examine heads that rank before it, or
     /// - its owner already has a waiting request of the same shape, or
-    /// - it does not fit. Finding that out here is cheaper than building a refusal, which counts the reasons of all
-    ///   workers.
+    /// - it does not fit. Finding that out here is cheaper than building a refusal, which counts
+    ///   the reasons of all workers.
     pub(crate) fn must_wait(&mut self, claims: &[Arc<Claim>], terms: Terms, to: &Grantee) -> bool {
         let queue = &self.state.queue;
         !queue.is_empty()
@@ -67,8 +69,9 @@ impl Change<'_> {
                 }))
     }
 
-    /// Refuses a new claim on a worker whose free resources an earlier head may still get from a pending scan. Scans
-    /// stay pending only after the queue has spent its budget in a log entry, so the refusal is transient.
+    /// Refuses a new claim on a worker whose free resources an earlier head may still get from a
+    /// pending scan. Scans stay pending only after the queue has spent its budget in a log entry,
+    /// so the refusal is transient.
     pub(crate) fn check_unpromised(
         &self,
         claim: &Claim,
@@ -87,8 +90,8 @@ impl Change<'_> {
         }
     }
 
-    /// Queues claims that cannot be granted now. Refuses them if they would not fit an idle cluster, or the whole
-    /// quota.
+    /// Queues claims that cannot be granted now. Refuses them if they would not fit an idle
+    /// cluster, or the whole quota.
     pub(crate) fn enqueue(
         &mut self,
         claims: &[Arc<Claim>],
@@ -145,7 +148,8 @@ impl Change<'_> {
         self.check_line_room(request, shape)
     }
 
-    /// Refuses a further shape of an account that is at its cap. `old` is the shape that an updated request had before.
+    /// Refuses a further shape of an account that is at its cap. `old` is the shape that an updated
+    /// request had before.
     fn check_shape_room(
         &self,
         request: &Request,
@@ -176,15 +180,17 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Schedules a new head whose owner has a quota, even if it is not the first of its shape. `Dispatch` must mark it
-    /// if it is over quota, because only then do the owner's later requests leave a part of the quota for it.
+    /// Schedules a new head whose owner has a quota, even if it is not the first of its shape.
+    /// `Dispatch` must mark it if it is over quota, because only then do the owner's later requests
+    /// leave a part of the quota for it.
     fn schedule_new_head(&mut self, request: &Request) {
         if self.state.is_limited(&request.owner) && self.state.queue.is_head(request) {
             self.state.queue.scans.schedule_head(request.rank());
         }
     }
 
-    /// Removes a request from the queue. Unless it is granted, its uids are fenced, so a late copy cannot queue it again.
+    /// Removes a request from the queue. Unless it is granted, its uids are fenced, so a late copy
+    /// cannot queue it again.
     pub(crate) fn dequeue(&mut self, request: &Arc<Request>, why: Departure) {
         let is_granted = why == Departure::Granted;
         if !is_granted && !planted::is(Bug::CancelledRequestReturns) {
@@ -196,7 +202,8 @@ impl Change<'_> {
         self.events.push(Event::Dequeued { request: request.clone(), why });
     }
 
-    /// Removes a request from its line. The next one inherits its turn, unless the request has used that up.
+    /// Removes a request from its line. The next one inherits its turn, unless the request has used
+    /// that up.
     fn leave_line(&mut self, request: &Request, uses_turn: bool) {
         if let Some(next) = self.state.queue.remove(request.arrived) {
             let next = if uses_turn { self.after_turn(next) } else { next.not_before(request) };
@@ -207,8 +214,9 @@ impl Change<'_> {
         self.work += HEAD_WORK;
     }
 
-    /// Changes the terms of a waiting request, which moves it to another line. It keeps its arrival, but no
-    /// reservation. It also keeps the turn of its line, unless its priority changes.
+    /// Changes the terms of a waiting request, which moves it to another line. It keeps its
+    /// arrival, but no reservation. It also keeps the turn of its line, unless its priority
+    /// changes.
     pub(crate) fn update_request(
         &mut self,
         name: &InstanceName,
@@ -235,7 +243,8 @@ impl Change<'_> {
         self.leave_line(old, false);
         if joined.as_ref().is_none_or(|head| head.arrived > new.arrived) {
             new = left.iter().chain(&joined).fold(new, |new, head| new.not_before(head));
-            // Otherwise an owner could park requests at a low priority, until they count as passed over.
+            // Otherwise an owner could park requests at a low priority, until they count as passed
+            // over.
             if priority != old.priority {
                 new = self.after_turn(new);
             }
@@ -266,8 +275,8 @@ impl Change<'_> {
                 if held.runner.is_some() {
                     continue;
                 }
-                // A client that cancels has normally not received the grant, so no instance runs. A confirmation, a
-                // replaced port or an earlier release shows that it has.
+                // A client that cancels has normally not received the grant, so no instance runs. A
+                // confirmation, a replaced port or an earlier release shows that it has.
                 let is_only_granted_as_bound =
                     held.claim.bound && held.last_change.is_none() && !held.seen_open;
                 let was_confirmed = held.confirmed && !is_only_granted_as_bound;
@@ -336,7 +345,8 @@ mod tests {
         apply(state, &ORIGIN, &make::submit(&job, make::waiting(LeaseId(1)))).0.outcome
     }
 
-    /// A table with one waiting request. The tests fake the others, which would take minutes to submit.
+    /// A table with one waiting request. The tests fake the others, which would take minutes to
+    /// submit.
     fn with_one_request() -> State {
         let mut state = State::default();
         apply(&mut state, &ORIGIN, &make::grant_lease(10_000));

@@ -21,8 +21,8 @@ use crate::state::State;
 pub(super) const HEAD_WORK: u64 = 8;
 
 impl Change<'_> {
-    /// Runs the pending scans until a head changes, which adds an event. Stopping there gives each grant a revision,
-    /// and therefore a fencing token, of its own.
+    /// Runs the pending scans until a head changes, which adds an event. Stopping there gives each
+    /// grant a revision, and therefore a fencing token, of its own.
     pub(crate) fn dispatch(&mut self) -> Outcome {
         while self.events.is_empty()
             && self.work < self.dispatch_work_max
@@ -56,9 +56,9 @@ impl Change<'_> {
         }
     }
 
-    /// Takes the first of these steps that applies to a head: correct its standing, mark it as over quota, grant it, or
-    /// drop a reservation that can no longer be met. Returns true if none applies. The search for its place starts at the
-    /// worker `changed`.
+    /// Takes the first of these steps that applies to a head: correct its standing, mark it as over
+    /// quota, grant it, or drop a reservation that can no longer be met. Returns true if none
+    /// applies. The search for its place starts at the worker `changed`.
     fn check(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) -> bool {
         if self.state.standing_of(head) != head.standing {
             let head = self.change_head(Request::clone(head));
@@ -77,7 +77,8 @@ impl Change<'_> {
         } else if matches!(head.status, Status::OverQuota(_))
             || !self.with_budget(|state, budget| state.can_be_met(head, changed, budget))
         {
-            // If the head is now the first of its shape, this change schedules it again, and it can then reserve.
+            // If the head is now the first of its shape, this change schedules it again, and it can
+            // then reserve.
             self.set_status(head, Status::Waiting);
         } else {
             return true;
@@ -91,8 +92,9 @@ impl Change<'_> {
         changed: Option<&WorkerName>,
     ) -> Option<Vec<Place>> {
         if head.claims.iter().any(|claim| claim.has_selector()) {
-            // Fast path: a head usually takes the resources that a release has just freed. The worker's entry in the
-            // index of free capacity is then correct again, without a refresh.
+            // Fast path: a head usually takes the resources that a release has just freed. The
+            // worker's entry in the index of free capacity is then correct again, without a
+            // refresh.
             let fit = |state: &State, budget: &mut _| {
                 QueueSearch::of(state, head).fit_on(changed?, budget)
             };
@@ -137,13 +139,14 @@ impl Change<'_> {
         self.grant_places(&head.claims, places, &grantee);
     }
 
-    /// Ends the owner's turn after a grant: each of its heads that arrived later and could have used the granted
-    /// resources moves behind the heads of other owners.
+    /// Ends the owner's turn after a grant: each of its heads that arrived later and could have
+    /// used the granted resources moves behind the heads of other owners.
     ///
-    /// - All such lines of the owner move, so an owner gains no turns by varying the shapes of its requests.
+    /// - All such lines of the owner move, so an owner gains no turns by varying the shapes of its
+    ///   requests.
     /// - Other lines stay, so a grant of a T4 does not delay the owner's request for an A100.
-    /// - Heads that arrived before the granted request stay, so an owner's small jobs cannot starve its earlier large
-    ///   one.
+    /// - Heads that arrived before the granted request stay, so an owner's small jobs cannot starve
+    ///   its earlier large one.
     fn use_up_turns(&mut self, granted: &Request, places: &[Place]) {
         let queue = &self.state.queue;
         let now = self.revision;
@@ -165,7 +168,8 @@ impl Change<'_> {
     }
 }
 
-/// Whether the change that caused a scan can affect this head. This cheap check saves most searches.
+/// Whether the change that caused a scan can affect this head. This cheap check saves most
+/// searches.
 fn concerns(state: &State, scan: &Scan, head: &Request, budget: &mut Budget) -> bool {
     let Some(name) = scan.worker() else { return true };
     if head.reserved_workers().any(|worker| worker == name) {

@@ -1,7 +1,7 @@
 //! Stops allocations with idle GPUs, so that a waiting request fits (decision 31).
 //!
-//! The table has no samples of usage. The leader names the idle allocations, and the table finds those without which a
-//! head would fit. They are stopped like the victims of a preemption.
+//! The table has no samples of usage. The leader names the idle allocations, and the table finds
+//! those without which a head would fit. They are stopped like the victims of a preemption.
 
 use std::sync::Arc;
 
@@ -22,9 +22,9 @@ use crate::state::State;
 type Allocations = Vec<Arc<Allocation>>;
 
 impl State {
-    /// Finds the first heads that would fit without some of these idle allocations, each with the fewest that it needs.
-    /// An allocation is returned for at most one head. With `may_stop`, the result has only what
-    /// [`Command::StopIdle`](crate::Command) would accept.
+    /// Finds the first heads that would fit without some of these idle allocations, each with the
+    /// fewest that it needs. An allocation is returned for at most one head. With `may_stop`, the
+    /// result has only what [`Command::StopIdle`](crate::Command) would accept.
     ///
     /// This may update the index of free capacity, so it must be called on a copy of the table.
     pub fn blocked_by_idle(

@@ -1,4 +1,5 @@
-//! The waiting requests and their indexes. If a change may let a head proceed, it also schedules a scan of that head.
+//! The waiting requests and their indexes. If a change may let a head proceed, it also schedules a
+//! scan of that head.
 
 use std::sync::Arc;
 
@@ -20,7 +21,8 @@ use crate::worker::Worker;
 /// The worker that a claim names. `None` stands for all claims with selectors.
 pub(super) type NamedWorker = Option<WorkerName>;
 
-/// The resource for which a claim competes. The other resources of a claim with GPUs are rarely scarce.
+/// The resource for which a claim competes. The other resources of a claim with GPUs are rarely
+/// scarce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ResourceKind {
     Gpus,
@@ -34,7 +36,8 @@ impl ResourceKind {
     }
 }
 
-/// Snapshots contain only the requests and the pending scans. The other fields are derived from the requests.
+/// Snapshots contain only the requests and the pending scans. The other fields are derived from the
+/// requests.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Queue {
     /// All requests by their arrival.
@@ -49,15 +52,18 @@ pub(crate) struct Queue {
     pub(super) count_by_owner: OrdMap<Owner, u64>,
     /// The waiting claims and the shapes of each Unix account.
     pub accounts: AccountCounts,
-    /// The number of requests of each Unix account with each shape. Unlike a line, this is independent of teams.
+    /// The number of requests of each Unix account with each shape. Unlike a line, this is
+    /// independent of teams.
     account_shapes: OrdMap<(Arc<str>, Shape), u64>,
 
     pub(super) heads: OrdSet<Rank>,
     pub(super) heads_by_owner: Index<(Owner, NamedWorker), Revision>,
-    /// The heads that are within their quota, by shape. The second key separates heads without a reservation (`None`),
-    /// with one (`Some(false)`) and with victims (`Some(true)`), because their next steps differ.
+    /// The heads that are within their quota, by shape. The second key separates heads without a
+    /// reservation (`None`), with one (`Some(false)`) and with victims (`Some(true)`), because
+    /// their next steps differ.
     groups: Index<(Shape, Option<bool>), Rank>,
-    /// The first head of each entry of `groups`. If it does not fit, the later heads of its group cannot fit either.
+    /// The first head of each entry of `groups`. If it does not fit, the later heads of its group
+    /// cannot fit either.
     pub(super) first_of_shape: Index<(ResourceKind, NamedWorker), Rank>,
     pub(super) over_quota: Index<(Owner, Limit), Rank>,
     pub(super) reserved_by: Index<Owner, Rank>,
@@ -86,7 +92,8 @@ impl Queue {
         self.by_lease.values(lease).map(|arrived| self.get(arrived))
     }
 
-    /// The request that arrived at this revision. The revision must come from an index, so that the request exists.
+    /// The request that arrived at this revision. The revision must come from an index, so that the
+    /// request exists.
     pub(super) fn get(&self, arrived: Revision) -> &Arc<Request> {
         &self.requests[&arrived].0
     }
@@ -108,8 +115,8 @@ impl Queue {
         }
     }
 
-    /// Removes a request. If it was the head, the next request of its line is returned, and the caller must pass it to
-    /// [`Queue::replace_head`].
+    /// Removes a request. If it was the head, the next request of its line is returned, and the
+    /// caller must pass it to [`Queue::replace_head`].
     pub(super) fn remove(&mut self, arrived: Revision) -> Option<Request> {
         let (request, shape) = self.requests.remove(&arrived)?;
         self.index_request(&request, shape, false);
@@ -120,7 +127,8 @@ impl Queue {
         self.head_of_line(shape, &request.owner).map(|next| Request::clone(next))
     }
 
-    /// Replaces the first request of a line with one of the same shape and arrival, which is then the head.
+    /// Replaces the first request of a line with one of the same shape and arrival, which is then
+    /// the head.
     pub(super) fn replace_head(&mut self, head: Arc<Request>) {
         let (old, shape) = self.requests[&head.arrived].clone();
         if self.is_head(&old) {
@@ -130,7 +138,8 @@ impl Queue {
         self.requests.insert(head.arrived, (head, shape));
     }
 
-    /// Leaves a line without a head, so that an earlier request can be pushed. Returns the former head.
+    /// Leaves a line without a head, so that an earlier request can be pushed. Returns the former
+    /// head.
     pub(super) fn demote(&mut self, arrived: Revision) -> Arc<Request> {
         let (head, shape) = self.requests[&arrived].clone();
         self.index_head(&head, shape, false);
@@ -207,7 +216,8 @@ impl Queue {
         }
     }
 
-    /// Adds a head to its group or removes it. If the group then has another first head, that one is scheduled.
+    /// Adds a head to its group or removes it. If the group then has another first head, that one
+    /// is scheduled.
     fn index_group(&mut self, head: &Request, group: (Shape, Option<bool>), is_present: bool) {
         let before = self.groups.first(&group);
         self.groups.set(group, head.rank(), is_present);

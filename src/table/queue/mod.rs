@@ -2,9 +2,9 @@
 //!
 //! # Example
 //!
-//! Worker `w` has two GPUs. Allocation `a` holds GPU 0, and `b` holds GPU 1. Four requests of equal priority arrive at
-//! revisions 5 to 8. Requests with the same owner and the same *shape* (priority and resources) form a FIFO *line*, and
-//! only the *head* of each line can be granted:
+//! Worker `w` has two GPUs. Allocation `a` holds GPU 0, and `b` holds GPU 1. Four requests of equal
+//! priority arrive at revisions 5 to 8. Requests with the same owner and the same *shape* (priority
+//! and resources) form a FIFO *line*, and only the *head* of each line can be granted:
 //!
 //! ```text
 //! owner  shape   line
@@ -25,11 +25,14 @@
 //!
 //! # Rules
 //!
-//! - A request cannot take resources that a head with an earlier rank has reserved. So large requests do not starve.
-//! - Of the heads with the same shape, only the first one is tried. `cy1` needs the same resources as `ann1`, and must
-//!   respect at least the same reservations. So if `ann1` does not fit, `cy1` cannot fit.
-//! - A release does not search the queue. It only schedules a [`Scan`] of the heads that could use its worker, and the
-//!   command `Dispatch` runs the pending scans. So the cost of a command does not depend on the length of the queue.
+//! - A request cannot take resources that a head with an earlier rank has reserved. So large
+//!   requests do not starve.
+//! - Of the heads with the same shape, only the first one is tried. `cy1` needs the same resources
+//!   as `ann1`, and must respect at least the same reservations. So if `ann1` does not fit, `cy1`
+//!   cannot fit.
+//! - A release does not search the queue. It only schedules a [`Scan`] of the heads that could use
+//!   its worker, and the command `Dispatch` runs the pending scans. So the cost of a command does
+//!   not depend on the length of the queue.
 //!
 //! # Files
 //!

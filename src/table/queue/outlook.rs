@@ -1,10 +1,10 @@
-//! The expected ends of holders, which decide where a head reserves, and who may use its reserved GPUs meanwhile
-//! (decision 31).
+//! The expected ends of holders, which decide where a head reserves, and who may use its reserved
+//! GPUs meanwhile (decision 31).
 //!
 //! # Example
 //!
-//! `big` needs four GPUs and has waited for 2 hours, so its *horizon* is the minimum of one hour. Each worker has three
-//! free GPUs, and one holder:
+//! `big` needs four GPUs and has waited for 2 hours, so its *horizon* is the minimum of one hour.
+//! Each worker has three free GPUs, and one holder:
 //!
 //! ```text
 //! worker  holder    age     remaining  expected to end within the horizon?
@@ -13,8 +13,8 @@
 //! w3      eval      5 h     40 min     yes
 //! ```
 //!
-//! `big` reserves `w3`, and other jobs keep using `w1` and `w2`. A job with a time limit of up to 40 minutes may
-//! *backfill* the free GPUs of `w3`, because it ends before `eval`.
+//! `big` reserves `w3`, and other jobs keep using `w1` and `w2`. A job with a time limit of up to
+//! 40 minutes may *backfill* the free GPUs of `w3`, because it ends before `eval`.
 
 use std::cell::LazyCell;
 
@@ -36,18 +36,20 @@ const UNKNOWN_REMAINING: Millis = Millis(900_000);
 /// The steps to find a holder by its name, and to examine it.
 pub(super) const EXAMINE_HOLDER_STEPS: u64 = 5;
 
-/// The conditions under which later requests may use the resources that a head without victims has reserved.
+/// The conditions under which later requests may use the resources that a head without victims has
+/// reserved.
 #[derive(Clone, Copy)]
 pub(crate) struct Loan {
     /// The longest time limit with which a request may backfill.
     pub backfill_window: Millis,
-    /// The reservation is behind old holders, and exists only because of the head's priority. So requests of the same
-    /// priority may ignore it.
+    /// The reservation is behind old holders, and exists only because of the head's priority. So
+    /// requests of the same priority may ignore it.
     pub binds_only_lower: bool,
 }
 
 impl State {
-    /// An eighth of the head's wait. Unlike the horizon, it has no minimum. It decides whether a reservation moves.
+    /// An eighth of the head's wait. Unlike the horizon, it has no minimum. It decides whether a
+    /// reservation moves.
     pub(super) fn short_horizon(&self, head: &Request) -> Millis {
         Millis(self.clock.now.since(head.arrived_clock).0 / WAIT_DIVISOR)
     }
@@ -62,15 +64,15 @@ impl State {
         !held.overdue && (is_young || ends || held.preemptible.is_some() || held.is_leaving())
     }
 
-    /// Whether the head may reserve resources of this holder. Idle ports cost little, so the holder's age matters only to
-    /// a head that wants GPUs or CPUs.
+    /// Whether the head may reserve resources of this holder. Idle ports cost little, so the
+    /// holder's age matters only to a head that wants GPUs or CPUs.
     pub(super) fn may_wait_for(&self, head: &Request, held: &Allocation) -> bool {
         let always = !head.computes() || head.priority > held.priority.min(0);
         !held.overdue && (always || self.is_expected_to_end(held, self.horizon(head)))
     }
 
-    /// The holders that keep the head from its reserved places after all others have ended. A holder of a share is no
-    /// obstacle if the GPU has room for both.
+    /// The holders that keep the head from its reserved places after all others have ended. A
+    /// holder of a share is no obstacle if the GPU has room for both.
     pub(super) fn obstacles(
         &self,
         head: &Request,
@@ -79,7 +81,8 @@ impl State {
         let staying =
             |name: &InstanceName| self.allocation(name).map(|h| &**h).filter(|h| stays(h));
         let mut found = Vec::new();
-        // Several claims can want the same GPU or counted resource. Only the largest of them has to be checked.
+        // Several claims can want the same GPU or counted resource. Only the largest of them has to
+        // be checked.
         for worker in head.reserved_workers().filter_map(|name| self.worker(name)) {
             let (claims, places): (Vec<_>, Vec<_>) = head.reserved_on(&worker.name).unzip();
             for gpu in &worker.gpus {
@@ -127,7 +130,8 @@ impl State {
         }
     }
 
-    /// Whether all holders in the way of the head's reservation are expected to end within this time.
+    /// Whether all holders in the way of the head's reservation are expected to end within this
+    /// time.
     pub(super) fn is_expected_to_start(&self, head: &Request, within: Millis) -> bool {
         self.obstacles(head, |held| !self.is_expected_to_end(held, within)).is_empty()
     }
@@ -153,7 +157,8 @@ impl State {
         }
     }
 
-    /// The heads that have reserved a GPU or a port of this allocation, or lack a counted resource that it holds.
+    /// The heads that have reserved a GPU or a port of this allocation, or lack a counted resource
+    /// that it holds.
     pub(crate) fn heads_waiting_for<'a>(
         &'a self,
         held: &'a Allocation,

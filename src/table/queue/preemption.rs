@@ -1,8 +1,8 @@
 //! Preemption: preemptible allocations are asked to end, so that a head fits.
 //!
-//! The command that marks the victims also reserves their place for the head. Unlike other reservations, this one is
-//! closed to preemptible requests, so a requeued victim cannot take its place back. The head gets the resources only
-//! after the victims have ended.
+//! The command that marks the victims also reserves their place for the head. Unlike other
+//! reservations, this one is closed to preemptible requests, so a requeued victim cannot take its
+//! place back. The head gets the resources only after the victims have ended.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ impl Change<'_> {
         if head.has_victims() || self.state.indexes.preemptible.is_empty() {
             return head.has_victims();
         }
-        // The first search considers only allocations that were already asked to end, so that no further job is stopped
-        // if these are enough.
+        // The first search considers only allocations that were already asked to end, so that no
+        // further job is stopped if these are enough.
         let found = [true, false].into_iter().find_map(|only_marked| {
             self.with_budget(|state, budget| find_victims(state, head, only_marked, budget))
         });
@@ -61,8 +61,8 @@ impl Change<'_> {
         }
     }
 
-    /// Records that an allocation should have ended by now. Heads that have reserved its resources look for another
-    /// place.
+    /// Records that an allocation should have ended by now. Heads that have reserved its resources
+    /// look for another place.
     pub(crate) fn mark_overdue(
         &mut self,
         name: &InstanceName,
@@ -88,8 +88,8 @@ impl Change<'_> {
     }
 }
 
-/// Finds places for the head, and the victims that hold them. If one member of a gang is a victim, all are. With
-/// `only_marked`, only allocations that were already asked to end are considered.
+/// Finds places for the head, and the victims that hold them. If one member of a gang is a victim,
+/// all are. With `only_marked`, only allocations that were already asked to end are considered.
 fn find_victims(
     state: &State,
     head: &Request,
@@ -112,8 +112,9 @@ fn find_victims(
     }
     let has_all = with_victims.len() < PLACEMENT_CANDIDATES_MAX;
     let names = |claim, budget: &mut _| -> Names<'_> {
-        // The order of the workers keeps the victims few: first those where the claim may fit without any, then those
-        // with preemptible allocations and some free resources, then the others with preemptible allocations.
+        // The order of the workers keeps the victims few: first those where the claim may fit
+        // without any, then those with preemptible allocations and some free resources, then the
+        // others with preemptible allocations.
         let has_victims = |name: &&_| state.indexes.preemptible_on.contains_key(*name);
         let partly_free = candidates_for(state, claim, Order::MostFree, budget).filter(has_victims);
         let rest =
@@ -135,7 +136,8 @@ fn find_victims(
 /// The GPUs that stopped jobs lose, and the number of these jobs. The lowest is the best.
 type Loss = (usize, usize);
 
-/// Like [`QueueSearch::clear`], but compares several workers, and returns the holders with the lowest [`Loss`].
+/// Like [`QueueSearch::clear`], but compares several workers, and returns the holders with the
+/// lowest [`Loss`].
 pub(super) fn least_loss<'a>(
     search: QueueSearch<'a>,
     names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,
@@ -167,8 +169,8 @@ pub(super) fn least_loss<'a>(
 
 /// Finds the best holders to stop for a single claim on one worker.
 ///
-/// Sparing the largest jobs first is not always the best. Of jobs with 3, 2 and 2 GPUs, it would stop both small ones for
-/// a claim of 3. So all subsets with a lower loss are tried afterwards.
+/// Sparing the largest jobs first is not always the best. Of jobs with 3, 2 and 2 GPUs, it would
+/// stop both small ones for a claim of 3. So all subsets with a lower loss are tried afterwards.
 fn least_loss_on<'a>(
     search: QueueSearch<'a>,
     worker: &'a Worker,
@@ -213,7 +215,8 @@ fn least_loss_on<'a>(
     Some(greedy)
 }
 
-/// The loss of stopping a holder with its gang. A holder that was already asked to end loses nothing more.
+/// The loss of stopping a holder with its gang. A holder that was already asked to end loses
+/// nothing more.
 fn loss_of(state: &State, held: &Allocation) -> Loss {
     match held.preemptible {
         _ if held.request_to_end().is_some() => (0, 0),

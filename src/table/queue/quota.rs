@@ -1,9 +1,10 @@
 //! Quotas, which limit what an owner holds and requests.
 //!
-//! An allocation counts until it has ended, unless it is preemptible. A request must also leave enough quota for
-//! earlier heads of its owner: the first one that is over each limit, and all that have reservations. For
-//! example, with a quota of 4 GPUs, 1 held and a head that waits for 4, a later request for 1 GPU waits too. Otherwise
-//! small jobs could keep the quota in use and starve the large one.
+//! An allocation counts until it has ended, unless it is preemptible. A request must also leave
+//! enough quota for earlier heads of its owner: the first one that is over each limit, and all that
+//! have reservations. For example, with a quota of 4 GPUs, 1 held and a head that waits for 4, a
+//! later request for 1 GPU waits too. Otherwise small jobs could keep the quota in use and starve
+//! the large one.
 
 use std::fmt;
 use std::sync::Arc;
@@ -33,7 +34,8 @@ use crate::state::State;
 use crate::time::check_time;
 use crate::worker::{GpuShare, WorkerPhase};
 
-/// The limits of one owner. A field that is `None` has the value of the default quota, or else no limit.
+/// The limits of one owner. A field that is `None` has the value of the default quota, or else no
+/// limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct Quota {
     pub gpus: Option<u64>,
@@ -42,15 +44,17 @@ pub struct Quota {
     pub cpus: Option<u64>,
     pub memory_bytes: Option<u64>,
     pub max_priority: Option<i32>,
-    /// The number of waiting requests. Without a value, it is [`WAITING_DEFAULT_MAX`](crate::limits).
+    /// The number of waiting requests. Without a value, it is
+    /// [`WAITING_DEFAULT_MAX`](crate::limits).
     pub max_waiting: Option<u64>,
-    /// The default and the maximum for the time limit of a grant with GPUs. 0: no limit. The value of the default
-    /// quota applies only to Unix users.
+    /// The default and the maximum for the time limit of a grant with GPUs. 0: no limit. The value
+    /// of the default quota applies only to Unix users.
     pub max_time: Option<Millis>,
-    /// The time for which GPUs may be idle before a waiting request can have them. 0: no limit. The value of the default
-    /// quota applies only to Unix users.
+    /// The time for which GPUs may be idle before a waiting request can have them. 0: no limit. The
+    /// value of the default quota applies only to Unix users.
     pub max_idle: Option<Millis>,
-    /// The [`grace`](crate::Stop::grace) of a stop. Without a value, it is [`GRACE_DEFAULT_MS`](crate::limits).
+    /// The [`grace`](crate::Stop::grace) of a stop. Without a value, it is
+    /// [`GRACE_DEFAULT_MS`](crate::limits).
     pub max_grace: Option<Millis>,
 }
 
@@ -93,7 +97,8 @@ pub struct Excess {
     pub allowed: u64,
     pub held: u64,
     pub wanted: u64,
-    /// The earlier request for which the rest of the quota is kept, if this one would fit otherwise.
+    /// The earlier request for which the rest of the quota is kept, if this one would fit
+    /// otherwise.
     pub kept_for: Option<InstanceName>,
 }
 
@@ -128,7 +133,8 @@ impl Usage {
         [self.gpus, self.gpu_memory_bytes, self.ports, self.cpus, self.memory_bytes][limit as usize]
     }
 
-    /// Adds or subtracts an allocation. The sums wrap, because the limits allow more GPU memory than 64 bits can count.
+    /// Adds or subtracts an allocation. The sums wrap, because the limits allow more GPU memory
+    /// than 64 bits can count.
     pub(crate) fn count(&mut self, held: &Allocation, is_added: bool) {
         let change = if is_added { u64::wrapping_add } else { u64::wrapping_sub };
         let bytes = held.gpus.iter().map(|gpu| gpu.memory_bytes).sum();
@@ -175,8 +181,8 @@ impl State {
         self.quota_for(owner, Some(owner.as_str()))
     }
 
-    /// The quota that applies to the requests of the caller `by` for an owner, which may be its team. Its durations are
-    /// `None` if there is no limit.
+    /// The quota that applies to the requests of the caller `by` for an owner, which may be its
+    /// team. Its durations are `None` if there is no limit.
     pub fn quota_for(&self, owner: &Owner, by: Option<&str>) -> Quota {
         let default = self.quotas.default;
         let own = self.quotas.by_owner.get(owner).copied().unwrap_or_default();
@@ -234,8 +240,9 @@ impl State {
         Limit::ALL.iter().any(|limit| quota.of(*limit).is_some())
     }
 
-    /// The reason why the quota does not allow claims with this rank now. If several limits are exceeded, one that the
-    /// claims exceed on their own is reported, because waiting cannot help then.
+    /// The reason why the quota does not allow claims with this rank now. If several limits are
+    /// exceeded, one that the claims exceed on their own is reported, because waiting cannot help
+    /// then.
     pub(crate) fn excess(
         &self,
         owner: &Owner,
@@ -275,7 +282,8 @@ impl State {
         excesses.collect()
     }
 
-    /// The reason why the quota does not allow the owner to hold this place in addition. Waiting requests do not count.
+    /// The reason why the quota does not allow the owner to hold this place in addition. Waiting
+    /// requests do not count.
     pub(crate) fn excess_at(&self, owner: &Owner, claim: &Claim, place: &Place) -> Option<Excess> {
         let (quota, usage) = (self.quota_of(owner), self.usage_of(owner));
         let shares =
@@ -302,8 +310,8 @@ impl State {
         })
     }
 
-    /// The amount of a resource that the claims count against a quota. Before the grant the GPU is unknown, so a whole
-    /// GPU counts with the largest memory that its claim accepts.
+    /// The amount of a resource that the claims count against a quota. Before the grant the GPU is
+    /// unknown, so a whole GPU counts with the largest memory that its claim accepts.
     fn need(&self, claims: &[Arc<Claim>], limit: Limit) -> u64 {
         let need = |claim: &Arc<Claim>| match (limit, claim.gpus.as_ref().map(|gpus| &gpus.which)) {
             (Limit::Ports, _) => claim.port_count(),
@@ -334,9 +342,9 @@ impl State {
         accepted.map(|kind| kind.memory_bytes).max().unwrap_or(0)
     }
 
-    /// Schedules the heads that may have become over quota, or within it, after a change of the owner's usage or
-    /// reservations. Of the heads that are over a limit, only the first is scheduled: if it proceeds, this is called
-    /// again.
+    /// Schedules the heads that may have become over quota, or within it, after a change of the
+    /// owner's usage or reservations. Of the heads that are over a limit, only the first is
+    /// scheduled: if it proceeds, this is called again.
     pub(super) fn schedule_quota(&mut self, owner: &Owner) {
         if !self.is_limited(owner) {
             return;
@@ -353,8 +361,9 @@ impl State {
 }
 
 impl QueueSearch<'_> {
-    /// Finds a place for shares on GPUs on which their owner already is, if only its quota of GPUs forbids other ones.
-    /// Earlier heads of the owner that are over quota go first, because new shares could keep these GPUs forever.
+    /// Finds a place for shares on GPUs on which their owner already is, if only its quota of GPUs
+    /// forbids other ones. Earlier heads of the owner that are over quota go first, because new
+    /// shares could keep these GPUs forever.
     pub(crate) fn fit_on_own_gpus(self, budget: &mut Budget) -> Option<Vec<Place>> {
         let QueueSearch { state, claims, owner, rank, .. } = self;
         let claim = single_share(claims)?;
@@ -449,7 +458,8 @@ impl Change<'_> {
             .map_or(Ok(()), |new| self.check_max_priority(owner, new))
     }
 
-    /// Refuses a priority above that of the owner's quota. Without one, an ordinary Unix user can use at most 0.
+    /// Refuses a priority above that of the owner's quota. Without one, an ordinary Unix user can
+    /// use at most 0.
     pub(crate) fn check_max_priority(&self, owner: &Owner, priority: i32) -> Result<(), Refusal> {
         let is_ordinary = self.caller.is_some_and(|caller| caller.is_limited_to_own());
         match self.state.quota_of(owner).max_priority.or(is_ordinary.then_some(0)) {

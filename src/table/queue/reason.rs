@@ -1,4 +1,5 @@
-//! The order of the queue and the reason for each wait, as users see them. `apply` does not use this file.
+//! The order of the queue and the reason for each wait, as users see them. `apply` does not use
+//! this file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,8 +24,8 @@ pub enum WaitReason {
     /// The owner has an earlier request with the same shape.
     Behind(Arc<Request>),
     Quota(Excess),
-    /// The request waits for these busy resources, which it has reserved or would reserve. It starts earlier if it fits
-    /// elsewhere.
+    /// The request waits for these busy resources, which it has reserved or would reserve. It
+    /// starts earlier if it fits elsewhere.
     Resources(Vec<Busy>),
     /// The resources that the request needs are reserved for this other request.
     Reserved {
@@ -34,10 +35,11 @@ pub enum WaitReason {
         /// The request would start now if it were preemptible.
         is_lent: bool,
     },
-    /// The workers or GPUs that could serve the request are quarantined, removed or not ready. The value is an example
-    /// of a worker that is not ready.
+    /// The workers or GPUs that could serve the request are quarantined, removed or not ready. The
+    /// value is an example of a worker that is not ready.
     Unavailable(Option<Arc<Worker>>),
-    /// The request could run on this ready worker, but a quarantine or a desktop withholds the GPU with this index.
+    /// The request could run on this ready worker, but a quarantine or a desktop withholds the GPU
+    /// with this index.
     GpuWithheld(Arc<Worker>, u32),
     /// The request fits, and `Dispatch` has not reached it yet.
     Turn,
@@ -61,9 +63,11 @@ pub struct Busy {
 }
 
 impl State {
-    /// The requests in the order in which they would start if all competed for the same resources. Takes O(n log n).
+    /// The requests in the order in which they would start if all competed for the same resources.
+    /// Takes O(n log n).
     pub fn queue_order(&self) -> Vec<Arc<Request>> {
-        // For each owner and priority: the rank of its oldest request, and its requests and their GPUs so far.
+        // For each owner and priority: the rank of its oldest request, and its requests and their
+        // GPUs so far.
         let mut owners = BTreeMap::new();
         let keyed = self.requests().map(|request| {
             let rank @ Rank { preemptible, priority_gap, .. } = request.rank();
@@ -85,8 +89,8 @@ impl State {
         keyed.sorted_by_key(|(key, _)| *key).map(|(_, request)| request.clone()).collect()
     }
 
-    /// Explains why a request waits. This may update the index of free capacity, so it must be called on a
-    /// copy of the table.
+    /// Explains why a request waits. This may update the index of free capacity, so it must be
+    /// called on a copy of the table.
     pub fn wait_reason(&mut self, request: &Request) -> WaitReason {
         // The caller may have the request from an earlier revision.
         let Some((request, shape)) = self.queue.requests.get(&request.arrived).cloned() else {
@@ -158,8 +162,8 @@ impl State {
         reason
     }
 
-    /// Finds a worker that could serve the claim if it were ready and idle. Workers that are not ready come first,
-    /// because an operator may be able to change that.
+    /// Finds a worker that could serve the claim if it were ready and idle. Workers that are not
+    /// ready come first, because an operator may be able to change that.
     fn alternative(&self, claim: &Arc<Claim>, except: Option<&WorkerName>) -> Option<Arc<Worker>> {
         let budget = &mut Budget::default();
         let not_ready = self.indexes.not_ready.iter().take(PLACEMENT_CANDIDATES_MAX);
@@ -232,7 +236,8 @@ impl State {
     }
 }
 
-/// Explains the wait of a request that would fit now without the reservations of others. `None` for any other request.
+/// Explains the wait of a request that would fit now without the reservations of others. `None` for
+/// any other request.
 fn reserved_now(search: QueueSearch<'_>) -> Option<WaitReason> {
     let fit = |search: QueueSearch<'_>| search.fit(None, &mut Budget::default());
     let places =
@@ -249,7 +254,8 @@ fn reserved_now(search: QueueSearch<'_>) -> Option<WaitReason> {
     Some(WaitReason::Reserved { head, backfill, is_lent })
 }
 
-/// The places that the request would reserve. It counts on overdue holders only if there is no other place.
+/// The places that the request would reserve. It counts on overdue holders only if there is no
+/// other place.
 fn possible_places(search: QueueSearch<'_>) -> Option<Vec<Place>> {
     [false, true].into_iter().find_map(|with_overdue| {
         let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
@@ -259,8 +265,8 @@ fn possible_places(search: QueueSearch<'_>) -> Option<Vec<Place>> {
 }
 
 impl WaitReason {
-    /// An estimate of the time until the start, if the holders in the way have time limits. They can end earlier, and
-    /// other requests can go first.
+    /// An estimate of the time until the start, if the holders in the way have time limits. They
+    /// can end earlier, and other requests can go first.
     pub fn starts_in(&self) -> Option<Millis> {
         let WaitReason::Resources(all) = self else { return None };
         all.iter().map(|busy| busy.free_in).collect::<Option<Vec<_>>>()?.into_iter().max()

@@ -18,7 +18,8 @@ use crate::owner::Owner;
 pub struct Terms {
     /// A higher priority goes first.
     pub priority: i32,
-    /// The claims may use reserved capacity and exceed the quota. They are asked to end when others need their place.
+    /// The claims may use reserved capacity and exceed the quota. They are asked to end when others
+    /// need their place.
     pub preemptible: bool,
     /// If the claims do not fit now, they wait while this lease exists.
     pub wait: Option<LeaseId>,
@@ -26,7 +27,8 @@ pub struct Terms {
     pub time: Option<Millis>,
 }
 
-/// A gang of claims that waits in the queue. No other request or allocation can use their names meanwhile.
+/// A gang of claims that waits in the queue. No other request or allocation can use their names
+/// meanwhile.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Request {
     pub claims: Vec<Arc<Claim>>,
@@ -34,7 +36,8 @@ pub struct Request {
     pub confirm_within: Millis,
     pub priority: i32,
     pub preemptible: bool,
-    /// The request leaves the queue when this lease ends. Its allocations get only the leases of their claims.
+    /// The request leaves the queue when this lease ends. Its allocations get only the leases of
+    /// their claims.
     pub lease: LeaseId,
     pub owner: Owner,
     /// The caller that sent the request. It differs from `owner` in a team.
@@ -43,8 +46,9 @@ pub struct Request {
     pub arrived: Revision,
     /// The leader's wall clock at that time, for display only.
     pub requested_at: Millis,
-    /// The revision by which the request is ordered among those of equal priority. It is `arrived` at first. A
-    /// competing grant to the same owner sets it to the revision of that grant, which lets other owners go first.
+    /// The revision by which the request is ordered among those of equal priority. It is `arrived`
+    /// at first. A competing grant to the same owner sets it to the revision of that grant, which
+    /// lets other owners go first.
     pub turn: Revision,
     pub status: Status,
     /// The time limit for its allocations.
@@ -57,7 +61,8 @@ pub struct Request {
     pub standing: Standing,
 }
 
-/// The order of the heads of one priority, before their turns decide. The default value is the lowest.
+/// The order of the heads of one priority, before their turns decide. The default value is the
+/// lowest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
 pub enum Standing {
     /// The head has had a reservation since this revision.
@@ -78,14 +83,14 @@ impl Default for Standing {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Status {
     Waiting,
-    /// The request waits until its owner holds less of this resource. `None`: the request alone exceeds the quota,
-    /// which was lowered after its arrival.
+    /// The request waits until its owner holds less of this resource. `None`: the request alone
+    /// exceeds the quota, which was lowered after its arrival.
     OverQuota(Option<Limit>),
     Reserved(Arc<Reservation>),
 }
 
-/// The position of a request in the order of the queue. The fields are compared from top to bottom, and the lowest rank
-/// goes first. The default value is before all requests.
+/// The position of a request in the order of the queue. The fields are compared from top to bottom,
+/// and the lowest rank goes first. The default value is before all requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Encode, BorrowDecode)]
 pub struct Rank {
     pub preemptible: bool,
@@ -110,7 +115,8 @@ impl Rank {
     }
 }
 
-/// A hash of the priority and the time limit of a request, and of the workers and resources that its claims ask for.
+/// A hash of the priority and the time limit of a request, and of the workers and resources that
+/// its claims ask for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Shape(pub u128);
 
@@ -138,7 +144,8 @@ impl Request {
         self.claims.iter().any(|claim| claim.gpus.is_some())
     }
 
-    /// Whether the request has GPUs or CPUs. Unlike ports, these are costly to keep idle in a reservation.
+    /// Whether the request has GPUs or CPUs. Unlike ports, these are costly to keep idle in a
+    /// reservation.
     pub(super) fn computes(&self) -> bool {
         self.claims.iter().any(|claim| claim.gpus.is_some() || claim.cpus > 0)
     }
@@ -168,8 +175,8 @@ impl Request {
         }
     }
 
-    /// The leases whose limit of allocations the request counts against. Each claim counts once on the waiting lease,
-    /// and once on its own lease if that is another one.
+    /// The leases whose limit of allocations the request counts against. Each claim counts once on
+    /// the waiting lease, and once on its own lease if that is another one.
     pub(super) fn leases(&self) -> impl Iterator<Item = LeaseId> {
         let own = |claim: &Claim| claim.lease.filter(|own| *own != self.lease);
         self.claims.iter().flat_map(move |claim| std::iter::once(self.lease).chain(own(claim)))

@@ -1,13 +1,13 @@
 //! Reservations, which keep resources for a head until its whole gang fits.
 //!
-//! A head reserves only if a later request could otherwise take a resource that it can use. For example, a head that
-//! needs two GPUs reserves when the first one becomes free. A head that needs one GPU just takes it, and never
-//! reserves.
+//! A head reserves only if a later request could otherwise take a resource that it can use. For
+//! example, a head that needs two GPUs reserves when the first one becomes free. A head that needs
+//! one GPU just takes it, and never reserves.
 //!
 //! A head reserves only behind holders that are expected to end: see `outlook`.
 //!
-//! A reservation overlaps those of earlier heads only if there is no other place. A head ignores the reservations of
-//! later heads, so two gangs cannot deadlock with half of the GPUs each.
+//! A reservation overlaps those of earlier heads only if there is no other place. A head ignores
+//! the reservations of later heads, so two gangs cannot deadlock with half of the GPUs each.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,13 +33,14 @@ use crate::rules::change::Change;
 use crate::state::State;
 use crate::worker::{GpuShare, Worker, WorkerPhase};
 
-/// The GPUs, ports and counted resources that a head gets when their holders have ended, unless it fits elsewhere sooner.
+/// The GPUs, ports and counted resources that a head gets when their holders have ended, unless it
+/// fits elsewhere sooner.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Reservation {
     /// In the order of the claims.
     pub places: Vec<Place>,
-    /// The current holders were preempted for this head. Other reservations lend their idle resources to preemptible
-    /// requests, and this one does not.
+    /// The current holders were preempted for this head. Other reservations lend their idle
+    /// resources to preemptible requests, and this one does not.
     pub has_victims: bool,
 }
 
@@ -83,7 +84,8 @@ impl Request {
 }
 
 impl Worker {
-    /// Marks the free part of a reserved place as held, so that a placement cannot use it. Call this only on a copy.
+    /// Marks the free part of a reserved place as held, so that a placement cannot use it. Call
+    /// this only on a copy.
     pub(super) fn withhold(&mut self, claim: &Claim, place: &Place) {
         for port in &place.ports {
             self.take_port(&claim.name, port.number);
@@ -120,8 +122,9 @@ impl Worker {
 }
 
 impl State {
-    /// Whether the head could use a GPU or port of these places, and so competes for them. A claim with GPUs competes
-    /// only for ports that it requests by number, and a claim for only counted resources competes for all places without GPUs.
+    /// Whether the head could use a GPU or port of these places, and so competes for them. A claim
+    /// with GPUs competes only for ports that it requests by number, and a claim for only counted
+    /// resources competes for all places without GPUs.
     pub(super) fn can_use(&self, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
         let names_ports = head.claims.iter().any(|claim| claim.names_ports());
         places.iter().any(|place| {
@@ -147,8 +150,9 @@ impl State {
         })
     }
 
-    /// Whether the head's reservation on this worker can still be met once the holders have ended. It cannot if, for
-    /// example, the worker was cordoned or a reserved GPU was quarantined, or if a holder has become too old.
+    /// Whether the head's reservation on this worker can still be met once the holders have ended.
+    /// It cannot if, for example, the worker was cordoned or a reserved GPU was quarantined, or if
+    /// a holder has become too old.
     pub(super) fn can_be_met(
         &self,
         head: &Request,
@@ -172,7 +176,8 @@ impl State {
         })
     }
 
-    /// The heads with reservations on workers that the head may accept. A head can appear several times.
+    /// The heads with reservations on workers that the head may accept. A head can appear several
+    /// times.
     fn neighbours<'a>(
         &'a self,
         head: &Request,
@@ -185,8 +190,8 @@ impl State {
         ranks.map(|rank| self.queue.get(rank.arrived))
     }
 
-    /// Whether `more` further workers may get reservations. The bound is a quarter of all workers, rounded up, because
-    /// reserved resources stay idle.
+    /// Whether `more` further workers may get reservations. The bound is a quarter of all workers,
+    /// rounded up, because reserved resources stay idle.
     fn is_within_bound(&self, more: usize) -> bool {
         self.queue.reserved_workers.len() + more
             <= self.worker_count().div_ceil(RESERVED_WORKERS_DIVISOR)
@@ -199,8 +204,8 @@ impl State {
         places.iter().all(|place| count(place).unwrap_or(0) < RESERVATIONS_MAX)
     }
 
-    /// The indexes of the reserved GPUs of a worker, each with its claim, in the order of the queue. A GPU can appear
-    /// several times.
+    /// The indexes of the reserved GPUs of a worker, each with its claim, in the order of the
+    /// queue. A GPU can appear several times.
     pub fn reserved_gpus<'a>(
         &'a self,
         worker: &'a WorkerName,
@@ -217,7 +222,8 @@ impl State {
         places.flat_map(|(_, place)| place.ports.iter().map(|port| port.number)).collect()
     }
 
-    /// The resources that are free, but reserved. A GPU counts if it is idle. Takes O(reservations).
+    /// The resources that are free, but reserved. A GPU counts if it is idle. Takes
+    /// O(reservations).
     pub fn idle_reserved(&self) -> Usage {
         let mut idle = Usage::default();
         for worker in self.queue.reserved_workers.keys().filter_map(|name| self.worker(name)) {
@@ -238,7 +244,8 @@ impl State {
 }
 
 impl Change<'_> {
-    /// Gives a head a reservation if it needs one and may have one, or moves its reservation to a better place.
+    /// Gives a head a reservation if it needs one and may have one, or moves its reservation to a
+    /// better place.
     pub(super) fn reserve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
         let found = self.with_budget(|state, budget| find(state, head, changed, budget));
         let Some((places, own_rivals)) = found else { return };
@@ -250,9 +257,9 @@ impl Change<'_> {
         self.displace_lower_priorities(head);
     }
 
-    /// Ends competing reservations of lower priorities, the last in the order first, until the reserved workers are
-    /// within the bound again. The first head may always reserve, so each arrival of a higher priority would otherwise
-    /// add one.
+    /// Ends competing reservations of lower priorities, the last in the order first, until the
+    /// reserved workers are within the bound again. The first head may always reserve, so each
+    /// arrival of a higher priority would otherwise add one.
     fn displace_lower_priorities(&mut self, head: &Request) {
         if self.state.is_within_bound(0) {
             return;
@@ -270,8 +277,8 @@ impl Change<'_> {
         }
     }
 
-    /// Ends the reservations that overlap with a new allocation, if their heads rank after `rank`. These heads keep
-    /// their ranks, and reserve again.
+    /// Ends the reservations that overlap with a new allocation, if their heads rank after `rank`.
+    /// These heads keep their ranks, and reserve again.
     pub(crate) fn displace(&mut self, held: &Allocation, rank: Rank) {
         let displaced = self.state.heads_waiting_for(held).filter(|head| head.rank() > rank);
         for head in displaced.cloned().collect_vec() {
@@ -309,11 +316,12 @@ impl<'a> Resources<'a> {
     }
 }
 
-/// Finds the places for a new or a better reservation. Also returns the later heads of the same owner that compete for these places,
-/// and must give up their reservations.
+/// Finds the places for a new or a better reservation. Also returns the later heads of the same
+/// owner that compete for these places, and must give up their reservations.
 ///
-/// The first of several competing heads may always reserve. The others may reserve only within the bound on reserved
-/// workers, and only if no competing head of their own owner has reserved before them.
+/// The first of several competing heads may always reserve. The others may reserve only within the
+/// bound on reserved workers, and only if no competing head of their own owner has reserved before
+/// them.
 fn find(
     state: &State,
     head: &Request,
@@ -345,7 +353,8 @@ fn find(
         Some(QueueSearch { rank, ..search }.clear(names, may_end, |_| 0, budget)?.places)
     };
     let best = soon.and_then(|soon| {
-        // Each release can lead here. Only the changed worker can have become better, so a single claim tries no other.
+        // Each release can lead here. Only the changed worker can have become better, so a single
+        // claim tries no other.
         let names = |claim, budget: &mut _| match changed.filter(|_| head.claims.len() == 1) {
             Some(worker) => Box::new(std::iter::once(worker)),
             None => names(claim, budget),
@@ -356,8 +365,9 @@ fn find(
     let places = match best {
         Some(places) => places,
         None if is_moving => return None,
-        // If no place avoids the reservations of earlier heads, this one overlaps them, and the head is served after
-        // them. That is only worthwhile if it protects a resource that is free now.
+        // If no place avoids the reservations of earlier heads, this one overlaps them, and the
+        // head is served after them. That is only worthwhile if it protects a resource that is free
+        // now.
         None => clear(rank, budget).or_else(|| {
             clear(Rank::default(), budget).filter(|places| search.has_part_of(places, budget))
         })?,
@@ -374,8 +384,9 @@ fn find(
     is_allowed.then_some((places, rivals))
 }
 
-/// Whether a reservation would put the head before another owner's, which competes for the same GPUs and has had no
-/// reason to reserve yet. For example, a head that names a port can reserve on a full worker, and a plain one cannot.
+/// Whether a reservation would put the head before another owner's, which competes for the same
+/// GPUs and has had no reason to reserve yet. For example, a head that names a port can reserve on
+/// a full worker, and a plain one cannot.
 fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
     let rank = head.rank();
     let named = places.iter().map(|place| Some(place.worker.clone())).chain([None]);

@@ -1,8 +1,9 @@
 //! The pending scans: the heads that `Dispatch` has yet to examine.
 //!
-//! A [`Scan`] iterates over the heads that one change may concern, and its cursor is the rank at which it continues.
-//! `Dispatch` always advances the scan with the lowest cursor, as in a merge of sorted lists. So the heads are served
-//! in the order of their ranks, even if several workers become free at once.
+//! A [`Scan`] iterates over the heads that one change may concern, and its cursor is the rank at
+//! which it continues. `Dispatch` always advances the scan with the lowest cursor, as in a merge of
+//! sorted lists. So the heads are served in the order of their ranks, even if several workers
+//! become free at once.
 
 use std::collections::BTreeSet;
 
@@ -22,17 +23,19 @@ use crate::worker::Worker;
 /// A list of heads to examine, named after the change that concerns them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
 pub enum Scan {
-    /// The worker or its allocations have changed. The scan covers the heads with reservations on it, and the first
-    /// head of each shape that can use its free resources.
+    /// The worker or its allocations have changed. The scan covers the heads with reservations on
+    /// it, and the first head of each shape that can use its free resources.
     WorkerChanged(WorkerName),
-    /// A reservation on the worker has ended. The first head of each shape may now fit there, or be allowed to reserve.
+    /// A reservation on the worker has ended. The first head of each shape may now fit there, or be
+    /// allowed to reserve.
     ReservationEnded(WorkerName),
-    /// The scan covers only the head that arrived at this revision. It has become the first of its shape, or its owner's
-    /// usage has changed.
+    /// The scan covers only the head that arrived at this revision. It has become the first of its
+    /// shape, or its owner's usage has changed.
     Head(Revision),
     /// The owner's usage has changed, so its heads with reservations may now exceed its quota.
     Owner(Owner),
-    /// A change may concern each head: a quota or the GPUs of a worker have changed, or a minute has passed.
+    /// A change may concern each head: a quota or the GPUs of a worker have changed, or a minute
+    /// has passed.
     All,
 }
 
@@ -106,7 +109,8 @@ impl State {
             .min()
     }
 
-    /// The next head from the cursor on that is the first of its shape, and that names this worker or has a selector.
+    /// The next head from the cursor on that is the first of its shape, and that names this worker
+    /// or has a selector.
     fn next_first_of_shape(
         &self,
         worker: &WorkerName,
@@ -124,7 +128,8 @@ impl State {
             || self.indexes.preemptible_on.contains_key(&worker.name)
     }
 
-    /// Whether a pending scan may still give this kind of resource of the worker to a head that ranks before `rank`.
+    /// Whether a pending scan may still give this kind of resource of the worker to a head that
+    /// ranks before `rank`.
     pub(super) fn is_promised(&self, worker: &WorkerName, kind: ResourceKind, rank: Rank) -> bool {
         let scans = [Scan::WorkerChanged, Scan::ReservationEnded].map(|scan| scan(worker.clone()));
         let mut cursors = scans.iter().filter_map(|scan| self.queue.scans.cursors.get(scan));
@@ -157,14 +162,16 @@ impl State {
 }
 
 impl Change<'_> {
-    /// Schedules the heads that the events of the command concern. Every change of a worker, an allocation or a quota
-    /// has an event, so the rules of other commands need not consider the queue.
+    /// Schedules the heads that the events of the command concern. Every change of a worker, an
+    /// allocation or a quota has an event, so the rules of other commands need not consider the
+    /// queue.
     pub(crate) fn schedule_for_events(&mut self) {
         if self.state.queue.is_empty() {
             return;
         }
         for at in 0..self.events.len() {
-            // The standings come first, because a scan starts at the rank that its first head has now.
+            // The standings come first, because a scan starts at the rank that its first head has
+            // now.
             if let Event::Allocated(held) | Event::Released { allocation: held, .. } =
                 &self.events[at]
             {
@@ -178,12 +185,14 @@ impl Change<'_> {
                     self.state.schedule_quota(&allocation.owner);
                 }
                 Event::Allocated(held) => self.state.schedule_quota(&held.owner),
-                // After a port conflict, the allocation may have got a port that a head has reserved.
+                // After a port conflict, the allocation may have got a port that a head has
+                // reserved.
                 Event::Changed(held) if held.phase == Phase::Reserved && held.swaps > 0 => {
                     self.displace(&held.clone(), Rank::default());
                 }
                 Event::Quota(_) | Event::FeatureLevel(_) => self.state.schedule_all(),
-                // The expected end has changed, so heads may now reserve behind this holder, or backfill beside it.
+                // The expected end has changed, so heads may now reserve behind this holder, or
+                // backfill beside it.
                 Event::Updated(held) | Event::Stopping(held) => {
                     let places = self.state.heads_waiting_for(held).flat_map(|head| head.places());
                     let workers = places.map(|place| &place.worker).chain([&held.worker]);

@@ -1,7 +1,9 @@
-//! The search for the place of a request: one that is free now, or one that will be free when some holders have ended.
+//! The search for the place of a request: one that is free now, or one that will be free when some
+//! holders have ended.
 //!
-//! The search runs the ordinary placement on copies of a few workers. On a copy, the resources that earlier heads have
-//! reserved are marked as held, and the allocations that the request may wait for are removed.
+//! The search runs the ordinary placement on copies of a few workers. On a copy, the resources that
+//! earlier heads have reserved are marked as held, and the allocations that the request may wait
+//! for are removed.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -35,8 +37,8 @@ const HOLDER_STEPS: u64 = 10;
 /// The overhead to put a holder back, on another copy.
 const PUT_BACK_HOLDER_STEPS: u64 = 80;
 
-/// A search for the places of some claims, which respects the reservations of all heads before `rank`. If a claim has a
-/// selector, the index of free capacity must be up to date.
+/// A search for the places of some claims, which respects the reservations of all heads before
+/// `rank`. If a claim has a selector, the index of free capacity must be up to date.
 #[derive(Clone, Copy)]
 pub(crate) struct QueueSearch<'a> {
     pub state: &'a State,
@@ -80,8 +82,8 @@ impl<'a> QueueSearch<'a> {
         heads.filter(|head| !is_ignored && !self.may_borrow_from(head, budget)).collect()
     }
 
-    /// Whether the head lends its reserved resources to this request. That can depend on all holders of its workers, so
-    /// the budget caches the conditions.
+    /// Whether the head lends its reserved resources to this request. That can depend on all
+    /// holders of its workers, so the budget caches the conditions.
     fn may_borrow_from(self, head: &Request, budget: &mut Budget) -> bool {
         let QueueSearch { state, rank, time, .. } = self;
         budget.add_overhead(LOOKUP_STEPS);
@@ -99,8 +101,8 @@ impl<'a> QueueSearch<'a> {
             || loan.binds_only_lower && rank.priority_gap == head.rank().priority_gap
     }
 
-    /// Finds an earlier head that has reserved, on this worker, a kind of resource that the claim needs. Refusals name
-    /// this head, so one that keeps a GPU idle is preferred.
+    /// Finds an earlier head that has reserved, on this worker, a kind of resource that the claim
+    /// needs. Refusals name this head, so one that keeps a GPU idle is preferred.
     pub fn rival_on(
         self,
         worker: &WorkerName,
@@ -121,10 +123,11 @@ impl<'a> QueueSearch<'a> {
         })
     }
 
-    /// The worker as this request sees it: the ports that are kept for it are free, and the resources that earlier
-    /// heads have reserved are marked as held.
+    /// The worker as this request sees it: the ports that are kept for it are free, and the
+    /// resources that earlier heads have reserved are marked as held.
     pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
-        // A preemptible request may use reserved ports. If it also had kept ones, it could starve every head.
+        // A preemptible request may use reserved ports. If it also had kept ones, it could starve
+        // every head.
         let mut view = match self.rank.preemptible {
             true => Cow::Borrowed(worker),
             false => worker.with_kept_ports(self.claims, self.owner),
@@ -135,7 +138,8 @@ impl<'a> QueueSearch<'a> {
                 view.to_mut().withhold(claim, place);
             }
         }
-        // A head with GPUs never waits for the CPUs of claims without GPUs, so it keeps none from them.
+        // A head with GPUs never waits for the CPUs of claims without GPUs, so it keeps none from
+        // them.
         if let Cow::Owned(view) = &mut view
             && self.claims.iter().all(|claim| claim.gpus.is_none())
         {
@@ -145,8 +149,9 @@ impl<'a> QueueSearch<'a> {
         view
     }
 
-    /// Whether the worker has a free and unreserved GPU that the claim accepts, or a port if the claim has no GPUs, or
-    /// else some of each counted resource that it requests. The whole claim need not fit.
+    /// Whether the worker has a free and unreserved GPU that the claim accepts, or a port if the
+    /// claim has no GPUs, or else some of each counted resource that it requests. The whole claim
+    /// need not fit.
     pub(super) fn has_something_for(
         self,
         claim: &Claim,
@@ -198,8 +203,8 @@ impl<'a> QueueSearch<'a> {
         place_among(self.state, views, self.claims, budget).ok()
     }
 
-    /// A fast path of [`QueueSearch::fit`] for a single claim, which tries only this worker. It does not need an
-    /// up-to-date index of free capacity.
+    /// A fast path of [`QueueSearch::fit`] for a single claim, which tries only this worker. It
+    /// does not need an up-to-date index of free capacity.
     pub(super) fn fit_on(self, first: &WorkerName, budget: &mut Budget) -> Option<Vec<Place>> {
         let ([claim], worker) = (self.claims, self.state.worker(first)?) else { return None };
         if worker.phase != WorkerPhase::Ready || !claim.placement.accepts(worker) {
@@ -215,14 +220,16 @@ impl<'a> QueueSearch<'a> {
         Box::new(most_free.chain(candidates_for(self.state, claim, Order::Installed, budget)))
     }
 
-    /// Finds places among the workers in `names`, and a minimal set of holders that must end to free them.
+    /// Finds places among the workers in `names`, and a minimal set of holders that must end to
+    /// free them.
     ///
-    /// The search first removes all holders that `may_end` from copies of the workers. It then puts them back one by
-    /// one, and keeps each one if the claims still fit. It begins with the highest `weight`, then with the least
-    /// preferred worker and the oldest holder, so these are the most likely to be spared. A preemptible gang counts as
-    /// one holder.
+    /// The search first removes all holders that `may_end` from copies of the workers. It then puts
+    /// them back one by one, and keeps each one if the claims still fit. It begins with the highest
+    /// `weight`, then with the least preferred worker and the oldest holder, so these are the most
+    /// likely to be spared. A preemptible gang counts as one holder.
     ///
-    /// The budget allows putting back about 2 000 holders. Each remaining holder must end if it overlaps the places.
+    /// The budget allows putting back about 2 000 holders. Each remaining holder must end if it
+    /// overlaps the places.
     pub(super) fn clear(
         mut self,
         names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,
@@ -257,7 +264,8 @@ impl<'a> QueueSearch<'a> {
         Some(found)
     }
 
-    /// Adds a gang to the copies if the claims then still fit, at these places or at others. Returns true if it was added.
+    /// Adds a gang to the copies if the claims then still fit, at these places or at others.
+    /// Returns true if it was added.
     fn put_back(
         self,
         gang: &[&Arc<Allocation>],
@@ -303,8 +311,9 @@ impl<'a> QueueSearch<'a> {
         gangs.filter(|gang| gang.iter().any(overlaps)).flatten().collect()
     }
 
-    /// Returns a copy of the worker without the holders that `may_end`, and these holders, oldest first. It removes only
-    /// holders of GPUs and of named ports, unless the worker lacks other ports or a counted resource.
+    /// Returns a copy of the worker without the holders that `may_end`, and these holders, oldest
+    /// first. It removes only holders of GPUs and of named ports, unless the worker lacks other
+    /// ports or a counted resource.
     fn without_holders(
         self,
         worker: &'a Worker,
@@ -366,8 +375,8 @@ impl<'a> QueueSearch<'a> {
         })
     }
 
-    /// Refuses claims that would not fit even if all workers were ready and idle. If the search runs out of budget, the
-    /// claims are accepted.
+    /// Refuses claims that would not fit even if all workers were ready and idle. If the search
+    /// runs out of budget, the claims are accepted.
     pub(super) fn check_possible(self, budget: &mut Budget) -> Result<(), Refusal> {
         let QueueSearch { state, claims, .. } = self;
         let names = |claim: &'a Claim, budget: &mut Budget| -> Names<'a> {
@@ -393,7 +402,8 @@ impl<'a> QueueSearch<'a> {
         }
     }
 
-    /// Chooses a worker for the message of a refusal: the named one, or else the matching one with the most GPUs.
+    /// Chooses a worker for the message of a refusal: the named one, or else the matching one with
+    /// the most GPUs.
     fn example_for(self, claim: &Claim) -> Option<&'a Worker> {
         let worker = match claim.placement.worker() {
             Some(name) => self.state.worker(name),
@@ -458,8 +468,8 @@ pub(super) fn could_serve(
     claim.placement.accepts(worker) && place_among(state, vec![empty], alone, budget).is_ok()
 }
 
-/// Groups the holders by preemptible gang, in the order of each gang's first member. Any other holder is a group of
-/// one.
+/// Groups the holders by preemptible gang, in the order of each gang's first member. Any other
+/// holder is a group of one.
 pub(super) fn gangs(holders: Vec<&Arc<Allocation>>) -> Vec<Vec<&Arc<Allocation>>> {
     let mut gangs = Vec::<Vec<_>>::new();
     let mut positions = OrdMap::new();

@@ -2,14 +2,16 @@
 //!
 //! # Example
 //!
-//! A worker has four GPUs. ann holds three with long jobs, and bob one with a short job. Both have more jobs waiting.
+//! A worker has four GPUs. ann holds three with long jobs, and bob one with a short job. Both have
+//! more jobs waiting.
 //!
 //! ```text
 //! bob's job ends   ann is on 3 GPUs and bob on 0, so bob gets the GPU again, although it is ann's turn.
 //! ann's job ends   ann is on 2 GPUs and bob on 1, so bob gets this GPU too. Now each has two.
 //! ```
 //!
-//! Each head stores its [`Standing`], because that is a part of its rank, by which all indexes are ordered.
+//! Each head stores its [`Standing`], because that is a part of its rank, by which all indexes are
+//! ordered.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,8 +30,8 @@ use crate::state::State;
 const PASSED_OVER_DELAY: Millis = Millis(3_600_000);
 
 impl State {
-    /// The standing of a request that arrives now. Preemptible requests are compared by preemptible allocations, and a
-    /// request without GPUs does not compete for them.
+    /// The standing of a request that arrives now. Preemptible requests are compared by preemptible
+    /// allocations, and a request without GPUs does not compete for them.
     pub(crate) fn standing_of_new(
         &self,
         owner: &Owner,
@@ -64,8 +66,9 @@ impl State {
 impl Change<'_> {
     /// Updates the standings of an owner's heads after a grant or the end of an allocation.
     ///
-    /// An owner can have lines on every worker. To bound the work, this covers only its first heads, and those that name
-    /// the allocation's worker. `Dispatch` corrects the others when it examines them.
+    /// An owner can have lines on every worker. To bound the work, this covers only its first
+    /// heads, and those that name the allocation's worker. `Dispatch` corrects the others when it
+    /// examines them.
     pub(super) fn update_standings(&mut self, held: &Allocation) {
         if held.gpus.is_empty() {
             return;

@@ -43,7 +43,8 @@ impl State {
             .chain(scans.map(|(scan, cursor)| QueueRecord::Scan(scan.clone(), *cursor)))
     }
 
-    /// Adds the records of a snapshot to a table without a queue. They must be as [`State::queue_records`] lists them.
+    /// Adds the records of a snapshot to a table without a queue. They must be as
+    /// [`State::queue_records`] lists them.
     pub(crate) fn restore_queue(&mut self, records: &[QueueRecord]) -> Result<(), String> {
         let mut scans = PendingScans::default();
         for record in records.iter().cloned() {

@@ -19,8 +19,9 @@ impl State {
         self.quotas.teams.get(&caller).cloned().unwrap_or(caller)
     }
 
-    /// Finds the owner that an operator means. `@TEAM`, `unix:USER` and `token:NAME` are unambiguous; the last is also for
-    /// certificates. Any other name means the token or certificate if the table has a record of it, and else a Unix user.
+    /// Finds the owner that an operator means. `@TEAM`, `unix:USER` and `token:NAME` are
+    /// unambiguous; the last is also for certificates. Any other name means the token or
+    /// certificate if the table has a record of it, and else a Unix user.
     pub fn resolve_owner(&self, text: &str) -> Result<Owner, Invalid> {
         if let Some(name) = text.strip_prefix(CREDENTIAL) {
             return Owner::parse(name);
@@ -46,7 +47,8 @@ impl State {
 }
 
 impl Change<'_> {
-    /// Replaces the members of a team. They leave their other teams. Allocations and requests keep their owners.
+    /// Replaces the members of a team. They leave their other teams. Allocations and requests keep
+    /// their owners.
     pub(crate) fn set_team(&mut self, team: &Owner, members: &[Owner]) -> Result<Outcome, Refusal> {
         let others = self.state.teams().filter(|(_, of)| *of != team);
         let all = others.chain(members.iter().map(|member| (member, team)));

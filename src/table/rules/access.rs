@@ -1,13 +1,15 @@
-//! Rules for callers: the objects that they can change, and the creation and revocation of their access tokens.
+//! Rules for callers: the objects that they can change, and the creation and revocation of their
+//! access tokens.
 //!
-//! Each command in the log comes with its caller, which the receiving node has identified (see [`Origin::caller`]). The
-//! node has also checked the role of the caller. The other rules depend on the table, so they are checked here, when
-//! the command is applied:
+//! Each command in the log comes with its caller, which the receiving node has identified (see
+//! [`Origin::caller`]). The node has also checked the role of the caller. The other rules depend on
+//! the table, so they are checked here, when the command is applied:
 //!
 //! - A caller with a prefix of names can change only instances whose names begin with it.
 //! - A caller with a worker can change only this worker, and allocations on it.
 //! - A lease belongs to the caller that created it. Operators can use all leases.
-//! - A Unix user can change only the allocations and leases that it has created, unless it is an operator.
+//! - A Unix user can change only the allocations and leases that it has created, unless it is an
+//!   operator.
 //! - A caller can revoke a lease only if all allocations on it are in its scope.
 //!
 //! [`Origin::caller`]: crate::Origin
@@ -103,8 +105,8 @@ impl Access<'_> {
         }
     }
 
-    /// Checks the name of an instance, and the worker of its allocation or waiting claim if it has one. A waiting gang
-    /// changes only as a whole, so all of its claims count.
+    /// Checks the name of an instance, and the worker of its allocation or waiting claim if it has
+    /// one. A waiting gang changes only as a whole, so all of its claims count.
     fn instance(&self, name: &InstanceName) -> Result<(), Refusal> {
         let scope = &self.caller.scope;
         let waiting = if scope.names.is_empty() { None } else { self.state.request(name) };
@@ -137,8 +139,8 @@ impl Access<'_> {
         }
     }
 
-    /// Checks that the allocations on a lease are in the scope of the caller. The lease may have no owner, or belong to
-    /// the same user on another machine.
+    /// Checks that the allocations on a lease are in the scope of the caller. The lease may have no
+    /// owner, or belong to the same user on another machine.
     fn allocations_on(&self, id: LeaseId) -> Result<(), Refusal> {
         let names = self.state.lease(id).into_iter().flat_map(|lease| lease.allocations.keys());
         let waiting = self.state.queue.on_lease(id).flat_map(|request| &request.claims);
@@ -168,20 +170,21 @@ impl Access<'_> {
     }
 }
 
-/// Whether the caller may change an allocation or request that `creator` has made. Only Unix users without the role of
-/// an operator are limited to their own.
+/// Whether the caller may change an allocation or request that `creator` has made. Only Unix users
+/// without the role of an operator are limited to their own.
 pub(crate) fn may_change(caller: &Principal, creator: Option<&Arc<str>>) -> bool {
     !caller.is_limited_to_own() || creator == Some(&caller.name)
 }
 
 impl State {
-    /// Returns true if the scope and the ownership allow the caller to change the allocation or request with this name.
+    /// Returns true if the scope and the ownership allow the caller to change the allocation or
+    /// request with this name.
     pub fn is_accessible(&self, caller: &Principal, name: &InstanceName) -> bool {
         check_access(self, caller, Target::Instance(name, None)).is_ok()
     }
 
-    /// Returns true if the caller is limited to one worker, and the allocation with this name is on another one, or the
-    /// waiting request could be placed on another one.
+    /// Returns true if the caller is limited to one worker, and the allocation with this name is on
+    /// another one, or the waiting request could be placed on another one.
     fn is_elsewhere(&self, caller: &Principal, name: &InstanceName) -> bool {
         let is_in_scope = |worker: &WorkerName| caller.scope.has_worker(worker.as_str());
         let waits_elsewhere = |request: &Arc<Request>| {
@@ -192,11 +195,11 @@ impl State {
                 || self.request(name).is_some_and(waits_elsewhere))
     }
 
-    /// Returns true if the caller can use this lease. A lease without an owner was granted without authentication, and
-    /// every token and certificate can use it.
+    /// Returns true if the caller can use this lease. A lease without an owner was granted without
+    /// authentication, and every token and certificate can use it.
     ///
-    /// Root on a worker's machine can become any user there. So such a user cannot use a lease whose first allocation or
-    /// first waiting request is on another worker.
+    /// Root on a worker's machine can become any user there. So such a user cannot use a lease
+    /// whose first allocation or first waiting request is on another worker.
     pub fn may_use(&self, caller: &Principal, lease: &Lease) -> bool {
         let is_elsewhere = || {
             let allocated = lease.allocations.keys().take(1);

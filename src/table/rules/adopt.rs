@@ -1,20 +1,22 @@
-//! The rule for adoption: the grant of ports and GPUs to an instance that already uses them (decision 22).
+//! The rule for adoption: the grant of ports and GPUs to an instance that already uses them
+//! (decision 22).
 //!
-//! The instance was started before portwarden was installed, or after the backup from which the cluster was
-//! restored. Its claim names the worker, the ports and the GPUs, and has a liveness handle. The allocation is `Bound`
-//! from the start.
+//! The instance was started before portwarden was installed, or after the backup from which the
+//! cluster was restored. Its claim names the worker, the ports and the GPUs, and has a liveness
+//! handle. The allocation is `Bound` from the start.
 //!
 //! An adoption starts nothing, so it ignores the rules that keep new instances away:
 //!
 //! - The worker may be in any phase, and reservations do not apply.
 //! - The quota does not apply on a worker that is unverified after a restore, nor to an operator.
-//! - A port may be closing, or quarantined because it is in use. Only an operator's quarantine refuses it.
-//! - A GPU may be quarantined. The quarantine stays until the agent's samples show that its cause is gone, because
-//!   the cause may be a fault and not this instance.
+//! - A port may be closing, or quarantined because it is in use. Only an operator's quarantine
+//!   refuses it.
+//! - A GPU may be quarantined. The quarantine stays until the agent's samples show that its cause
+//!   is gone, because the cause may be a fault and not this instance.
 //!
-//! The table cannot check the handle, so a caller could adopt an instance that does not exist. An adoption therefore
-//! never takes anything from another allocation. And only an operator can adopt on a cordoned or draining worker, or a
-//! GPU that an operator has quarantined.
+//! The table cannot check the handle, so a caller could adopt an instance that does not exist. An
+//! adoption therefore never takes anything from another allocation. And only an operator can adopt
+//! on a cordoned or draining worker, or a GPU that an operator has quarantined.
 
 use std::sync::Arc;
 
@@ -72,8 +74,8 @@ impl Change<'_> {
     }
 }
 
-/// Returns a copy of the worker without the obstacles that an adoption may ignore: its phase, quarantines and closing
-/// ports. The ordinary placement can then grant the claim.
+/// Returns a copy of the worker without the obstacles that an adoption may ignore: its phase,
+/// quarantines and closing ports. The ordinary placement can then grant the claim.
 fn opened_for(claim: &Claim, before: &Worker, is_operator: bool) -> Worker {
     let mut worker = before.clone();
     // A cordon or a drain of a lost or unverified worker is only in `phase_before`.

@@ -1,13 +1,14 @@
-//! Rules that keep the agent of one worker from attracting the instances or the clients of another one.
+//! Rules that keep the agent of one worker from attracting the instances or the clients of another
+//! one.
 //!
 //! They apply to callers with the role `agent`:
 //!
-//! - **Labels.** A label key belongs to the operators once one of them has set it on any worker. An agent cannot set or
-//!   change such a label, and keeps it if its request omits it. So a selector on this key matches only workers that an
-//!   operator has chosen.
-//! - **Addresses.** An agent cannot take an address that another worker has or advertises, nor one in a spelling that
-//!   cannot be compared. An operator can give one address to several workers; their agents then cannot make the port ranges
-//!   overlap.
+//! - **Labels.** A label key belongs to the operators once one of them has set it on any worker. An
+//!   agent cannot set or change such a label, and keeps it if its request omits it. So a selector
+//!   on this key matches only workers that an operator has chosen.
+//! - **Addresses.** An agent cannot take an address that another worker has or advertises, nor one
+//!   in a spelling that cannot be compared. An operator can give one address to several workers;
+//!   their agents then cannot make the port ranges overlap.
 
 use portwarden_identity::Role;
 
@@ -19,8 +20,8 @@ use crate::refusal::Refusal;
 use crate::worker::WorkerSpec;
 
 impl Change<'_> {
-    /// Checks the spec that an agent sends for its worker, and adds the labels of operators to it. The spec of any other
-    /// caller stays as it is.
+    /// Checks the spec that an agent sends for its worker, and adds the labels of operators to it.
+    /// The spec of any other caller stays as it is.
     pub(super) fn restrict_agent(
         &self,
         name: &WorkerName,
@@ -33,19 +34,20 @@ impl Change<'_> {
         let is_reserved = |key: &LabelKey| self.state.operator_labels.contains(key);
         if let Some(key) = self.changed_labels(name, &spec).find(|key| is_reserved(key)) {
             return denied(format!(
-                "cannot set the label {key}, which belongs to the operators; an operator can set it with \
-                 `portwarden worker apply`"
+                "cannot set the label {key}, which belongs to the operators; an operator can set \
+                 it with `portwarden worker apply`"
             ));
         }
         if let Some(address) = self.new_addresses(name, &spec).find(|address| !is_plain(address)) {
             return denied(format!(
-                "cannot use the address {address}, which is neither a host name nor an IP address in its standard form"
+                "cannot use the address {address}, which is neither a host name nor an IP address \
+                 in its standard form"
             ));
         }
         if let Some((address, rival)) = self.address_of_another(name, &spec) {
             return denied(format!(
-                "cannot use the address {address}, which worker {rival} has; an operator can give both workers \
-                 this address, with different ports"
+                "cannot use the address {address}, which worker {rival} has; an operator can give \
+                 both workers this address, with different ports"
             ));
         }
         let held = self.state.worker(name).into_iter().flat_map(|worker| &worker.spec.labels);
@@ -55,8 +57,8 @@ impl Change<'_> {
         Ok(spec)
     }
 
-    /// Returns the label keys that an operator sets for the first time with this spec. Agents can then no longer set
-    /// them.
+    /// Returns the label keys that an operator sets for the first time with this spec. Agents can
+    /// then no longer set them.
     pub(super) fn new_operator_labels(
         &self,
         name: &WorkerName,
@@ -96,8 +98,8 @@ impl Change<'_> {
         addresses.filter(move |it| !it.is_empty() && held.is_none_or(|held| !held.contains(it)))
     }
 
-    /// Finds an address in `spec` that another worker has, if the address is new for this worker, or if new ranges overlap
-    /// with those of the other one.
+    /// Finds an address in `spec` that another worker has, if the address is new for this worker,
+    /// or if new ranges overlap with those of the other one.
     fn address_of_another<'a>(
         &'a self,
         name: &WorkerName,

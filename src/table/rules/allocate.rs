@@ -1,7 +1,8 @@
 //! Rules for granting claims.
 //!
-//! A request is granted in two steps. `decide` reads the table and either refuses the request or places all of its
-//! claims. `commit` then changes the table, and cannot fail. So a gang is atomic without a rollback.
+//! A request is granted in two steps. `decide` reads the table and either refuses the request or
+//! places all of its claims. `commit` then changes the table, and cannot fail. So a gang is atomic
+//! without a rollback.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,7 +46,8 @@ impl Grantee {
 #[allow(clippy::large_enum_variant)] // one exists at a time, and most are plans
 enum Decision {
     Plan(Plan),
-    /// The ordinary plan considers neither the reservations of waiting requests nor kept ports. These places do.
+    /// The ordinary plan considers neither the reservations of waiting requests nor kept ports.
+    /// These places do.
     Detour(Vec<Place>),
 }
 
@@ -60,9 +62,9 @@ impl Change<'_> {
     ) -> Result<Outcome, Refusal> {
         let adoption = claims.first().filter(|claim| claim.adopt.is_some());
         if adoption.is_some() {
-            // The uid of a running instance may be arbitrarily old, for example after a restore, so its age is not
-            // checked. Ended uids are refused before anything else, so that a holder can tell an allocation that has
-            // ended from one that the table never had.
+            // The uid of a running instance may be arbitrarily old, for example after a restore, so
+            // its age is not checked. Ended uids are refused before anything else, so that a holder
+            // can tell an allocation that has ended from one that the table never had.
             self.check_uids(claims, Revision(0))?;
         }
         if let Some(repeated) = self.find_repeated(claims)? {
@@ -79,7 +81,8 @@ impl Change<'_> {
         if let Some(claim) = adoption {
             let rank = Rank { preemptible: terms.preemptible, ..Rank::default() };
             let held = self.adopt(claim, &Grantee { rank, ..to })?;
-            // The instance already runs, so it displaces every reservation, even if it is preemptible.
+            // The instance already runs, so it displaces every reservation, even if it is
+            // preemptible.
             self.displace(&held, Rank::default());
             return Ok(Outcome::Allocated { allocations: [held].into(), repeated: false });
         }
@@ -112,7 +115,8 @@ impl Change<'_> {
         Ok(Outcome::Allocated { allocations, repeated: false })
     }
 
-    /// Checks the limits on allocations. Waiting claims count too, so that their later grant cannot exceed them.
+    /// Checks the limits on allocations. Waiting claims count too, so that their later grant cannot
+    /// exceed them.
     pub(super) fn check_allocation_room(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
         self.check_caps(&[(Cap::Gang, claims.len())])?;
         self.check_caps(&Cap::of_claims(claims))?;
@@ -158,7 +162,8 @@ impl Change<'_> {
         self.detour(claims, search.fit(None, budget).ok_or_else(reserved)?, to)
     }
 
-    /// Whether the ordinary plan may have failed only because it cannot grant [`Kept`](crate::Kept) ports.
+    /// Whether the ordinary plan may have failed only because it cannot grant [`Kept`](crate::Kept)
+    /// ports.
     fn may_lack_kept_ports(&self, claims: &[Arc<Claim>], refusal: &Refusal) -> bool {
         matches!(refusal, Refusal::NothingFits { shortage, .. } if shortage.is_temporary())
             && claims.iter().any(|claim| claim.names_ports())
@@ -180,8 +185,8 @@ impl Change<'_> {
     /// Places the claims without regard to the queue, and checks their leases.
     fn plan(&self, claims: &[Arc<Claim>], budget: &mut Budget) -> Result<Plan, Refusal> {
         let plan = Plan::new(self.state, claims, budget);
-        // If a claim does not fit, only the leases up to that claim are checked. So the error is that of the earliest
-        // claim.
+        // If a claim does not fit, only the leases up to that claim are checked. So the error is
+        // that of the earliest claim.
         let checked = plan.as_ref().map_or_else(|refused| refused.0 + 1, |_| claims.len());
         self.check_leases(&claims[..checked])?;
         plan.map_err(|refused| refused.1)
@@ -197,7 +202,8 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Carries out a decision, and returns the new allocations in the order of the claims. This cannot fail.
+    /// Carries out a decision, and returns the new allocations in the order of the claims. This
+    /// cannot fail.
     fn commit(&mut self, decision: Decision, claims: &[Arc<Claim>], to: &Grantee) -> Granted {
         match decision {
             Decision::Detour(places) => self.grant_places(claims, places, to),
@@ -227,11 +233,11 @@ impl Change<'_> {
         claims.iter().zip(places).map(grant).collect()
     }
 
-    /// Finds the allocations that an earlier copy of the same request created; `None` if no claim is allocated
-    /// yet.
+    /// Finds the allocations that an earlier copy of the same request created; `None` if no claim
+    /// is allocated yet.
     ///
-    /// The request is refused if one of its names is allocated for another request. The whole gang must match:
-    /// all of its claims are allocated, and by the same grant.
+    /// The request is refused if one of its names is allocated for another request. The whole gang
+    /// must match: all of its claims are allocated, and by the same grant.
     fn find_repeated(&self, claims: &[Arc<Claim>]) -> Result<Option<Granted>, Refusal> {
         let mut found = Granted::new();
         for claim in claims {
@@ -259,8 +265,8 @@ impl Change<'_> {
         }
     }
 
-    /// Refuses a claim that may be a late copy of a request whose allocation has already ended (see [`Fence`]).
-    /// If one claim of a gang is refused, the whole gang is.
+    /// Refuses a claim that may be a late copy of a request whose allocation has already ended (see
+    /// [`Fence`]). If one claim of a gang is refused, the whole gang is.
     ///
     /// [`Fence`]: crate::fence::Fence
     fn check_uids(&self, claims: &[Arc<Claim>], known: Revision) -> Result<(), Refusal> {

@@ -1,5 +1,5 @@
-//! Rules for the changes that a holder makes to its allocation: it collects or confirms it, attaches it to a lease,
-//! or reports loopback ports or a port conflict.
+//! Rules for the changes that a holder makes to its allocation: it collects or confirms it,
+//! attaches it to a lease, or reports loopback ports or a port conflict.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ use crate::worker::{Worker, WorkerPhase};
 impl Change<'_> {
     /// Finds an allocation whose holder may still change it.
     ///
-    /// Each change invalidates the agent's evidence. So a holder could keep a preempted allocation for ever by changing it.
+    /// Each change invalidates the agent's evidence. So a holder could keep a preempted allocation
+    /// for ever by changing it.
     pub(super) fn changeable_allocation(
         &self,
         name: &InstanceName,
@@ -45,8 +46,8 @@ impl Change<'_> {
         }
     }
 
-    /// Marks an allocation as `Bound`, and stores the liveness handle and the lease if there are any. This also
-    /// revives a `Lingering` allocation.
+    /// Marks an allocation as `Bound`, and stores the liveness handle and the lease if there are
+    /// any. This also revives a `Lingering` allocation.
     pub(crate) fn confirm(
         &mut self,
         name: &InstanceName,
@@ -86,7 +87,8 @@ impl Change<'_> {
         Ok(Outcome::Confirmed(confirmed))
     }
 
-    /// Puts an allocation on a lease, or detaches it. A `Lingering` allocation must be confirmed first.
+    /// Puts an allocation on a lease, or detaches it. A `Lingering` allocation must be confirmed
+    /// first.
     pub(crate) fn attach(
         &mut self,
         name: &InstanceName,
@@ -111,8 +113,8 @@ impl Change<'_> {
         })))
     }
 
-    /// Gives a grant to the process that will start its program, and moves it to the lease of that process. Only one
-    /// process succeeds.
+    /// Gives a grant to the process that will start its program, and moves it to the lease of that
+    /// process. Only one process succeeds.
     pub(crate) fn collect(
         &mut self,
         name: &InstanceName,
@@ -138,8 +140,8 @@ impl Change<'_> {
         })))
     }
 
-    /// Replaces the loopback ports of an allocation. Like a stop mark, this keeps the version, so that an agent's call
-    /// invalidates no request of the holder.
+    /// Replaces the loopback ports of an allocation. Like a stop mark, this keeps the version, so
+    /// that an agent's call invalidates no request of the holder.
     pub(crate) fn set_loopback_ports(
         &mut self,
         name: &InstanceName,
@@ -157,12 +159,14 @@ impl Change<'_> {
         Ok(Outcome::LoopbackPortsSet)
     }
 
-    /// Quarantines a port that is in use by a process outside the table, and gives the allocation another port
-    /// of the same range. The allocation becomes `Reserved` again, because the instance has to start on the new
-    /// port. If no port is left, the allocation is freed, or with `or_keep` nothing changes.
+    /// Quarantines a port that is in use by a process outside the table, and gives the allocation
+    /// another port of the same range. The allocation becomes `Reserved` again, because the
+    /// instance has to start on the new port. If no port is left, the allocation is freed, or with
+    /// `or_keep` nothing changes.
     ///
-    /// The ports in `also_in_use` are avoided, but not quarantined ([`replace_avoiding`]). If too few other ports are free, a
-    /// holder that cannot keep its port gets a listed one, because the list may be outdated.
+    /// The ports in `also_in_use` are avoided, but not quarantined ([`replace_avoiding`]). If too
+    /// few other ports are free, a holder that cannot keep its port gets a listed one, because the
+    /// list may be outdated.
     pub(crate) fn report_conflict(
         &mut self,
         name: &InstanceName,
@@ -200,7 +204,8 @@ impl Change<'_> {
         worker.version = self.revision;
         let closing = worker.has_agent().then_some(self.revision);
         let listed: BTreeSet<u16> = also_in_use.iter().map(|port| port.get()).collect();
-        // A replacement must not be a port that a waiting request has reserved. So these count as held during the search.
+        // A replacement must not be a port that a waiting request has reserved. So these count as
+        // held during the search.
         let mut withheld = self.state.reserved_ports(&held.worker);
         withheld.retain(|&reserved| worker.take_port(name, reserved));
         // The search takes and frees each listed, withheld or held port at most once.
@@ -235,7 +240,8 @@ impl Change<'_> {
         Ok(outcome)
     }
 
-    /// Stores an allocation with the ports that it has after a conflict. Its instance has to start again.
+    /// Stores an allocation with the ports that it has after a conflict. Its instance has to start
+    /// again.
     fn swap(&mut self, held: &Allocation, ports: HeldPorts, change: LastChange) -> Outcome {
         Outcome::Swapped(self.put_changed_allocation(Allocation {
             replaced: self.replacements(held, &ports),
@@ -253,7 +259,8 @@ impl Change<'_> {
         }))
     }
 
-    /// Returns the replacements of an allocation, including those that give it these ports. A block has only one.
+    /// Returns the replacements of an allocation, including those that give it these ports. A block
+    /// has only one.
     fn replacements(&self, held: &Allocation, ports: &[HeldPort]) -> Box<[Replacement]> {
         let is_block = |port: &HeldPort| {
             matches!(held.claim.ports[usize::from(port.request)].ports, Ports::Contiguous(_))
@@ -266,7 +273,8 @@ impl Change<'_> {
     }
 }
 
-/// Refuses a move from one lease to another. The holder of the first lease may be alive, so the move must fence it.
+/// Refuses a move from one lease to another. The holder of the first lease may be alive, so the
+/// move must fence it.
 pub(super) fn check_not_on_other_lease(
     held: &Allocation,
     new: Option<LeaseId>,
@@ -285,16 +293,16 @@ pub(super) fn lingers(held: &Allocation) -> Refusal {
     Refusal::Lingers { name: held.name().clone(), reason }
 }
 
-/// Refuses a handle from another boot than the one that the worker's agent reports. The agent could never find that
-/// instance, which runs on another machine or has ended. The record of a worker whose agent is silent may be outdated, so
-/// any handle passes there.
+/// Refuses a handle from another boot than the one that the worker's agent reports. The agent could
+/// never find that instance, which runs on another machine or has ended. The record of a worker
+/// whose agent is silent may be outdated, so any handle passes there.
 pub(super) fn check_handle(worker: &Worker, liveness: &Liveness) -> Result<(), Invalid> {
     let is_silent = matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified);
     match &worker.spec.identity {
         Some(identity) if !is_silent && identity.boot_id != liveness.boot_id => {
             let limit = format!(
-                "{}, the current boot of worker {}: start the instance on that machine; if it has just \
-                 rebooted, wait until its agent has registered",
+                "{}, the current boot of worker {}: start the instance on that machine; if it has \
+                 just rebooted, wait until its agent has registered",
                 identity.boot_id, worker.name
             );
             Err(Invalid::new("liveness.boot_id", &liveness.boot_id, limit))
@@ -305,8 +313,9 @@ pub(super) fn check_handle(worker: &Worker, liveness: &Liveness) -> Result<(), I
 
 /// Like [`replace_ports`], but grants no listed port. After an error, the worker is unchanged.
 ///
-/// The listed ports that are free go to the end of the queue of freed ports, so later grants avoid them too. For example,
-/// a worker without an agent has the ports 40000 to 40005, and the allocation has the first two:
+/// The listed ports that are free go to the end of the queue of freed ports, so later grants avoid
+/// them too. For example, a worker without an agent has the ports 40000 to 40005, and the
+/// allocation has the first two:
 ///
 /// ```text
 /// reported  listed               new ports     next grants
@@ -334,12 +343,14 @@ fn replace_avoiding(
     Ok(ports)
 }
 
-/// Replaces the reported port, which is quarantined already, and the listed ports of the allocation. Returns all ports
-/// that the allocation has then, or why one of them has no replacement. The caller must free the listed ports.
+/// Replaces the reported port, which is quarantined already, and the listed ports of the
+/// allocation. Returns all ports that the allocation has then, or why one of them has no
+/// replacement. The caller must free the listed ports.
 ///
 /// - A port of a counted request is replaced alone.
 /// - Contiguous ports move as one block.
-/// - A port that was requested by its number has no replacement. That is an error only for the reported one.
+/// - A port that was requested by its number has no replacement. That is an error only for the
+///   reported one.
 ///
 /// With `closing`, the ports that the allocation loses are closing from that revision on.
 fn replace_ports(
@@ -352,7 +363,8 @@ fn replace_ports(
     if held.swaps >= SWAPS_MAX {
         return Err(format!("port {reported} is in use, after {SWAPS_MAX} swaps"));
     }
-    // The history records each replacement. To limit their number, only the reported port moves after many of them.
+    // The history records each replacement. To limit their number, only the reported port moves
+    // after many of them.
     let may_move_listed = held.replaced.len() < SWAPS_MAX as usize;
     let is_in_use = |port: &HeldPort| {
         port.number == reported || may_move_listed && listed.contains(&port.number)
@@ -381,7 +393,8 @@ fn replace_ports(
         for port in moved.iter().filter(|port| !listed.contains(&port.number)) {
             worker.free_port(held.name(), port.number, None);
         }
-        // A request without a range means the worker's first one, which may have changed since the grant.
+        // A request without a range means the worker's first one, which may have changed since the
+        // grant.
         let wanted = PortRequest { range: Some(range), ports: wanted, ..asked.clone() };
         let mut given = HeldPorts::with_capacity(moved.len());
         let taken = take_ports(worker, held.name(), request, &wanted, &mut given);
@@ -402,9 +415,9 @@ fn replace_ports(
     Ok(ports)
 }
 
-/// Describes why there is no replacement for a port. The text becomes part of the table, so all replicas must
-/// produce the same one. For this reason it does not use the text of [`Lack`], which may change with every
-/// version.
+/// Describes why there is no replacement for a port. The text becomes part of the table, so all
+/// replicas must produce the same one. For this reason it does not use the text of [`Lack`], which
+/// may change with every version.
 fn no_replacement(lack: &Lack) -> String {
     match lack {
         Lack::Ports { range, wanted: 1, .. } => {
@@ -419,19 +432,20 @@ fn no_replacement(lack: &Lack) -> String {
     }
 }
 
-/// Whether holders have reported too many conflicts, including the current one. If so, the reported port is
-/// replaced but not quarantined. Otherwise one faulty client could take all ports of a worker out of use.
+/// Whether holders have reported too many conflicts, including the current one. If so, the reported
+/// port is replaced but not quarantined. Otherwise one faulty client could take all ports of a
+/// worker out of use.
 fn exceeds_budget(held: &Allocation, pool: &Pool) -> bool {
     let reported = pool.quarantines().filter(|(_, q)| q.source == Source::Conflict).count() as u32;
     let most = (pool.managed_count() / CONFLICTS_PER_RANGE_DIVISOR).max(1);
     held.swaps >= CONFLICTS_PER_ALLOCATION_MAX || reported > most
 }
 
-/// Checks the version that a holder sent, and returns the version that its change applies to. The table stores it to
-/// recognise a retry of the same change.
+/// Checks the version that a holder sent, and returns the version that its change applies to. The
+/// table stores it to recognise a retry of the same change.
 ///
-/// 0 turns the check off. If the allocation became `Lingering`, the holder may still send the version from
-/// before.
+/// 0 turns the check off. If the allocation became `Lingering`, the holder may still send the
+/// version from before.
 fn check_version(held: &Allocation, given: Revision) -> Result<Revision, Refusal> {
     if given == Revision(0) {
         return Ok(held.version);
@@ -442,8 +456,8 @@ fn check_version(held: &Allocation, given: Revision) -> Result<Revision, Refusal
     Err(Refusal::WrongVersion { name: held.name().clone(), given, held: held.version })
 }
 
-/// Whether a request that would change nothing succeeds: it has the current version or none, or it repeats the
-/// last change.
+/// Whether a request that would change nothing succeeds: it has the current version or none, or it
+/// repeats the last change.
 fn is_done(held: &Allocation, given: Revision, kind: &ChangeKind) -> bool {
     given == Revision(0) || given == held.version || repeats(held, given, kind)
 }

@@ -1,12 +1,14 @@
 //! Rules for the certificates that the cluster accepts.
 //!
-//! - The first records are those of all members, in one command. From then on, the cluster accepts no other
-//!   certificate, so it never loses its last record.
-//! - Each later record needs a join token. If the token is revoked before the machine has joined, the record is deleted
-//!   too.
-//! - A revocation also ends the join token of the certificates, with which their machine could get new ones.
-//! - A machine that joins as a worker gets the rights for that worker. So it can take over an existing worker only
-//!   if no agent reports for it, and if its token names the worker. After a restore, all machines can join again.
+//! - The first records are those of all members, in one command. From then on, the cluster accepts
+//!   no other certificate, so it never loses its last record.
+//! - Each later record needs a join token. If the token is revoked before the machine has joined,
+//!   the record is deleted too.
+//! - A revocation also ends the join token of the certificates, with which their machine could get
+//!   new ones.
+//! - A machine that joins as a worker gets the rights for that worker. So it can take over an
+//!   existing worker only if no agent reports for it, and if its token names the worker. After a
+//!   restore, all machines can join again.
 
 use std::sync::Arc;
 
@@ -59,8 +61,8 @@ impl Change<'_> {
             }
             (_, true) => {}
         }
-        // The name is checked only for machines without a node. A machine with a node is an admin anyway, and may reuse
-        // the name of the machine that it replaces.
+        // The name is checked only for machines without a node. A machine with a node is an admin
+        // anyway, and may reuse the name of the machine that it replaces.
         let token = record.join_token.as_deref().unwrap_or_default();
         match record.machine.as_ref().filter(|_| record.node.is_none()) {
             Some(name) if self.is_taken(name, token) => Err(Refusal::MachineTaken(name.clone())),
@@ -106,7 +108,8 @@ impl Change<'_> {
         Ok(Outcome::Certificates { changed: true })
     }
 
-    /// Revokes the certificates that were issued for a join token, except those of machines that have joined.
+    /// Revokes the certificates that were issued for a join token, except those of machines that
+    /// have joined.
     pub(super) fn revoke_unused_certificates(&mut self, token: &Arc<str>) {
         let has_joined = |record: &CertificateRecord| match (&record.node, &record.machine) {
             (None, Some(name)) => self.state.worker(name).is_some_and(|worker| {
@@ -117,8 +120,8 @@ impl Change<'_> {
         let issued = self.state.certificates.find(RecordKey::JoinToken(token.clone()));
         let unused: Vec<_> = issued.filter(|record| !has_joined(record)).cloned().collect();
         for record in unused {
-            // The refusal to revoke the last record is ignored. Without records, the cluster would accept every
-            // certificate.
+            // The refusal to revoke the last record is ignored. Without records, the cluster would
+            // accept every certificate.
             let _ = self.revoke_certificates(&record.name);
         }
     }

@@ -1,4 +1,5 @@
-//! The context in which a command is applied, and the lookups and updates that several subjects share.
+//! The context in which a command is applied, and the lookups and updates that several subjects
+//! share.
 
 use std::sync::Arc;
 
@@ -19,17 +20,18 @@ use crate::worker::Worker;
 pub struct Origin {
     /// The leader that wrote the log entry.
     pub leader: Leader,
-    /// The leader's wall clock when it wrote the entry, for display only. No decision depends on it.
+    /// The leader's wall clock when it wrote the entry, for display only. No decision depends on
+    /// it.
     pub at: Millis,
-    /// The caller that sent the command. `None` if the leader originated it, or if the node did not identify its
-    /// callers.
+    /// The caller that sent the command. `None` if the leader originated it, or if the node did not
+    /// identify its callers.
     pub caller: Option<Arc<Principal>>,
 }
 
 /// The origin of a command that both an operator and the leader can propose.
 ///
-/// A leader bases its commands on timers and agent reports that only it has. So the table refuses them if
-/// another leader wrote the log entry.
+/// A leader bases its commands on timers and agent reports that only it has. So the table refuses
+/// them if another leader wrote the log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Actor {
     Operator,
@@ -71,7 +73,8 @@ impl Change<'_> {
         self.caller.map(|caller| caller.name.clone())
     }
 
-    /// Whether the caller has the rights of an operator. All callers have them if the node does not identify callers.
+    /// Whether the caller has the rights of an operator. All callers have them if the node does not
+    /// identify callers.
     pub(crate) fn is_by_operator(&self) -> bool {
         self.caller.is_none_or(|caller| caller.role.allows(Role::Operator))
     }
@@ -155,7 +158,8 @@ pub(crate) fn check_room(
     Ok(())
 }
 
-/// Refuses a token other than that of the current holder, and tells an earlier holder about the takeover.
+/// Refuses a token other than that of the current holder, and tells an earlier holder about the
+/// takeover.
 pub(crate) fn check_holder(held: &Allocation, given: Token) -> Result<(), Refusal> {
     if given != held.token && held.has_had_token(given) {
         return Err(Refusal::TakenOver { name: held.name().clone(), given, held: held.token });

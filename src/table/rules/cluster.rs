@@ -1,4 +1,5 @@
-//! Rules for the cluster as a whole: its feature level, its size, and the comparison of its replicas.
+//! Rules for the cluster as a whole: its feature level, its size, and the comparison of its
+//! replicas.
 
 use bincode::{BorrowDecode, Encode};
 
@@ -10,18 +11,20 @@ use crate::outcome::{Event, Outcome};
 use crate::refusal::Refusal;
 use crate::sizing::Sizing;
 
-/// A step in the comparison of the replicas' tables. `Take` comes first, and `Compare` later in the log.
+/// A step in the comparison of the replicas' tables. `Take` comes first, and `Compare` later in the
+/// log.
 ///
-/// Computing a digest takes time proportional to the size of the table, and `apply` must stay fast. So each
-/// replica computes its digest in the background, from a clone, and the comparison is a command of its own. A
-/// replica with a different digest stops. The [`Outcome`] does not mention this, because it must be the same on
-/// all replicas.
+/// Computing a digest takes time proportional to the size of the table, and `apply` must stay fast.
+/// So each replica computes its digest in the background, from a clone, and the comparison is a
+/// command of its own. A replica with a different digest stops. The [`Outcome`] does not mention
+/// this, because it must be the same on all replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Checkpoint {
     /// Every replica takes the digest of its table at this position of the log.
     Take,
-    /// The digest that most replicas computed at an earlier `Take`, which was command number `command` (from 0)
-    /// of log entry `entry`. A replica with another digest at that position stops.
+    /// The digest that most replicas computed at an earlier `Take`, which was command number
+    /// `command` (from 0) of log entry `entry`. A replica with another digest at that position
+    /// stops.
     Compare { entry: u64, command: u32, revision: Revision, digest: Digest },
 }
 
@@ -44,8 +47,8 @@ impl Change<'_> {
     }
 }
 
-/// Whether the command raises the feature level from `held` to `asked`. A level below the current one is
-/// refused, and so is one above `known`, the highest level that this build supports.
+/// Whether the command raises the feature level from `held` to `asked`. A level below the current
+/// one is refused, and so is one above `known`, the highest level that this build supports.
 pub(crate) fn check_level_raise(held: u32, asked: u32, known: u32) -> Result<bool, Refusal> {
     match asked {
         _ if asked < held => Err(Refusal::FeatureLevelPassed { asked, held }),

@@ -25,8 +25,8 @@ impl Change<'_> {
         Ok(Outcome::Lease(lease))
     }
 
-    /// Ends a lease. Each of its allocations is orphaned or freed, in the order of their names. Its waiting
-    /// requests leave the queue.
+    /// Ends a lease. Each of its allocations is orphaned or freed, in the order of their names. Its
+    /// waiting requests leave the queue.
     pub(crate) fn end_lease(&mut self, id: LeaseId, expired: bool) -> Result<Outcome, Refusal> {
         let Some(lease) = self.state.lease(id).cloned() else {
             return Ok(Outcome::LeaseEnded(None));
@@ -47,8 +47,8 @@ impl Change<'_> {
         Ok(Outcome::LeaseEnded(Some(lease)))
     }
 
-    /// Checks that the lease exists and can take one more allocation, besides `planned` ones of the same gang.
-    /// Waiting claims count too, so their grant cannot fail.
+    /// Checks that the lease exists and can take one more allocation, besides `planned` ones of the
+    /// same gang. Waiting claims count too, so their grant cannot fail.
     pub(crate) fn check_lease(&self, id: Option<LeaseId>, planned: usize) -> Result<(), Refusal> {
         let Some(id) = id else { return Ok(()) };
         let lease = self.state.lease(id).ok_or(Refusal::NoLease(id))?;

@@ -1,10 +1,11 @@
 //! The rules of the commands, by subject. Each command is a method of [`Change`](change::Change).
 //!
-//! A method looks up the objects involved, checks everything that could refuse the command, and only then changes
-//! the state and records an event. So a refused command changes nothing.
+//! A method looks up the objects involved, checks everything that could refuse the command, and
+//! only then changes the state and records an event. So a refused command changes nothing.
 //!
-//! Clients retry after a lost response, so the rules are idempotent: a retry returns the earlier result. An
-//! allocation keeps its claim and its last change, and the methods compare the command with them.
+//! Clients retry after a lost response, so the rules are idempotent: a retry returns the earlier
+//! result. An allocation keeps its claim and its last change, and the methods compare the command
+//! with them.
 
 pub(crate) mod access;
 mod adopt;

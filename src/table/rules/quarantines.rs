@@ -1,4 +1,5 @@
-//! Rules for taking ports and GPUs out of use, and for putting them back. Also the marks of GPUs in foreign use.
+//! Rules for taking ports and GPUs out of use, and for putting them back. Also the marks of GPUs in
+//! foreign use.
 
 use std::sync::Arc;
 
@@ -18,15 +19,15 @@ use crate::worker::Worker;
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct SuspectGpu {
     pub index: u32,
-    /// The UUID of the GPU that had the problem. If another GPU has taken its index since, that one is not
-    /// quarantined. `None` means whichever GPU has this index.
+    /// The UUID of the GPU that had the problem. If another GPU has taken its index since, that one
+    /// is not quarantined. `None` means whichever GPU has this index.
     pub uuid: Option<String>,
     pub reason: String,
 }
 
 impl Change<'_> {
-    /// Quarantines ports. An operator's request fails if a port is held or reserved. The leader's request skips such
-    /// ports: they may have been granted after the agent's sample.
+    /// Quarantines ports. An operator's request fails if a port is held or reserved. The leader's
+    /// request skips such ports: they may have been granted after the agent's sample.
     pub(crate) fn quarantine(
         &mut self,
         name: &WorkerName,
@@ -60,8 +61,8 @@ impl Change<'_> {
         })
     }
 
-    /// Puts quarantined and closing ports back into use. Ports that the actor may not lift are skipped (see
-    /// `may_lift`). Only an operator frees a [`Kept`](crate::Kept) port in one step.
+    /// Puts quarantined and closing ports back into use. Ports that the actor may not lift are
+    /// skipped (see `may_lift`). Only an operator frees a [`Kept`](crate::Kept) port in one step.
     pub(crate) fn lift(
         &mut self,
         name: &WorkerName,
@@ -86,7 +87,8 @@ impl Change<'_> {
         })
     }
 
-    /// Quarantines GPUs. Their current holders keep them. The leader can replace the reason of its own quarantine.
+    /// Quarantines GPUs. Their current holders keep them. The leader can replace the reason of its
+    /// own quarantine.
     pub(crate) fn quarantine_gpus(
         &mut self,
         name: &WorkerName,
@@ -116,7 +118,8 @@ impl Change<'_> {
         })
     }
 
-    /// Puts quarantined GPUs back into use. GPUs that the actor may not lift are skipped (see `may_lift`).
+    /// Puts quarantined GPUs back into use. GPUs that the actor may not lift are skipped (see
+    /// `may_lift`).
     pub(crate) fn lift_gpus(
         &mut self,
         name: &WorkerName,
@@ -137,8 +140,8 @@ impl Change<'_> {
         })
     }
 
-    /// Replaces the marks of foreign use. GPUs that were removed after the agent's sample are skipped. A mark on a GPU
-    /// that was replaced is harmless, and a later sample removes it.
+    /// Replaces the marks of foreign use. GPUs that were removed after the agent's sample are
+    /// skipped. A mark on a GPU that was replaced is harmless, and a later sample removes it.
     pub(crate) fn mark_foreign_use(
         &mut self,
         name: &WorkerName,
@@ -157,8 +160,9 @@ impl Change<'_> {
         }))
     }
 
-    /// Calls `change` with a copy of the worker for each of these ports or GPUs. `change` returns whether it has
-    /// changed the copy. The copy replaces the worker if there was a change and no refusal.
+    /// Calls `change` with a copy of the worker for each of these ports or GPUs. `change` returns
+    /// whether it has changed the copy. The copy replaces the worker if there was a change and no
+    /// refusal.
     fn change_each<T>(
         &mut self,
         name: &WorkerName,
@@ -182,15 +186,15 @@ fn source_of(by: Actor) -> Source {
     }
 }
 
-/// Whether an existing quarantine stays when the same port or GPU is quarantined again. Only an operator
-/// replaces the quarantine of another source.
+/// Whether an existing quarantine stays when the same port or GPU is quarantined again. Only an
+/// operator replaces the quarantine of another source.
 fn is_kept(existing: Option<&Quarantine>, source: Source) -> bool {
     existing.is_some_and(|q| q.source == source || source != Source::Operator)
 }
 
-/// Whether the actor may lift a quarantine. An operator may lift any. The leader may lift one that no operator set and
-/// that the agent knew when it took its sample: `seen` is the table revision that the agent had, and `known` is the
-/// current one.
+/// Whether the actor may lift a quarantine. An operator may lift any. The leader may lift one that
+/// no operator set and that the agent knew when it took its sample: `seen` is the table revision
+/// that the agent had, and `known` is the current one.
 fn may_lift(quarantine: &Quarantine, by: Actor, seen: Revision, known: Revision) -> bool {
     let was_seen = (quarantine.since..=known).contains(&seen);
     by == Actor::Operator || (quarantine.source != Source::Operator && was_seen)

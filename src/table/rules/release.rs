@@ -1,5 +1,5 @@
-//! Rules for the end of an allocation: a caller asks its instance to stop, its holder or an operator releases it, or
-//! the leader reclaims it.
+//! Rules for the end of an allocation: a caller asks its instance to stop, its holder or an
+//! operator releases it, or the leader reclaims it.
 
 use std::sync::Arc;
 
@@ -21,15 +21,17 @@ use crate::worker::{Worker, WorkerIdentity, WorkerPhase};
 
 /// The authority for a release.
 ///
-/// A GPU must not get a new holder while the last one still runs. So an allocation with GPUs or host memory lingers
-/// until the worker's agent has seen its instance end, unless the release states that it has ended (decision 22).
+/// A GPU must not get a new holder while the last one still runs. So an allocation with GPUs or
+/// host memory lingers until the worker's agent has seen its instance end, unless the release
+/// states that it has ended (decision 22).
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Authority {
     /// The holder is done with the allocation. If that has a handle, the instance may still run.
     Holder(Token),
     /// An operator overrides the holder. The table keeps the reason in a tombstone.
     Operator { reason: String },
-    /// Like `Holder`, and the holder has checked that the ports are closed. They need no check by the agent.
+    /// Like `Holder`, and the holder has checked that the ports are closed. They need no check by
+    /// the agent.
     HolderSawClosed(Token),
     /// A caller with the token gives the allocation up, although the instance may still run.
     HolderMayRun(Token),
@@ -37,7 +39,8 @@ pub enum Authority {
     OperatorSawEnded { reason: String },
     /// Like `HolderSawEnded`, with the exit code of the instance for the history.
     HolderSawExit { token: Token, closed: bool, code: i32 },
-    /// The holder reports that the instance has ended. With `closed`, it has also checked that the ports are closed.
+    /// The holder reports that the instance has ended. With `closed`, it has also checked that the
+    /// ports are closed.
     HolderSawEnded { token: Token, closed: bool },
 }
 
@@ -61,11 +64,11 @@ impl Authority {
 /// The reason why the leader takes an allocation back.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum ReclaimReason {
-    /// The holder did not confirm the allocation in time. The instance may still run, so on a worker with an
-    /// agent the allocation becomes `Lingering` instead of being freed.
+    /// The holder did not confirm the allocation in time. The instance may still run, so on a
+    /// worker with an agent the allocation becomes `Lingering` instead of being freed.
     Unconfirmed,
-    /// The worker's agent has seen that the instance has ended. `identity` is the worker's identity at that time, and
-    /// `seen` is the table revision that the agent had when it took its sample.
+    /// The worker's agent has seen that the instance has ended. `identity` is the worker's identity
+    /// at that time, and `seen` is the table revision that the agent had when it took its sample.
     Gone { identity: WorkerIdentity, seen: Revision, reason: String },
 }
 
@@ -81,8 +84,8 @@ pub enum StopKind {
 }
 
 impl Change<'_> {
-    /// Asks the instance of an allocation to end, or removes a waiting request. This succeeds even if neither
-    /// exists any more.
+    /// Asks the instance of an allocation to end, or removes a waiting request. This succeeds even
+    /// if neither exists any more.
     pub(crate) fn stop(
         &mut self,
         name: &InstanceName,
@@ -112,7 +115,8 @@ impl Change<'_> {
         }
         let marked = self.ask_to_stop(&held, StopCause::Requested, reason);
         self.remember_stop(&held.claim, held.granted_by.as_deref(), kind);
-        // A waiting `run` must see the mark. The scheduler of a job may be down, and its next claim is refused anyway.
+        // A waiting `run` must see the mark. The scheduler of a job may be down, and its next claim
+        // is refused anyway.
         if held.uncollected && matches!(held.claim.holder, Holder::Job(_)) {
             self.free(&marked, ReleaseReason::ByHolder, false);
             return Ok(Outcome::Stopping(None));
@@ -154,12 +158,14 @@ impl Change<'_> {
         marked
     }
 
-    /// Returns a copy of the allocation with a new stop mark; `None` if it keeps the one that it has.
+    /// Returns a copy of the allocation with a new stop mark; `None` if it keeps the one that it
+    /// has.
     fn marked(&self, held: &Allocation, cause: StopCause, reason: &str) -> Option<Allocation> {
         let old = held.stop.as_deref();
         let quota = self.state.quota_for(&held.owner, held.granted_by.as_deref());
-        // A holder must not evade the grace with a mark of its own. So the grace is independent of the cause, and each
-        // request to end sets it if a waiting request could stop the allocation.
+        // A holder must not evade the grace with a mark of its own. So the grace is independent of
+        // the cause, and each request to end sets it if a waiting request could stop the
+        // allocation.
         let sets_grace = match cause {
             StopCause::Unlisted => false,
             StopCause::Preempted | StopCause::Evicted | StopCause::Idle | StopCause::Expired => {
@@ -179,7 +185,8 @@ impl Change<'_> {
         Some(Allocation { stop: Some(Arc::new(stop)), ..held.clone() })
     }
 
-    /// Releases an allocation for its holder or an operator. This succeeds even if the allocation no longer exists.
+    /// Releases an allocation for its holder or an operator. This succeeds even if the allocation
+    /// no longer exists.
     pub(crate) fn release(
         &mut self,
         name: &InstanceName,
@@ -231,8 +238,8 @@ impl Change<'_> {
         }
     }
 
-    /// Whether the allocation must outlast its release if the instance may still run. Ports do not need that, because
-    /// they are closing until the agent has seen them closed.
+    /// Whether the allocation must outlast its release if the instance may still run. Ports do not
+    /// need that, because they are closing until the agent has seen them closed.
     fn needs_evidence(&self, held: &Allocation) -> Result<bool, Refusal> {
         Ok((!held.gpus.is_empty() || held.claim.counted().next().is_some())
             && !held.uncollected
@@ -240,8 +247,8 @@ impl Change<'_> {
             && !planted::is(Bug::ReleaseFreesBusyGpu))
     }
 
-    /// Records that the worker's agent has seen a port of this version of the allocation in use. The version does not
-    /// change, because the holder has no part in this.
+    /// Records that the worker's agent has seen a port of this version of the allocation in use.
+    /// The version does not change, because the holder has no part in this.
     pub(crate) fn mark_seen_open(
         &mut self,
         name: &InstanceName,
@@ -273,9 +280,9 @@ impl Change<'_> {
 
     /// Takes an allocation back at the request of the leader.
     ///
-    /// The leader decided on this some time ago, so the allocation must still have the same version. If the decision
-    /// rests on an agent's report, the agent must have known that version when it took its sample (field failures
-    /// kubernetes-54885, kubernetes-64349).
+    /// The leader decided on this some time ago, so the allocation must still have the same
+    /// version. If the decision rests on an agent's report, the agent must have known that version
+    /// when it took its sample (field failures kubernetes-54885, kubernetes-64349).
     pub(crate) fn reclaim(
         &mut self,
         name: &InstanceName,
@@ -304,8 +311,9 @@ impl Change<'_> {
 
     /// Describes why the reason is not sufficient to reclaim the allocation; `None` if it is.
     ///
-    /// A `Reserved` allocation is not reclaimed as gone, not even after a reboot: its instance may not have
-    /// started yet. It ends when its time to confirm is over, or its [`Allocation::preemption_grace`].
+    /// A `Reserved` allocation is not reclaimed as gone, not even after a reboot: its instance may
+    /// not have started yet. It ends when its time to confirm is over, or its
+    /// [`Allocation::preemption_grace`].
     fn reclaim_objection(
         &self,
         held: &Allocation,
@@ -337,12 +345,13 @@ impl Change<'_> {
         }
     }
 
-    /// Handles the loss of a holder, which did not confirm in time or let its lease end. The instance may still
-    /// be running.
+    /// Handles the loss of a holder, which did not confirm in time or let its lease end. The
+    /// instance may still be running.
     ///
-    /// On a worker with an agent, the allocation becomes `Lingering` and keeps its ports and GPUs until the agent has
-    /// evidence that the instance has ended. Without an agent there will be no evidence, so the allocation is freed
-    /// immediately. So is an uncollected grant, which has no instance.
+    /// On a worker with an agent, the allocation becomes `Lingering` and keeps its ports and GPUs
+    /// until the agent has evidence that the instance has ended. Without an agent there will be no
+    /// evidence, so the allocation is freed immediately. So is an uncollected grant, which has no
+    /// instance.
     pub(super) fn linger_or_free(
         &mut self,
         held: &Arc<Allocation>,
@@ -366,12 +375,12 @@ impl Change<'_> {
         })))
     }
 
-    /// Removes an allocation and gives back all ports and GPUs that it holds. Every path that ends an
-    /// allocation leads here (field failure kubernetes-120536).
+    /// Removes an allocation and gives back all ports and GPUs that it holds. Every path that ends
+    /// an allocation leads here (field failure kubernetes-120536).
     ///
-    /// On a worker with an agent, the ports become closing, and are [`Kept`](crate::Kept) for the same name and owner.
-    /// With `seen_closed`, the holder has checked that they are closed, and they are free immediately. So are those of an
-    /// uncollected grant.
+    /// On a worker with an agent, the ports become closing, and are [`Kept`](crate::Kept) for the
+    /// same name and owner. With `seen_closed`, the holder has checked that they are closed, and
+    /// they are free immediately. So are those of an uncollected grant.
     pub(super) fn free(&mut self, held: &Arc<Allocation>, why: ReleaseReason, seen_closed: bool) {
         let name = held.name();
         let closing = (!seen_closed && !held.uncollected).then_some(self.revision);
@@ -384,8 +393,8 @@ impl Change<'_> {
         });
         self.state.drop_allocation(held.name());
         self.state.fence.record(name, &held.claim.uid, self.revision);
-        // If an operator has forced the release, the tombstone says so, even if the agent's evidence ends the
-        // allocation later.
+        // If an operator has forced the release, the tombstone says so, even if the agent's
+        // evidence ends the allocation later.
         let (recorded, by) = match held.stop.as_deref() {
             Some(Stop { cause: StopCause::Forced, reason, by, .. }) => {
                 (ReleaseReason::Forced { reason: reason.clone() }, by.clone())
@@ -407,7 +416,8 @@ impl Change<'_> {
     }
 }
 
-/// Refuses a holder's change of an allocation that was released. For the holder, it has ended with the release.
+/// Refuses a holder's change of an allocation that was released. For the holder, it has ended with
+/// the release.
 pub(crate) fn check_not_released(held: &Allocation) -> Result<(), Refusal> {
     let Some(Stop { cause, reason, by, at, .. }) = held.stop.as_deref() else { return Ok(()) };
     let why = match cause {

@@ -1,4 +1,5 @@
-//! Rules that let equal replicas of a scheduler share their instances without an election (decision 37).
+//! Rules that let equal replicas of a scheduler share their instances without an election (decision
+//! 37).
 //!
 //! A *takeover* gives a running instance to another replica, and fences the former holder:
 //!
@@ -51,13 +52,15 @@ impl Change<'_> {
             return Ok(Outcome::TakenOver(held.clone())); // a retry
         }
         let held = self.changeable_allocation(name, token)?;
-        // A runner supervises its program until the end, and accepts a new token because of restores.
+        // A runner supervises its program until the end, and accepts a new token because of
+        // restores.
         if held.claim.holder != Holder::Scheduler {
             let limit = "the allocation of a scheduler, and not that of `run`, `hold` or `submit`";
             return Err(Invalid::new("name", name, limit).into());
         }
-        // The other causes of lingering suggest that the instance does not run. Replicas that take over everything
-        // without a lease would revive such an allocation again and again. A restore forgets the cause.
+        // The other causes of lingering suggest that the instance does not run. Replicas that take
+        // over everything without a lease would revive such an allocation again and again. A
+        // restore forgets the cause.
         let lease_ended = ChangeKind::Lingered { cause: Cause::LeaseEnded };
         let has_other_cause =
             held.last_change.as_ref().is_some_and(|last| last.kind != lease_ended);
@@ -88,7 +91,8 @@ impl Change<'_> {
         Ok(Outcome::TakenOver(taken))
     }
 
-    /// Refuses claims whose slots have an occupant, unless its worker is lost and the caller may ask it to end.
+    /// Refuses claims whose slots have an occupant, unless its worker is lost and the caller may
+    /// ask it to end.
     pub(super) fn check_slots(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
         for slot in claims.iter().filter_map(|claim| claim.slot.as_ref()) {
             let Some(occupant) = self.state.occupant(slot) else { continue };
@@ -102,7 +106,8 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Asks the occupant that a granted claim replaces to end. So it does not fill the slot again if its worker returns.
+    /// Asks the occupant that a granted claim replaces to end. So it does not fill the slot again
+    /// if its worker returns.
     pub(super) fn vacate_slot(&mut self, claim: &Claim) {
         if let Some(slot) = &claim.slot
             && let Some(occupant) = self.state.occupant(slot).cloned()

@@ -17,7 +17,8 @@ impl Change<'_> {
         name: &WorkerName,
         spec: &WorkerSpec,
     ) -> Result<Outcome, Refusal> {
-        // A registration without an identity, for example by an operator, keeps the one that the agent sent.
+        // A registration without an identity, for example by an operator, keeps the one that the
+        // agent sent.
         let held = || self.state.worker(name)?.spec.identity.clone();
         let identity = spec.identity.clone().or_else(held);
         self.set_spec(name, WorkerSpec { identity, ..spec.clone() })
@@ -50,11 +51,11 @@ impl Change<'_> {
         Ok(self.put_worker(Worker::new(name.clone(), Arc::new(spec), self.revision)))
     }
 
-    /// Replaces the spec of a worker. The change is refused if it would remove a port or GPU that is held, or
-    /// take one that belongs to another worker.
+    /// Replaces the spec of a worker. The change is refused if it would remove a port or GPU that
+    /// is held, or take one that belongs to another worker.
     ///
-    /// If the identity changes to another network namespace, a new agent takes the worker over. This is refused
-    /// while the old agent still reports.
+    /// If the identity changes to another network namespace, a new agent takes the worker over.
+    /// This is refused while the old agent still reports.
     fn replace_spec(&mut self, name: &WorkerName, spec: WorkerSpec) -> Result<Outcome, Refusal> {
         let worker = self.worker(name)?;
         if *worker.spec == spec {
@@ -76,8 +77,9 @@ impl Change<'_> {
             (Some(old), Some(new)) if !old.is_same_namespace(new) => (old, new),
             _ => return Ok(self.put_worker(next)),
         };
-        // The leader's timers set `Lost` when the old agent stops reporting, so no clock is needed here. An
-        // `Unverified` worker comes from a backup, which may contain an earlier boot of the same machine.
+        // The leader's timers set `Lost` when the old agent stops reporting, so no clock is needed
+        // here. An `Unverified` worker comes from a backup, which may contain an earlier boot of
+        // the same machine.
         if !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified) {
             return Err(Refusal::AgentReports { worker: name.clone(), held: old.clone() });
         }
@@ -89,10 +91,10 @@ impl Change<'_> {
         Ok(outcome)
     }
 
-    /// Orphans the started allocations of a worker whose agent came back in another network namespace of the
-    /// same boot. This happens when the container of the worker restarts. The allocations become `Lingering`
-    /// until the agent has seen that their instances have ended. Allocations that are still `Reserved` stay as
-    /// they are.
+    /// Orphans the started allocations of a worker whose agent came back in another network
+    /// namespace of the same boot. This happens when the container of the worker restarts. The
+    /// allocations become `Lingering` until the agent has seen that their instances have ended.
+    /// Allocations that are still `Reserved` stay as they are.
     fn end_namespace(&mut self, worker: &Worker) -> Result<(), Refusal> {
         for name in worker.allocations.keys() {
             let started = |held: &&Arc<Allocation>| held.phase != Phase::Reserved;
@@ -104,8 +106,8 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Checks that no other worker has the GPUs or the network namespace of this spec, nor the same ports at
-    /// the same address.
+    /// Checks that no other worker has the GPUs or the network namespace of this spec, nor the same
+    /// ports at the same address.
     fn check_owners(&self, name: &WorkerName, spec: &WorkerSpec) -> Result<(), Refusal> {
         let indexes = &self.state.indexes;
         let taken = |what, value: &str, owner: Option<&WorkerName>| match owner {
@@ -128,8 +130,8 @@ impl Change<'_> {
         }
     }
 
-    /// Checks that no other worker has the network namespace of this spec, or one of its GPUs without a UUID. A
-    /// GPU without a UUID is identified by the boot and its index.
+    /// Checks that no other worker has the network namespace of this spec, or one of its GPUs
+    /// without a UUID. A GPU without a UUID is identified by the boot and its index.
     fn check_machine(&self, name: &WorkerName, spec: &WorkerSpec) -> Result<(), Refusal> {
         let Some(identity) = &spec.identity else { return Ok(()) };
         let others = self.state.workers_of_boot(&identity.boot_id);
@@ -143,9 +145,9 @@ impl Change<'_> {
 
     /// Sets the phase of a worker, or the phase that it returns to.
     ///
-    /// An operator's phase takes effect immediately, except on a `Lost` or `Unverified` worker, where it is stored in
-    /// `phase_before`. The leader switches between `Lost` and `phase_before`, and does not change an `Unverified`
-    /// worker.
+    /// An operator's phase takes effect immediately, except on a `Lost` or `Unverified` worker,
+    /// where it is stored in `phase_before`. The leader switches between `Lost` and `phase_before`,
+    /// and does not change an `Unverified` worker.
     pub(crate) fn set_phase(
         &mut self,
         name: &WorkerName,
@@ -175,8 +177,8 @@ impl Change<'_> {
         Ok(self.put_phases(&worker, phases))
     }
 
-    /// Returns an `Unverified` worker to the phase that it had before the restore. In other phases, this
-    /// changes nothing.
+    /// Returns an `Unverified` worker to the phase that it had before the restore. In other phases,
+    /// this changes nothing.
     pub(crate) fn verify(&mut self, name: &WorkerName) -> Result<Outcome, Refusal> {
         let worker = self.worker(name)?;
         let phases = match worker.phase {
@@ -204,7 +206,8 @@ impl Change<'_> {
         outcome
     }
 
-    /// Updates all allocations of a worker. They keep their versions, because their holders have no part in this.
+    /// Updates all allocations of a worker. They keep their versions, because their holders have no
+    /// part in this.
     fn set_worker_lost(&mut self, worker: &Worker, worker_lost: bool) {
         for name in worker.allocations.keys() {
             if let Some(held) = self.state.allocation(name) {
@@ -214,8 +217,8 @@ impl Change<'_> {
         }
     }
 
-    /// Removes a worker. With `force`, this first frees all its allocations; without it, they are a reason to
-    /// refuse.
+    /// Removes a worker. With `force`, this first frees all its allocations; without it, they are a
+    /// reason to refuse.
     pub(crate) fn remove_worker(
         &mut self,
         name: &WorkerName,
@@ -250,8 +253,8 @@ impl Worker {
     }
 }
 
-/// Checks that the actor may set this phase. An operator cannot set `Lost`, and the leader cannot set
-/// `Cordoned` or `Draining`. No command sets `Unverified`; only a restore from a backup does.
+/// Checks that the actor may set this phase. An operator cannot set `Lost`, and the leader cannot
+/// set `Cordoned` or `Draining`. No command sets `Unverified`; only a restore from a backup does.
 pub(crate) fn check_phase_change(by: Actor, phase: WorkerPhase) -> Result<(), Invalid> {
     use WorkerPhase::{Cordoned, Draining, Lost, Ready};
     match (by, phase) {
@@ -263,7 +266,8 @@ pub(crate) fn check_phase_change(by: Actor, phase: WorkerPhase) -> Result<(), In
     }
 }
 
-/// Finds a network namespace or a GPU that is part of both specs, and returns its kind and its name.
+/// Finds a network namespace or a GPU that is part of both specs, and returns its kind and its
+/// name.
 fn shared_by(a: &WorkerSpec, b: &WorkerSpec) -> Option<(&'static str, String)> {
     let (Some(own), Some(other)) = (&a.identity, &b.identity) else { return None };
     if own.is_same_namespace(other) {

@@ -52,8 +52,9 @@ pub fn ranges(spans: &[(&str, u16, u16)]) -> Vec<RangeSpec> {
     spans.iter().map(spec).collect()
 }
 
-/// A worker with these ranges, and one GPU for each size in `gpus_gib`. The GPUs have the indexes from 0 on,
-/// and no UUIDs. The worker has a loopback address, so several workers can have the same ranges.
+/// A worker with these ranges, and one GPU for each size in `gpus_gib`. The GPUs have the indexes
+/// from 0 on, and no UUIDs. The worker has a loopback address, so several workers can have the same
+/// ranges.
 pub fn spec(spans: &[(&str, u16, u16)], gpus_gib: &[u64]) -> WorkerSpec {
     let gpu = |(index, gib): (usize, &u64)| GpuSpec {
         index: index as u32,
@@ -73,7 +74,8 @@ pub fn spec(spans: &[(&str, u16, u16)], gpus_gib: &[u64]) -> WorkerSpec {
     }
 }
 
-/// A worker without ports. Each item of `gpus` is a number of GPUs, their model, and their size in GiB.
+/// A worker without ports. Each item of `gpus` is a number of GPUs, their model, and their size in
+/// GiB.
 pub fn machine(gpus: &[(usize, &str, u64)]) -> WorkerSpec {
     let each = || gpus.iter().flat_map(|gpu| std::iter::repeat_n(gpu, gpu.0));
     with(spec(&[], &Vec::from_iter(each().map(|gpu| gpu.2))), |spec| {
@@ -353,8 +355,8 @@ pub fn reclaim_unconfirmed(held: &Allocation) -> Command {
     reclaim(held, ReclaimReason::Unconfirmed)
 }
 
-/// The evidence of an agent that an instance has ended. `seen` is the table revision that the agent had when it took
-/// its sample.
+/// The evidence of an agent that an instance has ended. `seen` is the table revision that the agent
+/// had when it took its sample.
 pub fn gone(identity: WorkerIdentity, seen: Revision) -> ReclaimReason {
     ReclaimReason::Gone { identity, seen, reason: "its ports are closed".into() }
 }
@@ -484,8 +486,8 @@ pub fn observe(name: &str, numbers: &[u16]) -> Command {
     Command::Quarantine { worker: worker(name), ports: ports(numbers), reason, by }
 }
 
-/// Lifts the quarantine of ports that an agent has seen closed. `seen` is the table revision that it had when it took
-/// its sample.
+/// Lifts the quarantine of ports that an agent has seen closed. `seen` is the table revision that
+/// it had when it took its sample.
 pub fn clear(name: &str, numbers: &[u16], seen: Revision) -> Command {
     let by = Actor::Leader(LEADER);
     Command::LiftQuarantine { worker: worker(name), ports: ports(numbers), by, seen }
@@ -514,8 +516,8 @@ pub fn lift_gpus(name: &str, indexes: &[u32]) -> Command {
     Command::LiftGpuQuarantine { worker: worker(name), gpus: indexes.into(), by, seen }
 }
 
-/// Lifts the quarantine of GPUs on which an agent sees no problem any more. `seen` is the table revision that it had
-/// when it took its sample.
+/// Lifts the quarantine of GPUs on which an agent sees no problem any more. `seen` is the table
+/// revision that it had when it took its sample.
 pub fn clear_gpus(name: &str, indexes: &[u32], seen: Revision) -> Command {
     let by = Actor::Leader(LEADER);
     Command::LiftGpuQuarantine { worker: worker(name), gpus: indexes.into(), by, seen }
@@ -536,7 +538,8 @@ pub fn empty_at(revision: u64) -> State {
     State { revision: Revision(revision), ..State::default() }
 }
 
-/// The records of a table, by kind. Tests change a record to check that a corrupt snapshot is rejected.
+/// The records of a table, by kind. Tests change a record to check that a corrupt snapshot is
+/// rejected.
 pub struct Parts {
     pub header: Header,
     pub leases: Vec<LeaseRecord>,
@@ -566,7 +569,8 @@ impl Parts {
         parts
     }
 
-    /// Rebuilds the state. The header gets the right number of records, so a test can add or remove some.
+    /// Rebuilds the state. The header gets the right number of records, so a test can add or remove
+    /// some.
     pub fn restore(self) -> Result<State, String> {
         let mut records = Vec::from_iter(self.leases.into_iter().map(Record::Lease));
         records.extend(self.workers.into_iter().map(Record::Worker));

@@ -1,8 +1,9 @@
-//! Checks the promises of the queue (decisions 26 and 31) by brute force, for tests with small tables.
+//! Checks the promises of the queue (decisions 26 and 31) by brute force, for tests with small
+//! tables.
 //!
-//! The checks share no code with the queue. They find out whether a request fits by sending it to a copy of the table
-//! without a queue. On that copy, a reserved GPU is out of use even if only a share of it is reserved. So a check can miss a
-//! violation, but does not report a false one.
+//! The checks share no code with the queue. They find out whether a request fits by sending it to a
+//! copy of the table without a queue. On that copy, a reserved GPU is out of use even if only a
+//! share of it is reserved. So a check can miss a violation, but does not report a false one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -98,7 +99,8 @@ pub fn check_settled(state: &State) -> Checked {
     Ok(())
 }
 
-/// Checks the promises of decision 31 on a settled table. The queue may lag behind the clock by a minute.
+/// Checks the promises of decision 31 on a settled table. The queue may lag behind the clock by a
+/// minute.
 fn check_times(state: &State) -> Checked {
     let now = state.clock().now.0;
     for head in heads(state) {
@@ -123,8 +125,9 @@ fn check_times(state: &State) -> Checked {
         let hopeless = state.allocations_after(None).find(is_hopeless).filter(|_| is_whole);
         ensure!(hopeless.is_none(), "{name} keeps GPUs idle behind an old holder");
     }
-    // No wake-up is missed: a scan of all heads grants nothing, as long as it moves no reservation. The best place of a
-    // reservation changes with the ages of the holders, so a move is due only at the next full minute.
+    // No wake-up is missed: a scan of all heads grants nothing, as long as it moves no reservation.
+    // The best place of a reservation changes with the ages of the holders, so a move is due only
+    // at the next full minute.
     let is_move = |event: &Event| {
         let Event::RequestChanged(head) = event else { return false };
         let old = state.request(head.name()).and_then(|old| old.reservation());
@@ -141,7 +144,8 @@ fn horizon_ms(state: &State, head: &Request) -> u64 {
     ((state.clock().now.0 - head.arrived_clock.0) / 8).max(HOUR_MS)
 }
 
-/// Whether the holder has been too old for the head's reservation for at least this long, and has no near end.
+/// Whether the holder has been too old for the head's reservation for at least this long, and has
+/// no near end.
 fn is_old(state: &State, head: &Request, held: &Allocation, for_ms: u64) -> bool {
     let horizon = horizon_ms(state, head);
     state.clock().now.0 - held.granted_clock.0 >= horizon + for_ms
@@ -193,7 +197,8 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// Promise 1: no earlier head fits, and the owner's next equal request goes behind those of other owners.
+    /// Promise 1: no earlier head fits, and the owner's next equal request goes behind those of
+    /// other owners.
     fn keeps_order(&self, granted: &Request) -> Checked {
         let name = granted.name();
         for other in self.before.requests() {
@@ -215,7 +220,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Promises 2 and 6: a grant takes nothing that an earlier head has reserved, unless it is lent.
+    /// Promises 2 and 6: a grant takes nothing that an earlier head has reserved, unless it is
+    /// lent.
     fn respects_reservations(&self, held: &Allocation) -> Checked {
         let new = |terms: Terms, claims: &[Arc<Claim>]| {
             let standing = standing_of_new(self.before, &held.owner, claims, terms.preemptible);
@@ -295,7 +301,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Promise 4: a request leaves only with an event. Then it is an ordinary grant, or can never be granted.
+    /// Promise 4: a request leaves only with an event. Then it is an ordinary grant, or can never
+    /// be granted.
     fn requests_survive(&self) -> Checked {
         let mut grants = 0;
         for old in self.before.requests() {
@@ -342,7 +349,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Promise 6: the victims are preemptible, and they are sufficient and necessary for the place of one head.
+    /// Promise 6: the victims are preemptible, and they are sufficient and necessary for the place
+    /// of one head.
     fn victims_are_needed(&self) -> Checked {
         let victims = self.events.iter().filter_map(|event| match event {
             Event::Stopping(held) if held.stop.as_ref()?.cause == StopCause::Preempted => {
@@ -381,7 +389,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// No other set of victims for a claim of only GPUs would lose fewer GPUs, or as many in fewer jobs.
+    /// No other set of victims for a claim of only GPUs would lose fewer GPUs, or as many in fewer
+    /// jobs.
     fn victims_lose_least(&self) -> Checked {
         let [Event::RequestChanged(head), stops @ ..] = self.events else { return Ok(()) };
         let [claim] = &head.claims[..] else { return Ok(()) };
@@ -422,7 +431,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// The cluster stops an allocation only after its time, or for a request that may have its idle GPUs.
+    /// The cluster stops an allocation only after its time, or for a request that may have its idle
+    /// GPUs.
     fn stop_is_justified(&self, held: &Allocation) -> Checked {
         let (name, stop) = (held.name(), held.stop.as_deref().ok_or("a stop has no mark")?);
         let had_grace = self.before.allocation(name).and_then(|old| old.stop.as_ref()?.grace);
@@ -490,7 +500,8 @@ fn heads(state: &State) -> impl Iterator<Item = &Arc<Request>> {
     })
 }
 
-/// Whether `other` is ahead with a reservation, and both ask for whole GPUs of the same workers and models.
+/// Whether `other` is ahead with a reservation, and both ask for whole GPUs of the same workers and
+/// models.
 fn is_rival_ahead(other: &Request, head: &Request) -> bool {
     let whole = |claim: &Arc<Claim>| {
         let gpus = claim.gpus.as_ref()?;
@@ -503,8 +514,8 @@ fn is_rival_ahead(other: &Request, head: &Request) -> bool {
         && wanted.any(|gpus| head.claims.iter().filter_map(whole).any(|same| same == gpus))
 }
 
-/// Whether the head leaves the next reservation to another owner, or has done so until that one left. The next scan of
-/// all heads then gives it a reservation.
+/// Whether the head leaves the next reservation to another owner, or has done so until that one
+/// left. The next scan of all heads then gives it a reservation.
 fn defers(state: &State, head: &Request) -> bool {
     let is_ahead = |other: &Arc<Request>| {
         other.owner != head.owner && other.priority == head.priority && order(other) < order(head)
@@ -522,7 +533,8 @@ fn rescanned(state: &State) -> (State, Vec<Event>) {
     (copy, events)
 }
 
-/// Whether nothing is reserved ahead of a single claim, and a worker that could serve it has an idle GPU for it.
+/// Whether nothing is reserved ahead of a single claim, and a worker that could serve it has an
+/// idle GPU for it.
 fn lacks_reservation(state: &State, head: &Request) -> bool {
     let ([claim], None, false) = (&head.claims[..], head.reservation(), head.preemptible) else {
         return false;
@@ -588,7 +600,8 @@ fn is_surely_within_quota(state: &State, head: &Request) -> bool {
     head.preemptible || total.iter().zip(limits_of(state, &head.owner)).all(|(n, most)| *n <= most)
 }
 
-/// A table without a queue and quotas, in which the reservations that the head must respect are quarantined.
+/// A table without a queue and quotas, in which the reservations that the head must respect are
+/// quarantined.
 fn available_to(state: &State, head: &Request) -> State {
     let mut table =
         State { queue: Default::default(), quotas: Default::default(), ..state.clone() };
@@ -636,7 +649,8 @@ fn fits(mut table: State, claims: &[Arc<Claim>]) -> bool {
     apply(&mut table, &ORIGIN, &Command::allocate(claims.to_vec(), Millis(1000))).0.outcome.is_ok()
 }
 
-/// Whether a head fits with its own terms. They matter, because a preemptible claim gets no kept ports.
+/// Whether a head fits with its own terms. They matter, because a preemptible claim gets no kept
+/// ports.
 fn head_fits(state: &State, head: &Request) -> bool {
     let terms = crate::Terms { preemptible: head.preemptible, ..Default::default() };
     let claims = Vec::from_iter(head.claims.iter().map(|claim| Claim::clone(claim)));

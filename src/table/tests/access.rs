@@ -110,7 +110,8 @@ fn lease_belongs_to_its_creator() {
     t.ok_as(&b, revoke(free));
 }
 
-/// A user of a machine whose certificate has this role. With `Role::Agent`, the machine is the worker `w`.
+/// A user of a machine whose certificate has this role. With `Role::Agent`, the machine is the
+/// worker `w`.
 fn user(name: &str, machine: Role) -> Arc<Principal> {
     let machine = caller("w", machine, "", "");
     Arc::new(machine.user(&format!("unix:{name}"), name == "root").unwrap())

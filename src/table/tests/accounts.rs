@@ -25,7 +25,8 @@ fn waiting_terms(state: &mut State, origin: &Origin) -> Terms {
     waiting(LeaseId(apply(state, origin, &grant_lease(10_000)).0.revision.0))
 }
 
-/// Applies commands until one is refused, or one more than an account can have. Returns how many were accepted.
+/// Applies commands until one is refused, or one more than an account can have. Returns how many
+/// were accepted.
 fn accepted(state: &mut State, origin: &Origin, command: impl Fn(usize) -> Command) -> usize {
     let is_accepted = |i: &usize| run(state, origin, command(*i)).is_ok();
     (0..=ACCOUNT_CLAIMS_MAX.max(ACCOUNT_LEASES_MAX)).take_while(is_accepted).count()
@@ -222,7 +223,8 @@ fn small_shares_are_limited() {
     assert_eq!(accepted(&mut t.state, &ann, share(2, 1 << 30)), 23);
 }
 
-/// A table in which a scheduler holds the ports from 1 to `holders`, each in a preemptible allocation of its own.
+/// A table in which a scheduler holds the ports from 1 to `holders`, each in a preemptible
+/// allocation of its own.
 fn with_holders(holders: u16) -> (State, Terms) {
     let mut state = State::default();
     apply(&mut state, &ORIGIN, &register("w", spec(&[("s", 1, 4000)], &[24])));
@@ -246,7 +248,8 @@ fn preemption_among_thousands_of_holders_stops_only_those_in_the_way() {
     assert_eq!(stopped, ["held2990"]);
 }
 
-/// Applies commands of these callers as one log entry. Returns their outcomes, and the work of the entry.
+/// Applies commands of these callers as one log entry. Returns their outcomes, and the work of the
+/// entry.
 fn apply_entry(
     state: &mut State,
     commands: &[(&str, Command)],
@@ -260,8 +263,9 @@ fn apply_entry(
     (outcomes, budget.work())
 }
 
-/// A table in which bob is at his caps. He holds the ports 1 to 64, and has as many of these gangs waiting as he can. All
-/// his other claims are preemptible allocations, each with a port and a tiny share of GPU 0.
+/// A table in which bob is at his caps. He holds the ports 1 to 64, and has as many of these gangs
+/// waiting as he can. All his other claims are preemptible allocations, each with a port and a tiny
+/// share of GPU 0.
 fn flooded(gang: fn(u16) -> Vec<Claim>) -> State {
     flooded_with(ACCOUNT_CLAIMS_MAX - ACCOUNT_SHAPES_MAX, gang)
 }
@@ -294,7 +298,8 @@ fn restarts(state: &State) -> Vec<(&'static str, Command)> {
     held.take(100).map(|held| ("unix:bob", release(held.name().as_str(), held.token))).collect()
 }
 
-/// Checks that a scan costs less than the share of one caller, and that ann gets a port in an entry that bob floods.
+/// Checks that a scan costs less than the share of one caller, and that ann gets a port in an entry
+/// that bob floods.
 fn assert_scan_is_cheap(mut state: State) {
     let mut commands = restarts(&state);
     let (_, work) = apply_entry(&mut state.clone(), &commands[..1]);
@@ -331,8 +336,8 @@ fn largest_gangs_are_cheap() {
     }));
 }
 
-/// Checks that the queue serves ann's later request although bob keeps trying to restart its scan. Returns the work
-/// until then.
+/// Checks that the queue serves ann's later request although bob keeps trying to restart its scan.
+/// Returns the work until then.
 fn work_until_ann_is_served(mut state: State) -> u64 {
     let terms = waiting_terms(&mut state, &origin_of("unix:ann"));
     let later = submit(&[claim("run", "w").count(1)], Terms { priority: -1, ..terms });
@@ -350,7 +355,8 @@ fn work_until_ann_is_served(mut state: State) -> u64 {
     panic!("ann starves");
 }
 
-/// No GPU has room for three of the shares, and the largest leaves no room for a second one. Backtracking cannot prove that.
+/// No GPU has room for three of the shares, and the largest leaves no room for a second one.
+/// Backtracking cannot prove that.
 fn unpackable(number: u16) -> Vec<Claim> {
     let member = |gib| claim(&format!("g{number}-{gib}"), "w").gpu_gib(1, gib);
     (27..42).chain([79]).map(member).collect()
@@ -374,7 +380,8 @@ fn heads_with_all_holders_in_their_way_do_not_starve_others() {
     let single = |number| vec![blocked(number).gpus(gpu(0, GpuShare::Exclusive))];
     for state in [flooded(single), flooded(unpackable)] {
         let work = work_until_ann_is_served(state);
-        // A search needs two units to remove a holder from a copy of the worker. In the last entry, bob begins another scan.
+        // A search needs two units to remove a holder from a copy of the worker. In the last entry,
+        // bob begins another scan.
         let pairs = (ACCOUNT_SHAPES_MAX * ACCOUNT_CLAIMS_MAX) as u64;
         assert!(work < 2 * pairs + WORK_PER_ENTRY_MAX, "the scan costs {work} units");
     }

@@ -1,5 +1,5 @@
-//! Tests of allocation on a named worker: the choice of ports and GPUs, gangs, retried requests, and the texts of
-//! refusals.
+//! Tests of allocation on a named worker: the choice of ports and GPUs, gangs, retried requests,
+//! and the texts of refusals.
 
 use super::*;
 
@@ -29,8 +29,8 @@ fn repeated_request_returns_the_same_allocation() {
     }
 }
 
-/// Field failure gpustack-1466: a worker started several replicas at the same time, and gave two of them
-/// the same port.
+/// Field failure gpustack-1466: a worker started several replicas at the same time, and gave two of
+/// them the same port.
 #[test]
 fn replicas_never_share_a_port() {
     let mut t = Table::with_ports(40009);
@@ -69,7 +69,8 @@ fn gang_is_granted_completely_or_not_at_all() {
     assert_eq!(digest(&t.state), before);
     t.refused(allocate(&[claim("m0", "w").count(1), claim("m1", "x").count(1)]));
     assert_eq!(digest(&t.state), before);
-    // The first claim uses the default range, and the second one names it. So both need the same ports.
+    // The first claim uses the default range, and the second one names it. So both need the same
+    // ports.
     let named = with(claim("m1", "w").count(3), |c| c.ports[0].range = Some(range("service")));
     t.refused(allocate(&[claim("m0", "w").count(3), named]));
     assert_eq!(digest(&t.state), before);
@@ -81,7 +82,8 @@ fn gang_is_granted_completely_or_not_at_all() {
     assert_eq!(t.events.len(), 2);
 }
 
-/// Field failures nomad-9506 and nomad-16410: the ports of one plan were chosen one by one and collided.
+/// Field failures nomad-9506 and nomad-16410: the ports of one plan were chosen one by one and
+/// collided.
 #[test]
 fn requests_of_one_command_never_share_a_port() {
     let mut t = Table::with_ports(40005);
@@ -115,8 +117,9 @@ fn repeated_gang_must_match_completely() {
     assert_eq!(conflict(t.refused(allocate(&other_uids))), ("b".into(), "uid"));
 }
 
-/// Field failure gpustack-4312: an engine chose a second port itself, and another instance held it. Here one claim
-/// contains all ports of an instance: any ports, contiguous ports, and specific ones.
+/// Field failure gpustack-4312: an engine chose a second port itself, and another instance held it.
+/// Here one claim contains all ports of an instance: any ports, contiguous ports, and specific
+/// ones.
 #[test]
 fn claim_can_combine_all_kinds_of_port_requests() {
     let mut t = Table::default();
@@ -161,8 +164,8 @@ fn specific_ports_are_taken_first_and_counted_ones_last() {
     assert_eq!(numbers(&a), [40005, 40001, 40002, 40003, 40004, 40000]);
 }
 
-/// Field failure gpustack-4063: a freed port was granted to the next caller, so requests for the old
-/// instance reached the new one.
+/// Field failure gpustack-4063: a freed port was granted to the next caller, so requests for the
+/// old instance reached the new one.
 #[test]
 fn freed_port_is_granted_last() {
     let mut t = Table::with_ports(40002);
@@ -193,11 +196,13 @@ fn refusal_describes_the_shortage_and_the_holders() {
     for (asked, words) in [
         (
             at("w").count(5),
-            "worker w has 4 free ports in range service; 5 requested (2 held by a; 1 quarantined; 1 reserved)",
+            "worker w has 4 free ports in range service; 5 requested (2 held by a; 1 quarantined; \
+             1 reserved)",
         ),
         (
             at("w").contiguous(2),
-            "worker w has 4 free ports in range service, at most 1 contiguous; 2 contiguous requested",
+            "worker w has 4 free ports in range service, at most 1 contiguous; 2 contiguous \
+             requested",
         ),
         (at("w").specific(40001), "worker w cannot grant port 40001, which is held by a"),
         (at("w").specific(40003), "worker w cannot grant port 40003, which is reserved"),
@@ -222,13 +227,13 @@ fn refusal_describes_the_shortage_and_the_holders() {
         ),
         (
             at("two").gpu_gib(2, 20),
-            "worker two has 2 GPUs, of which 1 can serve this request; 2 requested with 20 GiB each (in use \
-             by c)",
+            "worker two has 2 GPUs, of which 1 can serve this request; 2 requested with 20 GiB \
+             each (in use by c)",
         ),
         (
             at("two").gpu_gib(1, 30),
-            "worker two has 2 GPUs, of which 0 can serve this request; 1 requested with 30 GiB each; at most \
-             24 GiB are free on one GPU (in use by c)",
+            "worker two has 2 GPUs, of which 0 can serve this request; 1 requested with 30 GiB \
+             each; at most 24 GiB are free on one GPU (in use by c)",
         ),
     ] {
         let refusal = t.refused(allocate(&[asked]));

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// A table with the workers `w0`, `w1` and so on, which have these numbers of ports. The label `n` of `w1`
-/// is `1`.
+/// A table with the workers `w0`, `w1` and so on, which have these numbers of ports. The label `n`
+/// of `w1` is `1`.
 fn fleet(ports: &[u16]) -> Table {
     let mut t = Table::default();
     for (i, count) in ports.iter().enumerate() {

@@ -1,10 +1,10 @@
-//! The behavior of a feature level never changes. The test applies a fixed list of commands, and compares
-//! the results and the digests of the table with the recording of each level in `golden/`.
+//! The behavior of a feature level never changes. The test applies a fixed list of commands, and
+//! compares the results and the digests of the table with the recording of each level in `golden/`.
 //!
-//! Nodes of different versions apply the same log. If a digest changes here, the tables of such nodes would
-//! differ. So a change of `apply` needs a new feature level, with a new recording. Never overwrite the
-//! recording of a released level. To write the one of an unreleased level, run `UPDATE_GOLDENFILES=1
-//! cargo test -p portwarden-table golden`.
+//! Nodes of different versions apply the same log. If a digest changes here, the tables of such
+//! nodes would differ. So a change of `apply` needs a new feature level, with a new recording.
+//! Never overwrite the recording of a released level. To write the one of an unreleased level, run
+//! `UPDATE_GOLDENFILES=1 cargo test -p portwarden-table golden`.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -20,8 +20,9 @@ fn recorded(level: u32) -> PathBuf {
     [env!("CARGO_MANIFEST_DIR"), "tests/golden", &file].iter().collect()
 }
 
-/// The commands for all levels, in named groups. Later commands contain the tokens of earlier grants, which
-/// are the revisions of these grants. A new command in the middle would change all later tokens.
+/// The commands for all levels, in named groups. Later commands contain the tokens of earlier
+/// grants, which are the revisions of these grants. A new command in the middle would change all
+/// later tokens.
 fn script() -> Vec<(&'static str, Vec<Command>)> {
     let gpu_worker = |uuid: &str, gib: &[u64]| {
         with(spec(&[("service", 40000, 40015), ("ray", 41000, 41007)], gib), |s| {
@@ -420,7 +421,8 @@ fn exclusions_and_quota() -> Vec<Command> {
     ]
 }
 
-/// Conflict reports with further ports: one that moves all requests except a specific port, and one that lists too many.
+/// Conflict reports with further ports: one that moves all requests except a specific port, and one
+/// that lists too many.
 fn ports_in_use() -> Vec<Command> {
     let token = Token(141);
     let all: Vec<u16> = (45000..45016).collect();
@@ -465,7 +467,8 @@ fn seen_gone(name: &str, token: u64, version: u64, seen: u64) -> Command {
     reclaim_for(name, token, version, gone(golden_identity("b-1"), Revision(seen)))
 }
 
-/// Applies all commands at a level. Returns the results, and the digest of the table after each group.
+/// Applies all commands at a level. Returns the results, and the digest of the table after each
+/// group.
 fn play(level: u32) -> String {
     let mut state = State::at_level(level);
     let mut played = String::new();

@@ -108,8 +108,9 @@ fn request_gets_only_the_models_and_sizes_that_it_names() {
     assert_eq!(t.would_get(whole(1).filter(at_least(80))), "w [0]");
     assert_eq!(
         t.why_not(whole(1).filter(models("H100"))),
-        "cannot place x: 3 workers were tried: too few GPUs of an accepted model and size on 3; the cluster has \
-         1 × NVIDIA A10 (24 GiB), 4 × NVIDIA A100-SXM4-80GB (80 GiB), 2 × Tesla T4 (16 GiB)"
+        "cannot place x: 3 workers were tried: too few GPUs of an accepted model and size on 3; \
+         the cluster has 1 × NVIDIA A10 (24 GiB), 4 × NVIDIA A100-SXM4-80GB (80 GiB), 2 × Tesla T4 \
+         (16 GiB)"
     );
     assert_eq!(
         t.why_not(on_w(whole(1)).filter(at_least(81))),

@@ -1,4 +1,5 @@
-//! Tests of GPUs: quarantines, memory sizes, over-commitment, and the choice by a policy. Also tests of host memory.
+//! Tests of GPUs: quarantines, memory sizes, over-commitment, and the choice by a policy. Also
+//! tests of host memory.
 
 use super::*;
 
@@ -22,8 +23,9 @@ fn quarantine_of(t: &Table, index: u32) -> Option<(Source, Revision)> {
     t.worker("w").gpu_quarantine(index).map(|quarantine| (quarantine.source, quarantine.since))
 }
 
-/// Field failure gpustack-6044: a foreign process had filled the memory of a GPU, but the GPU counted as
-/// idle. Field failure volcano-1818: a GPU that had fallen off the bus was granted again and again.
+/// Field failure gpustack-6044: a foreign process had filled the memory of a GPU, but the GPU
+/// counted as idle. Field failure volcano-1818: a GPU that had fallen off the bus was granted again
+/// and again.
 #[test]
 fn quarantined_gpu_is_not_granted() {
     let mut t = with_gpus();

@@ -1,5 +1,5 @@
-//! Tests of the guards against outdated commands: versions, the recognition of repeated commands, and the
-//! leader that proposed a command.
+//! Tests of the guards against outdated commands: versions, the recognition of repeated commands,
+//! and the leader that proposed a command.
 
 use super::*;
 
@@ -126,7 +126,8 @@ fn port_replacement_removes_the_liveness_handle() {
     assert_eq!((&moved.liveness, moved.confirmed, moved.lease), (&None, false, Some(lease)));
 }
 
-/// Commands that a leader proposes because of its timers or of agent reports. Each of them changes the table.
+/// Commands that a leader proposes because of its timers or of agent reports. Each of them changes
+/// the table.
 fn proposed_by(t: &Table, under: Leader) -> Vec<Command> {
     let by = Actor::Leader(under);
     let name = worker("w");
@@ -167,8 +168,8 @@ fn table_with_work_for_a_leader() -> Table {
     t
 }
 
-/// A leader can lose its leadership while its command is in flight. The new leader has started its own
-/// timers, so the command must have no effect.
+/// A leader can lose its leadership while its command is in flight. The new leader has started its
+/// own timers, so the command must have no effect.
 #[test]
 fn commands_of_a_deposed_leader_are_refused() {
     let mut t = table_with_work_for_a_leader();

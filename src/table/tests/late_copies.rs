@@ -6,8 +6,8 @@ fn is_expired(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::UidExpired { .. })
 }
 
-/// A request times out, and its client repeats it. The repeat is granted and released before the first copy
-/// arrives.
+/// A request times out, and its client repeats it. The repeat is granted and released before the
+/// first copy arrives.
 #[test]
 fn late_copy_does_not_create_a_second_allocation() {
     let mut t = Table::with_ports(40003);
@@ -33,7 +33,8 @@ fn late_copy_does_not_create_a_second_allocation() {
     }
 }
 
-/// An allocation can end by a release, by force, by a missed deadline, with its lease, or with its worker.
+/// An allocation can end by a release, by force, by a missed deadline, with its lease, or with its
+/// worker.
 #[test]
 fn uid_is_refused_after_every_kind_of_end() {
     let ways: [fn(&mut Table, &Allocation) -> Command; 4] = [
@@ -69,8 +70,8 @@ fn gang_with_one_ended_uid_is_refused() {
     assert!(!t.is_held("b"));
 }
 
-/// The backup does not show which uids have ended after it. So a restored table refuses all uids that were
-/// chosen before the restore.
+/// The backup does not show which uids have ended after it. So a restored table refuses all uids
+/// that were chosen before the restore.
 #[test]
 fn restored_table_refuses_older_uids() {
     let mut t = Table::with_ports(40003);
@@ -79,7 +80,8 @@ fn restored_table_refuses_older_uids() {
     t.state = t.state.restored(Millis(0));
     t.ok(verify("w"));
     assert!(is_expired(&t.refused(allocate_knowing(before, &[claim("b", "w").count(1)]))));
-    // The repeat of a request for a restored allocation is accepted. Its holder gets the new token in this way.
+    // The repeat of a request for a restored allocation is accepted. Its holder gets the new token
+    // in this way.
     let repeat = allocate_knowing(before, &[Claim::clone(&a.claim)]);
     assert!(matches!(t.noop(repeat), Outcome::Allocated { repeated: true, .. }));
     t.ok(allocate_knowing(t.state.revision.0, &[claim("b", "w").count(1)]));

@@ -84,8 +84,8 @@ fn released_allocation_leaves_its_lease() {
     assert_eq!(t.names_on(lease), ["b"]);
 }
 
-/// A scheduler that restarts gets a new lease. Its instances keep their ports if it attaches them to the new
-/// lease.
+/// A scheduler that restarts gets a new lease. Its instances keep their ports if it attaches them
+/// to the new lease.
 #[test]
 fn attached_allocation_survives_its_first_lease() {
     let mut t = Table::with_ports(40003);
@@ -224,7 +224,8 @@ fn repeated_request_returns_the_orphaned_allocation() {
     }
 }
 
-/// The table compares a retried request with the original claim, not with the current state of the allocation.
+/// The table compares a retried request with the original claim, not with the current state of the
+/// allocation.
 #[test]
 fn repeated_request_is_recognised_after_a_change_of_lease() {
     let mut t = Table::with_ports(40003);

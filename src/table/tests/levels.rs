@@ -1,4 +1,5 @@
-//! Tests of the feature level. It never goes down, and never exceeds the highest level that the build supports.
+//! Tests of the feature level. It never goes down, and never exceeds the highest level that the
+//! build supports.
 
 use super::*;
 use crate::rules::cluster::check_level_raise;

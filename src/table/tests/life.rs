@@ -1,4 +1,5 @@
-//! Tests of the life of an allocation: confirmation, replacement of ports after a conflict, and release.
+//! Tests of the life of an allocation: confirmation, replacement of ports after a conflict, and
+//! release.
 
 use super::*;
 
@@ -93,8 +94,8 @@ fn holder_releases_with_its_token_and_operator_by_force() {
     assert_eq!(t.noop(force("b", "stuck")), Outcome::Released(None));
 }
 
-/// Field failure kubernetes-64466: two Services had the same port, and the deletion of one freed the port of
-/// the other.
+/// Field failure kubernetes-64466: two Services had the same port, and the deletion of one freed
+/// the port of the other.
 #[test]
 fn old_token_does_not_release_a_new_allocation() {
     let mut t = Table::with_ports(40000);

@@ -6,8 +6,8 @@ use portwarden_identity::{Principal, Role, Scope};
 use super::*;
 use crate::rules::change::check_room;
 
-/// Checks that `build(limit)` is a valid command, and that `build(limit + 1)` is refused with the name of
-/// the field.
+/// Checks that `build(limit)` is a valid command, and that `build(limit + 1)` is refused with the
+/// name of the field.
 fn holds(field: &str, limit: usize, build: impl Fn(usize) -> Command) {
     build(limit).validate().unwrap_or_else(|e| panic!("{field} at {limit}: {e}"));
     let error = build(limit + 1).validate().expect_err(field);
@@ -357,8 +357,8 @@ fn number_of_workers_is_limited() {
     apply(&mut state, &ORIGIN, &register("y1", spec(&[], &[1]))).0.outcome.unwrap();
 }
 
-/// Four million allocations need half a gigabyte of memory. So this test calls only the function that checks
-/// the limit.
+/// Four million allocations need half a gigabyte of memory. So this test calls only the function
+/// that checks the limit.
 #[test]
 fn numbers_of_allocations_and_leases_are_limited() {
     for (what, limit) in [("allocations", ALLOCATIONS_MAX), ("leases", LEASES_MAX)] {
@@ -370,12 +370,14 @@ fn numbers_of_allocations_and_leases_are_limited() {
     }
 }
 
-/// Applies a command without a check of the invariants, which would be too slow after each of many commands.
+/// Applies a command without a check of the invariants, which would be too slow after each of many
+/// commands.
 fn quick(state: &mut State, command: &Command) -> Result<Outcome, Refusal> {
     apply(state, &ORIGIN, command).0.outcome
 }
 
-/// A single command ends all allocations of a lease. The limit bounds the time that this command takes.
+/// A single command ends all allocations of a lease. The limit bounds the time that this command
+/// takes.
 #[test]
 fn number_of_allocations_on_a_lease_is_limited() {
     let limit = LEASE_ALLOCATIONS_MAX;

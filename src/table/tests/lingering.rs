@@ -1,5 +1,5 @@
-//! Tests of lingering allocations: an allocation lingers if its holder misses the time to confirm or loses
-//! the lease, and the worker has an agent.
+//! Tests of lingering allocations: an allocation lingers if its holder misses the time to confirm
+//! or loses the lease, and the worker has an agent.
 
 use super::*;
 
@@ -27,8 +27,8 @@ fn unconfirmed_allocation_lingers_on_a_worker_with_an_agent() {
     assert_eq!((held.lease, t.names_on(lease)), (None, vec![]));
 }
 
-/// If the lease has ended, the holder may still have time to confirm. So the leader waits longer for
-/// evidence than after a missed deadline.
+/// If the lease has ended, the holder may still have time to confirm. So the leader waits longer
+/// for evidence than after a missed deadline.
 #[test]
 fn lingering_allocation_records_the_cause() {
     let mut t = Table::with_agent(40003);

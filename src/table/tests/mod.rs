@@ -4,8 +4,9 @@
 //! - [`properties`] compares the table with a simple [`model`] over random commands.
 //! - [`queue_model`] checks the promises of the queue over random commands.
 //! - [`golden`] compares it with the recorded behavior of each feature level.
-//! - The other files each test the rules of one subject. A test creates a [`Table`], applies commands to it, and
-//!   checks the outcomes and the events. The functions in [`make`] build the commands.
+//! - The other files each test the rules of one subject. A test creates a [`Table`], applies
+//!   commands to it, and checks the outcomes and the events. The functions in [`make`] build the
+//!   commands.
 
 use super::*;
 
@@ -44,8 +45,10 @@ use crate::make::*;
 ///
 /// - all invariants and the promises of the queue hold,
 /// - a refused command has changed nothing,
-/// - a change of the table comes with an event, another digest, and a revision that is higher by one,
-/// - a command without a change has none of them. `Dispatch` may advance the scans of the queue without an event.
+/// - a change of the table comes with an event, another digest, and a revision that is higher by
+///   one,
+/// - a command without a change has none of them. `Dispatch` may advance the scans of the queue
+///   without an event.
 #[derive(Default)]
 struct Table {
     state: State,
@@ -128,7 +131,8 @@ impl Table {
         self.get(held.name().as_str()).clone()
     }
 
-    /// Marks the agent of a worker as lost. Then an agent with another identity registers, and reports.
+    /// Marks the agent of a worker as lost. Then an agent with another identity registers, and
+    /// reports.
     fn change_agent(&mut self, name: &str, identity: WorkerIdentity) {
         self.ok(lose(name));
         self.ok(reboot(name, identity));

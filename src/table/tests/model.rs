@@ -1,8 +1,8 @@
 //! A simple model of the table, for comparison with the real one ([`super::properties`]).
 //!
-//! The model favors obvious code over speed: it scans linearly, and works on a copy of everything. If a
-//! command fails half way, the copy is dropped. It shares no rules with the real table, so the same mistake
-//! is unlikely in both.
+//! The model favors obvious code over speed: it scans linearly, and works on a copy of everything.
+//! If a command fails half way, the copy is dropped. It shares no rules with the real table, so the
+//! same mistake is unlikely in both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +37,8 @@ pub struct Host {
     pub booted: u64,
     /// The ports of all ranges, with their range and state.
     pub ports: BTreeMap<u16, (RangeName, Slot)>,
-    /// The last state of ports that were used before, and are now reserved or outside of all ranges.
+    /// The last state of ports that were used before, and are now reserved or outside of all
+    /// ranges.
     pub past: BTreeMap<u16, Slot>,
     /// Quarantined GPUs, with the source and the revision of the quarantine.
     pub bad_gpus: BTreeMap<u32, (Source, u64)>,
@@ -50,8 +51,8 @@ pub struct Host {
 /// The state of a port.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Slot {
-    /// Free, with the value of the clock at its release; 0 if it was never used. The lowest value is
-    /// allocated first.
+    /// Free, with the value of the clock at its release; 0 if it was never used. The lowest value
+    /// is allocated first.
     Free(u64),
     Held,
     /// Quarantined, with the source and the revision.
@@ -59,7 +60,8 @@ pub enum Slot {
     Reserved,
     /// Released at this revision, but no agent has reported it as closed yet.
     Closing(u64),
-    /// Closing, and kept for this name. With `true`, an agent has reported it as closed at this revision.
+    /// Closing, and kept for this name. With `true`, an agent has reported it as closed at this
+    /// revision.
     Kept(u64, InstanceName, bool),
 }
 
@@ -88,8 +90,8 @@ pub struct Held {
     pub loopback: BTreeSet<u16>,
 }
 
-/// The result of a command as a short word, or the name of the refusal. [`shown`](Model::shown) contains
-/// the details.
+/// The result of a command as a short word, or the name of the refusal. [`shown`](Model::shown)
+/// contains the details.
 pub type ShortResult = Result<&'static str, &'static str>;
 
 impl Model {
@@ -105,8 +107,8 @@ impl Model {
         Ok(short)
     }
 
-    /// The part of the model that the real table shows too: without the times of releases, and without the
-    /// uids of ended allocations. Both still appear in the results of later commands.
+    /// The part of the model that the real table shows too: without the times of releases, and
+    /// without the uids of ended allocations. Both still appear in the results of later commands.
     pub fn shown(&self) -> Model {
         let mut shown = Model { ended: BTreeSet::new(), oldest: 0, ..self.clone() };
         for host in shown.workers.values_mut() {
@@ -417,8 +419,9 @@ impl Model {
         self.held.iter().filter(|(_, held)| which(held)).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Applies a change whose caller names the version that it knows; 0 accepts any version. A retried request gets the
-    /// same result without a further change. The version from before the allocation was orphaned is valid too.
+    /// Applies a change whose caller names the version that it knows; 0 accepts any version. A
+    /// retried request gets the same result without a further change. The version from before the
+    /// allocation was orphaned is valid too.
     fn change(
         &mut self,
         held: Held,
@@ -484,7 +487,8 @@ impl Model {
         Ok("taken")
     }
 
-    /// Asks the allocation in the slot of a claim to end if its worker is lost. Otherwise the claim is refused.
+    /// Asks the allocation in the slot of a claim to end if its worker is lost. Otherwise the claim
+    /// is refused.
     fn vacate_slot(&mut self, claim: &Claim) -> Result<(), &'static str> {
         for held in self.held.values_mut() {
             let is_wanted = matches!(held.stop, None | Some(StopCause::Unlisted));
@@ -498,7 +502,8 @@ impl Model {
         Ok(())
     }
 
-    /// Releases an allocation whose instance may still run. Its GPUs and host memory wait for the agent.
+    /// Releases an allocation whose instance may still run. Its GPUs and host memory wait for the
+    /// agent.
     fn release_running(
         &mut self,
         name: &InstanceName,
@@ -523,7 +528,8 @@ impl Model {
         !only_ports && !held.uncollected && self.workers[&held.worker].spec.identity.is_some()
     }
 
-    /// Grants the named ports and GPUs to a running instance, unless an allocation or an operator has taken them.
+    /// Grants the named ports and GPUs to a running instance, unless an allocation or an operator
+    /// has taken them.
     fn adopt(&mut self, claim: &Claim) -> ShortResult {
         let Placement::Worker(worker) = &claim.placement else { unreachable!("it is invalid") };
         self.check_lease(claim.lease)?;
@@ -554,8 +560,8 @@ impl Model {
         Ok("granted")
     }
 
-    /// Ends an allocation whose holder no longer responds. On a worker with an agent, the ports stay
-    /// allocated until the agent proves that the instance has ended.
+    /// Ends an allocation whose holder no longer responds. On a worker with an agent, the ports
+    /// stay allocated until the agent proves that the instance has ended.
     fn linger_or_free(&mut self, name: &InstanceName, cause: &'static str) -> ShortResult {
         let held = self.held[name].clone();
         if self.host(&held.worker)?.spec.identity.is_none() || held.uncollected {
@@ -655,8 +661,8 @@ impl Model {
         Ok("worker")
     }
 
-    /// Changes the specification of a worker. Ports keep their state. A change is refused if an allocation
-    /// would lose its port range, GPU, GPU memory or machine.
+    /// Changes the specification of a worker. Ports keep their state. A change is refused if an
+    /// allocation would lose its port range, GPU, GPU memory or machine.
     fn change_spec(&mut self, name: &WorkerName, spec: WorkerSpec) -> ShortResult {
         let boot = |spec: &WorkerSpec| spec.identity.as_ref().map(|id| id.boot_id.clone());
         let old = self.workers.get(name).cloned().unwrap_or_else(|| Host {
@@ -795,7 +801,8 @@ impl Model {
         Ok("worker")
     }
 
-    /// Places the claims on free ports if they fit there, and else also on the closed ports that are kept for them.
+    /// Places the claims on free ports if they fit there, and else also on the closed ports that
+    /// are kept for them.
     fn place_with_kept_ports(&mut self, claims: &[Arc<Claim>]) -> ShortResult {
         let (mut opened, mut kept) = (self.clone(), Vec::new());
         let short = self.place_all(claims);
@@ -829,7 +836,8 @@ impl Model {
         Ok("granted")
     }
 
-    /// Places the most constrained claim first. The model does not backtrack (see [`Model::follow`]).
+    /// Places the most constrained claim first. The model does not backtrack (see
+    /// [`Model::follow`]).
     fn place_all(&mut self, claims: &[Arc<Claim>]) -> ShortResult {
         let mut claims = claims.to_vec();
         claims.sort_by_key(|claim| {
@@ -851,7 +859,8 @@ impl Model {
         claims.iter().try_fold("granted", |_, claim| self.place(claim))
     }
 
-    /// Grants a gang as the table has done after backtracking. Fails unless its ports and GPUs are free.
+    /// Grants a gang as the table has done after backtracking. Fails unless its ports and GPUs are
+    /// free.
     pub fn follow(&mut self, gang: &[Arc<Allocation>]) -> ShortResult {
         self.revision += 1;
         for granted in gang {
@@ -911,8 +920,8 @@ impl Model {
         by_gpu.min().unwrap_or([2, 0, key(idle().count() as u64), 0])
     }
 
-    /// Tries all matching workers in the order of the policy, and takes the first that fits without a GPU in
-    /// foreign use, or else the first that fits.
+    /// Tries all matching workers in the order of the policy, and takes the first that fits without
+    /// a GPU in foreign use, or else the first that fits.
     fn place(&mut self, claim: &Claim) -> ShortResult {
         self.check_lease(claim.lease)?;
         let (workers, policy) = match &claim.placement {
@@ -941,8 +950,8 @@ impl Model {
         Ok("granted")
     }
 
-    /// Allocates GPUs and ports on one worker. Specific ports come first, then contiguous ones, then the
-    /// others. `None` if the claim does not fit.
+    /// Allocates GPUs and ports on one worker. Specific ports come first, then contiguous ones,
+    /// then the others. `None` if the claim does not fit.
     fn give(&mut self, claim: &Claim, worker: &WorkerName, policy: Policy) -> Option<()> {
         if self.held_memory(worker) + claim.memory_bytes > self.workers[worker].spec.memory_bytes {
             return None;
@@ -1002,8 +1011,9 @@ impl Model {
         Some(())
     }
 
-    /// Handles a conflict report: quarantines the port, and replaces it. A contiguous request gets a new
-    /// contiguous block. The ports in `listed` move too, or are skipped. Without a replacement the allocation ends.
+    /// Handles a conflict report: quarantines the port, and replaces it. A contiguous request gets
+    /// a new contiguous block. The ports in `listed` move too, or are skipped. Without a
+    /// replacement the allocation ends.
     fn report(
         &mut self,
         name: &InstanceName,
@@ -1065,8 +1075,8 @@ impl Model {
                 host.mark_closing(n, now);
             }
         }
-        // Limits the damage of wrong reports: no quarantine after 8 reports for one allocation, or if
-        // reports already block a quarter of the range.
+        // Limits the damage of wrong reports: no quarantine after 8 reports for one allocation, or
+        // if reports already block a quarter of the range.
         let range = host.ports[&number].0.clone();
         let there = || host.ports.values().filter(|port| port.0 == range);
         let reported =
@@ -1209,8 +1219,8 @@ impl Host {
         }
     }
 
-    /// Marks a port that was just freed as closing, if the worker has an agent. The agent must report it as
-    /// closed before its next use.
+    /// Marks a port that was just freed as closing, if the worker has an agent. The agent must
+    /// report it as closed before its next use.
     fn mark_closing(&mut self, number: u16, now: u64) {
         if let Some((_, slot @ Slot::Free(_))) = self.ports.get_mut(&number)
             && self.spec.identity.is_some()
@@ -1243,8 +1253,8 @@ impl Host {
                 free.sort();
                 free.get(..n as usize)?.to_vec()
             }
-            // Splits each run of free ports into blocks, and takes the block that has been completely free
-            // for the longest time.
+            // Splits each run of free ports into blocks, and takes the block that has been
+            // completely free for the longest time.
             Ports::Contiguous(n) => {
                 let runs = free.chunk_by(|a, b| a.1 + 1 == b.1);
                 let windows = runs.flat_map(|run| run.chunks_exact(n as usize));

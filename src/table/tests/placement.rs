@@ -3,8 +3,8 @@
 use super::*;
 use crate::state::STALE_SCOPES_MAX;
 
-/// A table with the workers `w0`, `w1` and so on, which have these numbers of ports. For example, `w1` has
-/// the labels `n=1` and `parity=odd`.
+/// A table with the workers `w0`, `w1` and so on, which have these numbers of ports. For example,
+/// `w1` has the labels `n=1` and `parity=odd`.
 fn fleet(ports: &[u16]) -> Table {
     let mut t = Table::default();
     for (i, count) in ports.iter().enumerate() {
@@ -101,8 +101,8 @@ fn refusal_counts_workers_by_missing_resource() {
     let refusal = t.refused(allocate(&[asked]));
     assert!(
         refusal.to_string().contains(
-            "3 workers were tried: too few free ports on 2, too few suitable GPUs on 1; 1 worker of the \
-             cluster is not ready; worker w1 has 2 free ports in range service; 3 requested"
+            "3 workers were tried: too few free ports on 2, too few suitable GPUs on 1; 1 worker \
+             of the cluster is not ready; worker w1 has 2 free ports in range service; 3 requested"
         ),
         "{refusal}"
     );
@@ -132,8 +132,8 @@ fn gpu_claims_are_placed_by_free_memory_or_idle_gpus() {
     assert_eq!(reasons, [(LackKind::Gpus, 3), (LackKind::GpuBusy, 1)]);
 }
 
-/// If no worker fits, the search ends after a fixed number of workers. The refusal counts these workers by
-/// the resource that they lack. The test counts workers instead of measuring the time.
+/// If no worker fits, the search ends after a fixed number of workers. The refusal counts these
+/// workers by the resource that they lack. The test counts workers instead of measuring the time.
 #[test]
 fn search_examines_a_limited_number_of_workers() {
     let limit = limits::PLACEMENT_CANDIDATES_MAX as u64;
@@ -168,8 +168,8 @@ fn search_examines_a_limited_number_of_workers() {
     }
 }
 
-/// The search can end before it reaches the only worker on which the claim fits. The refusal must then
-/// describe the workers that were examined.
+/// The search can end before it reaches the only worker on which the claim fits. The refusal must
+/// then describe the workers that were examined.
 #[test]
 fn refusal_counts_only_the_examined_workers() {
     let limit = limits::PLACEMENT_CANDIDATES_MAX;
@@ -192,14 +192,14 @@ fn refusal_counts_only_the_examined_workers() {
     applied.outcome.unwrap();
 }
 
-/// The spec of a worker that is in two scopes of the index: all workers, and the workers with the label
-/// `zone=a`.
+/// The spec of a worker that is in two scopes of the index: all workers, and the workers with the
+/// label `zone=a`.
 fn three_ports_in_a_zone() -> WorkerSpec {
     with(spec(&[("service", 1, 3)], &[]), |s| s.labels = labels(&[("zone", "a")]))
 }
 
-/// A claim that names its worker does not update the index of free capacity, but marks the worker as stale.
-/// A selection must be correct even after such claims on more workers than can be stale.
+/// A claim that names its worker does not update the index of free capacity, but marks the worker
+/// as stale. A selection must be correct even after such claims on more workers than can be stale.
 #[test]
 fn selection_is_correct_after_changes_on_more_workers_than_can_be_stale() {
     let workers = STALE_SCOPES_MAX as u64 / 2 + 200;
@@ -214,8 +214,8 @@ fn selection_is_correct_after_changes_on_more_workers_than_can_be_stale() {
     for i in 0..workers {
         ok(&register(&name(i), three_ports_in_a_zone()));
     }
-    // Every worker grants two of its three ports, and the last worker gets one of them back. So the first
-    // worker is the fullest one, and the last worker is the emptiest one.
+    // Every worker grants two of its three ports, and the last worker gets one of them back. So the
+    // first worker is the fullest one, and the last worker is the emptiest one.
     let mut last = None;
     for (round, i) in (0..2).flat_map(|round| (0..workers).rev().map(move |i| (round, i))) {
         let (outcome, _) = ok(&allocate(&[claim(&format!("a{round}-{i}"), &name(i)).count(1)]));
@@ -237,9 +237,9 @@ fn selection_is_correct_after_changes_on_more_workers_than_can_be_stale() {
     assert_eq!(at(Policy::Spread), name(workers - 1));
 }
 
-/// Workers whose capacity has changed permanently stay stale until the index is refreshed. Without a
-/// refresh, they would fill the limited number of stale workers, and every later change would cost an
-/// immediate update of the index.
+/// Workers whose capacity has changed permanently stay stale until the index is refreshed. Without
+/// a refresh, they would fill the limited number of stale workers, and every later change would
+/// cost an immediate update of the index.
 #[test]
 fn permanently_changed_workers_do_not_stay_stale() {
     // Each worker is in two scopes, so only a third of the workers can be stale at the same time.

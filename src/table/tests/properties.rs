@@ -1,11 +1,12 @@
-//! Compares the table with the simple model over random sequences of commands. Few names, workers and ports
-//! exist, so that the commands often collide.
+//! Compares the table with the simple model over random sequences of commands. Few names, workers
+//! and ports exist, so that the commands often collide.
 //!
-//! The test also compares copies of the table: one that was written to a snapshot and loaded, and one that
-//! was restored as a new cluster. Both must behave exactly like the original.
+//! The test also compares copies of the table: one that was written to a snapshot and loaded, and
+//! one that was restored as a new cluster. Both must behave exactly like the original.
 //!
-//! `PORTWARDEN_CASES` sets the number of sequences, and `PORTWARDEN_SEED` the seed. After a failure,
-//! proptest shortens the sequence, and the test prints it with the command that repeats the failure.
+//! `PORTWARDEN_CASES` sets the number of sequences, and `PORTWARDEN_SEED` the seed. After a
+//! failure, proptest shortens the sequence, and the test prints it with the command that repeats
+//! the failure.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,7 +27,8 @@ const CASES: u32 = 1000;
 /// Maximum number of commands in a sequence.
 const STEPS: usize = 90;
 
-/// Results that must occur at least ten times in a full run. Otherwise the test would not cover them.
+/// Results that must occur at least ten times in a full run. Otherwise the test would not cover
+/// them.
 const RESULTS: [&str; 41] = [
     "worker",
     "removed true",
@@ -102,8 +104,8 @@ enum Version {
     Wrong,
 }
 
-/// Selects an allocation at the time of the command: `name` is an index into the existing ones. `right`
-/// tells whether the command contains the correct token.
+/// Selects an allocation at the time of the command: `name` is an index into the existing ones.
+/// `right` tells whether the command contains the correct token.
 #[derive(Debug, Clone, Copy)]
 struct Target {
     name: usize,
@@ -111,14 +113,15 @@ struct Target {
     version: Version,
 }
 
-/// A command whose names, tokens, versions and leases are chosen right before it is applied. A `usize` is
-/// an index into the objects that exist at that time. [`SOME`] selects one that does not exist.
+/// A command whose names, tokens, versions and leases are chosen right before it is applied. A
+/// `usize` is an index into the objects that exist at that time. [`SOME`] selects one that does not
+/// exist.
 #[derive(Debug, Clone)]
 enum Op {
     /// A complete command.
     As(Command),
-    /// Allocates these claims on a lease. The client chose the uids this many revisions ago; `None` omits
-    /// the revision.
+    /// Allocates these claims on a lease. The client chose the uids this many revisions ago; `None`
+    /// omits the revision.
     Allocate(Vec<Claim>, Option<usize>, Option<i64>),
     /// Repeats the request of an existing allocation.
     Again(usize),
@@ -126,7 +129,8 @@ enum Op {
     Attach(Target, Option<usize>),
     /// Takes an allocation over to the n-th lease. `true` forces that.
     TakeOver(Target, usize, bool),
-    /// The first holder of an allocation that was taken over releases it, or takes it to the n-th lease.
+    /// The first holder of an allocation that was taken over releases it, or takes it to the n-th
+    /// lease.
     FormerHolder(Option<usize>),
     /// The runner with this pid collects an allocation on the n-th lease.
     Collect(Target, usize, u32),
@@ -142,20 +146,21 @@ enum Op {
     Loopback(Target, usize),
     /// Adopts an instance. `true` if its handle is of the current boot of the worker.
     Adopt(Claim, bool, Option<usize>),
-    /// Reports a conflict on the n-th port of an allocation. `None` stands for the port that was replaced
-    /// last, or a foreign one. `true` keeps the port if there is no other. The bits of the number select further ports of
-    /// the worker that are in use.
+    /// Reports a conflict on the n-th port of an allocation. `None` stands for the port that was
+    /// replaced last, or a foreign one. `true` keeps the port if there is no other. The bits of the
+    /// number select further ports of the worker that are in use.
     Report(Target, Option<usize>, bool, u32),
     SeenOpen(Target, Leader),
     /// Reports the n-th kept port as closed.
     ClearKept(usize),
-    /// Requests the n-th kept port by its number, with this uid. `true` does it under the name of its last holder.
+    /// Requests the n-th kept port by its number, with this uid. `true` does it under the name of
+    /// its last holder.
     ClaimKept(usize, u32, bool),
     Revoke(usize),
     Expire(usize, Leader),
     Miss(Target, Leader),
-    /// Reclaims an allocation on evidence. The evidence is this many revisions newer than its last change;
-    /// `true` if it comes from the current boot of its worker.
+    /// Reclaims an allocation on evidence. The evidence is this many revisions newer than its last
+    /// change; `true` if it comes from the current boot of its worker.
     Gone(Target, i64, bool, Leader),
     /// Reports ports as closed, with evidence that is this many revisions old.
     Clear(&'static str, Vec<u16>, i64, Leader),
@@ -163,11 +168,12 @@ enum Op {
     ClearGpus(&'static str, Vec<u32>, i64, Leader),
     /// Starts the agent of a worker with this boot, in the network namespace with this cookie.
     Boot(&'static str, &'static str, u64),
-    /// Starts the agent of a lost worker with allocations in a new namespace of the same boot, as after a
-    /// restart of its container.
+    /// Starts the agent of a lost worker with allocations in a new namespace of the same boot, as
+    /// after a restart of its container.
     Restart,
-    /// Expires the lease of a bound allocation. This and the next two operations look for an allocation in the
-    /// right phase, because a random choice causes their [`PHASE_CHANGES`] too rarely.
+    /// Expires the lease of a bound allocation. This and the next two operations look for an
+    /// allocation in the right phase, because a random choice causes their [`PHASE_CHANGES`] too
+    /// rarely.
     ExpireBound,
     /// Reclaims a lingering allocation on new evidence.
     ReclaimLingering,
@@ -176,7 +182,8 @@ enum Op {
 }
 
 impl Op {
-    /// Chooses the names, tokens and versions from the current model. `None` if the command makes no sense.
+    /// Chooses the names, tokens and versions from the current model. `None` if the command makes
+    /// no sense.
     fn command(&self, model: &Model) -> Option<Command> {
         // An existing lease if there is one, and sometimes one that does not exist.
         let on = |n: Option<usize>| match n? {
@@ -762,7 +769,8 @@ fn held(a: &Allocation) -> Held {
     }
 }
 
-/// Converts a worker. The time of release is left out; the order in which ports are allocated shows it.
+/// Converts a worker. The time of release is left out; the order in which ports are allocated shows
+/// it.
 fn host(w: &Worker) -> Host {
     let slot = |pool: &Pool, number: u16| match pool.taken(number) {
         None => Slot::Free(0),
@@ -901,8 +909,8 @@ fn table_agrees_with_model_and_restored_copies() {
     if let Err(TestError::Fail(why, (ops, copy_steps))) = result {
         let steps: String = ops.iter().map(|op| format!("  {op:?}\n")).collect();
         panic!(
-            "{why}\n{copy_steps:?} of:\n{steps}\nrun it again with:\n  \
-             PORTWARDEN_SEED={seed} PORTWARDEN_CASES={cases} cargo test -p portwarden-table agrees_with_model"
+            "{why}\n{copy_steps:?} of:\n{steps}\nrun it again with:\n  PORTWARDEN_SEED={seed} \
+             PORTWARDEN_CASES={cases} cargo test -p portwarden-table agrees_with_model"
         );
     }
     result.map_err(|e| e.to_string()).unwrap();

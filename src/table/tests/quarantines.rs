@@ -1,4 +1,5 @@
-//! Tests of ports that are out of use: quarantined ports, and the closing ports of released allocations.
+//! Tests of ports that are out of use: quarantined ports, and the closing ports of released
+//! allocations.
 
 use super::life::swapped;
 use super::*;
@@ -32,8 +33,8 @@ fn quarantine_of_a_held_or_unmanaged_port_is_refused() {
     assert_eq!(t.refused(lift("x", &[1])), Refusal::NoWorker(worker("x")));
 }
 
-/// Field failure nomad-1728: a port was granted that the host already used. Here such a port is quarantined,
-/// and neither a counted nor a specific request gets it.
+/// Field failure nomad-1728: a port was granted that the host already used. Here such a port is
+/// quarantined, and neither a counted nor a specific request gets it.
 #[test]
 fn quarantined_port_is_never_granted() {
     let mut t = Table::with_ports(40002);
@@ -64,8 +65,8 @@ fn set_ranges(spans: &[(&str, u16, u16)], reserved: &[u16]) -> Command {
     )
 }
 
-/// An update can remove a port from its range or reserve it, and a later update can undo this. The port then
-/// has its last state again.
+/// An update can remove a port from its range or reserve it, and a later update can undo this. The
+/// port then has its last state again.
 #[test]
 fn port_that_returns_to_a_range_has_its_last_state() {
     let whole = [("service", 40000, 40005)];
@@ -92,8 +93,8 @@ fn port_that_returns_to_a_range_has_its_last_state() {
     }
 }
 
-/// A faulty client may report a conflict on every port that it gets. Without a limit, this would quarantine
-/// all ports of the worker.
+/// A faulty client may report a conflict on every port that it gets. Without a limit, this would
+/// quarantine all ports of the worker.
 #[test]
 fn conflict_reports_cannot_quarantine_a_whole_range() {
     let mut t = Table::with_ports(40063);
@@ -217,8 +218,8 @@ fn port_that_its_holder_has_seen_closed_is_free_at_once() {
     t.grant(claim("b", "w").count(1));
 }
 
-/// The agent does not look at ports outside of the ranges. So its last sample says nothing about a port that has just
-/// come back.
+/// The agent does not look at ports outside of the ranges. So its last sample says nothing about a
+/// port that has just come back.
 #[test]
 fn closing_port_that_returns_to_its_range_needs_a_new_sample() {
     let mut t = Table::with_agent(40001);
@@ -265,7 +266,8 @@ fn shortage_is_temporary_only_if_closing_ports_are_enough() {
     assert!(shortage(&mut t, claim("d", "w").contiguous(2)).is_temporary());
 }
 
-/// A conflict replaces all contiguous ports. The instance may still use the old ports, so they are closing.
+/// A conflict replaces all contiguous ports. The instance may still use the old ports, so they are
+/// closing.
 #[test]
 fn ports_of_a_replaced_band_are_closing() {
     let mut t = Table::with_agent(40003);
@@ -280,8 +282,8 @@ fn ports_of_a_replaced_band_are_closing() {
     assert_eq!((closing, pool.free_count()), (vec![40000], 1));
 }
 
-/// A port can be granted after the agent's sample. It is not quarantined then, because its holder notices a conflict
-/// itself.
+/// A port can be granted after the agent's sample. It is not quarantined then, because its holder
+/// notices a conflict itself.
 #[test]
 fn observation_skips_held_and_reserved_ports() {
     let mut t = Table::default();

@@ -1,4 +1,5 @@
-//! Tests of the queue that need large tables or unusual callers. Its rules are in `scripts/queue_*`.
+//! Tests of the queue that need large tables or unusual callers. Its rules are in
+//! `scripts/queue_*`.
 
 use std::sync::Arc;
 
@@ -96,7 +97,8 @@ fn leader_continues_what_exceeds_the_budget_of_an_entry() {
     let spot = WorkerSpec { labels: labels(&[("spot", "")]), ..spec(&[("service", 1, 9)], &[80]) };
     apply(&mut state, &ORIGIN, &register("spot", spot));
 
-    // Scans on copies of the table use up the queue's part of the entry. A `Dispatch` then examines only one head.
+    // Scans on copies of the table use up the queue's part of the entry. A `Dispatch` then examines
+    // only one head.
     let mut budget = EntryBudget::default();
     while budget.dispatch(&mut state.clone(), &ORIGIN).is_some() {}
     let spent = budget.work();

@@ -1,6 +1,6 @@
-//! Checks the [`promises`] of the queue over random sequences of commands, in which a few owners compete for a small
-//! fleet. A copy of the table that went through a snapshot must behave like the original. In the end, every request that
-//! is still possible must be granted.
+//! Checks the [`promises`] of the queue over random sequences of commands, in which a few owners
+//! compete for a small fleet. A copy of the table that went through a snapshot must behave like the
+//! original. In the end, every request that is still possible must be granted.
 //!
 //! `PORTWARDEN_CASES` and `PORTWARDEN_SEED` work as in [`properties`].
 
@@ -237,7 +237,8 @@ impl Op {
             }
             Op::EndLease => return Some(vec![expire(lease(0)?), grant_lease(10_000)]),
             Op::Wait(count) => {
-                // A tick may count for only a second. Those whose `from` is not reached change nothing.
+                // A tick may count for only a second. Those whose `from` is not reached change
+                // nothing.
                 let (now, end) = (state.clock().now.0, state.clock().now.0 + minutes(*count).0);
                 let tick = |from| Command::Tick {
                     from: Millis(from),
@@ -395,7 +396,8 @@ fn queue_keeps_its_promises() {
     assert!(cases(CASES) < CASES || missing.is_empty(), "{missing:?} are missing in {seen:?}");
 }
 
-/// Small jobs of other owners keep arriving, and end in any order. The gang waits only for those that came before it.
+/// Small jobs of other owners keep arriving, and end in any order. The gang waits only for those
+/// that came before it.
 #[test]
 fn gang_starts_within_a_bounded_number_of_releases() {
     let small = (select(OWNERS.to_vec()), any_claim(), 0..64_usize);

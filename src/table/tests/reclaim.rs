@@ -1,5 +1,5 @@
-//! Tests of reclaims: the leader takes an allocation back, unless the allocation has changed since the
-//! leader decided.
+//! Tests of reclaims: the leader takes an allocation back, unless the allocation has changed since
+//! the leader decided.
 
 use super::*;
 
@@ -29,9 +29,9 @@ fn evidence_frees_bound_and_lingering_allocations() {
     assert_eq!((t.worker("w").free_ports(), t.worker("w").pools[0].closing_count()), (2, 2));
 }
 
-/// Field failures kubernetes-54885 and kubernetes-64349: a repair loop freed ports in use, because its view
-/// was incomplete or outdated. Here the leader only proposes a reclaim. The table refuses it if the token or
-/// the version has changed.
+/// Field failures kubernetes-54885 and kubernetes-64349: a repair loop freed ports in use, because
+/// its view was incomplete or outdated. Here the leader only proposes a reclaim. The table refuses
+/// it if the token or the version has changed.
 #[test]
 fn changed_allocation_is_not_reclaimed() {
     type Change = fn(&mut Table, &Allocation);
@@ -144,9 +144,9 @@ fn confirmed_allocation_is_not_reclaimed_as_unconfirmed() {
     assert_eq!(objection(t.refused(reclaim_unconfirmed(&a))), "it is no longer RESERVED");
 }
 
-/// A confirmation and the reclaim of an unconfirmed allocation can be in flight at the same time. Only the
-/// first one in the log succeeds, except on a worker with an agent: there, a late confirmation revives the
-/// allocation.
+/// A confirmation and the reclaim of an unconfirmed allocation can be in flight at the same time.
+/// Only the first one in the log succeeds, except on a worker with an agent: there, a late
+/// confirmation revives the allocation.
 #[test]
 fn log_order_decides_between_confirmation_and_deadline() {
     for agent in [false, true] {
@@ -187,8 +187,8 @@ fn evidence_after_a_reboot_frees_earlier_allocations() {
     }
 }
 
-/// The instance of a reserved allocation may start after the reboot. So a reboot does not shorten the time
-/// to confirm.
+/// The instance of a reserved allocation may start after the reboot. So a reboot does not shorten
+/// the time to confirm.
 #[test]
 fn reserved_allocation_keeps_its_deadline_after_a_reboot() {
     let mut t = Table::with_agent(40003);

@@ -33,8 +33,8 @@ fn restored_table_keeps_its_allocations_and_gets_a_higher_revision() {
     assert_eq!(restored.members().count(), 0, "the new cluster can use all node ids");
 }
 
-/// The same backup is restored twice. The first cluster has changed its table in the meantime, so the
-/// revision of the second one must be above the changed one.
+/// The same backup is restored twice. The first cluster has changed its table in the meantime, so
+/// the revision of the second one must be above the changed one.
 #[test]
 fn second_restore_of_a_backup_gets_a_higher_revision() {
     let (backup, now) = (backed_up().state, Millis(1_795_000_000_000));

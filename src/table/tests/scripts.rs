@@ -1,18 +1,22 @@
-//! Runs the scripts in `scripts/`, in which each input stands beside its output (see the crate `goldenscript`).
+//! Runs the scripts in `scripts/`, in which each input stands beside its output (see the crate
+//! `goldenscript`).
 //!
-//! Every file in that directory is a script, and starts with an empty table. To write one, leave the output after
-//! `---` empty, run `UPDATE_GOLDENFILES=1 cargo test -p portwarden-table scripts`, and review the result.
+//! Every file in that directory is a script, and starts with an empty table. To write one, leave
+//! the output after `---` empty, run `UPDATE_GOLDENFILES=1 cargo test -p portwarden-table scripts`,
+//! and review the result.
 //!
 //! [`Line`] is the syntax. In addition:
 //!
-//! - `!` marks a command that must be refused, and `(…)` hides the output of one that only prepares the table.
-//! - The prefix `leader:` sends a command as the leader instead of an operator. The prefixes `agent:` and
-//!   `operator:` send it as an identified caller with this role. `unix_ann:` is the Unix user ann.
-//!   Any other prefix is the name of a scheduler.
-//! - The tag `[gang]` keeps the claim of an `allocate`, and sends it together with that of the next one.
+//! - `!` marks a command that must be refused, and `(…)` hides the output of one that only prepares
+//!   the table.
+//! - The prefix `leader:` sends a command as the leader instead of an operator. The prefixes
+//!   `agent:` and `operator:` send it as an identified caller with this role. `unix_ann:` is the
+//!   Unix user ann. Any other prefix is the name of a scheduler.
+//! - The tag `[gang]` keeps the claim of an `allocate`, and sends it together with that of the next
+//!   one.
 //!
-//! Each command passes the checks of [`Table`]. It prints its outcome, and below it the revision and the events.
-//! The events of the `Dispatch` commands that follow it come next.
+//! Each command passes the checks of [`Table`]. It prints its outcome, and below it the revision
+//! and the events. The events of the `Dispatch` commands that follow it come next.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -23,11 +27,12 @@ use portwarden_identity::{CertificateId, Principal, Role, Scope};
 
 use super::*;
 
-/// A line of a script. A command has the name of its [`Command::kind`]. A missing `token` is the current one, and a
-/// missing `version` turns the check off.
+/// A line of a script. A command has the name of its [`Command::kind`]. A missing `token` is the
+/// current one, and a missing `version` turns the check off.
 #[derive(goldenscript::Command)]
 enum Line {
-    /// The range `service` begins at port 40000. `boot` gives the worker an agent. `gpus` adds GPUs with 80 GiB.
+    /// The range `service` begins at port 40000. `boot` gives the worker an agent. `gpus` adds GPUs
+    /// with 80 GiB.
     RegisterWorker {
         name: String,
         #[arg(key)]
@@ -50,7 +55,8 @@ enum Line {
     },
     SetWorkerPhase(String, String),
     VerifyWorker(String),
-    /// `labels` is a list such as `"a=1,b=2"`. `first_port` moves the range `service`, which then has 10 ports.
+    /// `labels` is a list such as `"a=1,b=2"`. `first_port` moves the range `service`, which then
+    /// has 10 ports.
     UpdateWorker {
         name: String,
         #[arg(key)]
@@ -81,8 +87,9 @@ enum Line {
     Member(u64, String),
     /// Prints whether the cluster accepts a certificate with this name and fingerprint.
     Accepts(String, u8),
-    /// Without `worker`, the claim selects among all workers. `port` requests a specific port, and `gpus`
-    /// whole GPUs. `wait` is the waiting lease. With it, `priority` or `preemptible`, the command is a `Submit`.
+    /// Without `worker`, the claim selects among all workers. `port` requests a specific port, and
+    /// `gpus` whole GPUs. `wait` is the waiting lease. With it, `priority` or `preemptible`, the
+    /// command is a `Submit`.
     Allocate {
         name: String,
         #[arg(key)]
@@ -206,7 +213,8 @@ enum Line {
         #[arg(key, optional)]
         preemptible: bool,
     },
-    /// With `force`, an operator releases the allocation for this reason. `may_run` and `now` are those of the API.
+    /// With `force`, an operator releases the allocation for this reason. `may_run` and `now` are
+    /// those of the API.
     Release {
         name: String,
         #[arg(key)]

@@ -1,4 +1,5 @@
-//! Tests of snapshots and digests: the records of a snapshot lead to the same table, and corrupt records are rejected.
+//! Tests of snapshots and digests: the records of a snapshot lead to the same table, and corrupt
+//! records are rejected.
 
 use std::sync::Arc;
 
@@ -269,7 +270,8 @@ fn different_tables_have_different_digests() {
     }
 }
 
-/// The test changes the records of a snapshot, because no single command can produce all these reasons.
+/// The test changes the records of a snapshot, because no single command can produce all these
+/// reasons.
 #[test]
 fn digest_depends_on_the_reason_in_a_tombstone() {
     let left = |why: ReleaseReason| {

@@ -84,8 +84,9 @@ fn update_cannot_remove_held_ports_or_gpus() {
     assert_eq!(t.refused(update("x", WorkerPatch::default())), Refusal::NoWorker(worker("x")));
 }
 
-/// Field failure nomad-13505: one invalid reservation in the configuration of a host blocked every later
-/// allocation on it. Here a worker with an invalid spec cannot register, and the refusal names the field.
+/// Field failure nomad-13505: one invalid reservation in the configuration of a host blocked every
+/// later allocation on it. Here a worker with an invalid spec cannot register, and the refusal
+/// names the field.
 #[test]
 fn invalid_worker_spec_is_refused_at_registration() {
     let mut t = Table::default();
@@ -127,12 +128,13 @@ fn port_at_an_address_belongs_to_one_worker() {
     for same in ["10.9.9.9", "::ffff:10.9.9.9", "::FFFF:A09:909"] {
         let refusal = t.refused(register("b", at(same, &[("s", 1, 9), ("x", 40063, 40070)])));
         let words = format!(
-            "range x=40063-40070 overlaps with ports 40000-40063 of worker a, which has the same address {same}"
+            "range x=40063-40070 overlaps with ports 40000-40063 of worker a, which has the same \
+             address {same}"
         );
         assert!(refusal.to_string().starts_with(&words), "{refusal}");
     }
-    // Other ports at the same address are allowed, and so are the same ports at other addresses. Loopback
-    // addresses are not compared, because each host has its own.
+    // Other ports at the same address are allowed, and so are the same ports at other addresses.
+    // Loopback addresses are not compared, because each host has its own.
     t.ok(register("b", at("10.9.9.9", &[("s", 40064, 40070)])));
     t.ok(register("c", at("10.9.9.8", &[("s", 40000, 40063)])));
     t.ok(register("d", at("localhost", &[("s", 40000, 40063)])));
@@ -241,8 +243,8 @@ fn worker_records_the_revision_of_its_current_boot() {
     assert_eq!(t.worker("w").booted, t.state.revision);
 }
 
-/// When the first agent of a worker registers, the existing instances may have been started during its
-/// current boot. So they do not count as older than the boot.
+/// When the first agent of a worker registers, the existing instances may have been started during
+/// its current boot. So they do not count as older than the boot.
 #[test]
 fn first_agent_of_a_worker_does_not_count_as_a_reboot() {
     let mut t = Table::with_ports(40003);
@@ -254,9 +256,9 @@ fn first_agent_of_a_worker_does_not_count_as_a_reboot() {
     assert_eq!(t.get("a"), &a, "the allocation does not change");
 }
 
-/// Field failure gpustack-4578: machines that were made from one image had the same id, and replaced each
-/// other in the record of one worker. Here a second machine with the same id is refused while the agent of
-/// the first one reports.
+/// Field failure gpustack-4578: machines that were made from one image had the same id, and
+/// replaced each other in the record of one worker. Here a second machine with the same id is
+/// refused while the agent of the first one reports.
 #[test]
 fn worker_gets_a_new_agent_only_after_the_old_one_is_lost() {
     let other_namespace = WorkerIdentity { namespace: 8, ..booted("b1") };
@@ -304,7 +306,8 @@ fn identities_are_compared_by_boot_and_namespace() {
         let refusal = t.refused(register("x", same(&taken)));
         assert!(matches!(refusal, Refusal::IdentityTaken { .. }), "{taken:?}: {refusal}");
     }
-    // The agent of `w` can register any of these identities, and adds the cookie to a record that has none.
+    // The agent of `w` can register any of these identities, and adds the cookie to a record that
+    // has none.
     t.bound(claim("a", "w").count(1));
     t.ok(reboot("w", without_machine_id));
     t.ok(reboot("w", with_cookie(5)));
@@ -347,9 +350,9 @@ fn worker_with_allocations_cannot_move_to_another_machine() {
     t.ok(reboot("w", elsewhere("b2")));
 }
 
-/// The namespace of a worker ends when its container restarts. A started instance may still run, so its
-/// allocation becomes lingering. A reserved allocation does not change, because its instance may not have
-/// started yet.
+/// The namespace of a worker ends when its container restarts. A started instance may still run, so
+/// its allocation becomes lingering. A reserved allocation does not change, because its instance
+/// may not have started yet.
 #[test]
 fn started_allocations_linger_after_their_namespace_has_ended() {
     let mut t = Table::with_agent(40003);

@@ -1,4 +1,5 @@
-//! Jobs with `--nodes`. Ties between workers are broken by name, so an idle cluster has rank 0 on w1, and rank 1 on w2.
+//! Jobs with `--nodes`. Ties between workers are broken by name, so an idle cluster has rank 0 on
+//! w1, and rank 1 on w2.
 
 use std::time::Duration;
 
@@ -83,7 +84,8 @@ impl Machine {
     fn break_ssh_after(&self, sessions: usize) {
         let cut = "kill -9 $PPID $(ps -o ppid= -p $(ps -o sid= -p $$)) $(ps -o sid= -p $$)";
         let rc = format!(
-            "grep -q w2 /etc/machine-id || exit; echo >>logins; [ $(wc -l <logins) -le {sessions} ] || {cut}"
+            "grep -q w2 /etc/machine-id || exit; echo >>logins; [ $(wc -l <logins) -le {sessions} \
+             ] || {cut}"
         );
         self.write("alice", ".ssh/rc", &rc);
     }
@@ -103,7 +105,8 @@ fn ranks_of_a_run_start_and_end_together() {
     first.cli("alice", "run --nodes 4 --gpus 1 -- true").refused(5, "distinct workers");
     first.cli("alice", "run --nodes 2 --worker w1 --gpus 1 -- true").refused(2, "--selector");
 
-    // A rank that ends with 0 ends nothing. After a failure, the job has that code, and not that of the stopped rank.
+    // A rank that ends with 0 ends nothing. After a failure, the job has that code, and not that of
+    // the stopped rank.
     let mut run = start("");
     first.sh("alice", "echo 0 >exit-0").ok();
     wait_for("the release of rank 0", || (first.count("list") == 1).then_some(()));
@@ -152,7 +155,8 @@ fn ranks_of_a_run_start_and_end_together() {
     assert_eq!(run.ended(), 143, "{}", run.stderr());
     first.settle();
 
-    // Both probes succeed, and the start fails. Rank 0 starts only once, together with a rank on w3.
+    // Both probes succeed, and the start fails. Rank 0 starts only once, together with a rank on
+    // w3.
     first.break_ssh_after(2);
     first.sh("alice", "echo 0 | tee exit-0 >exit-1").ok();
     let ran = first.cli("alice", &format!("run {GANG} --timeout 3m -- sh rank.sh"));
@@ -244,7 +248,8 @@ fn preemption_of_one_rank_requeues_the_whole_gang() {
 /// Alice runs the recipe, and Bob submits it. Only w1 has room for two ranks.
 fn train_with_two_users(kind: Kind) {
     const LIMIT: Duration = Duration::from_secs(300);
-    // The default of these options crashes Debian 12's torchrun. They redirect only a process that does not exist.
+    // The default of these options crashes Debian 12's torchrun. They redirect only a process that
+    // does not exist.
     const TORCHRUN: &str = "#!/bin/sh\nPET_REDIRECTS=9:1 PET_TEE=9:1 exec /usr/bin/torchrun \"$@\"";
     let (_switch, machines) = Machine::cluster_with::<3>(&["node", "node"], kind);
     for machine in &machines {

@@ -1,10 +1,10 @@
-//! A long random test of the whole life cycle. Programs start and end, supervisors are killed and paused,
-//! the leader is killed, and the agent is paused. Meanwhile a few programs run undisturbed, and must keep
-//! their ports and tokens.
+//! A long random test of the whole life cycle. Programs start and end, supervisors are killed and
+//! paused, the leader is killed, and the agent is paused. Meanwhile a few programs run undisturbed,
+//! and must keep their ports and tokens.
 //!
 //! By default it takes 25 s. For an hour: `PORTWARDEN_CHURN_SECONDS=3600 cargo test --test cluster
-//! churn:: -- --ignored`. The test prints its seed. `PORTWARDEN_CHURN_SEED` repeats the same random choices, but not the
-//! exact timing.
+//! churn:: -- --ignored`. The test prints its seed. `PORTWARDEN_CHURN_SEED` repeats the same random
+//! choices, but not the exact timing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -119,8 +119,8 @@ fn undisturbed_programs_keep_their_ports() {
     assert_eq!(cluster.list(), Vec::<Value>::new());
 }
 
-/// Asserts that no port is held twice, and that each undisturbed program runs, listens, and holds its
-/// allocation under the same token.
+/// Asserts that no port is held twice, and that each undisturbed program runs, listens, and holds
+/// its allocation under the same token.
 fn check(cluster: &Cluster, still: &mut BTreeMap<&str, (Value, Spawned)>) {
     assert_unique(&cluster.list());
     for (name, (before, run)) in still {

@@ -19,8 +19,8 @@ const CONNECTIONS: usize = 4;
 /// The allocations of one request, while the test fills the table.
 const GANG: usize = 50;
 
-/// A client requests 1000 pages of 10 000 allocations at once. The node builds them outside of the threads
-/// that run Raft. So meanwhile it still allocates ports.
+/// A client requests 1000 pages of 10 000 allocations at once. The node builds them outside of the
+/// threads that run Raft. So meanwhile it still allocates ports.
 #[test]
 #[ignore = "slow"]
 fn large_listings_do_not_block_allocations() {
@@ -58,7 +58,8 @@ fn large_listings_do_not_block_allocations() {
                         pages += 1;
                         assert!(page.into_inner().allocations.len() >= ALLOCATIONS);
                     }
-                    // The node cannot build all pages in time. The other listings fail with a clear error.
+                    // The node cannot build all pages in time. The other listings fail with a clear
+                    // error.
                     Err(status) => {
                         let overloaded = reason(&status) == Some(Reason::Overloaded);
                         let late =
@@ -99,8 +100,9 @@ fn every_one_of_2000_concurrent_calls_gets_a_response() {
         let mut refusals = 0;
         for answer in calls.join_all().await {
             if let Err(status) = answer {
-                // An overloaded node refuses the call, and the error says that nothing was done. If the machine is so
-                // busy that the leader changes, the outcome of a write can be unknown.
+                // An overloaded node refuses the call, and the error says that nothing was done. If
+                // the machine is so busy that the leader changes, the outcome of a write can be
+                // unknown.
                 let refusal = reason(&status);
                 let known = [
                     Reason::Overloaded,
@@ -120,15 +122,15 @@ fn every_one_of_2000_concurrent_calls_gets_a_response() {
     crate::support::assert_unique(&cluster.list());
 }
 
-/// Status requests must not block a new node while it writes. They once did: two tasks waited for the same
-/// lock, and the node stopped responding.
+/// Status requests must not block a new node while it writes. They once did: two tasks waited for
+/// the same lock, and the node stopped responding.
 #[test]
 #[ignore = "slow"]
 fn status_requests_do_not_block_a_new_node() {
     /// The number of status requests to each node.
     const PROBES: usize = 800;
-    /// The test ends after this time on a slow machine, but not before [`PROBES_MIN`] requests. Each request must
-    /// succeed within its timeout.
+    /// The test ends after this time on a slow machine, but not before [`PROBES_MIN`] requests.
+    /// Each request must succeed within its timeout.
     const PROBING: Duration = Duration::from_secs(20);
     /// The minimum of requests to each node.
     const PROBES_MIN: usize = 50;

@@ -1,5 +1,5 @@
-//! Valid callers whose requests cost a node far more than their size. None may add 100 MiB to a node, or
-//! keep it busy with one log entry.
+//! Valid callers whose requests cost a node far more than their size. None may add 100 MiB to a
+//! node, or keep it busy with one log entry.
 
 use std::process::Command;
 
@@ -10,7 +10,8 @@ use portwarden_proto::{Reason, v1};
 use crate::support::{Cluster, connect_client, wait_for};
 use crate::wire::{claim, ports, spec};
 
-/// Runs an attack on a cluster of one node, and asserts that its peak memory grows by less than 100 MiB.
+/// Runs an attack on a cluster of one node, and asserts that its peak memory grows by less than
+/// 100 MiB.
 fn assert_small(cluster: &Cluster, attack: impl FnOnce()) {
     let before = cluster.peak_resident_mib(0);
     attack();

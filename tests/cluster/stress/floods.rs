@@ -1,8 +1,9 @@
-//! One account cannot stop the others (decision 32). bob floods a machine of `portwarden up` with a function of `floods.py`,
-//! while alice and root use it.
+//! One account cannot stop the others (decision 32). bob floods a machine of `portwarden up` with a
+//! function of `floods.py`, while alice and root use it.
 //!
-//! These tests assert durations and memory. So they need an optimised build and an otherwise idle machine, and only
-//! `.ci/run full` runs them. Each flood prints its figures, and `PORTWARDEN_ROUNDS=20` lets it last for 20 samples.
+//! These tests assert durations and memory. So they need an optimised build and an otherwise idle
+//! machine, and only `.ci/run full` runs them. Each flood prints its figures, and
+//! `PORTWARDEN_ROUNDS=20` lets it last for 20 samples.
 
 use std::time::{Duration, Instant};
 
@@ -24,9 +25,11 @@ fn peak_resident_bytes(process: &Spawned) -> usize {
 }
 
 impl Machine {
-    /// Starts a flood, and checks that the others can use the machine during it, and that the memory of `up` is bounded.
+    /// Starts a flood, and checks that the others can use the machine during it, and that the
+    /// memory of `up` is bounded.
     fn withstand(&self, up: &Spawned, name: &str, effect: &str) -> Spawned {
-        // `grants` leaves no port free: a released port stays closing until the agent has seen it closed (decision 32).
+        // `grants` leaves no port free: a released port stays closing until the agent has seen it
+        // closed (decision 32).
         let resource = if name == "grants" { "--gpus 1" } else { "--ports 1" };
         let usual_bytes = peak_resident_bytes(up);
         let mut flood = self.flood(name, effect);
@@ -42,7 +45,8 @@ impl Machine {
         println!("{figures}");
         flood.assert_running();
         assert!(run.max(stop) <= LATENCY_MAX, "{figures}");
-        // No flood reaches all caps of the node at once, so this bound also has room for its claims and events.
+        // No flood reaches all caps of the node at once, so this bound also has room for its claims
+        // and events.
         assert!(growth <= ACCOUNT_WORST_CASE_BYTES, "{figures}");
         for unwanted in ["Too many open files", " h2::"] {
             assert!(!up.stderr().contains(unwanted), "{name}: the log has {unwanted:?}");
@@ -51,7 +55,8 @@ impl Machine {
     }
 }
 
-/// Runs each flood on a new machine. Each pair has the name of a flood, and the text that it prints at its full effect.
+/// Runs each flood on a new machine. Each pair has the name of a flood, and the text that it prints
+/// at its full effect.
 fn withstand_each(floods: &[(&str, &str)]) {
     for (name, effect) in floods {
         let (machine, up) = Machine::with_gpus("");

@@ -1,5 +1,5 @@
-//! Tests that use all processors, or measure time or memory under a flood. `.ci/run full` runs them one at a time, on an
-//! optimised build.
+//! Tests that use all processors, or measure time or memory under a flood. `.ci/run full` runs them
+//! one at a time, on an optimised build.
 
 mod churn;
 mod concurrent_calls;

@@ -75,8 +75,8 @@ fn user_has_200_concurrent_runs_and_a_console() {
     let (address, secret) = link.trim().split_once("/#secret=").expect("a link");
     let call = |method: &str, body: &str| {
         format!(
-            "exec curl -fsSN -H 'Authorization: Bearer {secret}' -H 'Content-Type: application/json' \
-             -d '{body}' {address}/portwarden.v1.Allocator/{method}"
+            "exec curl -fsSN -H 'Authorization: Bearer {secret}' -H 'Content-Type: \
+             application/json' -d '{body}' {address}/portwarden.v1.Allocator/{method}"
         )
     };
     let watch = machine.command("alice", &call("Watch", r#"{"fromRevision": 1}"#));

@@ -1,8 +1,8 @@
-//! Power losses at random moments under load. Each node runs on a [`lossy_fs`](crate::lossy_fs) disk that
-//! drops unsynced data.
+//! Power losses at random moments under load. Each node runs on a [`lossy_fs`](crate::lossy_fs)
+//! disk that drops unsynced data.
 //!
-//! Several clients allocate and release ports without pause, and record each response. After a power loss
-//! the test compares the table with these records: no acknowledged change may be lost.
+//! Several clients allocate and release ports without pause, and record each response. After a
+//! power loss the test compares the table with these records: no acknowledged change may be lost.
 //!
 //! `PORTWARDEN_ROUNDS` sets the number of power losses, and `PORTWARDEN_SEED` repeats a run.
 //! `scripts/power-cuts` runs 200 of them. The tests need root and /dev/fuse.
@@ -26,8 +26,8 @@ use crate::support::{Cluster, connect_client, number_from_env, wait_for};
 /// The default number of power losses.
 const ROUNDS: u64 = 8;
 const CLIENTS: u64 = 6;
-/// Log entries between two snapshots. The small value makes nodes write snapshots and purge their log
-/// during the test.
+/// Log entries between two snapshots. The small value makes nodes write snapshots and purge their
+/// log during the test.
 const SNAPSHOT_EVERY: &str = "150";
 
 /// The last response that a client got for one allocation.
@@ -38,8 +38,8 @@ enum LastReply {
         ports: BTreeSet<(String, u32)>,
     },
     Released,
-    /// A request is in flight, or it failed without a definite result. The change may or may not have
-    /// happened.
+    /// A request is in flight, or it failed without a definite result. The change may or may not
+    /// have happened.
     Unknown,
 }
 
@@ -80,7 +80,8 @@ fn ports(count: u32) -> Vec<v1::PortRequest> {
     vec![v1::PortRequest { ports, ..Default::default() }]
 }
 
-/// The value of a successful request, or `None` if the outcome is unknown. Panics on any other error.
+/// The value of a successful request, or `None` if the outcome is unknown. Panics on any other
+/// error.
 fn known_result<T>(what: &str, result: Result<T, ClientError>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
@@ -89,7 +90,8 @@ fn known_result<T>(what: &str, result: Result<T, ClientError>) -> Option<T> {
     }
 }
 
-/// Allocates two ports at a time, and releases two thirds of the allocations, until the test is done.
+/// Allocates two ports at a time, and releases two thirds of the allocations, until the test is
+/// done.
 async fn write_until_done(client: Client, me: u64, seed: u64, records: &Records) {
     let mut rng = StdRng::seed_from_u64(seed ^ me);
     for round in 0.. {
@@ -127,8 +129,8 @@ async fn write_until_done(client: Client, me: u64, seed: u64, records: &Records)
 
 /// Compares a table with the recorded responses, and returns a description of each violation.
 ///
-/// Clients may continue while the table is read. So the test passes the records from before and after the
-/// read, and only checks allocations whose record did not change in between.
+/// Clients may continue while the table is read. So the test passes the records from before and
+/// after the read, and only checks allocations whose record did not change in between.
 fn violations(
     table: &[v1::Allocation],
     before: &BTreeMap<String, LastReply>,
@@ -171,8 +173,8 @@ struct LossyCluster {
 }
 
 impl Drop for LossyCluster {
-    /// Kills the nodes before it unmounts their disks. Otherwise the temporary directory could not be
-    /// removed.
+    /// Kills the nodes before it unmounts their disks. Otherwise the temporary directory could not
+    /// be removed.
     fn drop(&mut self) {
         self.disks.iter().for_each(Disk::resume);
         self.cluster.kill_all();
@@ -210,7 +212,8 @@ impl LossyCluster {
         LossyCluster { cluster, disks, client, runtime }
     }
 
-    /// Runs `what` while the given number of clients write. It stops the clients even if `what` panics.
+    /// Runs `what` while the given number of clients write. It stops the clients even if `what`
+    /// panics.
     fn while_writing<T>(
         &mut self,
         (clients, seed): (u64, u64),
@@ -229,8 +232,8 @@ impl LossyCluster {
         })
     }
 
-    /// Kills these nodes, and then simulates a power loss on their disks. `all` drops all unsynced data,
-    /// otherwise a random part of it.
+    /// Kills these nodes, and then simulates a power loss on their disks. `all` drops all unsynced
+    /// data, otherwise a random part of it.
     fn cut(&mut self, nodes: &[usize], rng: &mut StdRng, all: bool) {
         for at in nodes {
             self.cluster.kill(*at);
@@ -251,8 +254,8 @@ impl LossyCluster {
             let claim = |i| v1::Claim {
                 name: format!("pile-{gang}-{i}"),
                 uid: "pile".into(),
-                // There is no such worker, so the command is refused. Its log entry is written all the
-                // same.
+                // There is no such worker, so the command is refused. Its log entry is written all
+                // the same.
                 placement: Some(v1::claim::Placement::Worker("nowhere".into())),
                 ports: ports(1),
                 labels: labels.clone(),
@@ -294,8 +297,8 @@ impl LossyCluster {
     }
 }
 
-/// No acknowledged change is lost in a power loss of one, two or all nodes (field failures sled-1351 and
-/// sled-1452).
+/// No acknowledged change is lost in a power loss of one, two or all nodes (field failures
+/// sled-1351 and sled-1452).
 #[test]
 #[ignore = "needs root and FUSE"]
 fn power_cuts_lose_nothing() {
@@ -303,7 +306,8 @@ fn power_cuts_lose_nothing() {
     let seed =
         number_from_env("PORTWARDEN_SEED").unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
     let replay = format!(
-        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test cluster power_cuts -- --ignored --nocapture"
+        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test cluster power_cuts -- \
+         --ignored --nocapture"
     );
     eprintln!("{replay}");
     let mut test = LossyCluster::start();
@@ -334,7 +338,8 @@ fn power_cuts_lose_nothing() {
             let acknowledged = records.acknowledged.load(Ordering::Acquire);
             let kind = if all { "all" } else { "some" };
             eprintln!(
-                "round {round}: nodes {nodes:?} forgot {kind}; {acknowledged} calls acknowledged, {:.0?}",
+                "round {round}: nodes {nodes:?} forgot {kind}; {acknowledged} calls acknowledged, \
+                 {:.0?}",
                 began.elapsed()
             );
         }
@@ -355,8 +360,8 @@ fn power_cuts_lose_nothing() {
     );
 }
 
-/// The leader would keep ever more entries in memory, because the others commit without its disk. So it
-/// transfers its leadership after a while.
+/// The leader would keep ever more entries in memory, because the others commit without its disk.
+/// So it transfers its leadership after a while.
 #[test]
 #[ignore = "needs root and FUSE"]
 fn leader_with_hanging_disk_transfers_leadership() {
@@ -374,8 +379,8 @@ fn leader_with_hanging_disk_transfers_leadership() {
         wait_for("another node to lead", || (0..3).find(|at| *at != leader && leads(*at)));
         test.wait_for_acknowledged(&records, 10);
         assert!(test.cluster.log(leader).contains("the disk accepts no log entries"));
-        // The node still responds to every request, so only `status` shows that the cluster has lost a
-        // replica.
+        // The node still responds to every request, so only `status` shows that the cluster has
+        // lost a replica.
         let member = format!("member {} at", test.cluster.nodes[leader].id);
         wait_for("status to name the node that accepts no entries", || {
             let status = test.cluster.cli(&["status", "-o", "json"]).ok();
@@ -396,8 +401,9 @@ fn leader_with_hanging_disk_transfers_leadership() {
     assert_eq!(records.unknown.load(Ordering::Acquire), 0);
 }
 
-/// The follower responds to each request, but its disk is slower than the writes. Without a snapshot the
-/// leader would have to keep its log for this follower, and the log would grow without bound.
+/// The follower responds to each request, but its disk is slower than the writes. Without a
+/// snapshot the leader would have to keep its log for this follower, and the log would grow without
+/// bound.
 #[test]
 #[ignore = "needs root and FUSE"]
 fn slow_follower_gets_snapshot_and_log_is_purged() {
@@ -430,8 +436,8 @@ fn slow_follower_gets_snapshot_and_log_is_purged() {
     test.check(&records);
 }
 
-/// Checks the tests above: if the disks ignore syncs, acknowledged changes are lost, and the check finds
-/// that.
+/// Checks the tests above: if the disks ignore syncs, acknowledged changes are lost, and the check
+/// finds that.
 #[test]
 #[ignore = "needs root and FUSE"]
 fn check_detects_disks_that_ignore_syncs() {

@@ -36,8 +36,9 @@ impl Drop for Burners {
     }
 }
 
-/// Other processes keep every core busy for `PORTWARDEN_STARVE_SECONDS` (default 10). Requests may fail
-/// with an unknown outcome meanwhile, but no response may be wrong, and the cluster recovers afterwards.
+/// Other processes keep every core busy for `PORTWARDEN_STARVE_SECONDS` (default 10). Requests may
+/// fail with an unknown outcome meanwhile, but no response may be wrong, and the cluster recovers
+/// afterwards.
 #[test]
 #[ignore = "slow"]
 fn nodes_without_cpu_time_send_no_wrong_responses() {

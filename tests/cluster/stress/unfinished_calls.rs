@@ -1,7 +1,8 @@
 //! Clients that open calls, and do not read or finish them.
 //!
-//! Each test checks that the node still serves others, and that its memory stays small. Without the limits in
-//! `src/net/budget.rs` and `src/net/connections.rs`, it would need far more, or refuse everybody else.
+//! Each test checks that the node still serves others, and that its memory stays small. Without the
+//! limits in `src/net/budget.rs` and `src/net/connections.rs`, it would need far more, or refuse
+//! everybody else.
 
 use std::time::Duration;
 
@@ -33,7 +34,8 @@ impl Attack {
         Attack { cluster, clients: client_runtime() }
     }
 
-    /// Allocates `gangs` times 64 claims with many labels. Each gang takes about 280 kB in a listing.
+    /// Allocates `gangs` times 64 claims with many labels. Each gang takes about 280 kB in a
+    /// listing.
     fn fill(&self, name: &str, gangs: usize) {
         for gang in 0..gangs {
             self.cluster.large_gang("w", &format!("{name}-{gang}")).ok();

@@ -1,9 +1,10 @@
-//! Rule `Growth`: revisions and tokens only grow in real time, and a (name, token) pair identifies one
-//! grant.
+//! Rule `Growth`: revisions and tokens only grow in real time, and a (name, token) pair identifies
+//! one grant.
 //!
-//! If one request ended before another one began, the second response must not have a lower revision than
-//! the first. Stale reads are exempt, but must respect the minimum revision that their client asked for.
-//! The rule sorts all requests by time and sweeps over them once, in O(n log n).
+//! If one request ended before another one began, the second response must not have a lower
+//! revision than the first. Stale reads are exempt, but must respect the minimum revision that
+//! their client asked for. The rule sorts all requests by time and sweeps over them once, in O(n
+//! log n).
 
 use std::collections::BTreeMap;
 
@@ -28,12 +29,12 @@ fn answers(history: &History) -> impl Iterator<Item = (&Op, &Response, u64)> {
     })
 }
 
-/// Compares each operation in `later` with the highest value of all operations in `earlier` that had ended
-/// before it began.
+/// Compares each operation in `later` with the highest value of all operations in `earlier` that
+/// had ended before it began.
 ///
 /// Both lists contain (time, value, operation); the time is the end for `earlier` and the start for
-/// `later`. `judge` gets the highest earlier value with its operation, and then the later value with its
-/// operation.
+/// `later`. `judge` gets the highest earlier value with its operation, and then the later value
+/// with its operation.
 fn sweep<'a>(
     mut earlier: Vec<(Nanos, u64, &'a Op)>,
     mut later: Vec<(Nanos, u64, &'a Op)>,
@@ -79,7 +80,8 @@ fn revisions(history: &History) -> Vec<String> {
     broken
 }
 
-/// Finds new grants whose token is not above all revisions that clients had received before the request.
+/// Finds new grants whose token is not above all revisions that clients had received before the
+/// request.
 fn tokens(history: &History) -> Vec<String> {
     let mut broken = Vec::new();
     let ended = answers(history).map(|(op, _, revision)| (op.returned, revision, op)).collect();

@@ -1,7 +1,8 @@
 //! Rule `Healing`: the cluster recovers after the last fault. The rule checks three things:
 //!
 //! - All nodes serve requests again within the limit in the header of the history.
-//! - After everything was released, no port and no GPU memory is held any more, and no request waits.
+//! - After everything was released, no port and no GPU memory is held any more, and no request
+//!   waits.
 //! - No node exits on its own during the whole run, and the run is not aborted.
 
 use portwarden_grpc::replay::Response;
@@ -45,7 +46,8 @@ pub fn check(history: &History) -> Vec<String> {
     broken
 }
 
-/// Finds allocations, ports and GPU memory that responses still show as held after everything was released.
+/// Finds allocations, ports and GPU memory that responses still show as held after everything was
+/// released.
 fn leaks(history: &History, emptied: Nanos) -> Vec<String> {
     let mut broken = Vec::new();
     for op in history.ops.iter().filter(|op| op.invoked > emptied) {

@@ -1,20 +1,21 @@
-//! Rule `Holding`: two allocations never hold the same port, GPU memory or exclusive GPU at the same time.
+//! Rule `Holding`: two allocations never hold the same port, GPU memory or exclusive GPU at the
+//! same time.
 //!
-//! The rule needs neither revisions nor a model. For each grant it computes the time span in which the
-//! grant *certainly* held its resources, and then looks for spans that contradict each other:
+//! The rule needs neither revisions nor a model. For each grant it computes the time span in which
+//! the grant *certainly* held its resources, and then looks for spans that contradict each other:
 //!
-//! - A name and a first token identify one grant, and its ports change only by swaps, which are counted. So
-//!   between two responses that show the same grant with the same swap count, the grant held these ports
-//!   all the time. The span starts at the end of the first request that saw the grant, and lasts until the
-//!   start of the last one.
-//! - If neither a timer nor an agent can end the grant, the span lasts longer: until a client starts a
-//!   request that may end it.
-//! - Spans of two grants on the same port must not overlap. Spans on the same GPU must fit into its memory
-//!   together.
+//! - A name and a first token identify one grant, and its ports change only by swaps, which are
+//!   counted. So between two responses that show the same grant with the same swap count, the grant
+//!   held these ports all the time. The span starts at the end of the first request that saw the
+//!   grant, and lasts until the start of the last one.
+//! - If neither a timer nor an agent can end the grant, the span lasts longer: until a client
+//!   starts a request that may end it.
+//! - Spans of two grants on the same port must not overlap. Spans on the same GPU must fit into its
+//!   memory together.
 //!
-//! In runs with real instances the history also contains the sockets of their processes. While a port
-//! certainly belongs to one allocation, no process of another allocation may listen on it, unless an
-//! operator released that one by force.
+//! In runs with real instances the history also contains the sockets of their processes. While a
+//! port certainly belongs to one allocation, no process of another allocation may listen on it,
+//! unless an operator released that one by force.
 //!
 //! The rule takes O(n log n) time.
 
@@ -68,8 +69,8 @@ pub fn check(history: &History) -> Vec<String> {
     broken
 }
 
-/// The spans of all grants, for each resource in order of their start. Spans that are empty are left out: a
-/// grant that only one response shows proves nothing.
+/// The spans of all grants, for each resource in order of their start. Spans that are empty are
+/// left out: a grant that only one response shows proves nothing.
 fn spans(history: &History) -> BTreeMap<Resource, Vec<Span>> {
     let with_agents = inspect::workers_with_agents(history);
     let ending_ops = ending_ops(history);
@@ -99,7 +100,8 @@ fn spans(history: &History) -> BTreeMap<Resource, Vec<Span>> {
     by_resource
 }
 
-/// The ports and GPUs of an allocation, each with its GPU memory in bytes and whether it is exclusive.
+/// The ports and GPUs of an allocation, each with its GPU memory in bytes and whether it is
+/// exclusive.
 fn resources(allocation: &v1::Allocation) -> impl Iterator<Item = (Resource, u64, bool)> + '_ {
     let worker = &allocation.worker;
     let ports = allocation.ports.iter();
@@ -110,7 +112,8 @@ fn resources(allocation: &v1::Allocation) -> impl Iterator<Item = (Resource, u64
 }
 
 /// For each allocation name: the requests after which its resources may have changed hands. Besides
-/// releases, these are requests that attach a lease, because from then on a timer can end the allocation.
+/// releases, these are requests that attach a lease, because from then on a timer can end the
+/// allocation.
 fn ending_ops(history: &History) -> BTreeMap<&str, Vec<&Op>> {
     let mut ending_ops: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();
     let mut removals = Vec::new();
@@ -140,8 +143,8 @@ fn ends(op: &Op, allocation: &v1::Allocation) -> bool {
     loosened || inspect::may_free(op, allocation)
 }
 
-/// Finds overlaps between spans of different grants. `spans` are sorted by start, so it is enough to
-/// compare each span with the one before it that lasts longest.
+/// Finds overlaps between spans of different grants. `spans` are sorted by start, so it is enough
+/// to compare each span with the one before it that lasts longest.
 fn overlaps(what: &str, spans: &[Span]) -> Vec<String> {
     let mut broken = Vec::new();
     let mut longest: Option<&Span> = None;
@@ -162,8 +165,9 @@ fn overlaps(what: &str, spans: &[Span]) -> Vec<String> {
     broken
 }
 
-/// Finds moments at which the grants on one GPU need more memory than it has, or share it although one of
-/// them is exclusive. `usable` is the memory of the GPU in bytes, if the history contains it.
+/// Finds moments at which the grants on one GPU need more memory than it has, or share it although
+/// one of them is exclusive. `usable` is the memory of the GPU in bytes, if the history contains
+/// it.
 fn overcommitted(what: &str, spans: &[Span], usable: Option<u64>) -> Vec<String> {
     let mut broken = Vec::new();
     let mut current: Vec<&Span> = Vec::new();
@@ -203,8 +207,8 @@ struct Socket<'a> {
     resource: Resource,
 }
 
-/// Finds ports that certainly belonged to one grant while the process of another one listened on them. A
-/// forced release, or the removal of the worker, ends the responsibility of the old holder.
+/// Finds ports that certainly belonged to one grant while the process of another one listened on
+/// them. A forced release, or the removal of the worker, ends the responsibility of the old holder.
 fn sockets(history: &History, spans: &BTreeMap<Resource, Vec<Span>>) -> Vec<String> {
     let mut broken = Vec::new();
     let ending_ops = ending_ops(history);

@@ -1,7 +1,8 @@
-//! Helpers that extract facts from recorded requests, responses and watch events, whatever their type.
+//! Helpers that extract facts from recorded requests, responses and watch events, whatever their
+//! type.
 //!
-//! The rules use them to ask the same question of every operation: which allocations does this response
-//! contain, at which revision, and which requests may have ended an allocation?
+//! The rules use them to ask the same question of every operation: which allocations does this
+//! response contain, at which revision, and which requests may have ended an allocation?
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,28 +24,29 @@ pub fn principal(caller: &str) -> Option<Arc<Principal>> {
     Principal::new(caller, role, Scope::default()).ok().map(Arc::new)
 }
 
-/// The origin of a command from this caller. The name is empty for commands of the leader, and without TLS.
+/// The origin of a command from this caller. The name is empty for commands of the leader, and
+/// without TLS.
 pub fn origin(caller: &str) -> Origin {
     Origin { caller: principal(caller), ..Origin::default() }
 }
 
-/// The command that creates the access token of the schedulers. The hash is not the real one: no recorded
-/// response depends on it.
+/// The command that creates the access token of the schedulers. The hash is not the real one: no
+/// recorded response depends on it.
 pub fn create_token() -> Command {
     let principal = principal(SCHEDULER).expect("a role");
     Command::CreateAccessToken { principal, hash: [0; 32], expires_at: None, bootstrap: false }
 }
 
-/// The events of a change by this caller, in the form that watchers receive. `table` is the table after the
-/// change.
+/// The events of a change by this caller, in the form that watchers receive. `table` is the table
+/// after the change.
 pub fn watch_events(events: &[Event], caller: &str, table: &State) -> Vec<v1::WatchEvent> {
     let mut shown = replay::watch_events(events, table.revision, table);
     shown.iter_mut().for_each(|event| event.by = caller.into());
     shown
 }
 
-/// The allocations that a response contains, in the state that they had when the node created the response.
-/// Responses to requests that ended an allocation return none.
+/// The allocations that a response contains, in the state that they had when the node created the
+/// response. Responses to requests that ended an allocation return none.
 pub fn allocations(response: &Response) -> &[v1::Allocation] {
     match response {
         Response::Allocate(r) => &r.allocations,
@@ -72,7 +74,8 @@ pub fn waiting(response: &Response) -> &[v1::WaitingRequest] {
     }
 }
 
-/// The table revision of a response. Only keepalives have none: leases are renewed outside the table.
+/// The table revision of a response. Only keepalives have none: leases are renewed outside the
+/// table.
 pub fn revision(response: &Response) -> Option<u64> {
     Some(match response {
         Response::Allocate(r) => r.revision,
@@ -103,8 +106,8 @@ pub fn revision(response: &Response) -> Option<u64> {
     })
 }
 
-/// For a read that accepts a stale copy: the minimum revision that it asked for. `None` for linearizable
-/// reads and for writes.
+/// For a read that accepts a stale copy: the minimum revision that it asked for. `None` for
+/// linearizable reads and for writes.
 pub fn stale(request: &Request) -> Option<u64> {
     let read = match request {
         Request::Get(r) => r.read.as_ref(),
@@ -131,16 +134,16 @@ pub fn is_write(request: &Request) -> bool {
     )
 }
 
-/// The allocation without its timestamps. They come from the clock of the leader, which the model does not
-/// have.
+/// The allocation without its timestamps. They come from the clock of the leader, which the model
+/// does not have.
 pub fn without_times(allocation: &v1::Allocation) -> v1::Allocation {
     let mut allocation = allocation.clone();
     clear_times(&mut allocation);
     allocation
 }
 
-/// The part of an allocation that its version determines. A stop mark, an update, a notice and loopback ports
-/// do not change the version.
+/// The part of an allocation that its version determines. A stop mark, an update, a notice and
+/// loopback ports do not change the version.
 pub fn of_version(allocation: &v1::Allocation) -> v1::Allocation {
     v1::Allocation {
         stop: None,
@@ -194,7 +197,8 @@ pub fn response_without_times(response: &Response) -> Response {
     response
 }
 
-/// The remaining time is that of the moment in which the node sent the message, which can be after later ticks.
+/// The remaining time is that of the moment in which the node sent the message, which can be after
+/// later ticks.
 fn clear_times(allocation: &mut v1::Allocation) {
     allocation.remaining_ms = None;
     (allocation.granted_at_ms, allocation.changed_at_ms) = (0, 0);
@@ -217,8 +221,8 @@ pub fn events_by_revision(history: &History) -> BTreeMap<u64, Vec<v1::WatchEvent
     all
 }
 
-/// The events of one watch, grouped by revision. A revision whose last message did not arrive is left out,
-/// because its events may be incomplete.
+/// The events of one watch, grouped by revision. A revision whose last message did not arrive is
+/// left out, because its events may be incomplete.
 pub fn complete_revisions(
     messages: &[(Nanos, v1::WatchResponse)],
 ) -> BTreeMap<u64, Vec<v1::WatchEvent>> {
@@ -234,8 +238,8 @@ pub fn complete_revisions(
     by_revision
 }
 
-/// Every allocation in any response or watch event of the history, including stale reads and allocations
-/// that had just ended.
+/// Every allocation in any response or watch event of the history, including stale reads and
+/// allocations that had just ended.
 pub fn all_allocations(history: &History) -> impl Iterator<Item = &v1::Allocation> {
     let answered = history.ops.iter().filter_map(|op| match &op.end {
         End::Ok(response) => Some(response),
@@ -255,8 +259,8 @@ pub fn all_events(history: &History) -> impl Iterator<Item = &v1::WatchEvent> {
     messages.flat_map(|(_, message)| &message.events)
 }
 
-/// An allocation in the response of a linearizable request. The allocation was in this state at some moment
-/// between the start and the end of the request.
+/// An allocation in the response of a linearizable request. The allocation was in this state at
+/// some moment between the start and the end of the request.
 pub struct Observation<'a> {
     pub op: &'a Op,
     pub allocation: &'a v1::Allocation,
@@ -273,9 +277,9 @@ pub fn observations(history: &History) -> impl Iterator<Item = Observation<'_>> 
     })
 }
 
-/// True if the request may have taken resources from this allocation: a release, a conflict report, or the
-/// forced removal of its worker. A request without a definite outcome counts; one that certainly failed
-/// does not.
+/// True if the request may have taken resources from this allocation: a release, a conflict report,
+/// or the forced removal of its worker. A request without a definite outcome counts; one that
+/// certainly failed does not.
 pub fn may_free(op: &Op, allocation: &v1::Allocation) -> bool {
     use v1::release_request::Authority;
     if op.end == End::Fail {
@@ -293,14 +297,14 @@ pub fn may_free(op: &Op, allocation: &v1::Allocation) -> bool {
     }
 }
 
-/// True if only a request of a client or an operator can end the allocation. It is bound, has no lease, and
-/// its worker has no agent, so neither a timer nor evidence can reclaim it.
+/// True if only a request of a client or an operator can end the allocation. It is bound, has no
+/// lease, and its worker has no agent, so neither a timer nor evidence can reclaim it.
 pub fn is_permanent(allocation: &v1::Allocation, with_agent: bool) -> bool {
     allocation.phase == i32::from(v1::Phase::Bound) && allocation.lease == 0 && !with_agent
 }
 
-/// Workers that were registered with the identity of an agent at any time. The leader can reclaim their
-/// allocations on evidence from the agent.
+/// Workers that were registered with the identity of an agent at any time. The leader can reclaim
+/// their allocations on evidence from the agent.
 pub fn workers_with_agents(history: &History) -> std::collections::BTreeSet<String> {
     let registered = history.ops.iter().filter_map(|op| match &op.request {
         Request::Register(r) => Some(r),

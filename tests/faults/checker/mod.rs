@@ -1,13 +1,14 @@
 //! Checks whether a recorded history is one that a correct cluster can produce.
 //!
-//! A history ([`crate::history`]) lists every request with its response and times, every watch message, and
-//! what the test did to the cluster. [`check`] applies the independent rules of [`Rule::ALL`] to it and returns a
-//! [`Report`] of all violations. Each rule is a module, reads the whole history, and explains at its top
-//! how it decides. The module of `Linear` is [`replay`].
+//! A history ([`crate::history`]) lists every request with its response and times, every watch
+//! message, and what the test did to the cluster. [`check`] applies the independent rules of
+//! [`Rule::ALL`] to it and returns a [`Report`] of all violations. Each rule is a module, reads the
+//! whole history, and explains at its top how it decides. The module of `Linear` is [`replay`].
 //!
-//! The rules overlap on purpose. `Linear` implies most of the others if the history is complete, but it
-//! uses the table module as its model. The other rules need less: no complete history, no revisions, or no
-//! model. Therefore a bug in the model or in the replay cannot hide a violation from all of them.
+//! The rules overlap on purpose. `Linear` implies most of the others if the history is complete,
+//! but it uses the table module as its model. The other rules need less: no complete history, no
+//! revisions, or no model. Therefore a bug in the model or in the replay cannot hide a violation
+//! from all of them.
 
 mod growth;
 mod healing;
@@ -58,7 +59,8 @@ impl Rule {
         (Rule::Survival, "acknowledged grants persist, released grants stay released, leases last"),
         (
             Rule::Queue,
-            "a request keeps its place, is granted once with its own token, and is gone after its cancellation",
+            "a request keeps its place, is granted once with its own token, and is gone after its \
+             cancellation",
         ),
         (
             Rule::Watches,
@@ -89,7 +91,8 @@ impl Rule {
     }
 }
 
-/// A contradiction in a history: the rule that it breaks, and a description with the operations involved.
+/// A contradiction in a history: the rule that it breaks, and a description with the operations
+/// involved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     pub rule: Rule,
@@ -106,7 +109,8 @@ impl fmt::Display for Violation {
 #[derive(Debug, Default)]
 pub struct Report {
     pub violations: Vec<Violation>,
-    /// Remarks about the check itself: the amount of work, undecided questions, and violations left out.
+    /// Remarks about the check itself: the amount of work, undecided questions, and violations left
+    /// out.
     pub notes: Vec<String>,
     /// Requests that succeeded.
     pub ok: usize,
@@ -118,8 +122,8 @@ pub struct Report {
     pub failed: usize,
 }
 
-/// Maximum number of violations that a report lists for each rule, because one bug often shows up in a
-/// thousand places.
+/// Maximum number of violations that a report lists for each rule, because one bug often shows up
+/// in a thousand places.
 const SHOWN_MAX: usize = 20;
 
 /// Applies all rules to a history.

@@ -1,9 +1,11 @@
-//! Rule `Queue`: the promises of the queue that only a history can show. The rule checks five things:
+//! Rule `Queue`: the promises of the queue that only a history can show. The rule checks five
+//! things:
 //!
 //! - A request keeps its ticket, and so its place, through all elections and restarts.
 //! - The cluster never forgets a request that it has acknowledged.
 //! - A request is granted at most once, and no other request has the same token.
-//! - After a cancellation, the request neither waits nor holds anything, even if it was granted just before.
+//! - After a cancellation, the request neither waits nor holds anything, even if it was granted
+//!   just before.
 //! - A waiting client gets its position and a reason.
 //!
 //! A request is identified by the name and the uid of its first claim.
@@ -104,7 +106,8 @@ fn tokens(history: &History) -> Vec<String> {
     broken
 }
 
-/// Finds responses that show a request at or after the revision of its cancellation. An allocation may linger.
+/// Finds responses that show a request at or after the revision of its cancellation. An allocation
+/// may linger.
 fn cancellations(history: &History) -> Vec<String> {
     let mut cancelled: BTreeMap<Id, (u64, u64)> = BTreeMap::new();
     for (op, response) in answers(history) {

@@ -1,5 +1,5 @@
-//! Rule `Replicas`: all nodes have the same table at the same revision. The test reads the local table of
-//! each node and records a digest of it; a node that detects a difference exits, which is
+//! Rule `Replicas`: all nodes have the same table at the same revision. The test reads the local
+//! table of each node and records a digest of it; a node that detects a difference exits, which is
 //! recorded too.
 
 use std::collections::BTreeMap;

@@ -1,7 +1,8 @@
 //! Rule `Serving`: a healthy majority serves, whatever happens to the other nodes.
 //!
-//! A `MustServe` record marks a time span in which a majority of the voters runs, and can reach each other and the
-//! clients. Within that span, the cluster must acknowledge a write at least every 10 s.
+//! A `MustServe` record marks a time span in which a majority of the voters runs, and can reach
+//! each other and the clients. Within that span, the cluster must acknowledge a write at least
+//! every 10 s.
 
 use itertools::Itertools as _;
 
@@ -27,8 +28,8 @@ fn outages(history: &History, from: Nanos, until: Nanos) -> Vec<String> {
         let outage_ms = (next - previous) / 1_000_000;
         if outage_ms > OUTAGE_MAX_MS {
             broken.push(format!(
-                "a healthy majority acknowledged no write for {outage_ms} ms, beginning at {previous} ns; \
-                 the limit is {OUTAGE_MAX_MS} ms"
+                "a healthy majority acknowledged no write for {outage_ms} ms, beginning at \
+                 {previous} ns; the limit is {OUTAGE_MAX_MS} ms"
             ));
         }
     }

@@ -1,10 +1,12 @@
 //! Rule `Survival`: acknowledged changes last. The rule checks three things:
 //!
-//! - A grant that a client has seen is in all later responses, until a client or an operator may have ended
-//!   it. The rule only judges *permanent* grants ([`inspect::is_permanent`]), because a timer or evidence can end
-//!   the others at any time.
-//! - A released grant never appears again, unless the response to the release shows that it lingers.
-//! - A lease lives for its whole duration, counted from the start of the last request that renewed it.
+//! - A grant that a client has seen is in all later responses, until a client or an operator may
+//!   have ended it. The rule only judges *permanent* grants ([`inspect::is_permanent`]), because a
+//!   timer or evidence can end the others at any time.
+//! - A released grant never appears again, unless the response to the release shows that it
+//!   lingers.
+//! - A lease lives for its whole duration, counted from the start of the last request that renewed
+//!   it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,8 +73,8 @@ fn missing_grants(history: &History) -> Vec<String> {
     broken
 }
 
-/// All permanent grants. Each span begins when the first response showed the grant, and ends when a client
-/// started a request that may end the grant or attach it to a lease.
+/// All permanent grants. Each span begins when the first response showed the grant, and ends when a
+/// client started a request that may end the grant or attach it to a lease.
 fn permanent_grants(history: &History) -> Vec<Grant<'_>> {
     let with_agents = inspect::workers_with_agents(history);
     let mut grants: BTreeMap<(&str, u64), Grant> = BTreeMap::new();
@@ -114,7 +116,8 @@ fn attaches_lease(op: &Op, grant: &Grant) -> bool {
     }
 }
 
-/// The name of the allocation that a request reads or changes; `None` for requests about something else.
+/// The name of the allocation that a request reads or changes; `None` for requests about something
+/// else.
 fn named(request: &Request) -> Option<&str> {
     Some(match request {
         Request::Get(r) => &r.name,
@@ -137,8 +140,8 @@ fn is_gone(end: &End, token: u64) -> bool {
     }
 }
 
-/// True if a listing with these filters must contain the allocation. Listings with a label selector or a
-/// phase never count, because the rule does not evaluate those filters.
+/// True if a listing with these filters must contain the allocation. Listings with a label selector
+/// or a phase never count, because the rule does not evaluate those filters.
 fn lists(request: &v1::ListRequest, allocation: &v1::Allocation) -> bool {
     request.selector.is_empty()
         && request.phase == 0
@@ -146,8 +149,8 @@ fn lists(request: &v1::ListRequest, allocation: &v1::Allocation) -> bool {
         && allocation.name.starts_with(&request.name_prefix)
 }
 
-/// Finds grants that a response shows although an earlier request had released them. A later grant of the
-/// same name is correct; its token is higher than the revision of the release.
+/// Finds grants that a response shows although an earlier request had released them. A later grant
+/// of the same name is correct; its token is higher than the revision of the release.
 fn reappeared(history: &History) -> Vec<String> {
     let mut gone: BTreeMap<&str, Vec<(Nanos, u64, u64)>> = BTreeMap::new();
     for op in &history.ops {
@@ -208,7 +211,8 @@ fn leases(history: &History) -> Vec<String> {
     broken
 }
 
-/// For each ended lease: a time at which it had certainly ended, its id, and the source of that fact.
+/// For each ended lease: a time at which it had certainly ended, its id, and the source of that
+/// fact.
 fn ends_of_leases(history: &History) -> impl Iterator<Item = (Nanos, u64, String)> {
     let answered = history.ops.iter().flat_map(|op| {
         let ended: Vec<_> = match (&op.request, &op.end) {

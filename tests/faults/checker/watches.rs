@@ -1,5 +1,5 @@
-//! Rule `Watches`: each watch delivers every revision once and in order, all watches deliver the same
-//! events, and the events together produce the table.
+//! Rule `Watches`: each watch delivers every revision once and in order, all watches deliver the
+//! same events, and the events together produce the table.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use portwarden_proto::v1;
 use super::inspect;
 use crate::history::{End, History, Stream};
 
-/// Checks the watches without a filter first, and merges their events. The merged events are the reference
-/// for watches of one worker and for listings.
+/// Checks the watches without a filter first, and merges their events. The merged events are the
+/// reference for watches of one worker and for listings.
 pub fn check(history: &History) -> Vec<String> {
     let mut broken = Vec::new();
     let mut reference = BTreeMap::new();
@@ -120,8 +120,9 @@ fn concerns(event: &v1::WatchEvent, worker: &str) -> bool {
         || event.worker.as_ref().is_some_and(|w| w.name == worker)
 }
 
-/// Applies all events, from the first revision on, to an empty set of allocations, and compares the result
-/// with every complete listing at the same revision. Stops at the first revision that no watch delivered.
+/// Applies all events, from the first revision on, to an empty set of allocations, and compares the
+/// result with every complete listing at the same revision. Stops at the first revision that no
+/// watch delivered.
 fn compare_with_listings(
     history: &History,
     reference: &BTreeMap<u64, Vec<v1::WatchEvent>>,

@@ -1,11 +1,12 @@
 //! A second verdict on a history, which uses neither the table's code nor its revisions.
 //!
-//! [`operations`] translates the requests and responses into operations of a small [`model`] of ports. The crate
-//! `todc-utils` then searches for an order of these operations that both the model and real time allow. It implements the
-//! algorithm of Wing, Gong and Lowe, as Knossos and Porcupine do.
+//! [`operations`] translates the requests and responses into operations of a small [`model`] of
+//! ports. The crate `todc-utils` then searches for an order of these operations that both the model
+//! and real time allow. It implements the algorithm of Wing, Gong and Lowe, as Knossos and
+//! Porcupine do.
 //!
-//! Workers share no ports, so each worker is a partition. A [`search`] that exceeds its time or its memory has the
-//! verdict [`Verdict::Unknown`].
+//! Workers share no ports, so each worker is a partition. A [`search`] that exceeds its time or its
+//! memory has the verdict [`Verdict::Unknown`].
 
 pub mod model;
 mod operations;
@@ -47,7 +48,8 @@ pub struct Partition<'a> {
     pub operations: Vec<Operation<'a>>,
     pub lifetimes: Lifetimes<'a>,
     pub verdict: Verdict,
-    /// The first anomaly of an invalid partition. The state after it is undefined, so the search ends there.
+    /// The first anomaly of an invalid partition. The state after it is undefined, so the search
+    /// ends there.
     pub anomaly: Option<Anomaly<'a>>,
 }
 

@@ -16,8 +16,8 @@ use std::rc::Rc;
 
 use itertools::Itertools as _;
 
-/// An instance with its ports. Clients choose the name and the uid. If the cluster replaces a port after a conflict,
-/// one holding ends and another one begins.
+/// An instance with its ports. Clients choose the name and the uid. If the cluster replaces a port
+/// after a conflict, one holding ends and another one begins.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Holding<'a> {
     pub name: &'a str,

@@ -1,14 +1,18 @@
-//! Translates a history into operations of the model. Watches, revisions and explicitly stale reads are not used.
+//! Translates a history into operations of the model. Watches, revisions and explicitly stale reads
+//! are not used.
 //!
-//! A request that times out has an unknown outcome: it may take effect at any later time, or never. The same holds for
-//! the expiry of a lease or of a deadline, and for a grant from the queue. As operations that never return, each of
-//! them would double the search. So they are inferred instead, at the time that contradicts the fewest responses:
+//! A request that times out has an unknown outcome: it may take effect at any later time, or never.
+//! The same holds for the expiry of a lease or of a deadline, and for a grant from the queue. As
+//! operations that never return, each of them would double the search. So they are inferred
+//! instead, at the time that contradicts the fewest responses:
 //!
-//! - An unacknowledged grant happens just before the first response that contains it. Without one, it never happens.
-//! - An unacknowledged end happens just after the last such response, but not before its possible cause. A holding
-//!   without such a cause never ends.
+//! - An unacknowledged grant happens just before the first response that contains it. Without one,
+//!   it never happens.
+//! - An unacknowledged end happens just after the last such response, but not before its possible
+//!   cause. A holding without such a cause never ends.
 //!
-//! If any valid order exists, then one with these times exists, because a shorter holding only leaves more ports free.
+//! If any valid order exists, then one with these times exists, because a shorter holding only
+//! leaves more ports free.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -31,7 +35,8 @@ pub struct Operation<'a> {
     pub action: Action<'a>,
     pub invoked: Nanos,
     pub returned: Nanos,
-    /// `None` for an unacknowledged end whose cause begins after the last request that finds the holding.
+    /// `None` for an unacknowledged end whose cause begins after the last request that finds the
+    /// holding.
     pub request: Option<&'a Op>,
 }
 
@@ -83,7 +88,8 @@ pub fn by_worker(history: &History) -> BTreeMap<&str, (Vec<Operation<'_>>, Lifet
         let mut lifetimes = Lifetimes::new();
         for (holding, observations) in &holdings {
             let changes = changes.get(holding.name).map_or(&[][..], Vec::as_slice);
-            // An incomplete history lacks the requests of agents and supervisors, which can end any holding.
+            // An incomplete history lacks the requests of agents and supervisors, which can end any
+            // holding.
             let may_end = match history.header.complete {
                 true => earliest_end(observations, changes),
                 false => Some(0),
@@ -117,7 +123,8 @@ fn observed(op: &Op) -> &[v1::Allocation] {
     }
 }
 
-/// The operation for a listing, or for a response that misses one of the `names` that this worker has ever had.
+/// The operation for a listing, or for a response that misses one of the `names` that this worker
+/// has ever had.
 fn read<'a>(op: &'a Op, worker: &str, names: &BTreeSet<&str>) -> Option<Operation<'a>> {
     let missing = match (&op.request, &op.end) {
         (_, End::Ok(Response::List(list))) if lists_all(op, worker) => {
@@ -143,7 +150,8 @@ fn lists_all(op: &Op, worker: &str) -> bool {
         && response.next_page_token.is_empty()
 }
 
-/// The operations of one holding: its grant, the responses other than complete listings that contain it, and its end.
+/// The operations of one holding: its grant, the responses other than complete listings that
+/// contain it, and its end.
 fn lifecycle<'a>(
     holding: &Rc<Holding<'a>>,
     observations: &[Observation<'a>],
@@ -200,7 +208,8 @@ fn changed_names(request: &Request) -> Vec<&str> {
     }
 }
 
-/// The time from which a holding can end without an acknowledged release. `changes` are the requests for its name.
+/// The time from which a holding can end without an acknowledged release. `changes` are the
+/// requests for its name.
 fn earliest_end(observations: &[Observation], changes: &[&Op]) -> Option<Nanos> {
     let (_, last) = observations.last()?;
     if !is_permanent(last, false) {

@@ -1,8 +1,8 @@
 //! Runs the library's search on the operations of one worker.
 //!
-//! The memory of a search is quadratic in its operations, so they are cut into segments wherever none is in flight. No
-//! order is lost by that: every order has all earlier operations before the cut, and the state after them does not
-//! depend on their order.
+//! The memory of a search is quadratic in its operations, so they are cut into segments wherever
+//! none is in flight. No order is lost by that: every order has all earlier operations before the
+//! cut, and the state after them does not depend on their order.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -51,8 +51,9 @@ pub fn check_worker<'a>(
     (Verdict::Valid, None)
 }
 
-/// For each write, the concurrent operations that must precede it, because they show the state before it. The library
-/// would find that out too, but only after it has tried all subsets of the other operations in flight.
+/// For each write, the concurrent operations that must precede it, because they show the state
+/// before it. The library would find that out too, but only after it has tried all subsets of the
+/// other operations in flight.
 fn predecessors<'a>(
     operations: &[Operation<'a>],
     lifetimes: &Lifetimes<'a>,
@@ -77,7 +78,8 @@ fn predecessors<'a>(
     predecessors
 }
 
-/// The search in one segment. The library only returns a `bool`, so this type adds the limits and the diagnosis.
+/// The search in one segment. The library only returns a `bool`, so this type adds the limits and
+/// the diagnosis.
 struct Search<'s, 'a> {
     /// The order of the earlier segments.
     initial: Order<'a>,
@@ -136,7 +138,8 @@ impl<'s, 'a> Search<'s, 'a> {
         WGLChecker::<Adapter>::is_linearizable(todc_utils::History::from_actions(events))
     }
 
-    /// Appends an operation to an order. An exhausted search rejects all operations, so that the library returns.
+    /// Appends an operation to an order. An exhausted search rejects all operations, so that the
+    /// library returns.
     fn append(&self, order: &Order<'a>, index: usize) -> Option<Order<'a>> {
         let mut predecessors = self.predecessors.get(&index).into_iter().flatten();
         if self.is_exhausted() || predecessors.any(|other| !order.contains(*other)) {
@@ -161,8 +164,8 @@ impl<'s, 'a> Search<'s, 'a> {
         }
     }
 
-    /// Finds the operation that is due first after the longest order, with its most frequent contradiction. Rarer
-    /// contradictions only result from a wrong order of concurrent operations.
+    /// Finds the operation that is due first after the longest order, with its most frequent
+    /// contradiction. Rarer contradictions only result from a wrong order of concurrent operations.
     fn into_anomaly(self) -> Option<Anomaly<'a>> {
         let rejected = self.rejections.into_inner().into_iter();
         let (operation, rejections) = rejected

@@ -1,4 +1,5 @@
-//! Draws charts as SVG. All charts of one [`Timeline`] have the same time axis, shaded faults and marked violations.
+//! Draws charts as SVG. All charts of one [`Timeline`] have the same time axis, shaded faults and
+//! marked violations.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -159,7 +160,8 @@ fn builder<'a, 'b>(area: &'a Area<'b>) -> ChartBuilder<'a, 'static, SVGBackend<'
     builder
 }
 
-/// Writes a bar as SVG, because the rectangles of plotters cannot have a tooltip. A violation also gets a ring.
+/// Writes a bar as SVG, because the rectangles of plotters cannot have a tooltip. A violation also
+/// gets a ring.
 fn write_bar(out: &mut String, bar: &Bar, x: Range<i32>, y: i32) -> std::fmt::Result {
     let (left, width, height) = (x.start, x.len().max(2), LANE_HEIGHT as i32 - 3);
     let (top, fill, text) = (y - height / 2, css(bar.color), HtmlEscape(&bar.text));

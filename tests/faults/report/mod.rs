@@ -1,4 +1,5 @@
-//! The report of a run: one HTML file without scripts or external resources. It depends only on the history.
+//! The report of a run: one HTML file without scripts or external resources. It depends only on the
+//! history.
 //!
 //! This module extracts the data, [`charts`] draws it, and `page.html` is the template of the page.
 
@@ -100,7 +101,8 @@ fn rule_verdict(verdicts: &Verdicts, rule: Rule, meaning: &str) -> Value {
     json!({ "name": format!("{rule:?}"), "meaning": meaning, "verdict": verdict, "violations": violations })
 }
 
-/// The times of all anomalies, and of the first violation of each rule whose text has "op N" or "N ns".
+/// The times of all anomalies, and of the first violation of each rule whose text has "op N" or "N
+/// ns".
 fn violation_times(verdicts: &Verdicts) -> Vec<f64> {
     let time_in = |text: &str| {
         let words = text.split(|c: char| !c.is_alphanumeric()).tuple_windows();
@@ -200,7 +202,8 @@ fn operation_bar(lane: String, operation: &Operation, color: RGBColor) -> Bar {
     Bar { lane, time, color, text: operation.action.to_string() }
 }
 
-/// Shows the rejected operation beside the first and the last one of the holding that contradicts it.
+/// Shows the rejected operation beside the first and the last one of the holding that contradicts
+/// it.
 fn explain(partition: &Partition, anomaly: &Anomaly) -> anyhow::Result<Value> {
     let Anomaly { operation: rejected, contradiction } = anomaly;
     let contains = |it: &&Operation| it.action.holdings().contains(&contradiction.holding());

@@ -1,8 +1,8 @@
 //! The certificates of nodes and clients, and the access token of the schedulers.
 //!
-//! `portwarden certs` creates a CA, and one certificate for each node and each client. All names and roles stay the
-//! same during a run, but a fault can replace the certificates. A run with `--plain` has no TLS: then there are no
-//! files, and no credentials.
+//! `portwarden certs` creates a CA, and one certificate for each node and each client. All names
+//! and roles stay the same during a run, but a fault can replace the certificates. A run with
+//! `--plain` has no TLS: then there are no files, and no credentials.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -117,8 +117,9 @@ impl Certificates {
         }
     }
 
-    /// The credentials of a client in this process. Load them once: while a fault replaces the files, the new
-    /// certificate and the old key do not fit together, and only loaded credentials survive that.
+    /// The credentials of a client in this process. Load them once: while a fault replaces the
+    /// files, the new certificate and the old key do not fit together, and only loaded credentials
+    /// survive that.
     pub fn credentials(&self, name: &str) -> Result<Credentials, String> {
         if self.plain {
             return Ok(Credentials::default());

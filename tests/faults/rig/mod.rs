@@ -26,8 +26,8 @@ use crate::lossy_fs::Cut;
 use crate::real::Site;
 use crate::runner::{self, CLIENT_PORT, PEER_PORT};
 
-/// How long a node may take to stop after SIGTERM. A leader first transfers its leadership and answers
-/// requests in flight.
+/// How long a node may take to stop after SIGTERM. A leader first transfers its leadership and
+/// answers requests in flight.
 const STOP_MAX: Duration = Duration::from_secs(8);
 const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
@@ -39,8 +39,8 @@ pub enum NodeState {
     Dead,
 }
 
-/// A node with its own host and disk. Rust drops the fields in this order, so the process ends before its disk
-/// is unmounted.
+/// A node with its own host and disk. Rust drops the fields in this order, so the process ends
+/// before its disk is unmounted.
 pub struct Node {
     pub server: runner::Node,
     pub host: Host,
@@ -63,7 +63,8 @@ pub fn has_root() -> bool {
     own.effective.contains(CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN)
 }
 
-/// All parts of a running test cluster. Rust drops the fields in this order, so the network goes last.
+/// All parts of a running test cluster. Rust drops the fields in this order, so the network goes
+/// last.
 pub struct Rig {
     pub site: Option<Site>,
     pub nodes: Vec<Node>,
@@ -92,7 +93,8 @@ pub struct Options {
 }
 
 impl Rig {
-    /// Creates the network, hosts and disks without starting a node. `disk` creates the disk of a node.
+    /// Creates the network, hosts and disks without starting a node. `disk` creates the disk of a
+    /// node.
     pub fn prepare(
         dir: &Path,
         options: Options,
@@ -164,8 +166,8 @@ impl Rig {
         node.state = NodeState::Runs;
     }
 
-    /// Replaces a removed node with a new one on the same host. The new node has an empty disk and an id
-    /// that was never used.
+    /// Replaces a removed node with a new one on the same host. The new node has an empty disk and
+    /// an id that was never used.
     pub fn replace(&mut self, at: usize) -> Result<(), String> {
         self.kill(at, None);
         let id = self.nodes.iter().map(|node| node.server.id).max().unwrap_or(0) + 1;
@@ -181,7 +183,8 @@ impl Rig {
         Ok(())
     }
 
-    /// Starts a new cluster from the data of one dead node, at the same address, and verifies a worker.
+    /// Starts a new cluster from the data of one dead node, at the same address, and verifies a
+    /// worker.
     pub fn recover(&mut self, at: usize, worker: &str) -> Result<(), String> {
         let server = &mut self.nodes[at].server;
         let old = std::mem::replace(&mut server.data_dir, self.dir.join("recovered"));
@@ -193,8 +196,8 @@ impl Rig {
         succeed(&mut self.cli(&["worker", "verify", worker, "--timeout", "60s"]))
     }
 
-    /// Prepares a command line call of an admin with the addresses of all nodes. The calling thread must be
-    /// in the network of the run.
+    /// Prepares a command line call of an admin with the addresses of all nodes. The calling thread
+    /// must be in the network of the run.
     pub fn cli(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
         command.args(["--endpoints", &self.endpoints().join(",")]);
@@ -254,8 +257,8 @@ impl Rig {
         }
     }
 
-    /// Detects nodes that exited on their own, and records them. This is expected of removed nodes, and of
-    /// nodes with a full disk.
+    /// Detects nodes that exited on their own, and records them. This is expected of removed nodes,
+    /// and of nodes with a full disk.
     pub fn detect_exits(&mut self) {
         for node in &mut self.nodes {
             let Some(status) = node.server.exit_status(Duration::ZERO) else { continue };

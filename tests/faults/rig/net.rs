@@ -1,10 +1,11 @@
 //! A private network for one run. Each host is a network namespace; a bridge in a further namespace
 //! connects them. The network namespace of the machine is never changed, and no route leads out.
 //!
-//! A single nftables table in the namespace of the bridge decides which packets pass. The code replaces the
-//! whole table whenever a fault starts or ends.
+//! A single nftables table in the namespace of the bridge decides which packets pass. The code
+//! replaces the whole table whenever a fault starts or ends.
 //!
-//! Namespaces need root. A run without faults of the network uses [`Net::loopback`], where a host is only an address.
+//! Namespaces need root. A run without faults of the network uses [`Net::loopback`], where a host
+//! is only an address.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -62,7 +63,8 @@ impl Net {
         format!("{}-switch", self.tag.as_ref().expect("the network has namespaces"))
     }
 
-    /// Adds a host. In a namespace, its address comes from the range that RFC 2544 reserves for network tests.
+    /// Adds a host. In a namespace, its address comes from the range that RFC 2544 reserves for
+    /// network tests.
     pub fn host(&mut self, name: &str) -> Result<Host, String> {
         let Some(tag) = &self.tag else {
             return Ok(Host { namespace: None, address: loopback_addresses()[0] });
@@ -134,7 +136,8 @@ pub fn lose(from: Ipv4Addr, to: Ipv4Addr, percent: u32) -> String {
     format!("ip saddr {from} ip daddr {to} numgen random mod 100 < {percent} drop")
 }
 
-/// The packets that a firewall on a host drops. It tells them apart by the side that has opened their connection.
+/// The packets that a firewall on a host drops. It tells them apart by the side that has opened
+/// their connection.
 #[derive(Clone, Copy)]
 pub enum Blocked {
     /// Others cannot call the host.
@@ -151,7 +154,8 @@ pub fn block(host: Ipv4Addr, blocked: Blocked, ports: &[u16]) -> String {
     match blocked {
         Blocked::Inbound => format!("ip daddr {host} tcp dport {ports} drop"),
         Blocked::Outbound => format!("ip saddr {host} tcp dport {ports} drop"),
-        // Packets without data still pass. Without its acknowledgements, TCP would soon stop sending the requests.
+        // Packets without data still pass. Without its acknowledgements, TCP would soon stop
+        // sending the requests.
         Blocked::Responses => format!("ip daddr {host} tcp sport {ports} tcp flags psh drop"),
     }
 }
@@ -162,8 +166,8 @@ impl Host {
         Some(File::open(path).expect("the namespace is there"))
     }
 
-    /// Moves the calling thread into the namespace permanently. All sockets that it opens from now on belong
-    /// to the host.
+    /// Moves the calling thread into the namespace permanently. All sockets that it opens from now
+    /// on belong to the host.
     pub fn enter(&self) {
         let Some(file) = self.file() else { return };
         // SAFETY: a system call on a descriptor that is open; it changes this thread alone.
@@ -171,7 +175,8 @@ impl Host {
         assert_eq!(moved, 0, "setns: {}", std::io::Error::last_os_error());
     }
 
-    /// Makes the command run on this host. The kernel kills it when the thread that started it ends.
+    /// Makes the command run on this host. The kernel kills it when the thread that started it
+    /// ends.
     pub fn run_in(&self, command: &mut Command) {
         let file = self.file();
         // SAFETY: the closure only makes system calls, which are allowed between fork and exec.

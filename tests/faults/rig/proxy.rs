@@ -1,5 +1,5 @@
-//! Slow links without netem, which some kernels lack. Peers connect to a proxy on the host of a node. The
-//! proxy forwards all data in order after a delay.
+//! Slow links without netem, which some kernels lack. Peers connect to a proxy on the host of a
+//! node. The proxy forwards all data in order after a delay.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -43,7 +43,8 @@ impl Proxy {
         Proxy { delay_ms, stop, thread: Some(thread) }
     }
 
-    /// Sets the delay for data that arrives from now on. Data that already waits keeps its old delay.
+    /// Sets the delay for data that arrives from now on. Data that already waits keeps its old
+    /// delay.
     pub fn slow(&self, by: Duration) {
         self.delay_ms.store(by.as_millis() as u64, Ordering::Release);
     }

@@ -1,8 +1,8 @@
 //! The workloads of clients during a run.
 //!
-//! A [`Workload`] is a name and a function for one round, for example "allocate, wait, release". A client
-//! repeats the round until the run ends. To add a workload, write its function and add a line to
-//! [`WORKLOADS`]. The clients of [`queue`] run in addition.
+//! A [`Workload`] is a name and a function for one round, for example "allocate, wait, release". A
+//! client repeats the round until the run ends. To add a workload, write its function and add a
+//! line to [`WORKLOADS`]. The clients of [`queue`] run in addition.
 
 pub mod queue;
 
@@ -99,8 +99,8 @@ impl Workload {
         matches!(self.name, "operators" | "real-operators" | "quotas")
     }
 
-    /// Repeats the rounds without end; the caller drops the future, which may interrupt any request. `pace`
-    /// multiplies the pauses.
+    /// Repeats the rounds without end; the caller drops the future, which may interrupt any
+    /// request. `pace` multiplies the pauses.
     pub async fn run(&self, mut actor: Actor, pace: u32) {
         loop {
             (self.round)(&mut actor).await;
@@ -157,7 +157,8 @@ impl Actor {
         self.call(release(held)).await;
     }
 
-    /// Confirms an allocation, with or without its version, and attaches it to a lease unless that is 0.
+    /// Confirms an allocation, with or without its version, and attaches it to a lease unless that
+    /// is 0.
     async fn confirm(&mut self, held: &v1::Allocation, lease: u64) -> Ended {
         let version = if self.rng.random() { held.version } else { 0 };
         let (name, token) = (held.name.clone(), held.token);
@@ -206,7 +207,8 @@ fn random_claim(name: String, uid: String, rng: &mut StdRng) -> v1::Claim {
         0 => v1::gpu_request::Share::Exclusive(true),
         n => v1::gpu_request::Share::MemoryBytes(n * (5 << 30)),
     };
-    // Claims for whole GPUs name a model, so the placement of the others depends on the replicated demand.
+    // Claims for whole GPUs name a model, so the placement of the others depends on the replicated
+    // demand.
     let models =
         Vec::from_iter((share == v1::gpu_request::Share::Exclusive(true)).then(|| "T4".into()));
     let gpus = v1::GpuRequest { count: 1, share: Some(share), models, ..Default::default() };
@@ -306,8 +308,8 @@ async fn gangs(a: &mut Actor) {
     }
 }
 
-/// Holds an allocation on a lease of 1 to 3 s. It renews the lease for a while, and then replaces it,
-/// revokes it, lets it expire, or loses the allocation in a takeover.
+/// Holds an allocation on a lease of 1 to 3 s. It renews the lease for a while, and then replaces
+/// it, revokes it, lets it expire, or loses the allocation in a takeover.
 async fn leases(a: &mut Actor) {
     let Some(lease) = grant_lease(a).await else { return };
     let (name, uid) = (a.own_name(), a.uid());
@@ -391,8 +393,8 @@ async fn conflicts(a: &mut Actor) {
     a.release(&held).await;
 }
 
-/// Allocates without confirming, so that the deadline ends the allocation. Some confirmations race with the
-/// deadline.
+/// Allocates without confirming, so that the deadline ends the allocation. Some confirmations race
+/// with the deadline.
 async fn unconfirmed(a: &mut Actor) {
     let (name, uid) = (a.own_name(), a.uid());
     let confirm_within_ms = a.rng.random_range(1_000..2_500);
@@ -426,7 +428,8 @@ async fn readers(a: &mut Actor) {
     }
 }
 
-/// Acts as an operator: cordons workers, quarantines ports, lifts quarantines, and releases by force.
+/// Acts as an operator: cordons workers, quarantines ports, lifts quarantines, and releases by
+/// force.
 async fn operators(a: &mut Actor) {
     let worker = match a.rng.random_range(0..=MANY) {
         MANY => HOT.to_string(),
@@ -496,18 +499,19 @@ async fn library(a: &mut Actor) {
 
 // Workloads for runs with real workers.
 
-/// Lists all allocations. Between two listings that show an allocation, the checker can be certain that it
-/// existed.
+/// Lists all allocations. Between two listings that show an allocation, the checker can be certain
+/// that it existed.
 async fn list_everything(a: &mut Actor) {
     a.call(Request::List(v1::ListRequest { page_size: 10_000, ..Default::default() })).await;
 }
 
-/// Confirmation deadline of the allocations in [`unused_allocations`], in milliseconds. An agent does not judge an
-/// unconfirmed allocation before its deadline, so a longer one would soon use up all ports.
+/// Confirmation deadline of the allocations in [`unused_allocations`], in milliseconds. An agent
+/// does not judge an unconfirmed allocation before its deadline, so a longer one would soon use up
+/// all ports.
 const UNUSED_CONFIRM_WITHIN_MS: u64 = 5_000;
 
-/// Allocates a port of a real worker on a lease, and never starts a process. The agent must detect that
-/// nothing listens.
+/// Allocates a port of a real worker on a lease, and never starts a process. The agent must detect
+/// that nothing listens.
 async fn unused_allocations(a: &mut Actor) {
     let Some(lease) = grant_lease(a).await else { return };
     let worker = REAL_WORKERS[a.rng.random_range(0..REAL_WORKERS.len())].to_string();

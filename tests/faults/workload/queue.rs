@@ -1,5 +1,5 @@
-//! The workloads of the queue. Three owners want more GPUs than three small workers have, while an operator changes
-//! their quotas. Some jobs have a time limit.
+//! The workloads of the queue. Three owners want more GPUs than three small workers have, while an
+//! operator changes their quotas. Some jobs have a time limit.
 //!
 //! The GPUs are too small for the other workloads, but those compete for the ports.
 
@@ -24,7 +24,8 @@ const FIRST_PORT: u32 = 42_000;
 const PORTS: u32 = 12;
 /// How long a node may hold an `Await`. The client renews its lease between two calls.
 const AWAIT_MS: u64 = 400;
-/// The time limits of jobs. The first can end within a run, the second allows backfilling, and the third does not.
+/// The time limits of jobs. The first can end within a run, the second allows backfilling, and the
+/// third does not.
 const TIMES_MS: [u64; 3] = [1_000, 600_000, 7_200_000];
 /// How long a holder waits for the end of a short time limit.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(6);
@@ -93,7 +94,8 @@ fn gang(shape: u32) -> Vec<v1::Claim> {
     }
 }
 
-/// Submits one job or a series of them, and runs each after its grant. Some clients die in the queue.
+/// Submits one job or a series of them, and runs each after its grant. Some clients die in the
+/// queue.
 async fn jobs(a: &mut Actor) {
     let Some(lease) = grant_lease(a).await else { return };
     // The series of all owners are equal, so the owners must take turns.
@@ -137,7 +139,8 @@ fn random_time(a: &mut Actor, probability: f64) -> Option<u64> {
     TIMES_MS.choose(&mut a.rng).copied().filter(|_| a.rng.random_bool(probability))
 }
 
-/// Changes the time limit or the priority of an allocation or a waiting request, or both, or neither.
+/// Changes the time limit or the priority of an allocation or a waiting request, or both, or
+/// neither.
 async fn update(a: &mut Actor, name: String, token: u64) {
     let priority = a.rng.random_bool(0.5).then(|| a.rng.random_range(-1..=5));
     let request =
@@ -145,7 +148,8 @@ async fn update(a: &mut Actor, name: String, token: u64) {
     a.call(Request::UpdateAllocation(request)).await;
 }
 
-/// Holds a few allocations beyond their time limits. They are granted at different moments between two ticks.
+/// Holds a few allocations beyond their time limits. They are granted at different moments between
+/// two ticks.
 async fn overrun(a: &mut Actor) {
     let mut granted = Vec::new();
     for i in 0..4 {
@@ -172,7 +176,8 @@ async fn overrun(a: &mut Actor) {
     }
 }
 
-/// Renews the lease of an allocation until it has a stop mark or has ended, but no longer than `patience`.
+/// Renews the lease of an allocation until it has a stop mark or has ended, but no longer than
+/// `patience`.
 pub async fn wait_for_stop(caller: &mut Caller, held: &v1::Allocation, patience: Duration) {
     let until = Instant::now() + patience;
     while Instant::now() < until {
@@ -196,7 +201,8 @@ pub async fn wait_for_stop(caller: &mut Caller, held: &v1::Allocation, patience:
     }
 }
 
-/// Repeats a request, and holds its grant for a moment. Some clients give up early, and a few exceed their time limit.
+/// Repeats a request, and holds its grant for a moment. Some clients give up early, and a few
+/// exceed their time limit.
 async fn run_job(a: &mut Actor, request: v1::AllocateRequest, lease: u64) {
     let patience_ms = if a.rng.random_bool(0.15) { a.rng.random_range(0..200) } else { 10_000 };
     let granted = wait_for_grant(&mut a.caller, request, Duration::from_millis(patience_ms)).await;
@@ -217,8 +223,8 @@ async fn run_job(a: &mut Actor, request: v1::AllocateRequest, lease: u64) {
     }
 }
 
-/// Submits a request, renews its waiting lease, and returns its allocations. Empty if the request is refused or ends,
-/// or if the client cancels it after `patience`.
+/// Submits a request, renews its waiting lease, and returns its allocations. Empty if the request
+/// is refused or ends, or if the client cancels it after `patience`.
 pub async fn wait_for_grant(
     caller: &mut Caller,
     request: v1::AllocateRequest,

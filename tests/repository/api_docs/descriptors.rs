@@ -1,4 +1,5 @@
-//! Reads the services, types and comments of the API from the descriptors that the build has compiled.
+//! Reads the services, types and comments of the API from the descriptors that the build has
+//! compiled.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +54,8 @@ pub fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     lines.map(|line| line.strip_prefix(' ').unwrap_or(line)).join("\n")
 }
 
-/// Returns the comment of a field. A member of a `oneof` also gets the names of the members, and their common comment.
+/// Returns the comment of a field. A member of a `oneof` also gets the names of the members, and
+/// their common comment.
 pub fn field_comment(field: &FieldDescriptor) -> String {
     let own = comment(&field.parent_file(), field.path());
     let Some(oneof) = field.containing_oneof().filter(|oneof| !oneof.is_synthetic()) else {

@@ -1,9 +1,13 @@
-//! Generates `docs/reference/api.md` and `docs/reference/openapi.yaml`, and checks that the committed files are current.
+//! Generates `docs/reference/api.md` and `docs/reference/openapi.yaml`, and checks that the
+//! committed files are current.
 //!
-//! The sources are the files in `proto/` with their comments, and the roles in `src/proto/methods.rs`. After a change
-//! of them, run `UPDATE_GOLDENFILES=1 cargo test --test repository`. `tests/api` compares the description with a node.
+//! The sources are the files in `proto/` with their comments, and the roles in
+//! `src/proto/methods.rs`. After a change of them, run
+//! `UPDATE_GOLDENFILES=1 cargo test --test repository`. `tests/api` compares the description with a
+//! node.
 //!
-//! The usual plug-ins of `protoc` cannot do this: they have neither the roles, nor the server-sent events of `Watch`.
+//! The usual plug-ins of `protoc` cannot do this: they have neither the roles, nor the server-sent
+//! events of `Watch`.
 
 mod descriptors;
 mod openapi;

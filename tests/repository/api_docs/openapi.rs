@@ -1,7 +1,8 @@
 //! Writes the OpenAPI description of JSON over HTTP.
 //!
-//! `base.yaml` has the parts that `proto/` does not define: the headers, the errors, and the two paths with GET. This
-//! module adds the services, the unary methods and the messages. It uses OpenAPI 3.0, which most generators support.
+//! `base.yaml` has the parts that `proto/` does not define: the headers, the errors, and the two
+//! paths with GET. This module adds the services, the unary methods and the messages. It uses
+//! OpenAPI 3.0, which most generators support.
 
 use itertools::Itertools as _;
 use portwarden_proto::methods;
@@ -56,7 +57,8 @@ pub fn description() -> String {
     serde_norway::to_string(&document).unwrap()
 }
 
-/// Converts JSON, whose keys are sorted, into YAML, which keeps further keys in the order of their insertion.
+/// Converts JSON, whose keys are sorted, into YAML, which keeps further keys in the order of their
+/// insertion.
 fn yaml(value: serde_json::Value) -> Value {
     serde_norway::to_value(value).unwrap()
 }

@@ -1,7 +1,7 @@
 //! Writes the reference of the API as Markdown.
 //!
-//! The page has one section for each service, in which the request and the response follow their first method. Then
-//! come the errors, and all other types in order of name.
+//! The page has one section for each service, in which the request and the response follow their
+//! first method. Then come the errors, and all other types in order of name.
 
 use std::collections::BTreeMap;
 
@@ -142,7 +142,8 @@ fn table<const N: usize>(header: [&str; N], rows: Vec<[String; N]>) -> String {
     format!("| {} |\n{}|\n{}", header.join(" | "), "|---".repeat(N), rows.join("\n"))
 }
 
-/// Puts a comment on one line. Its paragraphs and the items of its lists still begin new lines on the screen.
+/// Puts a comment on one line. Its paragraphs and the items of its lists still begin new lines on
+/// the screen.
 fn cell(comment: &str) -> String {
     let text = comment.replace("\n\n", "<br><br>").replace("\n- ", "<br>- ");
     text.replace('|', "\\|").split_whitespace().join(" ")

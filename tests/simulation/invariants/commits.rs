@@ -1,9 +1,9 @@
 //! Committed entries persist.
 //!
 //! - All nodes commit the same entry at each index (Raft §5.4).
-//! - An entry is on the disks of a majority when its leader commits it (Raft §5.3). This check applies only
-//!   to entries of the leader's own term. They commit all earlier entries too (§5.4.2), for which the
-//!   leader that wrote them was responsible.
+//! - An entry is on the disks of a majority when its leader commits it (Raft §5.3). This check
+//!   applies only to entries of the leader's own term. They commit all earlier entries too
+//!   (§5.4.2), for which the leader that wrote them was responsible.
 
 use std::collections::BTreeMap;
 
@@ -86,7 +86,8 @@ impl Commits {
     ) -> Result<(), String> {
         let own = view.leads() == Some((at.term, at.node));
         let membership = view.metrics.membership_config.log_id().map_or(0, |id| id.index);
-        // Entries that were committed under an earlier membership cannot be judged by the current one.
+        // Entries that were committed under an earlier membership cannot be judged by the current
+        // one.
         if !own || at.index < membership {
             return Ok(());
         }

@@ -1,5 +1,5 @@
-//! Durability: a node answers a request only after its term, vote and log entries are on its disk (Raft
-//! §5.1 and figure 2).
+//! Durability: a node answers a request only after its term, vote and log entries are on its disk
+//! (Raft §5.1 and figure 2).
 //!
 //! This module checks votes: the metrics of openraft show a vote only after it was flushed.
 //! [`super::commits`] checks entries when a leader counts them.

@@ -1,8 +1,8 @@
 //! Election safety: there is at most one leader in a term (Raft §5.2).
 //!
-//! In openraft a leader id is (term, node), so two nodes can lead in one term, one after the other. But one
-//! node must not be elected twice in a term with a restart in between: it would accept the entries of its
-//! first leadership as its own. An earlier configuration of openraft allowed this.
+//! In openraft a leader id is (term, node), so two nodes can lead in one term, one after the other.
+//! But one node must not be elected twice in a term with a restart in between: it would accept the
+//! entries of its first leadership as its own. An earlier configuration of openraft allowed this.
 
 use std::collections::BTreeMap;
 

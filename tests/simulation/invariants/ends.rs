@@ -1,7 +1,8 @@
 //! A time limit never ends early (decision 31).
 //!
-//! The check ignores the cluster clock, and compares the times of the simulation at which log entries were committed. So
-//! it also detects a leader that measures wrongly, for example after a pause or an election.
+//! The check ignores the cluster clock, and compares the times of the simulation at which log
+//! entries were committed. So it also detects a leader that measures wrongly, for example after a
+//! pause or an election.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +27,8 @@ impl Ends {
             let Some(limit) = held.limit else { continue };
             let used =
                 now - *self.starts.entry((held.name().clone(), held.first_token)).or_insert(now);
-            // A tick changes an allocation only to end it. The cause of the mark can be that of an earlier one.
+            // A tick changes an allocation only to end it. The cause of the mark can be that of an
+            // earlier one.
             if matches!(command, Command::Tick { .. }) && used < Duration::from_millis(limit.time.0)
             {
                 return Err(format!(

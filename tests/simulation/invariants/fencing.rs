@@ -1,5 +1,5 @@
-//! Fencing: a release with a token changes only the allocation that has this token (decision 3), and a takeover
-//! raises the token (decision 37).
+//! Fencing: a release with a token changes only the allocation that has this token (decision 3),
+//! and a takeover raises the token (decision 37).
 
 use portwarden_table::{Authority, Command, Event};
 

@@ -1,7 +1,8 @@
-//! The cluster stops an allocation as idle only after a warning, and unknown usage is not idleness (decision 31).
+//! The cluster stops an allocation as idle only after a warning, and unknown usage is not idleness
+//! (decision 31).
 //!
-//! The owners of the queue's workload also have `max_idle`, but their workers have no agent. So only the notebooks may
-//! be stopped.
+//! The owners of the queue's workload also have `max_idle`, but their workers have no agent. So
+//! only the notebooks may be stopped.
 
 use portwarden_table::{Command, Event};
 

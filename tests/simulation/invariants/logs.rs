@@ -1,6 +1,6 @@
-//! Log matching: if two logs contain an entry with the same index and leader, then the entries are equal,
-//! and so are all entries before them (Raft §5.3). It is enough to compare each entry and the position of
-//! its predecessor.
+//! Log matching: if two logs contain an entry with the same index and leader, then the entries are
+//! equal, and so are all entries before them (Raft §5.3). It is enough to compare each entry and
+//! the position of its predecessor.
 
 use std::collections::BTreeMap;
 
@@ -44,8 +44,8 @@ impl Logs {
             return Ok(());
         }
         let begins = view.purged.map_or(0, |purged| purged.index + 1);
-        // Find the last entry that is still as it was at the last check. The node may have truncated its
-        // log since then.
+        // Find the last entry that is still as it was at the last check. The node may have
+        // truncated its log since then.
         let mut known = last.index.min(seen.last_key_value().map_or(0, |(index, _)| *index));
         while known >= begins && known > 0 {
             let entry = view.entry(known)?.map(|record| record.at);

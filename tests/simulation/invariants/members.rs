@@ -1,8 +1,9 @@
-//! A move of a voter is committed without the help of that voter: the entry with its new address is on the
-//! disks of a majority of the other voters.
+//! A move of a voter is committed without the help of that voter: the entry with its new address is
+//! on the disks of a majority of the other voters.
 //!
-//! Otherwise a process over a copy of its data directory could form a majority with the voters that only have
-//! the old address, and elect a leader without the entries that were committed since the move.
+//! Otherwise a process over a copy of its data directory could form a majority with the voters that
+//! only have the old address, and elect a leader without the entries that were committed since the
+//! move.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,8 +53,8 @@ impl Members {
                 let having = others.iter().copied().filter(has).count();
                 if having * 2 <= others.len() && !others.is_empty() {
                     return Err(format!(
-                        "moves: entry {at} moves node {id} from {} to {}, and is on the disks of only \
-                         {having} of the other voters {others:?}",
+                        "moves: entry {at} moves node {id} from {} to {}, and is on the disks of \
+                         only {having} of the other voters {others:?}",
                         before.peer, member.peer
                     ));
                 }

@@ -1,8 +1,8 @@
 //! Invariants of Raft and of the table. The simulation checks them over all nodes after every step.
 //!
-//! [`Invariants`] compares the running nodes with each other, and with everything that it saw in earlier
-//! steps. It looks only at changes, so the cost does not grow with the size of the logs. Each invariant is
-//! a module with its source:
+//! [`Invariants`] compares the running nodes with each other, and with everything that it saw in
+//! earlier steps. It looks only at changes, so the cost does not grow with the size of the logs.
+//! Each invariant is a module with its source:
 //!
 //! | invariant | module | source |
 //! |---|---|---|
@@ -19,9 +19,9 @@
 //! | a time limit never ends early | [`ends`] | decision 31 |
 //! | only idle holders are stopped as idle, after a warning | [`idleness`] | decision 31 |
 //!
-//! "Raft" is Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX ATC 2014.
-//! The leader id of openraft is (term, node), so two leaders of one term differ by their node. This code
-//! compares leader ids where the paper compares terms.
+//! "Raft" is Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX
+//! ATC 2014. The leader id of openraft is (term, node), so two leaders of one term differ by their
+//! node. This code compares leader ids where the paper compares terms.
 
 mod commits;
 mod durability;
@@ -62,8 +62,8 @@ pub struct NodeView {
 }
 
 impl NodeView {
-    /// Reads the state of a node. `None` if the node has just started, and Raft has not loaded its vote
-    /// yet.
+    /// Reads the state of a node. `None` if the node has just started, and Raft has not loaded its
+    /// vote yet.
     pub fn of(id: NodeId, process: usize, node: Node, disk: SimulatedDisk) -> Option<NodeView> {
         let (metrics, table) = (node.raft_metrics(), node.table());
         // Raft has not loaded the vote from the disk yet.
@@ -91,8 +91,8 @@ impl NodeView {
     }
 }
 
-/// The current voter configurations. While the membership changes there are two, and a decision needs a
-/// majority of each.
+/// The current voter configurations. While the membership changes there are two, and a decision
+/// needs a majority of each.
 pub fn quorums(view: &NodeView) -> Vec<Vec<NodeId>> {
     let membership = view.metrics.membership_config.membership();
     membership.get_joint_config().iter().map(|voters| voters.iter().copied().collect()).collect()
@@ -113,7 +113,8 @@ pub struct Invariants {
 pub type TraceLines = Vec<String>;
 
 impl Invariants {
-    /// Checks all running nodes. `disks` contains the disks of all nodes, including those that are down.
+    /// Checks all running nodes. `disks` contains the disks of all nodes, including those that are
+    /// down.
     pub fn check(
         &mut self,
         views: &[NodeView],
@@ -142,14 +143,15 @@ impl Invariants {
         Ok(())
     }
 
-    /// From now on, another process with another data directory is the node. Its last vote can be older.
+    /// From now on, another process with another data directory is the node. Its last vote can be
+    /// older.
     pub fn replaced_by_copy(&mut self, id: NodeId) {
         self.ended(id);
         self.monotonic.replaced_by_copy(id);
     }
 
-    /// A node's process has ended. The next one may have an older commit index and table, but not an older
-    /// vote.
+    /// A node's process has ended. The next one may have an older commit index and table, but not
+    /// an older vote.
     pub fn ended(&mut self, id: NodeId) {
         self.logs.ended(id);
         self.monotonic.ended(id);

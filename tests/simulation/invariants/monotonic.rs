@@ -2,11 +2,11 @@
 //!
 //! - The term and the vote of a node, even over restarts.
 //! - The commit index, the applied entry and the table revision, while a process runs.
-//! - The table revision of a node that has recovered after a restart: it is at least the highest revision
-//!   that the node had before.
+//! - The table revision of a node that has recovered after a restart: it is at least the highest
+//!   revision that the node had before.
 //!
-//! A node that lost its disk has lost all these values. It must not vote or accept entries again under its
-//! old id.
+//! A node that lost its disk has lost all these values. It must not vote or accept entries again
+//! under its old id.
 
 use std::collections::{BTreeMap, BTreeSet};
 

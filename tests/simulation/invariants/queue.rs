@@ -1,7 +1,8 @@
 //! The promises of the queue (decision 26), as the model test of the table checks them.
 //!
-//! The checks run on the reference table, which the tables of all nodes must equal. So they also hold through elections,
-//! restarts and snapshots. They use brute force, and skip the long queue of [`crate::backlog`].
+//! The checks run on the reference table, which the tables of all nodes must equal. So they also
+//! hold through elections, restarts and snapshots. They use brute force, and skip the long queue of
+//! [`crate::backlog`].
 
 use portwarden_table::{Command, Event, State, promises};
 

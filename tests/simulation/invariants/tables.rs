@@ -1,9 +1,9 @@
 //! State machine safety: all nodes have the same table after the same log entry (Raft §5.4.3).
 //!
-//! The simulation keeps its own reference table. It applies every committed entry exactly once, in order,
-//! and never restarts. So the comparison detects a node that applies an entry twice after a restart, loses
-//! data in a snapshot, or gets a result that depends on its process. The code also checks the invariants of
-//! the table itself now and then.
+//! The simulation keeps its own reference table. It applies every committed entry exactly once, in
+//! order, and never restarts. So the comparison detects a node that applies an entry twice after a
+//! restart, loses data in a snapshot, or gets a result that depends on its process. The code also
+//! checks the invariants of the table itself now and then.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +21,8 @@ use crate::entropy::simulated_now;
 
 /// Number of earlier reference tables. The check skips nodes that are further behind.
 const TABLES_KEPT: usize = 4096;
-/// Number of entries between two checks of the table invariants. A check takes time proportional to the
-/// table.
+/// Number of entries between two checks of the table invariants. A check takes time proportional to
+/// the table.
 const INVARIANTS_EVERY: u64 = 16;
 
 /// The reference table: a replica that is never stopped or restored.

@@ -1,13 +1,15 @@
 //! Simulated hosts with their clocks, and the network between them, in one thread.
 //!
-//! Time advances in steps of 1 ms ([`STEP`]). In each step the network first delivers all messages that are
-//! due. Then each host runs for the duration of the step. Each host has its own tokio runtime with a paused
-//! clock, which jumps to the next timer whenever no task is ready. Messages never arrive in the step in
-//! which they were sent, so the order of the hosts within a step makes no difference.
+//! Time advances in steps of 1 ms ([`STEP`]). In each step the network first delivers all messages
+//! that are due. Then each host runs for the duration of the step. Each host has its own tokio
+//! runtime with a paused clock, which jumps to the next timer whenever no task is ready. Messages
+//! never arrive in the step in which they were sent, so the order of the hosts within a step makes
+//! no difference.
 //!
-//! - A killed host loses everything except its simulated disk: its runtime is dropped with all tasks.
-//! - A paused host (SIGSTOP, or a suspended machine) stands still while the others continue. When it
-//!   resumes, its clock jumps forward, and all messages that came meanwhile arrive at once.
+//! - A killed host loses everything except its simulated disk: its runtime is dropped with all
+//!   tasks.
+//! - A paused host (SIGSTOP, or a suspended machine) stands still while the others continue. When
+//!   it resumes, its clock jumps forward, and all messages that came meanwhile arrive at once.
 
 pub mod net;
 
@@ -187,8 +189,8 @@ impl World {
         as_host(host, *wall_skew, work)
     }
 
-    /// Advances the time by one step. Returns the processes that ended on their own. The network already
-    /// drops their data, and the caller must kill them.
+    /// Advances the time by one step. Returns the processes that ended on their own. The network
+    /// already drops their data, and the caller must kill them.
     pub fn step(&mut self) -> Vec<Exit> {
         self.now += STEP;
         entropy::set_now(self.now);
@@ -226,8 +228,8 @@ impl Running {
     fn run_until(&mut self, now: Duration) -> Option<String> {
         let Running { software, tasks, runtime, began, at } = self;
         let until = began.0 + (now - began.1);
-        // A process runs one step at a time. The rest of the time has passed while it was paused, so its
-        // clock jumps.
+        // A process runs one step at a time. The rest of the time has passed while it was paused,
+        // so its clock jumps.
         let missed = (now - *at).saturating_sub(STEP);
         *at = now;
         tasks.block_on(runtime, async {

@@ -1,16 +1,16 @@
 //! A simulated network between hosts, with TCP connections as programs see them.
 //!
-//! Each segment takes a random time on its link, and segments of one connection arrive in order. Lossy and
-//! broken links only delay data, because TCP sends unacknowledged segments again. If a link breaks, its
-//! segments arrive after the repair, possibly long after anybody needs them. A connection ends only if a
-//! program closes it, or if one side no longer has it:
+//! Each segment takes a random time on its link, and segments of one connection arrive in order.
+//! Lossy and broken links only delay data, because TCP sends unacknowledged segments again. If a
+//! link breaks, its segments arrive after the repair, possibly long after anybody needs them. A
+//! connection ends only if a program closes it, or if one side no longer has it:
 //!
 //! - If a process is killed, its kernel closes all its connections at once.
-//! - If a machine loses power, its peers get no notification. When it runs again, it answers old segments
-//!   with a reset.
+//! - If a machine loses power, its peers get no notification. When it runs again, it answers old
+//!   segments with a reset.
 //!
-//! No segment arrives in the step in which it was sent. Therefore the hosts do not influence each other
-//! within a step, and their order does not matter.
+//! No segment arrives in the step in which it was sent. Therefore the hosts do not influence each
+//! other within a step, and their order does not matter.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -57,14 +57,16 @@ impl Default for Quality {
     }
 }
 
-/// A fault of the connections that one host opens to another. Those that the other host opens still work.
+/// A fault of the connections that one host opens to another. Those that the other host opens still
+/// work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Block {
     /// A firewall drops all their segments.
     All,
     /// A stateful firewall drops new connections, and established ones continue.
     New,
-    /// Connections are accepted and requests arrive, but responses do not, as behind a broken proxy.
+    /// Connections are accepted and requests arrive, but responses do not, as behind a broken
+    /// proxy.
     Responses,
 }
 
@@ -98,11 +100,12 @@ struct State {
 /// The network stack of a host.
 struct Machine {
     up: bool,
-    /// All outgoing data is dropped, because the process has ended and the simulation will kill it after
-    /// this step.
+    /// All outgoing data is dropped, because the process has ended and the simulation will kill it
+    /// after this step.
     mute: bool,
     listeners: BTreeMap<u16, Listener>,
-    /// The identity that servers see for the connections of this machine, in place of a certificate.
+    /// The identity that servers see for the connections of this machine, in place of a
+    /// certificate.
     caller: Caller,
     /// Segments that arrived while the machine was down.
     waiting: Vec<Segment>,
@@ -204,7 +207,8 @@ impl Net {
         host
     }
 
-    /// Gives a host another name or address. A name that belonged to another host now leads to this one.
+    /// Gives a host another name or address. A name that belonged to another host now leads to this
+    /// one.
     pub fn set_name(&self, name: &str, host: HostId) {
         self.state().names.insert(name.into(), host);
     }
@@ -382,8 +386,8 @@ impl State {
         self.schedule(segment, delay);
     }
 
-    /// Sends segments again that waited for a link or a machine. Later segments of the same connections
-    /// must wait for them, so these are delayed too.
+    /// Sends segments again that waited for a link or a machine. Later segments of the same
+    /// connections must wait for them, so these are delayed too.
     fn send_again(&mut self, segments: Vec<Segment>) {
         let way = |segment: &Segment| (segment.connection, segment.side);
         let late: BTreeSet<_> = segments.iter().map(way).collect();

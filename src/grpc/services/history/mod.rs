@@ -2,7 +2,8 @@
 //!
 //! A listing shows the allocations as of the revision of its first page, in two parts:
 //!
-//! 1. The allocations that existed at this revision, by name. They are in the table, or in the store if they have ended.
+//! 1. The allocations that existed at this revision, by name. They are in the table, or in the
+//!    store if they have ended.
 //! 2. The allocations that had ended by then, from the store.
 //!
 //! So the node keeps nothing between two pages, and any node can serve the next one.
@@ -33,7 +34,8 @@ use crate::handler::Route;
 
 /// Maximum number of records that a page examines, including those that its filter excludes.
 const EXAMINED_MAX: usize = 100_000;
-/// A record with many ports and labels takes longer to examine. Each eight of them count as one more record.
+/// A record with many ports and labels takes longer to examine. Each eight of them count as one
+/// more record.
 const ITEMS_PER_RECORD: usize = 8;
 /// Maximum number of groups in a page of sums.
 const GROUPS_MAX: usize = 5_000;
@@ -62,8 +64,8 @@ impl Filter {
             let limit = format!("at most until_ms, which is {until_ms}");
             return Err(errors::invalid(Invalid::new("filter.since_ms", since_ms, limit)));
         }
-        // `alice` can be a token or a Unix user. The table cannot resolve the name, because the token may have been
-        // revoked since. So the filter matches both.
+        // `alice` can be a token or a Unix user. The table cannot resolve the name, because the
+        // token may have been revoked since. So the filter matches both.
         let owners = match owner.strip_prefix("token:") {
             _ if owner.is_empty() => Vec::new(),
             Some(token) => vec![token.into()],
@@ -88,8 +90,8 @@ impl Filter {
         })
     }
 
-    /// Returns true if a period overlaps that of the filter. `until_ms` is 0 for a period that has not ended. After
-    /// a step of the clock, it can be less than `from_ms`.
+    /// Returns true if a period overlaps that of the filter. `until_ms` is 0 for a period that has
+    /// not ended. After a step of the clock, it can be less than `from_ms`.
     fn overlaps(&self, from_ms: u64, until_ms: u64) -> bool {
         let until_ms = if until_ms == 0 { u64::MAX } else { until_ms };
         from_ms.min(until_ms) <= self.until_ms && from_ms.max(until_ms) >= self.since_ms
@@ -203,7 +205,8 @@ impl HistoryQuery {
         }))
     }
 
-    /// Builds one page. `add` gets each matching record, and returns whether the page has room for more.
+    /// Builds one page. `add` gets each matching record, and returns whether the page has room for
+    /// more.
     async fn page<T: Default + Send + 'static>(
         self: &Arc<HistoryQuery>,
         api: &Api,
@@ -238,7 +241,8 @@ impl HistoryQuery {
                 true => history.read(|reader| walk(Some(reader))),
                 false => walk(None).map_err(|error| error.to_string()),
             };
-            // The store of this node has failed. After `NOT_READY`, the client retries at another node.
+            // The store of this node has failed. After `NOT_READY`, the client retries at another
+            // node.
             let end = end.map_err(CallError::NotReady)?;
             let mut end = end.ok_or_else(errors::page_expired)?;
             if history.is_enabled() {
@@ -262,7 +266,8 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// Visits the records of one page, which needs the store up to revision `needed`. `None`: the listing has expired.
+    /// Visits the records of one page, which needs the store up to revision `needed`. `None`: the
+    /// listing has expired.
     fn page(
         &self,
         start: Position,
@@ -319,8 +324,8 @@ impl Walk<'_> {
             .map(|held| record_of(held, self.view.worker(&held.worker), None))
     }
 
-    /// The allocations of the first page's revision that have ended since, by name. `None` if finding them takes too
-    /// long, or if a restore has changed the tokens.
+    /// The allocations of the first page's revision that have ended since, by name. `None` if
+    /// finding them takes too long, or if a restore has changed the tokens.
     fn ended_since(
         &self,
         after: Option<&InstanceName>,

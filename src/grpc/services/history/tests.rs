@@ -5,7 +5,8 @@ use super::*;
 use crate::testing::{TestNode, allocate};
 use crate::tests::call;
 
-/// An allocation of alice from 1 s to 5 s, which waited for 400 ms. Port 41 replaced port 40 at 2 s.
+/// An allocation of alice from 1 s to 5 s, which waited for 400 ms. Port 41 replaced port 40 at
+/// 2 s.
 fn record() -> v1::HistoryRecord {
     let port = |number, count, from_ms, until_ms| v1::PortPeriod {
         number,

@@ -1,13 +1,15 @@
 //! The rules by which samples of an agent become evidence.
 //!
-//! An agent sends a sample of its worker every few seconds: the ports in use, the processes and containers that are
-//! alive, and the use of the GPUs. Each sample is compared with the table. If enough consecutive samples show the same,
-//! this counts as proof, and the leader proposes a command.
+//! An agent sends a sample of its worker every few seconds: the ports in use, the processes and
+//! containers that are alive, and the use of the GPUs. Each sample is compared with the table. If
+//! enough consecutive samples show the same, this counts as proof, and the leader proposes a
+//! command.
 //!
 //! # Example
 //!
-//! Allocation `job` holds port 40000, and was confirmed with process 77. Its lease has expired at revision 6, so it is
-//! `Lingering`. The leader receives these samples, each with the newest revision that the agent had seen:
+//! Allocation `job` holds port 40000, and was confirmed with process 77. Its lease has expired at
+//! revision 6, so it is `Lingering`. The leader receives these samples, each with the newest
+//! revision that the agent had seen:
 //!
 //! ```text
 //! revision  process 77  port 40000  result
@@ -21,8 +23,8 @@
 //!
 //! # Rules
 //!
-//! A GPU is *vacant* for an allocation if the agent is certain that this holder does not use it. `src/host/gpu_users.rs`
-//! decides that.
+//! A GPU is *vacant* for an allocation if the agent is certain that this holder does not use it.
+//! `src/host/gpu_users.rs` decides that.
 //!
 //! | the samples show | for | result | proven after |
 //! |---|---|---|---|
@@ -57,18 +59,21 @@
 //!
 //! # Limits of the evidence
 //!
-//! - A sample carries the revision that the agent knew before it looked. It proves nothing about newer changes.
-//!   Without this rule, a sweep with an outdated view frees ports in use (field failures kubernetes-54885 and
-//!   kubernetes-64349).
-//! - The count starts again when the agent was silent, when it restarts, and when the leader changes.
-//! - If two agents report for one worker, only the one that started last counts. The other one counts again once
-//!   the first is silent.
-//! - The leader detects a boot when the agent reports it. An allocation that was confirmed shortly before may have been
-//!   started after the boot.
-//! - A process that is alive while its port is closed counts as drift. The allocation is never reclaimed for that.
-//! - An allocation without a lease is *unprovable* if it shows no sign of life for `zombie_after`, and no rule applies
-//!   to it. Only a release can end it, so `status` names it.
-//! - A sample leads to at most [`RECLAIMS_MAX`] reclaims for each owner, and [`COMMANDS_MAX`] commands of each other kind.
+//! - A sample carries the revision that the agent knew before it looked. It proves nothing about
+//!   newer changes. Without this rule, a sweep with an outdated view frees ports in use (field
+//!   failures kubernetes-54885 and kubernetes-64349).
+//! - The count starts again when the agent was silent, when it restarts, and when the leader
+//!   changes.
+//! - If two agents report for one worker, only the one that started last counts. The other one
+//!   counts again once the first is silent.
+//! - The leader detects a boot when the agent reports it. An allocation that was confirmed shortly
+//!   before may have been started after the boot.
+//! - A process that is alive while its port is closed counts as drift. The allocation is never
+//!   reclaimed for that.
+//! - An allocation without a lease is *unprovable* if it shows no sign of life for `zombie_after`,
+//!   and no rule applies to it. Only a release can end it, so `status` names it.
+//! - A sample leads to at most [`RECLAIMS_MAX`] reclaims for each owner, and [`COMMANDS_MAX`]
+//!   commands of each other kind.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{Discriminant, discriminant};
@@ -86,31 +91,37 @@ use tokio::time::Instant;
 
 use crate::Lifecycle;
 
-/// Consecutive samples that prove that a process has ended, or that the ports of a failed start are closed.
+/// Consecutive samples that prove that a process has ended, or that the ports of a failed start are
+/// closed.
 const GONE_SAMPLES: u32 = 3;
-/// Consecutive samples that prove that a foreign process uses a free port. A single sample is not enough: the port may
-/// be the local end of a closing connection, or its holder may have released it after the sample was taken.
+/// Consecutive samples that prove that a foreign process uses a free port. A single sample is not
+/// enough: the port may be the local end of a closing connection, or its holder may have released
+/// it after the sample was taken.
 const FOREIGN_SAMPLES: u32 = 2;
-/// How long a released port may stay in use before it counts as used by a foreign process. Many systems give a
-/// server 30 s to shut down.
+/// How long a released port may stay in use before it counts as used by a foreign process. Many
+/// systems give a server 30 s to shut down.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(60);
-/// Consecutive samples that prove that a quarantined port is free, or that a quarantined GPU works again.
+/// Consecutive samples that prove that a quarantined port is free, or that a quarantined GPU works
+/// again.
 const FREE_SAMPLES: u32 = 3;
-/// Consecutive samples that prove that a GPU is too full. In a single sample, the memory may still belong to a holder
-/// that has just released the GPU, unless the agent has found a foreign process.
+/// Consecutive samples that prove that a GPU is too full. In a single sample, the memory may still
+/// belong to a holder that has just released the GPU, unless the agent has found a foreign process.
 const FULL_GPU_SAMPLES: u32 = 2;
-/// Consecutive samples without a foreign process after which a GPU loses its mark. A mark costs little, so it stays
-/// between the jobs of a script, which would otherwise cause two log entries each.
+/// Consecutive samples without a foreign process after which a GPU loses its mark. A mark costs
+/// little, so it stays between the jobs of a script, which would otherwise cause two log entries
+/// each.
 const UNMARK_SAMPLES: u32 = 12;
-/// Minimum time between two samples that count. A state must persist for a while to be proven, so faster samples
-/// are ignored.
+/// Minimum time between two samples that count. A state must persist for a while to be proven, so
+/// faster samples are ignored.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of earlier agent processes of a worker that are remembered. They show whether an old agent still runs
-/// beside its successor.
+/// Number of earlier agent processes of a worker that are remembered. They show whether an old
+/// agent still runs beside its successor.
 const FORMER_RUNS: usize = 4;
-/// Maximum number of commands of one kind that follow from one sample. The next samples lead to the rest.
+/// Maximum number of commands of one kind that follow from one sample. The next samples lead to the
+/// rest.
 pub(super) const COMMANDS_MAX: usize = 64;
-/// The same for reclaims. They count for each owner, so the allocations of one cannot delay those of the others.
+/// The same for reclaims. They count for each owner, so the allocations of one cannot delay those
+/// of the others.
 pub(super) const RECLAIMS_MAX: usize = 1024;
 
 /// A report of an agent about its worker.
@@ -126,10 +137,11 @@ pub struct Sample {
     pub number: u64,
     /// Ports that are the local port of some socket.
     pub in_use: BTreeMap<u16, InUse>,
-    /// For each allocation whose process or container the agent can check: the token of the allocation, and whether
-    /// the process or container is alive.
+    /// For each allocation whose process or container the agent can check: the token of the
+    /// allocation, and whether the process or container is alive.
     pub handles: BTreeMap<InstanceName, (Token, bool)>,
-    /// Allocations whose ports are closed now, but of which the agent has seen a port in use before.
+    /// Allocations whose ports are closed now, but of which the agent has seen a port in use
+    /// before.
     pub closed: BTreeSet<InstanceName>,
     /// The GPUs that responded. Empty without a driver.
     pub gpus: BTreeMap<u32, GpuUse>,
@@ -137,7 +149,8 @@ pub struct Sample {
     pub gpu_faults: BTreeMap<u32, String>,
     /// The driver has not responded for some GPUs.
     pub gpus_pending: bool,
-    /// Describes a probe of the agent that has failed for a while, and how to fix it. Empty if there is none.
+    /// Describes a probe of the agent that has failed for a while, and how to fix it. Empty if
+    /// there is none.
     pub unknown: String,
     /// The allocations whose cgroups an enforcing agent had found empty before it looked.
     pub emptied: BTreeSet<Token>,
@@ -242,19 +255,24 @@ pub(super) struct WorkerEvidence {
     pub observed_for: Duration,
     /// Allocations that seem to be gone.
     gone: BTreeMap<InstanceName, Streak>,
-    /// Ports in use that no allocation holds: the number of consecutive samples that showed it, and since when.
+    /// Ports in use that no allocation holds: the number of consecutive samples that showed it, and
+    /// since when.
     foreign_ports: BTreeMap<u16, (u32, Instant)>,
-    /// Allocations of which a port was seen in use, with their tokens. This covers the time until the table has
-    /// [`Allocation::seen_open`].
+    /// Allocations of which a port was seen in use, with their tokens. This covers the time until
+    /// the table has [`Allocation::seen_open`].
     seen_open: BTreeMap<InstanceName, Token>,
-    /// Allocations that show no sign of life and to which no rule applies, with their tokens and since when.
+    /// Allocations that show no sign of life and to which no rule applies, with their tokens and
+    /// since when.
     unprovable: BTreeMap<InstanceName, (Token, Instant)>,
-    /// The end of each [`Allocation::preemption_grace`], counted from the first sample after the stop.
+    /// The end of each [`Allocation::preemption_grace`], counted from the first sample after the
+    /// stop.
     grace_ends: BTreeMap<(InstanceName, Token), Instant>,
-    /// For each quarantined port that is closed: when its quarantine began, and the number of consecutive samples.
+    /// For each quarantined port that is closed: when its quarantine began, and the number of
+    /// consecutive samples.
     free: BTreeMap<u16, (Revision, u32)>,
     gpus: BTreeMap<u32, GpuStreak>,
-    /// For each GPU with a mark of foreign use: the number of consecutive samples without a foreign process.
+    /// For each GPU with a mark of foreign use: the number of consecutive samples without a foreign
+    /// process.
     unused: BTreeMap<u32, u32>,
 }
 
@@ -276,7 +294,8 @@ enum GpuCondition {
 #[derive(Debug, Clone, Copy)]
 struct Streak {
     version: Revision,
-    /// Whether one of its ports was ever seen in use. That selects another rule, so the count restarts when it changes.
+    /// Whether one of its ports was ever seen in use. That selects another rule, so the count
+    /// restarts when it changes.
     was_open: bool,
     samples: u32,
     since: Instant,
@@ -290,8 +309,8 @@ enum Proof {
     For(Duration),
 }
 
-/// Decides whether a sample suggests that an allocation is gone. If so, returns the evidence that is needed and the
-/// reason to record.
+/// Decides whether a sample suggests that an allocation is gone. If so, returns the evidence that
+/// is needed and the reason to record.
 fn end_evidence(
     held: &Allocation,
     context: SampleContext<'_>,
@@ -302,8 +321,8 @@ fn end_evidence(
     if held.phase == Phase::Reserved || held.version > sample.revision {
         return None;
     }
-    // A GPU without data counts as vacant unless the driver may still respond. On a host without a driver, the closed
-    // ports are the only evidence that will ever come.
+    // A GPU without data counts as vacant unless the driver may still respond. On a host without a
+    // driver, the closed ports are the only evidence that will ever come.
     let vacant = || held.gpus.iter().map(|gpu| is_vacant(held, gpu, sample));
     let is_unused = || vacant().all(|vacant| vacant.unwrap_or(!sample.gpus_pending));
     // An empty cgroup overrides the handle, which the holder has chosen.
@@ -321,9 +340,9 @@ fn end_evidence(
                 let gone = *token == held.token && !alive;
                 return gone.then(|| (Proof::Samples(GONE_SAMPLES), format!("{liveness} is gone")));
             }
-            // Without a result for the handle, only these two cases use the rules below. An agent in a new container
-            // can never see the processes of the old one, and a released allocation must end even if the agent cannot
-            // see its handle.
+            // Without a result for the handle, only these two cases use the rules below. An agent
+            // in a new container can never see the processes of the old one, and a released
+            // allocation must end even if the agent cannot see its handle.
             None if namespace_ended => {}
             None if held.is_released() => {}
             None => return None,
@@ -333,8 +352,8 @@ fn end_evidence(
     let closed = closed || planted::is(Bug::SweepWithoutEvidence);
     let idle = vacant().all(|vacant| vacant == Some(true));
     let busy = vacant().any(|vacant| vacant == Some(false));
-    // A process on a GPU that only this allocation holds must be its instance, even if the ports are closed: a model
-    // may load for longer than the confirm deadline.
+    // A process on a GPU that only this allocation holds must be its instance, even if the ports
+    // are closed: a model may load for longer than the confirm deadline.
     let uses_own_gpu =
         held.gpus.iter().any(|gpu| gpu.exclusive && is_vacant(held, gpu, sample) == Some(false));
     if held.is_released() && closed && is_unused() {
@@ -356,20 +375,20 @@ fn end_evidence(
         seen.is_some_and(|seen| !seen.hides_processes && !seen.vacated.contains(&held.token))
     };
     let gone = held.liveness.is_some() || (closed && !held.gpus.iter().any(shows_use));
-    // The revision by which the instance had started. For a confirmed allocation that is the holder's last change,
-    // because the expiry of its lease raises the version without a new start. An unconfirmed instance may start at any
-    // time.
+    // The revision by which the instance had started. For a confirmed allocation that is the
+    // holder's last change, because the expiry of its lease raises the version without a new start.
+    // An unconfirmed instance may start at any time.
     let last_start = if held.confirmed { held.holder_version() } else { held.version };
-    // The leader may learn of a reboot only after a new instance was confirmed. A handle of the current boot proves
-    // that the instance was started after the reboot.
+    // The leader may learn of a reboot only after a new instance was confirmed. A handle of the
+    // current boot proves that the instance was started after the reboot.
     let names_this_boot = held.liveness.as_deref().is_some_and(|l| of_this_boot(&l));
     let before_boot = last_start < worker.booted && !names_this_boot;
     if gone && before_boot {
         let samples = if held.liveness.is_some() { 1 } else { GONE_SAMPLES };
         return Some((Proof::Samples(samples), "its worker has booted since".into()));
     }
-    // A scheduler may have changed the allocation after the boot, for example its lease. Its handle still names the
-    // earlier boot.
+    // A scheduler may have changed the allocation after the boot, for example its lease. Its handle
+    // still names the earlier boot.
     let names_other_boot = held.liveness.is_some() && !names_this_boot;
     let of_earlier_boot = before_boot || names_other_boot;
     if is_hold(held) {
@@ -388,8 +407,8 @@ fn end_evidence(
             let reason = "its start was not confirmed, and its ports are closed";
             Some((failed_start(held), reason.into()))
         }
-        // A port that was never seen in use may be in use where the agent cannot see it. This does not matter if
-        // the instance ran on an earlier boot.
+        // A port that was never seen in use may be in use where the agent cannot see it. This does
+        // not matter if the instance ran on an earlier boot.
         (false, true) if closed && (was_open || of_earlier_boot) => {
             let reason =
                 format!("its ports were closed for {}", humantime::format_duration(zombie_after));
@@ -413,7 +432,8 @@ fn end_evidence(
     }
 }
 
-/// Like [`end_evidence`], for an allocation that was asked to end, and ends as soon as it is certainly unused.
+/// Like [`end_evidence`], for an allocation that was asked to end, and ends as soon as it is
+/// certainly unused.
 fn unused_evidence(held: &Allocation, sample: &Sample) -> Option<(Proof, String)> {
     let may_be_alive = match sample.handles.get(held.name()) {
         Some(seen) => *seen != (held.token, false),
@@ -427,8 +447,8 @@ fn unused_evidence(held: &Allocation, sample: &Sample) -> Option<(Proof, String)
     is_unused.then(|| (Proof::Samples(GONE_SAMPLES), reason.into()))
 }
 
-/// Whether the allocation is one of `portwarden hold`. It is meant to be unused at times, so it ends only after a stop
-/// mark, a release or a boot.
+/// Whether the allocation is one of `portwarden hold`. It is meant to be unused at times, so it
+/// ends only after a stop mark, a release or a boot.
 fn is_hold(held: &Allocation) -> bool {
     held.confirmed && held.claim.holder == Holder::Hold
 }
@@ -450,14 +470,14 @@ fn is_vacant(held: &Allocation, gpu: &HeldGpu, sample: &Sample) -> Option<bool> 
 
 /// Whether a confirmed allocation is reclaimed if the agent never sees its ports in use.
 ///
-/// A lease shows that the holder is alive. A claim that was granted as `bound` has never reported that its instance
-/// listens, so it has no deadline unless it sets one.
+/// A lease shows that the holder is alive. A claim that was granted as `bound` has never reported
+/// that its instance listens, so it has no deadline unless it sets one.
 fn must_show_use(held: &Allocation) -> bool {
     held.lease.is_none() && (!held.claim.bound || held.claim.confirm_within.is_some())
 }
 
-/// Returns why a GPU cannot be granted although it responds: much more memory is in use than is allocated. The memory of
-/// residents does not count.
+/// Returns why a GPU cannot be granted although it responds: much more memory is in use than is
+/// allocated. The memory of residents does not count.
 pub(super) fn excess_memory(gpu: &Gpu, seen: &GpuUse) -> Option<String> {
     let held = gpu.held_bytes();
     let holders = gpu.holders().count() as u64;
@@ -476,8 +496,8 @@ pub(super) fn excess_memory(gpu: &Gpu, seen: &GpuUse) -> Option<String> {
     Some(format!("{used} MiB are in use and {held} MiB are held{by}"))
 }
 
-/// The GPUs of which the sample lists the foreign processes. Either no process is on them, or the agent had a handle of
-/// each holder.
+/// The GPUs of which the sample lists the foreign processes. Either no process is on them, or the
+/// agent had a handle of each holder.
 pub(super) fn attributed_gpus(context: SampleContext<'_>) -> impl Iterator<Item = (&Gpu, &GpuUse)> {
     let SampleContext { state, worker, sample, .. } = context;
     let had_handle = |(name, _)| {
@@ -488,7 +508,8 @@ pub(super) fn attributed_gpus(context: SampleContext<'_>) -> impl Iterator<Item 
     sampled.filter(move |(gpu, seen)| seen.processes == 0 || gpu.holders().all(had_handle))
 }
 
-/// The evidence needed to reclaim a start that was not confirmed. It is never reclaimed before its deadline.
+/// The evidence needed to reclaim a start that was not confirmed. It is never reclaimed before its
+/// deadline.
 fn failed_start(held: &Allocation) -> Proof {
     match held.last_change.as_ref().map(|last| &last.kind) {
         Some(ChangeKind::Lingered { cause: Cause::Unconfirmed }) => Proof::Samples(GONE_SAMPLES),
@@ -497,7 +518,8 @@ fn failed_start(held: &Allocation) -> Proof {
 }
 
 impl WorkerEvidence {
-    /// Counts a sample. Returns the commands to propose, or the reason why the sample does not count.
+    /// Counts a sample. Returns the commands to propose, or the reason why the sample does not
+    /// count.
     pub fn take(&mut self, context: SampleContext<'_>) -> Result<Vec<Command>, &'static str> {
         let SampleContext { state, sample, lifecycle, now, .. } = context;
         if sample.has_failed() {
@@ -509,8 +531,8 @@ impl WorkerEvidence {
         let since = self.at.map(|at| now.duration_since(at));
         let silent = since.is_none_or(|since| since > lifecycle.worker_lost_after);
         let restarted = sample.run != self.run;
-        // Samples of a replaced agent process are ignored while its successor reports. An agent without a run id counts
-        // as replaced.
+        // Samples of a replaced agent process are ignored while its successor reports. An agent
+        // without a run id counts as replaced.
         let is_former = sample.run.is_empty() || self.former_runs.contains(&sample.run);
         if restarted && is_former && !silent && !self.run.is_empty() {
             return Err("another agent reports for this worker: stop one of them");
@@ -572,7 +594,8 @@ impl WorkerEvidence {
         self.unused.clear();
     }
 
-    /// Compares a sample with the table, and returns the commands for everything that it completes the proof for.
+    /// Compares a sample with the table, and returns the commands for everything that it completes
+    /// the proof for.
     fn count(&mut self, context: SampleContext<'_>) -> Vec<Command> {
         let SampleContext { worker, sample, under, .. } = context;
         let mut commands = self.count_gone(context);
@@ -580,9 +603,10 @@ impl WorkerEvidence {
         commands.extend(self.count_foreign_use(context));
         commands.extend(self.count_foreign_ports(context).into_iter().take(COMMANDS_MAX));
         commands.extend(self.count_free(context));
-        // A restored worker is verified only if the agent has received the restored table and all ports and GPUs in
-        // use belong to allocations. Otherwise, resources that were granted after the backup could be granted
-        // twice. A GPU whose processes the agent cannot count prevents the verification.
+        // A restored worker is verified only if the agent has received the restored table and all
+        // ports and GPUs in use belong to allocations. Otherwise, resources that were granted after
+        // the backup could be granted twice. A GPU whose processes the agent cannot count prevents
+        // the verification.
         let unverified = worker.phase == WorkerPhase::Unverified;
         let clear = |gpu: &Gpu| match sample.gpus.get(&gpu.index) {
             _ if !worker.offers(gpu) => true,
@@ -592,8 +616,8 @@ impl WorkerEvidence {
             }
             None => false,
         };
-        // An allocation whose process has ended also prevents the verification: an instance that the backup lacks may
-        // be using its ports and GPUs.
+        // An allocation whose process has ended also prevents the verification: an instance that
+        // the backup lacks may be using its ports and GPUs.
         let has_ended = self.gone.keys().any(|name| sample.handles.contains_key(name));
         let nothing_else = commands.is_empty()
             && !has_ended
@@ -608,7 +632,8 @@ impl WorkerEvidence {
         commands
     }
 
-    /// The commands that record in the table which allocations were seen open. Only those without a handle need it.
+    /// The commands that record in the table which allocations were seen open. Only those without a
+    /// handle need it.
     fn marks_of_open_ports(&self, context: SampleContext<'_>) -> impl Iterator<Item = Command> {
         let SampleContext { state, under, .. } = context;
         self.seen_open
@@ -689,7 +714,8 @@ impl WorkerEvidence {
     /// GPUs that cannot be used, and quarantined GPUs that work again.
     fn count_gpus(&mut self, context: SampleContext<'_>) -> Vec<Command> {
         let SampleContext { worker, sample, under, .. } = context;
-        // The worker has changed since the sample, so the GPU indexes in the sample may mean other GPUs now.
+        // The worker has changed since the sample, so the GPU indexes in the sample may mean other
+        // GPUs now.
         if sample.revision < worker.version {
             return Vec::new();
         }
@@ -781,7 +807,8 @@ impl WorkerEvidence {
             if !closing && !pool.is_free(*number) {
                 continue;
             }
-            // In an older sample, the port may still have been in use by a holder that has released it since.
+            // In an older sample, the port may still have been in use by a holder that has released
+            // it since.
             let sure = sample.revision == state.revision || pool.is_unused(*number);
             let (samples, since) = before.get(number).copied().unwrap_or((0, now));
             let samples = samples + 1;
@@ -825,8 +852,8 @@ impl WorkerEvidence {
             }
         }
         let proven = self.free.iter().filter(|(_, (_, samples))| *samples >= FREE_SAMPLES);
-        // Only samples that the agent began after it had received the release count. A kept port that was seen closed
-        // already is freed by a timer.
+        // Only samples that the agent began after it had received the release count. A kept port
+        // that was seen closed already is freed by a timer.
         let closed = worker.pools.iter().flat_map(|pool| {
             pool.closing().filter(move |(number, since)| {
                 *since <= sample.revision

@@ -1,4 +1,5 @@
-//! Warns the holders of idle GPUs for which requests wait, and stops them if their quota has `max_idle` (decision 31).
+//! Warns the holders of idle GPUs for which requests wait, and stops them if their quota has
+//! `max_idle` (decision 31).
 //!
 //! # Example
 //!
@@ -11,10 +12,12 @@
 //! 15:10  the warning has stood for 10m   `StopIdle` asks `notebook` to end
 //! ```
 //!
-//! The warning is the [`notice`](Allocation::notice) of the allocation, which `status` and the metrics also count. Its
-//! text names neither the request nor the current time, so it costs one log entry however the queue changes.
+//! The warning is the [`notice`](Allocation::notice) of the allocation, which `status` and the
+//! metrics also count. Its text names neither the request nor the current time, so it costs one log
+//! entry however the queue changes.
 //!
-//! A new leader has no samples. It removes all warnings, and counts the idle time from its first sample.
+//! A new leader has no samples. It removes all warnings, and counts the idle time from its first
+//! sample.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,7 +67,8 @@ impl Idle {
         let [limit, delay] = [self.max_idle, self.stop_delay()].map(format_duration);
         match may_stop {
             true => format!(
-                "{fact}; it will be stopped after {limit} without use, but no sooner than {delay} after this warning"
+                "{fact}; it will be stopped after {limit} without use, but no sooner than {delay} \
+                 after this warning"
             ),
             false => format!("{fact}; end it if it is no longer needed"),
         }
@@ -74,7 +78,8 @@ impl Idle {
 /// The allocations that have a warning, and since when they have had its current text.
 pub(super) type Warned = BTreeMap<InstanceName, Instant>;
 
-/// Returns the commands that follow from the current samples. They must be applied before the next review.
+/// Returns the commands that follow from the current samples. They must be applied before the next
+/// review.
 pub(super) fn review(
     state: &mut State,
     samples: &Measurements,
@@ -91,7 +96,8 @@ pub(super) fn review(
 
     let awaited = state.blocked_by_idle(&all, false);
     let stoppable = state.blocked_by_idle(&all, true);
-    // The allocations over their limit get a search of their own, so that others cannot take their place.
+    // The allocations over their limit get a search of their own, so that others cannot take their
+    // place.
     let due = state.blocked_by_idle(&over_limit, true);
     let mut texts = BTreeMap::new();
     for (blocked, may_stop) in [(&awaited, false), (&stoppable, true), (&due, true)] {

@@ -13,7 +13,8 @@ use portwarden_table::{Applied, Command, Event, InstanceName, Leader, Origin, Wo
 use super::evidence::{Drift, SampleContext, WorkerEvidence, attributed_gpus};
 use super::usage::{Measurement, Measurements};
 
-/// Maximum number of allocations with closed ports that the status names, and of problems of single workers.
+/// Maximum number of allocations with closed ports that the status names, and of problems of single
+/// workers.
 const NAMED_MAX: usize = 8;
 /// Maximum number of allocations that the status names because no evidence can end them.
 const UNPROVABLE_NAMED_MAX: usize = 100;
@@ -24,7 +25,8 @@ pub(crate) struct Sweeper(pub(super) Arc<Mutex<Sweeps>>);
 
 #[derive(Default)]
 pub(crate) struct Sweeps {
-    /// The leader under which the samples were counted. Under another leader everything starts again.
+    /// The leader under which the samples were counted. Under another leader everything starts
+    /// again.
     pub(super) leader: Leader,
     workers: BTreeMap<WorkerName, WorkerSamples>,
     /// The sum over all workers.
@@ -46,7 +48,8 @@ struct WorkerSamples {
     unprovable: Vec<InstanceName>,
     /// The other problems that the last sample shows.
     reported: Vec<String>,
-    /// Commands that follow from an earlier sample are being proposed. Until then no further ones are.
+    /// Commands that follow from an earlier sample are being proposed. Until then no further ones
+    /// are.
     proposing: bool,
     measurement: Option<Arc<Measurement>>,
 }
@@ -82,8 +85,9 @@ impl Sweeps {
         let unprovable = workers().flat_map(|worker| &worker.unprovable);
         let unprovable = listed(unprovable, UNPROVABLE_NAMED_MAX).map(|names| {
             format!(
-                "these allocations show no sign of life, but their agents cannot prove that they have \
-                 ended{names}; if an instance has ended, run `portwarden release NAME --force --now`"
+                "these allocations show no sign of life, but their agents cannot prove that they \
+                 have ended{names}; if an instance has ended, run `portwarden release NAME --force \
+                 --now`"
             )
         });
         [
@@ -99,7 +103,8 @@ impl Sweeps {
         .collect()
     }
 
-    /// Counts a sample. Returns the commands to propose, or the reason why the sample does not count.
+    /// Counts a sample. Returns the commands to propose, or the reason why the sample does not
+    /// count.
     pub(super) fn evaluate(
         &mut self,
         context: SampleContext<'_>,
@@ -183,15 +188,16 @@ impl Sweeps {
     }
 }
 
-/// Lists the first `max` names for the end of a sentence, as in `: a, b and more`. `None` if there are no names.
+/// Lists the first `max` names for the end of a sentence, as in `: a, b and more`. `None` if there
+/// are no names.
 fn listed<'a>(mut names: impl Iterator<Item = &'a InstanceName>, max: usize) -> Option<String> {
     let first = names.by_ref().take(max).join(", ");
     let more = if names.next().is_some() { " and more" } else { "" };
     (!first.is_empty()).then(|| format!(": {first}{more}"))
 }
 
-/// Describes the problems of a worker that its sample shows: a lasting unknown, foreign processes on granted GPUs, the
-/// agent's own findings about GPUs, and gaps in the enforcement.
+/// Describes the problems of a worker that its sample shows: a lasting unknown, foreign processes
+/// on granted GPUs, the agent's own findings about GPUs, and gaps in the enforcement.
 fn reported_problems(context: SampleContext<'_>) -> Vec<String> {
     let SampleContext { worker, sample, .. } = context;
     let unknown = Some(&sample.unknown).filter(|unknown| !unknown.is_empty());
@@ -200,8 +206,8 @@ fn reported_problems(context: SampleContext<'_>) -> Vec<String> {
         let (holder, _) = gpu.holders().next()?;
         let process = seen.foreign_compute()?;
         Some(format!(
-            "foreign {process} uses GPU {} of worker {}, which is granted to {holder}; ask its user \
-             to end it, and to start it with `portwarden run`",
+            "foreign {process} uses GPU {} of worker {}, which is granted to {holder}; ask its \
+             user to end it, and to start it with `portwarden run`",
             gpu.index, worker.name
         ))
     });

@@ -1,4 +1,5 @@
-//! Tests of the evidence rules. A simulated agent sends samples, and the resulting commands are applied to a table.
+//! Tests of the evidence rules. A simulated agent sends samples, and the resulting commands are
+//! applied to a table.
 
 mod accounts;
 mod boots;
@@ -31,7 +32,8 @@ use crate::Lifecycle;
 const LEADER: Leader = Leader { term: 3, node: 1 };
 const ZOMBIE_AFTER: Duration = Duration::from_secs(60);
 
-/// A table with worker `w`, which has an agent, ports 40000 to 40009 and one GPU, and the next sample of its agent.
+/// A table with worker `w`, which has an agent, ports 40000 to 40009 and one GPU, and the next
+/// sample of its agent.
 struct Scene {
     state: State,
     sweeps: Sweeps,
@@ -150,7 +152,8 @@ impl Scene {
         });
     }
 
-    /// Confirms while the agent is silent. Only then does the table accept a handle of another boot.
+    /// Confirms while the agent is silent. Only then does the table accept a handle of another
+    /// boot.
     fn confirm_while_lost(&mut self, held: &Allocation, liveness: Option<Liveness>) {
         let by = portwarden_table::Actor::Leader(LEADER);
         let set = |phase| Command::SetWorkerPhase { name: held.worker.clone(), phase, by };
@@ -219,8 +222,8 @@ impl Scene {
         })
     }
 
-    /// After `ms`, the agent sends a sample that is based on the current table. The resulting commands are applied.
-    /// All holders have vacated a GPU without processes.
+    /// After `ms`, the agent sends a sample that is based on the current table. The resulting
+    /// commands are applied. All holders have vacated a GPU without processes.
     async fn report_after(&mut self, ms: u64) {
         tokio::time::advance(Duration::from_millis(ms)).await;
         self.sample.number += 1;

@@ -1,8 +1,9 @@
 //! The measured usage of GPUs, for `Workers.ListUsage`.
 //!
-//! The leader keeps the GPUs of each worker's last sample in memory, and compares them with the table when a client
-//! reads them. The marks `idle` and `overused` are decided here, so that all clients show the same ones. They are for
-//! display only. [`super::idle`] has the rules for idle GPUs for which requests wait.
+//! The leader keeps the GPUs of each worker's last sample in memory, and compares them with the
+//! table when a client reads them. The marks `idle` and `overused` are decided here, so that all
+//! clients show the same ones. They are for display only. [`super::idle`] has the rules for idle
+//! GPUs for which requests wait.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use tokio::time::Instant;
 use super::evidence::{GpuUse, excess_memory};
 use crate::leader::timer_queue::millis;
 
-/// A held GPU is marked as idle after this time without work. It exceeds the time to download and load most models.
+/// A held GPU is marked as idle after this time without work. It exceeds the time to download and
+/// load most models.
 pub(super) const IDLE_MARK_DELAY: Duration = Duration::from_secs(30 * 60);
 
 /// The GPUs of the last sample that counted.
@@ -35,7 +37,8 @@ pub(super) struct Measurement {
 pub(super) type Measurements = BTreeMap<WorkerName, Arc<Measurement>>;
 
 impl Measurement {
-    /// For how long all GPUs of an allocation were observed to be idle. `None` if one is busy, or its usage is unknown.
+    /// For how long all GPUs of an allocation were observed to be idle. `None` if one is busy, or
+    /// its usage is unknown.
     pub fn idle_for(&self, held: &Allocation) -> Option<Duration> {
         let of_gpu = |gpu: &HeldGpu| {
             let seen = self.gpus.get(&gpu.index)?;

@@ -1,5 +1,5 @@
-//! An index over a history for the replay: which requests, responses and events belong to each revision,
-//! and which requests may have caused a revision that no response explains.
+//! An index over a history for the replay: which requests, responses and events belong to each
+//! revision, and which requests may have caused a revision that no response explains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,19 +14,21 @@ use crate::history::{End, History, Nanos, Op};
 /// A history, indexed by revision. `usize` values are indexes into `history.ops`.
 pub struct Facts<'a> {
     pub history: &'a History,
-    /// For each request: its command, `None` for a read, or the error with which the request does not even
-    /// parse.
+    /// For each request: its command, `None` for a read, or the error with which the request does
+    /// not even parse.
     pub commands: Vec<Option<Result<Command, Status>>>,
-    /// Writes by the revision of their response. At most one of them caused it; the others are repeats.
+    /// Writes by the revision of their response. At most one of them caused it; the others are
+    /// repeats.
     pub writes: BTreeMap<u64, Vec<usize>>,
     /// Reads by the revision of their response, including stale reads.
     pub reads: BTreeMap<u64, Vec<usize>>,
-    /// Responses without a revision, in order of the start of their request. Each comes with the first
-    /// revision that may have produced it.
+    /// Responses without a revision, in order of the start of their request. Each comes with the
+    /// first revision that may have produced it.
     pub without_revision: Vec<(usize, u64)>,
     /// The same for stale reads, in order of the minimum revision that the client asked for.
     pub stale: Vec<(usize, u64)>,
-    /// Writes that may have been executed without a recorded response, by their subject ([`subjects`]).
+    /// Writes that may have been executed without a recorded response, by their subject
+    /// ([`subjects`]).
     pub unknown: BTreeMap<String, Vec<usize>>,
     /// The watch events of each revision.
     pub events: BTreeMap<u64, Vec<v1::WatchEvent>>,
@@ -38,8 +40,8 @@ pub struct Facts<'a> {
     grants: BTreeMap<(String, String), BTreeSet<u64>>,
     /// Names for which a client may have sent a successful release.
     freed: BTreeSet<String>,
-    /// The earliest time at which a response or event proves that a revision exists. The request that
-    /// caused the revision began before.
+    /// The earliest time at which a response or event proves that a revision exists. The request
+    /// that caused the revision began before.
     proven_at: BTreeMap<u64, Nanos>,
     /// The highest revision in the history.
     pub last: u64,
@@ -123,9 +125,9 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// True if a request without a definite outcome may have caused this revision, although no watch
-    /// delivered it. A successful `Allocate` leaves an allocation behind. Either the history shows that
-    /// allocation, or it must have had a way to end unseen.
+    /// True if a request without a definite outcome may have caused this revision, although no
+    /// watch delivered it. A successful `Allocate` leaves an allocation behind. Either the history
+    /// shows that allocation, or it must have had a way to end unseen.
     pub fn may_have_caused(&self, at: usize, revision: u64) -> bool {
         let op = self.op(at);
         let Request::Allocate(request) = &op.request else { return true };
@@ -140,7 +142,8 @@ impl<'a> Facts<'a> {
             })
     }
 
-    /// Fills `proven_at`, from the last revision to the first, because a later revision proves all earlier ones.
+    /// Fills `proven_at`, from the last revision to the first, because a later revision proves all
+    /// earlier ones.
     fn set_proven_times(&mut self) {
         let ops = &self.history.ops;
         let ended = |places: &Vec<usize>| places.iter().map(|at| ops[*at].returned).min();
@@ -165,14 +168,14 @@ impl<'a> Facts<'a> {
         self.proven_at = proven_at;
     }
 
-    /// The earliest time at which the history proves that the revision exists; [`Nanos::MAX`] if it never
-    /// does.
+    /// The earliest time at which the history proves that the revision exists; [`Nanos::MAX`] if it
+    /// never does.
     pub fn exists_by(&self, revision: u64) -> Nanos {
         self.proven_at.range(revision..).next().map_or(Nanos::MAX, |(_, at)| *at)
     }
 
-    /// Sets the first possible revision of each response without one: the highest revision that another
-    /// request had returned before this request began.
+    /// Sets the first possible revision of each response without one: the highest revision that
+    /// another request had returned before this request began.
     fn bound_without_revision(&mut self) {
         let ops = &self.history.ops;
         let fixed = self.writes.iter().chain(&self.reads);
@@ -194,8 +197,8 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// The table before the first recorded request. With TLS, the run has already created the access token of
-    /// the schedulers.
+    /// The table before the first recorded request. With TLS, the run has already created the
+    /// access token of the schedulers.
     pub fn first_table(&self) -> State {
         let empty = State::default();
         match self.history.ops.iter().any(|op| op.caller == inspect::ADMIN) {
@@ -208,8 +211,8 @@ impl<'a> Facts<'a> {
         &self.history.ops[at]
     }
 
-    /// The response that the model gives to a request in this state, the state after it, and the watch
-    /// events.
+    /// The response that the model gives to a request in this state, the state after it, and the
+    /// watch events.
     pub fn outcome(
         &self,
         at: usize,
@@ -243,8 +246,8 @@ impl<'a> Facts<'a> {
 /// The events of one change, in the form that a watch delivers.
 pub type EventList = Vec<v1::WatchEvent>;
 
-/// Applies a command to a copy of the state. Returns the result, the new state and the watch events.
-/// `caller` is empty for a command of the leader.
+/// Applies a command to a copy of the state. Returns the result, the new state and the watch
+/// events. `caller` is empty for a command of the leader.
 pub fn apply_to_copy(
     state: &State,
     caller: &str,
@@ -269,8 +272,8 @@ fn dispatch_silently(state: &mut State) {
     }
 }
 
-/// The subjects of a write: the instances, worker or lease that it can change. The replay uses them to find
-/// the write that belongs to an event.
+/// The subjects of a write: the instances, worker or lease that it can change. The replay uses them
+/// to find the write that belongs to an event.
 pub fn subjects(request: &Request) -> Vec<String> {
     let instance = |name: &str| vec![format!("instance {name}")];
     let worker = |name: &str| vec![format!("worker {name}")];

@@ -1,30 +1,30 @@
 //! Rule `Linear`: the history is linearizable, with the table module itself as the model.
 //!
-//! Checking linearizability is expensive in general, because the order of the operations must be searched
-//! for. Here the order of all changes is known: each response carries a table revision, and each revision
-//! is exactly one change. The replay starts with an empty table, applies one change after the other, and
-//! does three things at each revision:
+//! Checking linearizability is expensive in general, because the order of the operations must be
+//! searched for. Here the order of all changes is known: each response carries a table revision,
+//! and each revision is exactly one change. The replay starts with an empty table, applies one
+//! change after the other, and does three things at each revision:
 //!
 //! 1. It finds the cause of the change. This is a request that was answered with this revision, a
 //!    request without a definite outcome, or an automatic change by the leader (a deadline passed,
-//!    evidence came in, or the queue was served). The replay applies the candidate to the model. The result must
-//!    equal the recorded response and the recorded watch events.
-//! 2. It answers every read and every repeated request that returned this revision from the model, and
-//!    compares.
-//! 3. It tries to explain responses without a revision, such as refusals. These are correct if the model
-//!    gives the same response in *some* state that real time allows: after all operations that ended before
-//!    the request began, and before all operations that began after it ended. The replay takes the earliest
-//!    such state, because this restricts the remaining operations least.
+//!    evidence came in, or the queue was served). The replay applies the candidate to the model.
+//!    The result must equal the recorded response and the recorded watch events.
+//! 2. It answers every read and every repeated request that returned this revision from the model,
+//!    and compares.
+//! 3. It tries to explain responses without a revision, such as refusals. These are correct if the
+//!    model gives the same response in *some* state that real time allows: after all operations
+//!    that ended before the request began, and before all operations that began after it ended. The
+//!    replay takes the earliest such state, because this restricts the remaining operations least.
 //!
-//! *Real time*: an operation must not end before an operation that precedes it in the order began. To check
-//! this, the replay only has to remember the latest start of all operations so far.
+//! *Real time*: an operation must not end before an operation that precedes it in the order began.
+//! To check this, the replay only has to remember the latest start of all operations so far.
 //!
-//! *Uncertain changes*: if no response and no watch event belongs to a revision, several candidates may
-//! have caused it. The replay tries them in turn, and checks each alternative against the rest of the
-//! history (depth-first search). This is rare: with a watch there is almost always one candidate, because
-//! the events name the allocation. Without a watch, later observations of an allocation still show the
-//! revisions of its grant and of its last change. The search stops after [`TRIES_MAX`] attempts and reports
-//! a violation, because then nothing is proven.
+//! *Uncertain changes*: if no response and no watch event belongs to a revision, several candidates
+//! may have caused it. The replay tries them in turn, and checks each alternative against the rest
+//! of the history (depth-first search). This is rare: with a watch there is almost always one
+//! candidate, because the events name the allocation. Without a watch, later observations of an
+//! allocation still show the revisions of its grant and of its last change. The search stops after
+//! [`TRIES_MAX`] attempts and reports a violation, because then nothing is proven.
 //!
 //! The time is linear in the length of the history, apart from the search.
 
@@ -44,8 +44,8 @@ use crate::history::{History, Nanos, Op};
 
 /// Maximum number of changes that the replay applies to the model before it gives up.
 const TRIES_MAX: u64 = 1_000_000;
-/// The replay checks all table invariants at each 64th revision. A check takes time proportional to the
-/// table.
+/// The replay checks all table invariants at each 64th revision. A check takes time proportional to
+/// the table.
 const INVARIANTS_EVERY: u64 = 64;
 
 /// Returns the violations and a note about the amount of work.
@@ -58,23 +58,25 @@ pub fn check(history: &History) -> (Vec<String>, String) {
     OrderSearch { facts: &facts, tries: 0, furthest: (0, String::new()) }.run()
 }
 
-/// The state of the replay after some revision. The search clones it where several causes are possible, and
-/// continues with the older clone if the chosen cause leads to a contradiction.
+/// The state of the replay after some revision. The search clones it where several causes are
+/// possible, and continues with the older clone if the chosen cause leads to a contradiction.
 #[derive(Clone)]
 struct Branch {
     /// The model: the table at the current revision.
     state: State,
     /// The latest start of all operations that the replay has put into the order so far.
     latest: Nanos,
-    /// Index into `facts.without_revision`: the first response that cannot belong to the current revision yet.
+    /// Index into `facts.without_revision`: the first response that cannot belong to the current
+    /// revision yet.
     next_without_revision: usize,
     /// Responses without a revision that no state has explained so far.
     pending: Vec<usize>,
-    /// The same two fields for stale reads: the index into `facts.stale`, and the unexplained responses.
+    /// The same two fields for stale reads: the index into `facts.stale`, and the unexplained
+    /// responses.
     next_stale: usize,
     pending_stale: Vec<usize>,
-    /// Requests without a definite outcome that caused an earlier revision. They cannot cause another one,
-    /// unless the client library retries them.
+    /// Requests without a definite outcome that caused an earlier revision. They cannot cause
+    /// another one, unless the client library retries them.
     used: BTreeSet<usize>,
 }
 
@@ -91,7 +93,8 @@ enum Cause {
 struct OrderSearch<'a> {
     facts: &'a Facts<'a>,
     tries: u64,
-    /// The highest revision that the search could not explain, and the reasons. The report shows them.
+    /// The highest revision that the search could not explain, and the reasons. The report shows
+    /// them.
     furthest: (u64, String),
 }
 
@@ -110,7 +113,8 @@ impl OrderSearch<'_> {
         if let Err(why) = self.check_revision(&mut branch, None, &[]) {
             return (vec![why], self.note(false));
         }
-        // Earlier branches with other possible causes, each with the causes that the search has not tried.
+        // Earlier branches with other possible causes, each with the causes that the search has not
+        // tried.
         let mut alternatives: Vec<(Branch, Vec<Cause>)> = Vec::new();
         let mut untried = None;
         // After the last known revision, an uncertain change may still explain a refusal.
@@ -134,8 +138,8 @@ impl OrderSearch<'_> {
         (Vec::new(), self.note(false))
     }
 
-    /// Advances by one revision with the first cause that fits. Returns the new branch, and the causes that
-    /// are left to try if it ends in a contradiction. `None` if no cause fits.
+    /// Advances by one revision with the first cause that fits. Returns the new branch, and the
+    /// causes that are left to try if it ends in a contradiction. `None` if no cause fits.
     fn step(&mut self, branch: &Branch, causes: Vec<Cause>) -> Option<(Branch, Vec<Cause>)> {
         let revision = branch.state.revision.0 + 1;
         let delivered = self.facts.events.contains_key(&revision);
@@ -145,8 +149,8 @@ impl OrderSearch<'_> {
             self.tries += 1;
             match self.apply_cause(branch, &cause) {
                 Ok(next) => {
-                    // The response or the watch events confirm this cause. Another cause would lead to the
-                    // same state.
+                    // The response or the watch events confirm this cause. Another cause would lead
+                    // to the same state.
                     let settled = match cause {
                         Cause::Call(at) => self.answered(revision, at),
                         Cause::System(_) => delivered,
@@ -232,9 +236,9 @@ impl OrderSearch<'_> {
         }
     }
 
-    /// Applies a cause to the model and checks everything that the history contains about the new revision.
-    /// Returns the branch after it, or the contradiction. The error text is empty if the cause simply does
-    /// not fit, which explains nothing.
+    /// Applies a cause to the model and checks everything that the history contains about the new
+    /// revision. Returns the branch after it, or the contradiction. The error text is empty if the
+    /// cause simply does not fit, which explains nothing.
     fn apply_cause(&self, branch: &Branch, cause: &Cause) -> Result<Branch, String> {
         let facts = self.facts;
         let revision = branch.state.revision.0 + 1;
@@ -256,8 +260,8 @@ impl OrderSearch<'_> {
                     next.used.insert(*at);
                 }
                 next.latest = next.latest.max(op.invoked);
-                // The client library may have caused the revision by an earlier attempt than the one whose
-                // response was recorded.
+                // The client library may have caused the revision by an earlier attempt than the
+                // one whose response was recorded.
                 (after, events, answered.then_some(*at))
             }
         };
@@ -279,7 +283,8 @@ impl OrderSearch<'_> {
         Ok(next)
     }
 
-    /// Compares the model with every allocation that later responses show as last changed at this revision.
+    /// Compares the model with every allocation that later responses show as last changed at this
+    /// revision.
     fn check_seen(&self, state: &State) -> Result<(), String> {
         for seen in self.facts.seen.get(&state.revision.0).into_iter().flatten() {
             let request =
@@ -297,8 +302,8 @@ impl OrderSearch<'_> {
         Ok(())
     }
 
-    /// Fails if an unexplained request ended before the latest operation of the order began. No later state
-    /// can explain it.
+    /// Fails if an unexplained request ended before the latest operation of the order began. No
+    /// later state can explain it.
     fn check_overdue(&self, branch: &Branch) -> Result<(), String> {
         let left = branch.pending.iter().chain(&branch.pending_stale).map(|at| self.facts.op(*at));
         match left.into_iter().find(|op| op.returned < branch.latest) {
@@ -307,8 +312,9 @@ impl OrderSearch<'_> {
         }
     }
 
-    /// Checks all responses that belong to the current revision: reads, repeated writes, and responses
-    /// without a revision. `cause_op` is the request that caused the revision, which is already checked.
+    /// Checks all responses that belong to the current revision: reads, repeated writes, and
+    /// responses without a revision. `cause_op` is the request that caused the revision, which is
+    /// already checked.
     fn check_revision(
         &self,
         branch: &mut Branch,
@@ -346,8 +352,8 @@ impl OrderSearch<'_> {
         self.check_overdue(branch)
     }
 
-    /// Removes the stale reads that the current state explains. To save time, it only looks at new ones,
-    /// and at those whose allocation, worker or lease the last change has touched.
+    /// Removes the stale reads that the current state explains. To save time, it only looks at new
+    /// ones, and at those whose allocation, worker or lease the last change has touched.
     fn explain_stale(&self, branch: &mut Branch, events: &[v1::WatchEvent]) {
         let Branch { state, pending_stale, next_stale, .. } = branch;
         let explains =
@@ -369,8 +375,8 @@ impl OrderSearch<'_> {
         }
     }
 
-    /// Removes the responses without a revision that the current state explains. A request must wait if it
-    /// began after the end of another one that is still unexplained.
+    /// Removes the responses without a revision that the current state explains. A request must
+    /// wait if it began after the end of another one that is still unexplained.
     fn explain_pending(&self, branch: &mut Branch) {
         let mut waited_for = Nanos::MAX;
         let state = &branch.state;
@@ -394,16 +400,16 @@ impl OrderSearch<'_> {
             (count(writes), count(reads), without_revision.len() + stale.len());
         let undelivered = last - (events.len() as u64).min(*last);
         format!(
-            "linear: {last} revisions ({undelivered} without watch event), {writes} writes, {reads} reads, \
-             {refusals} refusals, {} tries{}",
+            "linear: {last} revisions ({undelivered} without watch event), {writes} writes, \
+             {reads} reads, {refusals} refusals, {} tries{}",
             self.tries,
             if gave_up { ": given up" } else { "" }
         )
     }
 }
 
-/// Fails if the operation ended before `latest`, the latest start of the operations that precede it in the
-/// order.
+/// Fails if the operation ended before `latest`, the latest start of the operations that precede it
+/// in the order.
 fn check_real_time(op: &Op, latest: Nanos) -> Result<(), String> {
     if op.returned < latest {
         return Err(format!(

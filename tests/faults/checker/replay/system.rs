@@ -1,6 +1,6 @@
-//! Commands that the leader proposes automatically: ticks, deadlines, expired leases, lost workers, evidence of
-//! agents. The history does not contain them, so the replay derives candidates from watch events, or from
-//! the state of the table.
+//! Commands that the leader proposes automatically: ticks, deadlines, expired leases, lost workers,
+//! evidence of agents. The history does not contain them, so the replay derives candidates from
+//! watch events, or from the state of the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,9 +42,9 @@ pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Comm
     commands
 }
 
-/// All commands that the leader may propose in this state, for a revision without watch events. Reclaims on
-/// evidence and notices are left out, because their text is unknown. The length of a tick is a guess, which the next
-/// delivered tick corrects.
+/// All commands that the leader may propose in this state, for a revision without watch events.
+/// Reclaims on evidence and notices are left out, because their text is unknown. The length of a
+/// tick is a guess, which the next delivered tick corrects.
 pub fn possible_system_commands(state: &State) -> Vec<Command> {
     let leases = state.leases_after(None).map(|lease| lease.id);
     let mut commands: Vec<_> =
@@ -64,8 +64,8 @@ pub fn possible_system_commands(state: &State) -> Vec<Command> {
     commands
 }
 
-/// The command that stores the size of a new cluster. `None` if the nodes were started without a size, or if the
-/// table already has one.
+/// The command that stores the size of a new cluster. `None` if the nodes were started without a
+/// size, or if the table already has one.
 pub fn initial_sizing(header: &Header, state: &State) -> Option<Command> {
     let size = header.initial_size.filter(|_| state.sizing().is_none())?;
     let sizing = Sizing { voters: size.voters, replace_after: Millis(size.replace_after_ms) };
@@ -136,7 +136,8 @@ fn gone(state: &State, name: &InstanceName, reason: &str) -> Option<Command> {
     Some(Command::Reclaim { name: name.clone(), token, version, ground, under: Leader::default() })
 }
 
-/// The phase changes that the leader makes automatically: a silent worker is lost, and ready again later.
+/// The phase changes that the leader makes automatically: a silent worker is lost, and ready again
+/// later.
 fn phases(worker: &str) -> Vec<Command> {
     let Ok(name) = WorkerName::parse(worker) else { return Vec::new() };
     let by = Actor::Leader(Leader::default());
@@ -150,8 +151,8 @@ fn foreign_use(worker: &str, gpus: Vec<u32>) -> Option<Command> {
     Some(Command::MarkForeignUse { worker, gpus, under: Leader::default() })
 }
 
-/// The quarantines that the leader may have added or lifted, so that the worker equals the one in the watch
-/// event.
+/// The quarantines that the leader may have added or lifted, so that the worker equals the one in
+/// the watch event.
 fn quarantines(state: &State, seen: &v1::Worker) -> Vec<Command> {
     let Some(worker) = WorkerName::parse(&seen.name).ok().and_then(|name| state.worker(&name))
     else {
@@ -181,8 +182,8 @@ fn quarantines(state: &State, seen: &v1::Worker) -> Vec<Command> {
     lift(&seen.name, lifted, state.revision).into_iter().chain(quarantined).collect()
 }
 
-/// Closing ports that the leader has lifted, in ascending order. In the watch event they are free, or newly seen
-/// closed.
+/// Closing ports that the leader has lifted, in ascending order. In the watch event they are free,
+/// or newly seen closed.
 fn closed(worker: &Worker, seen: &v1::Worker, quarantined: &BTreeMap<u32, &str>) -> Vec<u32> {
     let left: BTreeSet<u32> = seen.ranges.iter().flat_map(|r| &r.closing).copied().collect();
     let kept: BTreeSet<u32> = seen.ranges.iter().flat_map(|r| &r.kept).copied().collect();

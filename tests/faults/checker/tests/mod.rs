@@ -1,5 +1,5 @@
-//! Tests of the checker itself with handmade histories. Valid histories must pass all rules. For each rule
-//! there are invalid histories that this rule alone rejects.
+//! Tests of the checker itself with handmade histories. Valid histories must pass all rules. For
+//! each rule there are invalid histories that this rule alone rejects.
 
 mod queue;
 mod valid;
@@ -15,8 +15,8 @@ use crate::history::{ClusterSize, Header, History, Nanos, Record};
 const MS: Nanos = 1_000_000;
 const WITHIN: Millis = Millis(600_000);
 
-/// Builds a history step by step. The table module produces the responses, and each record is 1 ms later
-/// than the one before.
+/// Builds a history step by step. The table module produces the responses, and each record is 1 ms
+/// later than the one before.
 struct Script {
     state: State,
     records: Vec<Record>,
@@ -475,7 +475,8 @@ fn rejects_execution_of_failed_request() {
     }
 }
 
-/// A history in which the leader stores a size of three voters. The nodes were started with `configured_voters`.
+/// A history in which the leader stores a size of three voters. The nodes were started with
+/// `configured_voters`.
 fn with_stored_size(configured_voters: Option<u32>, watched: bool) -> Script {
     let mut s = Script::new();
     let replace_after = Sizing::REPLACE_AFTER;
@@ -530,7 +531,8 @@ fn rejects_decreasing_revision() {
     let response = v1::GetLeaseResponse { revision: 8, ..Default::default() };
     s.record_call(Request::GetLease(request), Response::GetLease(response.clone()));
     assert!(s.assert_breaks(Rule::Growth).contains("returned revision 8"));
-    // A stale read may return an old revision, but not one below the minimum that the client asked for.
+    // A stale read may return an old revision, but not one below the minimum that the client asked
+    // for.
     for (min_revision, assert_valid) in [(8, true), (9, false)] {
         s.records.truncate(3);
         let read = Some(v1::ReadOptions { stale: true, min_revision });

@@ -17,7 +17,8 @@ async fn boot_reclaims_confirmed_allocations() {
     assert_eq!((s.is_held("b"), s.is_held("starting")), (false, true));
 }
 
-/// A scheduler on another host keeps the lease. So the lease may expire or be replaced after the worker has booted.
+/// A scheduler on another host keeps the lease. So the lease may expire or be replaced after the
+/// worker has booted.
 #[tokio::test(start_paused = true)]
 async fn allocation_of_earlier_boot_is_reclaimed_after_later_changes() {
     let mut s = Scene::new();
@@ -59,9 +60,9 @@ async fn unconfirmed_start_after_a_boot_keeps_its_deadline() {
     assert!(s.is_held("a"), "its program may still be starting");
 }
 
-/// Field failure nomad-12216: a container that held a network namespace was restarted, and the instances in it
-/// could not come back. Here the new agent takes over the worker, and every allocation that ended with the old
-/// namespace is reclaimed.
+/// Field failure nomad-12216: a container that held a network namespace was restarted, and the
+/// instances in it could not come back. Here the new agent takes over the worker, and every
+/// allocation that ended with the old namespace is reclaimed.
 #[tokio::test(start_paused = true)]
 async fn allocation_of_ended_namespace_is_reclaimed_once_unused() {
     let mut s = Scene::new();

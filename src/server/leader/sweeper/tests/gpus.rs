@@ -7,7 +7,8 @@ fn reason(s: &Scene) -> Option<&str> {
     worker.gpu_quarantine(0).map(|quarantine| quarantine.reason.as_str())
 }
 
-/// Field failure gpustack-6044: a GPU was taken for idle although a foreign process had filled its memory.
+/// Field failure gpustack-6044: a GPU was taken for idle although a foreign process had filled its
+/// memory.
 #[tokio::test(start_paused = true)]
 async fn gpu_filled_by_foreign_process_is_quarantined() {
     let mut s = Scene::new();

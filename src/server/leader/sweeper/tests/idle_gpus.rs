@@ -1,4 +1,5 @@
-//! Tests of the warnings and stops for idle GPUs. The holder is `nb` of alice, and the waiting request is `job`.
+//! Tests of the warnings and stops for idle GPUs. The holder is `nb` of alice, and the waiting
+//! request is `job`.
 
 use portwarden_table::{Quota, StopCause};
 

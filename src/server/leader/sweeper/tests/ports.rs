@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Field failures gpustack-4557 and nomad-4285: a port was granted that was the local port of an outgoing connection.
+/// Field failures gpustack-4557 and nomad-4285: a port was granted that was the local port of an
+/// outgoing connection.
 #[tokio::test(start_paused = true)]
 async fn port_of_foreign_process_is_quarantined_until_closed() {
     let mut s = Scene::new();
@@ -43,8 +44,9 @@ async fn port_released_after_sample_is_not_quarantined() {
     assert_eq!(s.done, ["mark_seen_open"], "the holder may still be shutting down");
 }
 
-/// Field failure nomad-24904: a port was granted while its last holder was still shutting down. Here, a released
-/// port is granted again only after a sample that was taken after the release and shows the port closed.
+/// Field failure nomad-24904: a port was granted while its last holder was still shutting down.
+/// Here, a released port is granted again only after a sample that was taken after the release and
+/// shows the port closed.
 #[tokio::test(start_paused = true)]
 async fn nomad_24904() {
     let mut s = Scene::new();
@@ -56,7 +58,8 @@ async fn nomad_24904() {
     s.ok(Command::Release { name: "a".parse().unwrap(), authority });
     s.report(20).await;
     assert_eq!(s.done, ["mark_seen_open"]);
-    // The port closes. A sample that was taken before the agent received the release proves nothing.
+    // The port closes. A sample that was taken before the agent received the release proves
+    // nothing.
     s.sample.in_use.clear();
     tokio::time::advance(Duration::from_secs(1)).await;
     (s.sample.number, s.sample.revision) = (s.sample.number + 1, seen);

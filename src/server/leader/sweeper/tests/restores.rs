@@ -31,7 +31,8 @@ async fn gpu_of_an_ended_holder_is_not_granted_after_a_restore() {
     assert_eq!(s.done, ["reclaim"]);
 }
 
-/// The sample frees a port that is still in use. Only the next sample can show that a foreign process uses it.
+/// The sample frees a port that is still in use. Only the next sample can show that a foreign
+/// process uses it.
 #[tokio::test(start_paused = true)]
 async fn sample_that_reclaims_does_not_verify_restored_worker() {
     let mut s = Scene::new();
