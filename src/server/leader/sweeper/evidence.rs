@@ -14,11 +14,11 @@
 //! ```text
 //! revision  process 77  port 40000  result
 //! 5         alive       in use      nothing: the instance still runs
-//! 5         gone        closed      nothing: the sample is older than the last change of the allocation
+//! 5         gone        closed      nothing: the allocation has changed since the sample
 //! 6         gone        closed      1 of 3 samples
 //! 6         gone        closed      2 of 3 samples
-//! 6         gone        closed      `Reclaim` ends the allocation at revision 7; its port is closing
-//! 7                     closed      `LiftQuarantine` records that the port is closed; a timer frees it
+//! 6         gone        closed      `Reclaim` ends `job` at revision 7; its port is closing
+//! 7                     closed      `LiftQuarantine` records the closed port; a timer frees it
 //! ```
 //!
 //! # Rules
@@ -26,18 +26,22 @@
 //! A GPU is *vacant* for an allocation if the agent is certain that this holder does not use it.
 //! `src/host/gpu_users.rs` decides that.
 //!
+//! The rules that reclaim an allocation are listed by precedence: the first one that applies
+//! counts.
+//!
 //! | the samples show | for | result | proven after |
 //! |---|---|---|---|
-//! | the worker has booted since | an allocation that was confirmed with a handle of an earlier boot | reclaimed | one sample |
-//! | the worker has booted since, the ports are closed, and the GPUs are vacant | an allocation that was confirmed without a handle, or that was already lingering | reclaimed | [`GONE_SAMPLES`] |
+//! | the ports are closed, the GPUs are vacant, and no handle is alive | a preemptible allocation in any phase, after the grace of its stop | reclaimed | [`GONE_SAMPLES`] |
 //! | its cgroup is empty, and the GPUs are vacant | an allocation of `run` on an enforced worker | reclaimed | one sample |
 //! | the process or container has ended | an allocation with a liveness handle | reclaimed | [`GONE_SAMPLES`] |
-//! | the ports are closed, the GPUs are vacant, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a released allocation without a handle that the agent can see | reclaimed | [`GONE_SAMPLES`] |
+//! | the ports are closed, the GPUs are vacant, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
+//! | the same, but a GPU that it shares is not vacant | the same | reclaimed | `zombie_after` |
+//! | the worker has booted since | an allocation that was confirmed with a handle of an earlier boot | reclaimed | one sample |
+//! | the worker has booted since, the ports are closed, and the GPUs are vacant | an allocation that was confirmed without a handle, or that was already lingering | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a hold with a stop mark; the rules below do not end a hold | reclaimed | [`GONE_SAMPLES`] |
-//! | the ports are closed, the GPUs are vacant, and no handle is alive | a preemptible allocation in any phase, after the grace of its stop | reclaimed | [`GONE_SAMPLES`] |
-//! | the ports are closed | an allocation that was not confirmed by its confirm deadline | reclaimed | [`GONE_SAMPLES`] |
 //! | its `run` has ended, the ports are closed, and its whole GPUs are vacant | an unconfirmed allocation that lingers | reclaimed | [`GONE_SAMPLES`] |
+//! | the ports are closed | an allocation that was not confirmed by its confirm deadline | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an unconfirmed allocation whose lease expired before its confirm deadline | reclaimed | its whole `confirm_within` |
 //! | a port is in use | an allocation that was confirmed without a handle | marked as seen open | one sample |
 //! | the ports are closed, and one of them was in use before | an allocation that was confirmed without a handle of this boot | reclaimed | `zombie_after` |
@@ -74,6 +78,9 @@
 //!   and no rule applies to it. Only a release can end it, so `status` names it.
 //! - A sample leads to at most [`RECLAIMS_MAX`] reclaims for each owner, and [`COMMANDS_MAX`]
 //!   commands of each other kind.
+
+#[cfg(test)]
+mod old;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{Discriminant, discriminant};
@@ -309,140 +316,295 @@ enum Proof {
     For(Duration),
 }
 
-/// Decides whether a sample suggests that an allocation is gone. If so, returns the evidence that
-/// is needed and the reason to record.
-fn end_evidence(
-    held: &Allocation,
-    context: SampleContext<'_>,
-    was_open: bool,
-) -> Option<(Proof, String)> {
-    let SampleContext { worker, sample, lifecycle, .. } = context;
-    let zombie_after = lifecycle.zombie_after;
-    if held.phase == Phase::Reserved || held.version > sample.revision {
+/// The result of a rule that applies: the proof that is needed, and the reason to record.
+type Evidence = (Proof, String);
+
+/// Decides whether a sample suggests that an allocation is gone, by the table of rules above.
+fn end_evidence(held: &Allocation, context: SampleContext<'_>, was_open: bool) -> Option<Evidence> {
+    if held.phase == Phase::Reserved || held.version > context.sample.revision {
         return None;
     }
-    // A GPU without data counts as vacant unless the driver may still respond. On a host without a
-    // driver, the closed ports are the only evidence that will ever come.
-    let vacant = || held.gpus.iter().map(|gpu| is_vacant(held, gpu, sample));
-    let is_unused = || vacant().all(|vacant| vacant.unwrap_or(!sample.gpus_pending));
+    let facts = Facts::new(held, context, was_open);
+
     // An empty cgroup overrides the handle, which the holder has chosen.
-    if sample.emptied.contains(&held.token) && !is_hold(held) && is_unused() {
-        return Some((Proof::Samples(1), "its cgroup is empty".into()));
+    if let Some(evidence) = facts.cgroup_is_empty() {
+        return Some(evidence);
     }
-    let of_this_boot = |liveness: &&Liveness| liveness.boot_id == sample.identity.boot_id;
-    let cause = held.last_change.as_ref().map(|last| &last.kind);
-    let namespace_ended = cause == Some(&ChangeKind::Lingered { cause: Cause::NamespaceEnded });
-    if let Some(liveness) = held.liveness.as_deref().filter(of_this_boot) {
-        match sample.handles.get(held.name()) {
-            // A hold outlives the programs that `run` starts in it.
-            Some(state) if is_hold(held) && *state == (held.token, false) => {}
-            Some((token, alive)) => {
-                let gone = *token == held.token && !alive;
-                return gone.then(|| (Proof::Samples(GONE_SAMPLES), format!("{liveness} is gone")));
-            }
-            // Without a result for the handle, only these two cases use the rules below. An agent
-            // in a new container can never see the processes of the old one, and a released
-            // allocation must end even if the agent cannot see its handle.
-            None if namespace_ended => {}
-            None if held.is_released() => {}
-            None => return None,
-        }
+    if let Some(handle) = facts.decisive_handle() {
+        return facts.process_has_ended(handle);
     }
-    let closed = !held.ports.iter().any(|port| sample.in_use.contains_key(&port.number));
-    let closed = closed || planted::is(Bug::SweepWithoutEvidence);
-    let idle = vacant().all(|vacant| vacant == Some(true));
-    let busy = vacant().any(|vacant| vacant == Some(false));
+
+    if let Some(evidence) = facts.released_and_unused() {
+        return Some(evidence);
+    }
+    if facts.of_earlier_namespace {
+        return facts.namespace_has_ended();
+    }
+    if let Some(evidence) = facts.worker_has_booted() {
+        return Some(evidence);
+    }
+    if is_hold(held) {
+        return held.request_to_end().and_then(|_| unused_evidence(held, context.sample));
+    }
+
     // A process on a GPU that only this allocation holds must be its instance, even if the ports
     // are closed: a model may load for longer than the confirm deadline.
-    let uses_own_gpu =
-        held.gpus.iter().any(|gpu| gpu.exclusive && is_vacant(held, gpu, sample) == Some(false));
-    if held.is_released() && closed && is_unused() {
-        let reason = "it was released, and its ports and GPUs are no longer in use";
-        return Some((Proof::Samples(GONE_SAMPLES), reason.into()));
-    }
-    if namespace_ended {
-        let reason = "the network namespace in which it was started has ended";
-        return match busy {
-            _ if !closed || uses_own_gpu => None,
-            false => Some((Proof::Samples(GONE_SAMPLES), reason.into())),
-            // The process may belong to another instance that shares the GPU.
-            true => Some((Proof::For(zombie_after), reason.into())),
-        };
-    }
-    // No process survives a boot, so a GPU whose processes are hidden does not count as busy here.
-    let shows_use = |gpu: &HeldGpu| {
-        let seen = sample.gpus.get(&gpu.index);
-        seen.is_some_and(|seen| !seen.hides_processes && !seen.vacated.contains(&held.token))
-    };
-    let gone = held.liveness.is_some() || (closed && !held.gpus.iter().any(shows_use));
-    // The revision by which the instance had started. For a confirmed allocation that is the
-    // holder's last change, because the expiry of its lease raises the version without a new start.
-    // An unconfirmed instance may start at any time.
-    let last_start = if held.confirmed { held.holder_version() } else { held.version };
-    // The leader may learn of a reboot only after a new instance was confirmed. A handle of the
-    // current boot proves that the instance was started after the reboot.
-    let names_this_boot = held.liveness.as_deref().is_some_and(|l| of_this_boot(&l));
-    let before_boot = last_start < worker.booted && !names_this_boot;
-    if gone && before_boot {
-        let samples = if held.liveness.is_some() { 1 } else { GONE_SAMPLES };
-        return Some((Proof::Samples(samples), "its worker has booted since".into()));
-    }
-    // A scheduler may have changed the allocation after the boot, for example its lease. Its handle
-    // still names the earlier boot.
-    let names_other_boot = held.liveness.is_some() && !names_this_boot;
-    let of_earlier_boot = before_boot || names_other_boot;
-    if is_hold(held) {
-        return held.request_to_end().and_then(|_| unused_evidence(held, sample));
-    }
-    if uses_own_gpu && !of_earlier_boot {
+    if facts.gpus.whole_gpu_in_use && !facts.of_earlier_boot {
         return None;
     }
-    let has_run_ended = sample.handles.get(held.name()) == Some(&(held.token, false));
-    match (held.ports.is_empty(), held.confirmed) {
-        (_, false) if closed && has_run_ended && !sample.gpus_pending => {
-            let reason = "its `portwarden run` has ended before the start was confirmed";
-            Some((Proof::Samples(GONE_SAMPLES), reason.into()))
+
+    facts
+        .run_has_ended()
+        .or_else(|| facts.start_was_not_confirmed())
+        .or_else(|| facts.ports_stayed_closed())
+        .or_else(|| facts.gpus_stayed_vacant())
+        .or_else(|| facts.nothing_to_observe())
+        .or_else(|| facts.ports_were_never_in_use())
+}
+
+/// The facts that one sample and the table establish about one allocation.
+struct Facts<'a> {
+    held: &'a Allocation,
+    zombie_after: Duration,
+    cgroup_empty: bool,
+    handle_of_this_boot: Option<&'a Liveness>,
+    handle_state: HandleState,
+    /// No port is in use. This also holds for an allocation without ports.
+    ports_closed: bool,
+    /// A port was seen in use at some time.
+    was_open: bool,
+    gpus: GpuFacts,
+    missed_confirm_deadline: bool,
+    of_earlier_namespace: bool,
+    /// The revisions show that the worker has booted since the instance started.
+    booted_since: bool,
+    /// The revisions or the handle show that the instance ran on an earlier boot.
+    of_earlier_boot: bool,
+}
+
+/// The agent's result for the process or container of an allocation, or for its `run` if it is
+/// unconfirmed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HandleState {
+    Ended,
+    /// It is alive, or the result is for another token.
+    MayBeAlive,
+    Unseen,
+}
+
+/// The facts about the GPUs of one allocation.
+#[derive(Default)]
+struct GpuFacts {
+    /// A GPU has responded, and is not vacant.
+    in_use: bool,
+    /// Such a GPU is held exclusively.
+    whole_gpu_in_use: bool,
+    /// Such a GPU lists its processes.
+    visibly_in_use: bool,
+    /// The sample has no data for a GPU.
+    lacks_data: bool,
+    /// The driver may still respond for some GPUs of the worker.
+    driver_pending: bool,
+}
+
+impl GpuFacts {
+    fn new(held: &Allocation, sample: &Sample) -> Self {
+        let mut facts = GpuFacts { driver_pending: sample.gpus_pending, ..GpuFacts::default() };
+        for gpu in &held.gpus {
+            match sample.gpus.get(&gpu.index) {
+                None => facts.lacks_data = true,
+                Some(seen) if seen.vacated.contains(&held.token) => {}
+                Some(seen) => {
+                    facts.in_use = true;
+                    facts.whole_gpu_in_use |= gpu.exclusive;
+                    facts.visibly_in_use |= !seen.hides_processes;
+                }
+            }
         }
-        (false, false) if closed => {
-            let reason = "its start was not confirmed, and its ports are closed";
-            Some((failed_start(held), reason.into()))
-        }
-        // A port that was never seen in use may be in use where the agent cannot see it. This does
-        // not matter if the instance ran on an earlier boot.
-        (false, true) if closed && (was_open || of_earlier_boot) => {
-            let reason =
-                format!("its ports were closed for {}", humantime::format_duration(zombie_after));
-            Some((Proof::For(zombie_after), reason))
-        }
-        (false, true) if closed && must_show_use(held) && idle => {
-            let within = Duration::from_millis(held.confirm_within.0);
-            let shown = humantime::format_duration(within);
-            Some((Proof::For(within), format!("its ports and GPUs were not used within {shown}")))
-        }
-        // The agent can observe nothing of such an instance, and only a count is at stake.
-        (true, _) if held.gpus.is_empty() => (held.phase == Phase::Lingering).then(|| {
-            let after = humantime::format_duration(zombie_after);
-            (Proof::For(zombie_after), format!("it has no handle, and has lingered for {after}"))
-        }),
-        (true, _) if idle && !held.is_released() => {
-            let after = humantime::format_duration(zombie_after);
-            Some((Proof::For(zombie_after), format!("no process was on its GPUs for {after}")))
-        }
-        _ => None,
+        facts
     }
+
+    fn are_vacant(&self) -> bool {
+        !self.in_use && !self.lacks_data
+    }
+
+    /// A GPU without data counts as vacant unless the driver may still respond. On a host without a
+    /// driver, the closed ports are the only evidence that will ever come.
+    fn count_as_vacant(&self) -> bool {
+        let awaits_data = self.lacks_data && self.driver_pending;
+        !self.in_use && !awaits_data
+    }
+}
+
+impl<'a> Facts<'a> {
+    fn new(held: &'a Allocation, context: SampleContext<'_>, was_open: bool) -> Self {
+        let SampleContext { worker, sample, lifecycle, .. } = context;
+        let last_change = held.last_change.as_ref().map(|last| &last.kind);
+        let lingers_for = |cause| last_change == Some(&ChangeKind::Lingered { cause });
+
+        let handle_of_this_boot =
+            held.liveness.as_deref().filter(|handle| handle.boot_id == sample.identity.boot_id);
+        let handle_state = match sample.handles.get(held.name()) {
+            Some((token, alive)) if *token == held.token && !alive => HandleState::Ended,
+            Some(_) => HandleState::MayBeAlive,
+            None => HandleState::Unseen,
+        };
+
+        // The revision by which the instance had started. For a confirmed allocation that is the
+        // holder's last change, because the expiry of its lease raises the version without a new
+        // start. An unconfirmed instance may start at any time.
+        let last_start = if held.confirmed { held.holder_version() } else { held.version };
+        // The leader may learn of a reboot only after a new instance was confirmed. A handle of the
+        // current boot proves that the instance was started after the reboot.
+        let booted_since = last_start < worker.booted && handle_of_this_boot.is_none();
+        // A scheduler may have changed the allocation after the boot, for example its lease. Its
+        // handle still names the earlier boot.
+        let names_other_boot = held.liveness.is_some() && handle_of_this_boot.is_none();
+
+        Facts {
+            held,
+            zombie_after: lifecycle.zombie_after,
+            cgroup_empty: sample.emptied.contains(&held.token),
+            handle_of_this_boot,
+            handle_state,
+            ports_closed: !has_port_in_use(held, sample) || planted::is(Bug::SweepWithoutEvidence),
+            was_open,
+            gpus: GpuFacts::new(held, sample),
+            missed_confirm_deadline: lingers_for(Cause::Unconfirmed),
+            of_earlier_namespace: lingers_for(Cause::NamespaceEnded),
+            booted_since,
+            of_earlier_boot: booted_since || names_other_boot,
+        }
+    }
+
+    /// Returns the handle if it alone decides, so that the ports and GPUs do not matter.
+    fn decisive_handle(&self) -> Option<&'a Liveness> {
+        let decides = match self.handle_state {
+            // A hold outlives the programs that `run` starts in it.
+            HandleState::Ended => !is_hold(self.held),
+            HandleState::MayBeAlive => true,
+            // An agent in a new container can never see the processes of the old one, and a
+            // released allocation must end even if the agent cannot see its handle.
+            HandleState::Unseen => !self.of_earlier_namespace && !self.held.is_released(),
+        };
+        self.handle_of_this_boot.filter(|_| decides)
+    }
+
+    fn has_ports_and_all_closed(&self) -> bool {
+        !self.held.ports.is_empty() && self.ports_closed
+    }
+
+    fn confirm_within(&self) -> Duration {
+        Duration::from_millis(self.held.confirm_within.0)
+    }
+}
+
+/// The rules, in the order of the table. Each relies on the guards before it in [`end_evidence`].
+impl Facts<'_> {
+    fn cgroup_is_empty(&self) -> Option<Evidence> {
+        let applies = self.cgroup_empty && self.gpus.count_as_vacant() && !is_hold(self.held);
+        applies.then(|| (Proof::Samples(1), "its cgroup is empty".into()))
+    }
+
+    fn process_has_ended(&self, handle: &Liveness) -> Option<Evidence> {
+        let applies = self.handle_state == HandleState::Ended;
+        applies.then(|| (Proof::Samples(GONE_SAMPLES), format!("{handle} is gone")))
+    }
+
+    fn released_and_unused(&self) -> Option<Evidence> {
+        let applies = self.held.is_released() && self.ports_closed && self.gpus.count_as_vacant();
+        let reason = "it was released, and its ports and GPUs are no longer in use";
+        applies.then(|| (Proof::Samples(GONE_SAMPLES), reason.into()))
+    }
+
+    fn namespace_has_ended(&self) -> Option<Evidence> {
+        let applies = self.ports_closed && !self.gpus.whole_gpu_in_use;
+        let proof = if self.gpus.in_use {
+            // The process may belong to another instance that shares the GPU.
+            Proof::For(self.zombie_after)
+        } else {
+            Proof::Samples(GONE_SAMPLES)
+        };
+        applies.then(|| (proof, "the network namespace in which it was started has ended".into()))
+    }
+
+    /// No process survives a boot, so a GPU whose processes are hidden counts as vacant here.
+    fn worker_has_booted(&self) -> Option<Evidence> {
+        let has_handle = self.held.liveness.is_some();
+        let is_unused = self.ports_closed && !self.gpus.visibly_in_use;
+        let applies = self.booted_since && (has_handle || is_unused);
+        let samples = if has_handle { 1 } else { GONE_SAMPLES };
+        applies.then(|| (Proof::Samples(samples), "its worker has booted since".into()))
+    }
+
+    fn run_has_ended(&self) -> Option<Evidence> {
+        let applies = !self.held.confirmed
+            && self.handle_state == HandleState::Ended
+            && self.ports_closed
+            && !self.gpus.driver_pending;
+        let reason = "its `portwarden run` has ended before the start was confirmed";
+        applies.then(|| (Proof::Samples(GONE_SAMPLES), reason.into()))
+    }
+
+    /// This rule never reclaims an allocation before its confirm deadline.
+    fn start_was_not_confirmed(&self) -> Option<Evidence> {
+        let applies = !self.held.confirmed && self.has_ports_and_all_closed();
+        let proof = if self.missed_confirm_deadline {
+            Proof::Samples(GONE_SAMPLES)
+        } else {
+            Proof::For(self.confirm_within())
+        };
+        applies.then(|| (proof, "its start was not confirmed, and its ports are closed".into()))
+    }
+
+    /// A port that was never seen in use may be in use where the agent cannot see it. This does not
+    /// matter if the instance ran on an earlier boot.
+    fn ports_stayed_closed(&self) -> Option<Evidence> {
+        let applies = self.held.confirmed
+            && self.has_ports_and_all_closed()
+            && (self.was_open || self.of_earlier_boot);
+        applies.then(|| lasting(self.zombie_after, "its ports were closed for"))
+    }
+
+    fn gpus_stayed_vacant(&self) -> Option<Evidence> {
+        let has_only_gpus = self.held.ports.is_empty() && !self.held.gpus.is_empty();
+        let applies = has_only_gpus && self.gpus.are_vacant() && !self.held.is_released();
+        applies.then(|| lasting(self.zombie_after, "no process was on its GPUs for"))
+    }
+
+    /// The agent can observe nothing of such an instance, and only a count is at stake.
+    fn nothing_to_observe(&self) -> Option<Evidence> {
+        let holds_nothing = self.held.ports.is_empty() && self.held.gpus.is_empty();
+        let applies = holds_nothing && self.held.phase == Phase::Lingering;
+        applies.then(|| lasting(self.zombie_after, "it has no handle, and has lingered for"))
+    }
+
+    fn ports_were_never_in_use(&self) -> Option<Evidence> {
+        let is_unused = self.has_ports_and_all_closed() && !self.was_open && self.gpus.are_vacant();
+        let applies = self.held.confirmed && must_show_use(self.held) && is_unused;
+        applies.then(|| lasting(self.confirm_within(), "its ports and GPUs were not used within"))
+    }
+}
+
+/// Evidence that must last for `span`, which is appended to the reason.
+fn lasting(span: Duration, reason: &str) -> Evidence {
+    (Proof::For(span), format!("{reason} {}", humantime::format_duration(span)))
 }
 
 /// Like [`end_evidence`], for an allocation that was asked to end, and ends as soon as it is
 /// certainly unused.
-fn unused_evidence(held: &Allocation, sample: &Sample) -> Option<(Proof, String)> {
+fn unused_evidence(held: &Allocation, sample: &Sample) -> Option<Evidence> {
     let may_be_alive = match sample.handles.get(held.name()) {
         Some(seen) => *seen != (held.token, false),
-        None => held.liveness.as_ref().is_some_and(|it| it.boot_id == sample.identity.boot_id),
+        None => {
+            held.liveness.as_ref().is_some_and(|handle| handle.boot_id == sample.identity.boot_id)
+        }
     };
     let is_unused = !may_be_alive
         && held.version <= sample.revision
-        && !held.ports.iter().any(|port| sample.in_use.contains_key(&port.number))
+        && !has_port_in_use(held, sample)
         && held.gpus.iter().all(|gpu| is_vacant(held, gpu, sample) == Some(true));
+
     let reason = "it was asked to end, and its ports and GPUs are not in use";
     is_unused.then(|| (Proof::Samples(GONE_SAMPLES), reason.into()))
 }
@@ -459,8 +621,12 @@ fn shows_life(held: &Allocation, sample: &Sample) -> bool {
         || held.lease.is_some()
         || (is_hold(held) && held.request_to_end().is_none())
         || sample.handles.get(held.name()) == Some(&(held.token, true))
-        || held.ports.iter().any(|port| sample.in_use.contains_key(&port.number))
+        || has_port_in_use(held, sample)
         || held.gpus.iter().any(|gpu| is_vacant(held, gpu, sample) == Some(false))
+}
+
+fn has_port_in_use(held: &Allocation, sample: &Sample) -> bool {
+    held.ports.iter().any(|port| sample.in_use.contains_key(&port.number))
 }
 
 /// Whether the instance does not use one of its GPUs. `None` if the sample has no data for the GPU.
@@ -486,6 +652,7 @@ pub(super) fn excess_memory(gpu: &Gpu, seen: &GpuUse) -> Option<String> {
     if is_alone || used <= held + GPU_OVERHEAD_BYTES * (holders + 1) {
         return None;
     }
+
     let used = used >> 20;
     let held = held >> 20;
     let by = match seen.foreign.iter().find(|process| !process.resident) {
@@ -508,15 +675,6 @@ pub(super) fn attributed_gpus(context: SampleContext<'_>) -> impl Iterator<Item 
     sampled.filter(move |(gpu, seen)| seen.processes == 0 || gpu.holders().all(had_handle))
 }
 
-/// The evidence needed to reclaim a start that was not confirmed. It is never reclaimed before its
-/// deadline.
-fn failed_start(held: &Allocation) -> Proof {
-    match held.last_change.as_ref().map(|last| &last.kind) {
-        Some(ChangeKind::Lingered { cause: Cause::Unconfirmed }) => Proof::Samples(GONE_SAMPLES),
-        _ => Proof::For(Duration::from_millis(held.confirm_within.0)),
-    }
-}
-
 impl WorkerEvidence {
     /// Counts a sample. Returns the commands to propose, or the reason why the sample does not
     /// count.
@@ -528,6 +686,7 @@ impl WorkerEvidence {
         if sample.revision > state.revision {
             return Err("it has a revision that does not exist yet");
         }
+
         let since = self.at.map(|at| now.duration_since(at));
         let silent = since.is_none_or(|since| since > lifecycle.worker_lost_after);
         let restarted = sample.run != self.run;
@@ -537,9 +696,11 @@ impl WorkerEvidence {
         if restarted && is_former && !silent && !self.run.is_empty() {
             return Err("another agent reports for this worker: stop one of them");
         }
+
         if restarted {
             self.switch_run(&sample.run);
         }
+
         let falls = sample.number < self.number;
         match since {
             Some(_) if !restarted && sample.number == self.number => {
@@ -554,6 +715,7 @@ impl WorkerEvidence {
             }
             _ => {}
         }
+
         self.observed_for += since.filter(|_| !restarted).unwrap_or_default();
         if silent || falls {
             self.reset_streaks();
@@ -603,6 +765,7 @@ impl WorkerEvidence {
         commands.extend(self.count_foreign_use(context));
         commands.extend(self.count_foreign_ports(context).into_iter().take(COMMANDS_MAX));
         commands.extend(self.count_free(context));
+
         // A restored worker is verified only if the agent has received the restored table and all
         // ports and GPUs in use belong to allocations. Otherwise, resources that were granted after
         // the backup could be granted twice. A GPU whose processes the agent cannot count prevents
@@ -616,6 +779,7 @@ impl WorkerEvidence {
             }
             None => false,
         };
+
         // An allocation whose process has ended also prevents the verification: an instance that
         // the backup lacks may be using its ports and GPUs.
         let has_ended = self.gone.keys().any(|name| sample.handles.contains_key(name));
@@ -623,11 +787,13 @@ impl WorkerEvidence {
             && !has_ended
             && self.foreign_ports.is_empty()
             && worker.gpus.iter().all(clear);
+
         if unverified && sample.revision >= worker.version && nothing_else {
             let name = worker.name.clone();
             let by = Actor::Leader(under);
             commands.push(Command::VerifyWorker { name, by });
         }
+
         commands.extend(self.marks_of_open_ports(context).take(COMMANDS_MAX));
         commands
     }
@@ -651,26 +817,31 @@ impl WorkerEvidence {
     /// Allocations whose instances have ended.
     fn count_gone(&mut self, context: SampleContext<'_>) -> Vec<Command> {
         let SampleContext { state, worker, sample, under, now, .. } = context;
+
+        // Each map is rebuilt, so it keeps only the entries that this sample renews.
         let before = std::mem::take(&mut self.gone);
         let seen_open = std::mem::take(&mut self.seen_open);
         let unprovable = std::mem::take(&mut self.unprovable);
         let grace_ends = std::mem::take(&mut self.grace_ends);
+
         let mut commands = Vec::new();
         let mut reclaims_of = BTreeMap::<_, usize>::new();
         for held in state.allocations_on(worker, None) {
             let was_open = held.seen_open
                 || seen_open.get(held.name()) == Some(&held.first_token)
                 || sample.closed.contains(held.name())
-                || held.ports.iter().any(|port| sample.in_use.contains_key(&port.number));
+                || has_port_in_use(held, sample);
             if was_open {
                 self.seen_open.insert(held.name().clone(), held.first_token);
             }
+
             let is_past_grace = held.preemption_grace().is_some_and(|grace| {
                 let key = (held.name().clone(), held.first_token);
                 let end = *grace_ends.get(&key).unwrap_or(&(now + Duration::from_millis(grace.0)));
                 self.grace_ends.insert(key, end);
                 end <= now
             });
+
             let unused = is_past_grace.then(|| unused_evidence(held, sample)).flatten();
             let Some((proof, reason)) = unused.or_else(|| end_evidence(held, context, was_open))
             else {
@@ -683,6 +854,7 @@ impl WorkerEvidence {
                 }
                 continue;
             };
+
             let streak = match before.get(held.name()) {
                 Some(streak) if (streak.version, streak.was_open) == (held.version, was_open) => {
                     Streak { samples: streak.samples + 1, ..*streak }
@@ -690,6 +862,7 @@ impl WorkerEvidence {
                 _ => Streak { version: held.version, was_open, samples: 1, since: now },
             };
             self.gone.insert(held.name().clone(), streak);
+
             let proven = match proof {
                 Proof::Samples(samples) => streak.samples >= samples,
                 Proof::For(span) => now.duration_since(streak.since) >= span,
@@ -719,6 +892,7 @@ impl WorkerEvidence {
         if sample.revision < worker.version {
             return Vec::new();
         }
+
         let before = std::mem::take(&mut self.gpus);
         let (mut unfit, mut well) = (Vec::new(), Vec::new());
         for (gpu, GpuSpec { index, uuid, .. }) in worker.gpus.iter().zip(&worker.spec.gpus) {
@@ -730,20 +904,25 @@ impl WorkerEvidence {
                 }
                 (None, None) => continue,
             };
+
             let condition = discriminant(&current);
             let samples = match before.get(index) {
                 Some(s) if s.condition == condition && s.uuid == *uuid => s.samples + 1,
                 _ => 1,
             };
             self.gpus.insert(*index, GpuStreak { uuid: uuid.clone(), condition, samples });
-            let has_foreign = seen.is_some_and(|seen| seen.foreign.iter().any(|it| !it.resident));
+
+            let has_foreign =
+                seen.is_some_and(|seen| seen.foreign.iter().any(|process| !process.resident));
             let needed = if has_foreign { 1 } else { FULL_GPU_SAMPLES };
             let mut suspect = |reason| {
                 unfit.push(SuspectGpu { index: *index, uuid: Some(uuid.clone()), reason });
             };
             match (current, worker.gpu_quarantine(*index)) {
                 (_, Some(quarantine)) if quarantine.source == Source::Operator => {}
-                (GpuCondition::Faulty(reason), old) if old.is_none_or(|it| it.reason != reason) => {
+                (GpuCondition::Faulty(reason), old)
+                    if old.is_none_or(|old| old.reason != reason) =>
+                {
                     suspect(reason);
                 }
                 (GpuCondition::Full(reason), None) if samples >= needed => suspect(reason),
@@ -753,21 +932,23 @@ impl WorkerEvidence {
                 _ => {}
             }
         }
+
         let name = &worker.name;
         let by = Actor::Leader(under);
         let seen = sample.revision;
-        let quarantine = (!unfit.is_empty()).then(|| Command::QuarantineGpus {
-            worker: name.clone(),
-            gpus: unfit,
-            by,
-        });
-        let lift = (!well.is_empty()).then(|| Command::LiftGpuQuarantine {
-            worker: name.clone(),
-            gpus: well,
-            by,
-            seen,
-        });
-        quarantine.into_iter().chain(lift).collect()
+        let mut commands = Vec::new();
+        if !unfit.is_empty() {
+            commands.push(Command::QuarantineGpus { worker: name.clone(), gpus: unfit, by });
+        }
+        if !well.is_empty() {
+            commands.push(Command::LiftGpuQuarantine {
+                worker: name.clone(),
+                gpus: well,
+                by,
+                seen,
+            });
+        }
+        commands
     }
 
     /// GPUs that foreign processes have begun or ceased to use.
@@ -776,6 +957,7 @@ impl WorkerEvidence {
         if sample.revision < worker.version {
             return None;
         }
+
         let before = std::mem::take(&mut self.unused);
         let mut marked = worker.foreign_use.clone();
         for (gpu, seen) in attributed_gpus(context) {
@@ -788,6 +970,7 @@ impl WorkerEvidence {
                 self.unused.insert(gpu.index, samples);
             }
         }
+
         (marked != worker.foreign_use).then(|| Command::MarkForeignUse {
             worker: worker.name.clone(),
             gpus: marked.into_iter().collect(),
@@ -807,16 +990,19 @@ impl WorkerEvidence {
             if !closing && !pool.is_free(*number) {
                 continue;
             }
+
             // In an older sample, the port may still have been in use by a holder that has released
             // it since.
             let sure = sample.revision == state.revision || pool.is_unused(*number);
             let (samples, since) = before.get(number).copied().unwrap_or((0, now));
             let samples = samples + 1;
             self.foreign_ports.insert(*number, (samples, since));
+
             let known = worker.phase != WorkerPhase::Unverified;
-            let is_foreign = match closing {
-                true => now.duration_since(since) >= CLOSING_TIMEOUT,
-                false => (*listening && sure) || samples >= FOREIGN_SAMPLES,
+            let is_foreign = if closing {
+                now.duration_since(since) >= CLOSING_TIMEOUT
+            } else {
+                (*listening && sure) || samples >= FOREIGN_SAMPLES
             };
             if is_foreign || !known {
                 let by = match pid {
@@ -851,6 +1037,7 @@ impl WorkerEvidence {
                 self.free.insert(number, (quarantine.since, samples));
             }
         }
+
         let proven = self.free.iter().filter(|(_, (_, samples))| *samples >= FREE_SAMPLES);
         // Only samples that the agent began after it had received the release count. A kept port
         // that was seen closed already is freed by a timer.
@@ -861,6 +1048,7 @@ impl WorkerEvidence {
                     && !pool.is_seen_closed(*number)
             })
         });
+
         let numbers = proven.map(|(number, _)| *number).chain(closed.map(|(number, _)| number));
         let ports: Vec<Port> =
             numbers.filter_map(|number| Port::new("port", u64::from(number)).ok()).collect();
