@@ -85,6 +85,7 @@ impl Access<'_> {
 
     fn claim(&self, claim: &Claim) -> Result<(), Refusal> {
         self.instance(&claim.name)?;
+
         let scope = &self.caller.scope;
         if let Some(slot) = &claim.slot
             && !scope.has_name(slot.as_str())
@@ -93,14 +94,15 @@ impl Access<'_> {
                 format!("can use only slots that begin with {:?}, and not {slot}", scope.names);
             return Err(self.denied(what));
         }
+
         self.lease(claim.lease)?;
         match &claim.placement {
             Placement::Worker(worker) => self.worker(worker.as_str()),
             Placement::Select { .. } if self.caller.scope.worker.is_empty() => Ok(()),
             Placement::Select { .. } => {
                 let worker = &self.caller.scope.worker;
-                Err(self
-                    .denied(format!("can use only worker {worker}, and no selection of workers")))
+                let what = format!("can use only worker {worker}, and no selection of workers");
+                Err(self.denied(what))
             }
         }
     }
@@ -149,12 +151,10 @@ impl Access<'_> {
 
     fn worker(&self, worker: &str) -> Result<(), Refusal> {
         let scope = &self.caller.scope;
-        match scope.has_worker(worker) {
-            true => Ok(()),
-            false => {
-                Err(self.denied(format!("can use only worker {}, and not {worker}", scope.worker)))
-            }
+        if scope.has_worker(worker) {
+            return Ok(());
         }
+        Err(self.denied(format!("can use only worker {}, and not {worker}", scope.worker)))
     }
 
     fn lease(&self, id: Option<LeaseId>) -> Result<(), Refusal> {
@@ -236,21 +236,26 @@ impl Change<'_> {
         if let Some(held) = tokens.with_name(&principal.name).or(tokens.with_hash(&hash)) {
             let is_repeated =
                 held.principal == *principal && (held.hash, held.expires_at) == (hash, expires_at);
-            return match is_repeated {
-                true => Ok(Outcome::AccessToken(held.clone())),
-                false if bootstrap && tokens.bootstrapped => Err(Refusal::Bootstrapped),
-                false => Err(Refusal::AccessTokenTaken { name: principal.name.clone() }),
+            return if is_repeated {
+                Ok(Outcome::AccessToken(held.clone()))
+            } else if bootstrap && tokens.bootstrapped {
+                Err(Refusal::Bootstrapped)
+            } else {
+                Err(Refusal::AccessTokenTaken { name: principal.name.clone() })
             };
         }
+
         if bootstrap && tokens.bootstrapped {
             return Err(Refusal::Bootstrapped);
         }
         check_room("access tokens", tokens.len(), 1, ACCESS_TOKENS_MAX)?;
+
         let created_at = self.at;
         let created_by = self.by();
         let principal = principal.clone();
         let name = principal.name.clone();
         let token = AccessToken { principal, hash, expires_at, created_at, created_by };
+
         let token = self.state.access_tokens.insert(token);
         self.state.access_tokens.bootstrapped |= bootstrap;
         self.events.push(Event::AccessToken { name, revoked: false });

@@ -51,12 +51,15 @@ impl Change<'_> {
         draft.put_worker(opened_for(claim, &before, self.is_by_operator()));
         let fit = self.with_budget(|_, budget| place(&draft, claim, &[], budget));
         let grant = fit?.take(&mut draft, claim);
+
         let is_exempt = self.is_by_operator()
             || to.terms.preemptible
             || before.phase == WorkerPhase::Unverified;
         if !is_exempt && let Some(excess) = self.state.excess_at(&to.owner, claim, &grant) {
             return Err(Refusal::OverQuota(excess));
         }
+
+        // The worker gets its phase and its GPU quarantines back. Lifted ports stay lifted.
         let taken = draft.worker(name).expect("the claim was placed on it");
         let worker = Worker {
             phase: before.phase,
@@ -70,6 +73,7 @@ impl Change<'_> {
         } else {
             self.put_worker(Worker { version: self.revision, ..worker });
         }
+
         Ok(self.create_allocation(claim, grant, to))
     }
 }
@@ -82,11 +86,13 @@ fn opened_for(claim: &Claim, before: &Worker, is_operator: bool) -> Worker {
     if is_operator || before.phase_before == WorkerPhase::Ready {
         worker.phase = WorkerPhase::Ready;
     }
+
     for (index, quarantine) in before.gpu_quarantines() {
         if is_operator || quarantine.source != Source::Operator {
             worker.quarantined_gpus.remove(&index);
         }
     }
+
     for request in &claim.ports {
         let Ports::Specific(first, count) = request.ports else { continue };
         for number in first.run_of(count).map(|port| port.get()) {
@@ -97,5 +103,6 @@ fn opened_for(claim: &Claim, before: &Worker, is_operator: bool) -> Worker {
             }
         }
     }
+
     worker
 }

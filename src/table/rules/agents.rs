@@ -30,6 +30,7 @@ impl Change<'_> {
         if self.caller.is_none_or(|caller| caller.role != Role::Agent) {
             return Ok(spec);
         }
+
         let denied = |what| Err(Refusal::Denied { caller: self.by().unwrap_or_default(), what });
         let is_reserved = |key: &LabelKey| self.state.operator_labels.contains(key);
         if let Some(key) = self.changed_labels(name, &spec).find(|key| is_reserved(key)) {
@@ -38,6 +39,7 @@ impl Change<'_> {
                  it with `portwarden worker apply`"
             ));
         }
+
         if let Some(address) = self.new_addresses(name, &spec).find(|address| !is_plain(address)) {
             return denied(format!(
                 "cannot use the address {address}, which is neither a host name nor an IP address \
@@ -50,6 +52,7 @@ impl Change<'_> {
                  both workers this address, with different ports"
             ));
         }
+
         let held = self.state.worker(name).into_iter().flat_map(|worker| &worker.spec.labels);
         let kept = held.filter(|(key, _)| is_reserved(key));
         spec.labels.extend(kept.map(|(key, value)| (key.clone(), value.clone())));
@@ -93,9 +96,14 @@ impl Change<'_> {
         name: &WorkerName,
         spec: &'a WorkerSpec,
     ) -> impl Iterator<Item = &'a String> + use<'a> {
-        let held = self.state.worker(name).map(|it| [&it.spec.address, &it.spec.advertise_address]);
+        let held = self
+            .state
+            .worker(name)
+            .map(|worker| [&worker.spec.address, &worker.spec.advertise_address]);
         let addresses = [&spec.address, &spec.advertise_address].into_iter();
-        addresses.filter(move |it| !it.is_empty() && held.is_none_or(|held| !held.contains(it)))
+        addresses.filter(move |address| {
+            !address.is_empty() && held.is_none_or(|held| !held.contains(address))
+        })
     }
 
     /// Finds an address in `spec` that another worker has, if the address is new for this worker,

@@ -67,6 +67,8 @@ impl Change<'_> {
             // can tell an allocation that has ended from one that the table never had.
             self.check_uids(claims, Revision(0))?;
         }
+
+        // A retry gets the result of the first attempt.
         if let Some(repeated) = self.find_repeated(claims)? {
             return Ok(Outcome::Allocated { allocations: repeated, repeated: true });
         }
@@ -74,10 +76,12 @@ impl Change<'_> {
             return Ok(Outcome::Waiting(request));
         }
         self.check_slots(claims)?;
+
         let owner = self.state.owner_of(self.caller);
         let standing = self.state.standing_of_new(&owner, claims, terms.preemptible);
         let rank = Rank::new(terms, standing, self.revision);
         let to = Grantee { owner, by: self.by(), rank, terms, confirm_within, waited: Millis(0) };
+
         if let Some(claim) = adoption {
             let rank = Rank { preemptible: terms.preemptible, ..Rank::default() };
             let held = self.adopt(claim, &Grantee { rank, ..to })?;
@@ -86,12 +90,16 @@ impl Change<'_> {
             self.displace(&held, Rank::default());
             return Ok(Outcome::Allocated { allocations: [held].into(), repeated: false });
         }
+
         self.check_uids(claims, known)?;
-        claims.iter().try_for_each(|claim| self.check_not_stopped(claim, to.by.as_deref()))?;
+        for claim in claims {
+            self.check_not_stopped(claim, to.by.as_deref())?;
+        }
         self.check_allocation_room(claims)?;
         self.check_max_priority(&to.owner, terms.priority)?;
         let gpu_time = terms.time.filter(|_| claims.iter().any(|claim| claim.gpus.is_some()));
         self.check_max_time(&to.owner, to.by.as_deref(), gpu_time)?;
+
         // The index is derived data, so a request that is refused later may still update it.
         if claims.iter().any(|claim| claim.has_selector()) {
             self.state.refresh_free_index();
@@ -101,6 +109,7 @@ impl Change<'_> {
         {
             return self.enqueue(claims, terms, lease, to);
         }
+
         let mut budget = Budget::default();
         let decision = self.decide(claims, &to, &mut budget);
         self.work += budget.work();
@@ -111,6 +120,7 @@ impl Change<'_> {
             }
             (Err(refusal), _) => return Err(refusal),
         };
+
         self.work += claims.iter().map(|claim| claim.port_count()).sum::<u64>() / PORTS_PER_UNIT;
         Ok(Outcome::Allocated { allocations, repeated: false })
     }
@@ -137,6 +147,7 @@ impl Change<'_> {
             self.check_leases(claims)?;
             return self.detour(claims, places, to);
         }
+
         let plan = match self.plan(claims, budget) {
             Err(refusal) if self.may_lack_kept_ports(claims, &refusal) => {
                 let places = to.search(self.state, claims).fit(None, budget).ok_or(refusal)?;
@@ -145,18 +156,23 @@ impl Change<'_> {
             }
             plan => plan?,
         };
+
         if self.state.queue.is_empty() {
             return Ok(Decision::Plan(plan));
         }
+
+        // The plan ignores the queue, so it may take resources that a head has reserved.
         let search = to.search(self.state, claims);
         let rival = plan
             .workers()
             .find_map(|(i, worker)| Some((i, search.rival_on(worker, &claims[i], budget)?)));
         let Some((i, rival)) = rival else {
-            plan.workers()
-                .try_for_each(|(i, worker)| self.check_unpromised(&claims[i], worker, to))?;
+            for (i, worker) in plan.workers() {
+                self.check_unpromised(&claims[i], worker, to)?;
+            }
             return Ok(Decision::Plan(plan));
         };
+
         let reserved =
             || Refusal::Reserved { name: claims[i].name.clone(), request: rival.clone() };
         self.detour(claims, search.fit(None, budget).ok_or_else(reserved)?, to)
@@ -242,6 +258,7 @@ impl Change<'_> {
         let mut found = Granted::new();
         for claim in claims {
             let Some(held) = self.state.allocation(&claim.name) else { continue };
+
             let is_other_grant = found.first().is_some_and(|first| first.token != held.token);
             let is_foreign =
                 self.caller.is_some_and(|caller| !may_change(caller, held.granted_by.as_ref()));
@@ -255,8 +272,10 @@ impl Change<'_> {
             if let Some(difference) = difference {
                 return Err(name_taken(held, difference));
             }
+
             found.push(held.clone());
         }
+
         match found.first() {
             None => Ok(None),
             Some(_) if planted::is(Bug::RetryGrantsAnew) => Ok(None),
@@ -300,12 +319,14 @@ impl Change<'_> {
     ) -> Arc<Allocation> {
         let Place { worker, ports, gpus } = place;
         self.vacate_slot(claim);
+
         // Only an adoption is granted on a worker that is not ready.
         let worker_lost = claim.adopt.is_some()
             && self.state.worker(&worker).is_some_and(|worker| worker.phase == WorkerPhase::Lost);
         if let Some(request) = &claim.gpus {
             self.state.record_demand(request, &worker, &gpus);
         }
+
         let confirmed = claim.bound || claim.adopt.is_some();
         let quota = (!gpus.is_empty()).then(|| self.state.quota_for(&to.owner, to.by.as_deref()));
         let time = to.terms.time.into_iter().chain(quota.and_then(|quota| quota.max_time)).min();
@@ -353,6 +374,7 @@ impl Change<'_> {
         allocation.backfilled = to.terms.time.is_some()
             && !to.rank.preemptible
             && self.state.heads_waiting_for(&allocation).any(|head| head.rank() < to.rank);
+
         let allocation = self.state.put_allocation(allocation);
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));
@@ -372,6 +394,7 @@ pub(crate) fn check_claims(claims: &[Arc<Claim>], confirm_within: Millis) -> Res
         let limit = format!("1 to {CLAIMS_MAX} claims");
         return Err(Invalid::new("claims", claims.len(), limit));
     }
+
     let mut names = BTreeSet::new();
     let mut slots = BTreeSet::new();
     let mut ports: u32 = 0;
@@ -391,5 +414,6 @@ pub(crate) fn check_claims(claims: &[Arc<Claim>], confirm_within: Millis) -> Res
         }
         ports += claim.ports.iter().map(|request| request.ports.count()).sum::<u32>();
     }
+
     check_count("claims.ports", ports as usize, PORTS_PER_ALLOCATE_MAX)
 }

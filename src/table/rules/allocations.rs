@@ -63,6 +63,7 @@ impl Change<'_> {
         if changes_nothing && is_done(&held, version, &ChangeKind::Confirmed) {
             return Ok(Outcome::Confirmed(held));
         }
+
         let from = check_version(&held, version)?;
         if lease != held.lease {
             check_not_on_other_lease(&held, lease)?;
@@ -71,6 +72,7 @@ impl Change<'_> {
         if let Some(new) = liveness.filter(|new| Some(*new) != held.liveness.as_deref()) {
             check_handle(&*self.worker(&held.worker)?, new)?;
         }
+
         let confirmed = self.put_changed_allocation(Allocation {
             phase: Phase::Bound,
             confirmed: true,
@@ -81,6 +83,7 @@ impl Change<'_> {
             last_change: Some(LastChange { from, kind: ChangeKind::Confirmed }),
             ..Allocation::clone(&held)
         });
+
         if held.overdue {
             self.state.schedule_worker_scan(&held.worker);
         }
@@ -103,9 +106,11 @@ impl Change<'_> {
         if held.lease == lease && is_done(&held, version, &ChangeKind::Attached) {
             return Ok(Outcome::Attached(held));
         }
+
         let from = check_version(&held, version)?;
         check_not_on_other_lease(&held, lease)?;
         self.check_lease(lease, 0)?;
+
         Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
             lease,
             last_change: Some(LastChange { from, kind: ChangeKind::Attached }),
@@ -126,12 +131,14 @@ impl Change<'_> {
         if held.runner.as_ref() == Some(runner) && held.lease == Some(lease) {
             return Ok(Outcome::Attached(held));
         }
+
         if held.runner.is_some() || held.phase != Phase::Reserved {
             return Err(Refusal::Collected { name: name.clone() });
         }
         if held.lease != Some(lease) {
             self.check_lease(Some(lease), 0)?;
         }
+
         Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
             lease: Some(lease),
             runner: Some(runner.clone()),
@@ -185,6 +192,7 @@ impl Change<'_> {
         {
             return Ok(Outcome::Swapped(held));
         }
+
         let from = check_version(&held, version)?;
         if !held.ports.iter().any(|p| p.number == number) {
             return Err(Refusal::PortNotHeld { name: name.clone(), port });
@@ -196,12 +204,14 @@ impl Change<'_> {
             let (worker, phase) = (worker.name, worker.phase);
             return Err(Refusal::WorkerNotReady { worker, phase });
         }
+
         let reason = format!("conflict reported by {name}");
         if let Some(pool) = worker.pool_of_mut(number) {
             let source = Source::Conflict;
             pool.quarantine(number, Quarantine { reason, source, since: self.revision });
         }
         worker.version = self.revision;
+
         let closing = worker.has_agent().then_some(self.revision);
         let listed: BTreeSet<u16> = also_in_use.iter().map(|port| port.get()).collect();
         // A replacement must not be a port that a waiting request has reserved. So these count as
@@ -218,6 +228,7 @@ impl Change<'_> {
         for reserved in withheld {
             worker.free_port(name, reserved, None);
         }
+
         if let Some(pool) = worker.pool_of_mut(number)
             && exceeds_budget(&held, pool)
         {
@@ -227,6 +238,7 @@ impl Change<'_> {
             }
         }
         self.state.put_worker(worker);
+
         let outcome = match moved {
             Ok(ports) => self.swap(&held, ports, LastChange { from, kind: swapped }),
             Err(reason) => {
@@ -333,12 +345,14 @@ fn replace_avoiding(
     for &number in listed {
         copy.take_port(held.name(), number);
     }
+
     let ports = replace_ports(&mut copy, held, reported, listed, closing)?;
     let [old, new] = [&held.ports, &ports]
         .map(|ports| ports.iter().map(|port| port.number).collect::<BTreeSet<_>>());
     for number in listed.difference(&new) {
         copy.free_port(held.name(), *number, closing.filter(|_| old.contains(number)));
     }
+
     *worker = copy;
     Ok(ports)
 }
@@ -363,12 +377,14 @@ fn replace_ports(
     if held.swaps >= SWAPS_MAX {
         return Err(format!("port {reported} is in use, after {SWAPS_MAX} swaps"));
     }
+
     // The history records each replacement. To limit their number, only the reported port moves
     // after many of them.
     let may_move_listed = held.replaced.len() < SWAPS_MAX as usize;
     let is_in_use = |port: &HeldPort| {
         port.number == reported || may_move_listed && listed.contains(&port.number)
     };
+
     let mut ports = held.ports.clone();
     for of_request in ports.chunk_by_mut(|a, b| a.request == b.request) {
         let Some(HeldPort { request, range, .. }) =
@@ -376,6 +392,7 @@ fn replace_ports(
         else {
             continue;
         };
+
         let asked = &held.claim.ports[usize::from(request)];
         let mut moved: Vec<_> = of_request.iter_mut().collect();
         let wanted = match asked.ports {
@@ -389,6 +406,7 @@ fn replace_ports(
             }
             block @ Ports::Contiguous(_) => block,
         };
+
         // The old block is freed first, so that the new block may overlap with the old one.
         for port in moved.iter().filter(|port| !listed.contains(&port.number)) {
             worker.free_port(held.name(), port.number, None);
@@ -398,6 +416,7 @@ fn replace_ports(
         let wanted = PortRequest { range: Some(range), ports: wanted, ..asked.clone() };
         let mut given = HeldPorts::with_capacity(moved.len());
         let taken = take_ports(worker, held.name(), request, &wanted, &mut given);
+
         for port in &moved {
             if let Some(since) = closing
                 && let Some(pool) = worker.pool_of_mut(port.number)
@@ -406,6 +425,7 @@ fn replace_ports(
                 pool.mark_closing(port.number, since);
             }
         }
+
         taken
             .map_err(|lack| format!("port {reported} is in use, and {}", no_replacement(&lack)))?;
         for (old, new) in moved.into_iter().zip(given) {

@@ -34,10 +34,12 @@ impl Change<'_> {
         if records.iter().all(is_held) {
             return Ok(Outcome::Certificates { changed: false });
         }
+
         for record in records.iter() {
             self.check_new_record(record)?;
         }
         check_room("certificates", held.len(), records.len(), CERTIFICATES_MAX)?;
+
         for record in records {
             let record = CertificateRecord { recorded_at: self.at, ..record.clone() };
             self.events.push(Event::CertificatesRecorded(self.state.certificates.put(record)));
@@ -49,18 +51,21 @@ impl Change<'_> {
         let held = &self.state.certificates;
         let denied =
             |what: &str| Err(Refusal::Denied { caller: record.name.clone(), what: what.into() });
-        let exists = |token: &Arc<str>| self.state.access_tokens.with_name(token).is_some();
-        match (&record.join_token, held.has_records()) {
-            (None, false) => return Ok(()),
-            (Some(_), false) => return denied("cannot be recorded before the members"),
-            (token, true) if !token.as_ref().is_some_and(exists) => {
-                return denied("needs a valid join token");
-            }
-            (_, true) if held.record(&record.name).is_some() => {
-                return denied("is recorded with other keys");
-            }
-            (_, true) => {}
+        if !held.has_records() {
+            return match record.join_token {
+                None => Ok(()),
+                Some(_) => denied("cannot be recorded before the members"),
+            };
         }
+
+        let exists = |token: &Arc<str>| self.state.access_tokens.with_name(token).is_some();
+        if !record.join_token.as_ref().is_some_and(exists) {
+            return denied("needs a valid join token");
+        }
+        if held.record(&record.name).is_some() {
+            return denied("is recorded with other keys");
+        }
+
         // The name is checked only for machines without a node. A machine with a node is an admin
         // anyway, and may reuse the name of the machine that it replaces.
         let token = record.join_token.as_deref().unwrap_or_default();
@@ -88,17 +93,15 @@ impl Change<'_> {
         if !held.accepts_name(name) {
             return Ok(Outcome::Certificates { changed: false });
         }
+
         if !held.has_records() {
             check_room("certificates", held.len(), 1, CERTIFICATES_MAX)?;
             held.revoked.insert(name.clone());
         } else if held.records_after("").all(|record| record.name == *name) {
-            return Err(Invalid::new(
-                "name",
-                name,
-                "the name of another machine, because this is the last one",
-            )
-            .into());
+            let limit = "the name of another machine, because this is the last one";
+            return Err(Invalid::new("name", name, limit).into());
         }
+
         let join_token = held.record(name).and_then(|record| record.join_token.clone());
         held.remove(name);
         self.events.push(Event::CertificatesRevoked(name.clone()));
@@ -135,8 +138,8 @@ pub(crate) fn check_records(records: &[CertificateRecord]) -> Result<(), Invalid
 }
 
 pub(crate) fn check_name(name: &str) -> Result<(), Invalid> {
-    match name.is_empty() {
-        true => Err(Invalid::new("name", "", "the name in a certificate")),
-        false => check_text("name", name, NAME_MAX_BYTES),
+    if name.is_empty() {
+        return Err(Invalid::new("name", "", "the name in a certificate"));
     }
+    check_text("name", name, NAME_MAX_BYTES)
 }

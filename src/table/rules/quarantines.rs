@@ -44,6 +44,7 @@ impl Change<'_> {
             if is_kept(pool.quarantine_of(number), source) {
                 return Ok(false);
             }
+
             match pool.taken(number) {
                 None
                 | Some(
@@ -76,6 +77,7 @@ impl Change<'_> {
             let number = port.get();
             let pool = worker.pool_of_mut(number);
             let pool = pool.ok_or_else(|| not_free(name, *port, PortUnavailable::Unmanaged))?;
+
             Ok(match pool.quarantine_of(number) {
                 Some(quarantine) => may_lift(quarantine, by, seen, known) && pool.lift(number),
                 None if by == Actor::Operator => pool.lift(number),
@@ -99,19 +101,22 @@ impl Change<'_> {
         let since = self.revision;
         self.change_each(name, gpus, |worker, SuspectGpu { index, uuid, reason }| {
             let found = worker.spec.gpus.iter().find(|gpu| gpu.index == *index);
-            match (found, uuid) {
-                // The GPU was replaced or removed after the agent's sample.
-                (found, Some(uuid)) if found.is_none_or(|found| found.uuid != *uuid) => {
-                    return Ok(false);
-                }
-                (None, _) => return Err(no_gpu(name, *index)),
-                (Some(_), _) => {}
+            // The GPU was replaced or removed after the agent's sample.
+            if let Some(uuid) = uuid
+                && found.is_none_or(|found| found.uuid != *uuid)
+            {
+                return Ok(false);
             }
+            if found.is_none() {
+                return Err(no_gpu(name, *index));
+            }
+
             let is_outdated =
                 |old: &Quarantine| old.source == Source::Observed && old.reason != *reason;
             if is_kept(worker.gpu_quarantine(*index).filter(|old| !is_outdated(old)), source) {
                 return Ok(false);
             }
+
             let quarantine = Quarantine { reason: reason.clone(), source, since };
             worker.quarantined_gpus.insert(*index, Arc::new(quarantine));
             Ok(true)

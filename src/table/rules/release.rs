@@ -47,17 +47,80 @@ pub enum Authority {
 impl Authority {
     /// Whether the release overrides the holder, and so needs no token.
     pub fn is_forced(&self) -> bool {
-        matches!(self, Authority::Operator { .. } | Authority::OperatorSawEnded { .. })
+        matches!(self.facts().by, Releaser::Operator { .. })
     }
 
-    /// Whether the holder has checked that the ports are closed.
-    pub(crate) fn saw_closed(&self) -> bool {
-        matches!(
-            self,
-            Authority::HolderSawClosed(_)
-                | Authority::HolderSawExit { closed: true, .. }
-                | Authority::HolderSawEnded { closed: true, .. }
-        )
+    /// The one place that translates the stored variants for the rules of a release.
+    fn facts(&self) -> ReleaseFacts<'_> {
+        use InstanceReport::{Ended, MayRun, Unstated};
+        use Releaser::{Holder, Operator};
+
+        let (by, instance, ports_closed) = match self {
+            Self::Holder(token) => (Holder(*token), Unstated, false),
+            Self::HolderSawClosed(token) => (Holder(*token), Unstated, true),
+            Self::HolderMayRun(token) => (Holder(*token), MayRun, false),
+            Self::HolderSawEnded { token, closed } | Self::HolderSawExit { token, closed, .. } => {
+                (Holder(*token), Ended, *closed)
+            }
+            Self::Operator { reason } => (Operator { reason }, MayRun, false),
+            Self::OperatorSawEnded { reason } => (Operator { reason }, Ended, false),
+        };
+        ReleaseFacts { by, instance, ports_closed }
+    }
+}
+
+/// The three facts that an [`Authority`] states.
+struct ReleaseFacts<'a> {
+    by: Releaser<'a>,
+    instance: InstanceReport,
+    /// The holder has checked that the ports are closed.
+    ports_closed: bool,
+}
+
+enum Releaser<'a> {
+    Holder(Token),
+    Operator { reason: &'a str },
+}
+
+/// The state of the instance, according to the caller of a release.
+enum InstanceReport {
+    Ended,
+    MayRun,
+    Unstated,
+}
+
+impl ReleaseFacts<'_> {
+    /// A holder needs the allocation's token, and an operator needs none. Returns the reason to
+    /// record.
+    fn authorize(&self, held: &Allocation) -> Result<ReleaseReason, Refusal> {
+        match self.by {
+            Releaser::Holder(token) => {
+                let token = if planted::is(Bug::ReleaseIgnoresToken) { held.token } else { token };
+                check_holder(held, token)?;
+                Ok(ReleaseReason::ByHolder)
+            }
+            Releaser::Operator { reason } => Ok(ReleaseReason::Forced { reason: reason.into() }),
+        }
+    }
+
+    /// Whether the instance may still run after the release. Closed ports prove nothing: a server
+    /// closes them before it frees its GPUs.
+    fn may_still_run(&self, held: &Allocation) -> bool {
+        match self.instance {
+            InstanceReport::Ended => false,
+            InstanceReport::MayRun => true,
+            InstanceReport::Unstated => {
+                held.liveness.is_some() && !planted::is(Bug::ReleaseIgnoresHandle)
+            }
+        }
+    }
+
+    /// The cause and the reason of the stop mark, if the allocation lingers.
+    fn stop_mark(&self) -> (StopCause, &str) {
+        match self.by {
+            Releaser::Holder(_) => (StopCause::Released, ""),
+            Releaser::Operator { reason } => (StopCause::Forced, reason),
+        }
     }
 }
 
@@ -102,19 +165,19 @@ impl Change<'_> {
             self.dequeue(&request, Departure::Stopped { reason: reason.into() });
             return Ok(Outcome::Cancelled);
         }
+
         let Some(held) = self.state.allocation(name).cloned() else {
             return Ok(Outcome::Stopping(None));
         };
         check_holder(&held, token)?;
         if kind == StopKind::Evict {
-            return Ok(Outcome::Stopping(Some(self.ask_to_stop(
-                &held,
-                StopCause::Evicted,
-                reason,
-            ))));
+            let marked = self.ask_to_stop(&held, StopCause::Evicted, reason);
+            return Ok(Outcome::Stopping(Some(marked)));
         }
+
         let marked = self.ask_to_stop(&held, StopCause::Requested, reason);
         self.remember_stop(&held.claim, held.granted_by.as_deref(), kind);
+
         // A waiting `run` must see the mark. The scheduler of a job may be down, and its next claim
         // is refused anyway.
         if held.uncollected && matches!(held.claim.holder, Holder::Job(_)) {
@@ -163,6 +226,7 @@ impl Change<'_> {
     fn marked(&self, held: &Allocation, cause: StopCause, reason: &str) -> Option<Allocation> {
         let old = held.stop.as_deref();
         let quota = self.state.quota_for(&held.owner, held.granted_by.as_deref());
+
         // A holder must not evade the grace with a mark of its own. So the grace is independent of
         // the cause, and each request to end sets it if a waiting request could stop the
         // allocation.
@@ -177,6 +241,7 @@ impl Change<'_> {
         };
         let new_grace = sets_grace.then_some(quota.max_grace.unwrap_or(Millis(GRACE_DEFAULT_MS)));
         let grace = old.and_then(|old| old.grace).or(new_grace);
+
         let stop = match old.filter(|old| old.cause >= cause) {
             Some(old) if old.grace == grace => return None,
             Some(old) => Stop { grace, ..old.clone() },
@@ -195,47 +260,21 @@ impl Change<'_> {
         let Some(held) = self.state.allocation(name).cloned() else {
             return Ok(Outcome::Released(None));
         };
-        let why = match authority {
-            Authority::Holder(token)
-            | Authority::HolderSawClosed(token)
-            | Authority::HolderSawExit { token, .. }
-            | Authority::HolderSawEnded { token, .. }
-            | Authority::HolderMayRun(token) => {
-                let token = if planted::is(Bug::ReleaseIgnoresToken) { &held.token } else { token };
-                check_holder(&held, *token)?;
-                ReleaseReason::ByHolder
-            }
-            Authority::Operator { reason } | Authority::OperatorSawEnded { reason } => {
-                ReleaseReason::Forced { reason: reason.clone() }
-            }
-        };
-        if !(self.may_still_run(&held, authority) && self.needs_evidence(&held)?) {
-            self.free(&held, why, authority.saw_closed());
+        let facts = authority.facts();
+        let why = facts.authorize(&held)?;
+
+        let must_linger = facts.may_still_run(&held) && self.needs_evidence(&held)?;
+        if !must_linger {
+            self.free(&held, why, facts.ports_closed);
             return Ok(Outcome::Released(Some(held)));
         }
-        let (cause, reason) = match authority {
-            Authority::Operator { reason } => (StopCause::Forced, reason.as_str()),
-            _ => (StopCause::Released, ""),
-        };
+
+        let (cause, reason) = facts.stop_mark();
         let Some(marked) = self.marked(&held, cause, reason) else {
             return Ok(Outcome::Lingers(held));
         };
         let reason = "released while its instance may still run".into();
         self.linger_or_free(&Arc::new(marked), Cause::Released, reason)
-    }
-
-    /// Whether the instance may still run after a release with this authority.
-    fn may_still_run(&self, held: &Allocation, authority: &Authority) -> bool {
-        match authority {
-            Authority::HolderMayRun(_) | Authority::Operator { .. } => true,
-            // Closed ports prove nothing: a server closes them before it frees its GPUs.
-            Authority::Holder(_) | Authority::HolderSawClosed(_) => {
-                held.liveness.is_some() && !planted::is(Bug::ReleaseIgnoresHandle)
-            }
-            Authority::HolderSawEnded { .. }
-            | Authority::HolderSawExit { .. }
-            | Authority::OperatorSawEnded { .. } => false,
-        }
     }
 
     /// Whether the allocation must outlast its release if the instance may still run. Ports do not
@@ -295,6 +334,7 @@ impl Change<'_> {
         if let Some(what) = self.reclaim_objection(&held, &worker, ground) {
             return Err(Refusal::NotProven { name: name.clone(), what: what.into() });
         }
+
         match ground {
             ReclaimReason::Unconfirmed => {
                 let step = if held.uncollected { "collected" } else { "confirmed" };
@@ -324,6 +364,7 @@ impl Change<'_> {
         let is_of_worker = |identity: &WorkerIdentity| {
             worker.spec.identity.as_ref().is_some_and(|own| own.is_same_namespace(identity))
         };
+
         match ground {
             ReclaimReason::Unconfirmed => (!reserved).then_some("it is no longer RESERVED"),
             ReclaimReason::Gone { .. } if reserved && held.preemption_grace().is_none() => {
@@ -365,6 +406,7 @@ impl Change<'_> {
             self.free(held, ReleaseReason::Reclaimed { cause, reason }, false);
             return Ok(Outcome::Released(Some(held.clone())));
         }
+
         let from = held.holder_version();
         Ok(Outcome::Lingers(self.put_changed_allocation(Allocation {
             phase: Phase::Lingering,
@@ -393,6 +435,7 @@ impl Change<'_> {
         });
         self.state.drop_allocation(held.name());
         self.state.fence.record(name, &held.claim.uid, self.revision);
+
         // If an operator has forced the release, the tombstone says so, even if the agent's
         // evidence ends the allocation later.
         let (recorded, by) = match held.stop.as_deref() {
@@ -412,6 +455,7 @@ impl Change<'_> {
             };
             self.state.add_tombstone(held.name().clone(), tombstone);
         }
+
         self.events.push(Event::Released { allocation: held.clone(), why });
     }
 }
@@ -430,6 +474,7 @@ pub(crate) fn check_not_released(held: &Allocation) -> Result<(), Refusal> {
         StopCause::Released => ReleaseReason::ByHolder,
         StopCause::Forced => ReleaseReason::Forced { reason: reason.clone() },
     };
+
     let revision = held.version;
     let worker = held.worker.clone();
     let token = held.token;

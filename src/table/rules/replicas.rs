@@ -16,7 +16,8 @@
 //! A: allocate web.a for slot web      granted on worker w1
 //! B: allocate web.b for slot web      refused: web.a fills the slot
 //!    w1 becomes LOST
-//! B: allocate web.c for slot web      granted on w2; web.a is asked to end, and keeps its ports and GPUs
+//! B: allocate web.c for slot web      granted on w2; web.a is asked to end,
+//!                                     and keeps its ports and GPUs
 //! A: allocate web.d for slot web      refused: web.c fills the slot
 //! ```
 //!
@@ -51,6 +52,7 @@ impl Change<'_> {
         {
             return Ok(Outcome::TakenOver(held.clone())); // a retry
         }
+
         let held = self.changeable_allocation(name, token)?;
         // A runner supervises its program until the end, and accepts a new token because of
         // restores.
@@ -58,6 +60,7 @@ impl Change<'_> {
             let limit = "the allocation of a scheduler, and not that of `run`, `hold` or `submit`";
             return Err(Invalid::new("name", name, limit).into());
         }
+
         // The other causes of lingering suggest that the instance does not run. Replicas that take
         // over everything without a lease would revive such an allocation again and again. A
         // restore forgets the cause.
@@ -67,10 +70,12 @@ impl Change<'_> {
         if held.phase == Phase::Lingering && has_other_cause {
             return Err(lingers(&held));
         }
+
         if !force {
             check_not_on_other_lease(&held, Some(lease))?;
         }
         self.check_lease(Some(lease), 0)?;
+
         let taken = self.put_changed_allocation(Allocation {
             token: if planted::is(Bug::TakeoverKeepsToken) {
                 token
@@ -85,6 +90,7 @@ impl Change<'_> {
             last_change: Some(LastChange { from: held.version, kind: ChangeKind::TakenOver }),
             ..Allocation::clone(&held)
         });
+
         if held.overdue {
             self.state.schedule_worker_scan(&held.worker);
         }

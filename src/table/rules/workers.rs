@@ -61,6 +61,7 @@ impl Change<'_> {
         if *worker.spec == spec {
             return Ok(Outcome::Worker(worker));
         }
+
         self.check_owners(name, &spec)?;
         let keeps_pools = worker.spec.has_same_ports(&spec);
         if !keeps_pools {
@@ -69,10 +70,12 @@ impl Change<'_> {
         if let Some(what) = worker.describe_loss(&spec) {
             return Err(Refusal::WouldLose { worker: name.clone(), what });
         }
+
         let mut next = worker.with_spec(spec, self.revision);
         if !keeps_pools {
             next.rebuild_pools(self.revision);
         }
+
         let (old, new) = match (&worker.spec.identity, &next.spec.identity) {
             (Some(old), Some(new)) if !old.is_same_namespace(new) => (old, new),
             _ => return Ok(self.put_worker(next)),
@@ -83,6 +86,7 @@ impl Change<'_> {
         if !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified) {
             return Err(Refusal::AgentReports { worker: name.clone(), held: old.clone() });
         }
+
         let is_same_boot = new.boot_id == old.boot_id;
         let outcome = self.put_worker(next);
         if is_same_boot {
@@ -116,10 +120,12 @@ impl Change<'_> {
             }
             _ => Ok(()),
         };
+
         for uuid in uuids(spec) {
             taken("GPU", uuid, indexes.gpu_owner.get(uuid))?;
         }
         self.check_machine(name, spec)?;
+
         match self.state.first_overlap(name, spec) {
             Some((range, rival)) => Err(Refusal::AddressTaken {
                 address: spec.address.clone(),
@@ -157,13 +163,10 @@ impl Change<'_> {
         let worker = self.worker(name)?;
         if asked == WorkerPhase::Lost && !worker.has_agent() {
             // No agent would report again and end this phase.
-            return Err(Invalid::new(
-                "phase",
-                asked.name(),
-                "a phase other than LOST, because the worker has no agent",
-            )
-            .into());
+            let limit = "a phase other than LOST, because the worker has no agent";
+            return Err(Invalid::new("phase", asked.name(), limit).into());
         }
+
         let away = matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified);
         let phases = match by {
             Actor::Operator if away => (worker.phase, asked),
@@ -227,6 +230,7 @@ impl Change<'_> {
         let Some(worker) = self.state.worker(name).cloned() else {
             return Ok(Outcome::WorkerRemoved { removed: false });
         };
+
         if let Some(reason) = force {
             for holder in worker.allocations.keys() {
                 if let Some(held) = self.state.allocation(holder).cloned() {
@@ -237,6 +241,7 @@ impl Change<'_> {
         } else {
             worker.check_unused()?;
         }
+
         self.state.drop_worker(name);
         self.events.push(Event::WorkerRemoved(name.clone()));
         Ok(Outcome::WorkerRemoved { removed: true })
@@ -244,7 +249,11 @@ impl Change<'_> {
 }
 
 impl Worker {
-    /// Fails if the worker has allocations.
+    /// Checks that the worker has no allocations.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::WorkerInUse`], with their number and one example, if it has any.
     pub fn check_unused(&self) -> Result<(), Refusal> {
         let Some((example, ())) = self.allocations.get_min() else { return Ok(()) };
         let worker = self.name.clone();
