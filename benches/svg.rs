@@ -12,7 +12,11 @@ pub fn text(x: f64, y: f64, anchor: &str, color: &str, text: &str) -> String {
 /// An image of 740 by 385 units. The `elements` begin below the subtitle, at a height of about 60.
 pub fn document(title: &str, subtitle: &str, elements: Vec<String>) -> String {
     let mut lines = vec![
-        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 740 385" font-family="sans-serif" font-size="13">"#.into(),
+        concat!(
+            r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 740 385" "#,
+            r#"font-family="sans-serif" font-size="13">"#
+        )
+        .into(),
         r#"<rect width="740" height="385" fill="white"/>"#.into(),
         format!(r#"<text x="20" y="26" font-size="15" font-weight="bold">{title}</text>"#),
         text(20.0, 46.0, "start", "#444", subtitle),

@@ -40,6 +40,7 @@ async fn work_on_new_lease(client: &Client) -> Result<()> {
 async fn reconcile(client: &Client, lease: u64) -> Result<()> {
     let ours = v1::ListRequest { name_prefix: "qwen-".into(), ..Default::default() };
     let allocations = client.list(ours).await?.items;
+
     for slot in (0..SERVERS).map(|number| format!("qwen-{number}")) {
         let of_slot = || allocations.iter().filter(|held| held.slot == slot);
         for held in of_slot().filter(|held| !held.worker_lost) {
@@ -94,6 +95,7 @@ async fn launch(held: &Allocation) -> io::Result<StartAttempt<()>> {
     }
     command.arg(format!("CUDA_VISIBLE_DEVICES={gpu}"));
     command.args(["python3", "-", &held.name, &held.address, &port.to_string()]);
+
     let mut start = command.stdin(Stdio::piped()).kill_on_drop(true).spawn()?;
     start.stdin.take().expect("stdin is a pipe").write_all(include_bytes!("server.py")).await?;
     Ok(match timeout(10 * SECOND, start.wait()).await??.code() {
@@ -109,6 +111,7 @@ async fn responds(held: &Allocation, method: &str) -> Result<bool> {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Ok(false),
         connected => connected?,
     };
+
     server.write_all(format!("{method} /{} HTTP/1.0\r\n\r\n", held.name).as_bytes()).await?;
     let mut response = String::new();
     timeout(2 * SECOND, server.read_to_string(&mut response)).await??;

@@ -405,16 +405,17 @@ struct Calls {
 impl Caller for Calls {
     async fn call(&mut self) -> Result<Done, String> {
         let command = |claim: &v1::Claim| {
-            let command = match self.is_holding {
-                true => Command::Release(v1::ReleaseRequest {
+            let command = if self.is_holding {
+                Command::Release(v1::ReleaseRequest {
                     name: claim.name.clone(),
                     authority: Some(v1::release_request::Authority::Token(TOKEN)),
                     ..Default::default()
-                }),
-                false => Command::Allocate(v1::AllocateRequest {
+                })
+            } else {
+                Command::Allocate(v1::AllocateRequest {
                     claims: vec![claim.clone()],
                     ..Default::default()
-                }),
+                })
             };
             BatchCommand { command: Some(command) }
         };

@@ -111,9 +111,10 @@ impl Args {
     }
 
     fn wants_anything(&self) -> bool {
-        match self.growth {
-            true => GROWTH_PARTS.iter().any(|part| self.wants(part)),
-            false => PARTS.iter().any(|part| self.wants(part)) || !self.workloads().is_empty(),
+        if self.growth {
+            GROWTH_PARTS.iter().any(|part| self.wants(part))
+        } else {
+            PARTS.iter().any(|part| self.wants(part)) || !self.workloads().is_empty()
         }
     }
 }
@@ -303,9 +304,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let runtime = match args.serve_bare.is_wanted() {
-        true => runtime::build(),
-        false => tokio::runtime::Builder::new_multi_thread().enable_all().build(),
+    let runtime = if args.serve_bare.is_wanted() {
+        runtime::build()
+    } else {
+        tokio::runtime::Builder::new_multi_thread().enable_all().build()
     };
     match runtime.map_err(anyhow::Error::from).and_then(|r| r.block_on(run(args))) {
         Ok(()) => ExitCode::SUCCESS,

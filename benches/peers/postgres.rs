@@ -83,7 +83,8 @@ impl Postgres {
             match self.connect().await {
                 Ok(client) => {
                     let table = format!(
-                        "CREATE TABLE ports (worker int, port int, holder text, PRIMARY KEY (worker, port));
+                        "CREATE TABLE ports (worker int, port int, holder text, \
+                                             PRIMARY KEY (worker, port));
                          CREATE INDEX free ON ports (worker, port) WHERE holder IS NULL;
                          INSERT INTO ports SELECT w, p FROM generate_series(0, {WORKERS} - 1) w,
                              generate_series(0, {PORTS} - 1) p;"

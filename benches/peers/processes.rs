@@ -25,10 +25,7 @@ pub fn end_with_parent(command: &mut Command, signal: Signal) -> &mut Command {
         unsafe { libc::signal(signal.as_raw(), libc::SIG_DFL) };
         set_parent_process_death_signal(Some(signal))?;
         // The parent may have ended before the signal was set.
-        match getppid() == Some(parent) {
-            true => Ok(()),
-            false => Err(io::ErrorKind::NotFound.into()),
-        }
+        if getppid() == Some(parent) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
     };
     // SAFETY: between fork and exec, the closure makes three system calls and allocates no memory.
     unsafe { command.pre_exec(stop_with_parent) };

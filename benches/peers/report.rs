@@ -23,28 +23,87 @@ use super::queue::Queue;
 type Ratio = (&'static str, &'static str, &'static str);
 
 /// The ratios of the first table, with their descriptions.
-#[rustfmt::skip]
 const SUMMARY: &[(&str, Ratio)] = &[
-    ("rate of unary allocations, 64 clients, against the bare programs", ("allocate_rpc_vs_bare_64", "portwarden/allocate@64", "bare/call@64")),
-    ("rate of unary allocations, 256 clients, against the bare programs", ("allocate_rpc_vs_bare_256", "portwarden/allocate@256", "bare/call@256")),
-    ("rate of unary allocations, 64 clients, against etcd's put", ("allocate_rpc_vs_etcd_put_64", "portwarden/allocate@64", "etcd/put@64")),
-    ("rate of unary allocations, 256 clients, against etcd's put", ("allocate_rpc_vs_etcd_put_256", "portwarden/allocate@256", "etcd/put@256")),
-    ("rate of the Rust client's ordinary calls, 256 callers, against etcd's put", ("allocate_stream_vs_etcd_put_256", "portwarden/batch@256", "etcd/put@256")),
-    ("rate of batches, 2 048 commands in flight, against etcd's put", ("allocate_stream_vs_etcd_put_2048", "portwarden/batch@2048", "etcd/put@2048")),
-    ("rate on one worker, 64 clients, against one unreplicated PostgreSQL", ("allocate_hot_vs_postgres_64", "portwarden/hot@64", "postgres/hot@64")),
-    ("rate of linearizable reads, 256 callers of the leader, against etcd", ("get_vs_etcd_256", "portwarden/get@256", "etcd/get@256")),
-    ("the same with the callers spread over the nodes", ("get_spread_vs_etcd_256", "portwarden/get-spread@256", "etcd/get-spread@256")),
-    ("time without writes if the leader hangs, against etcd", ("stopped_vs_etcd", "portwarden stopped", "etcd stopped")),
-    ("time of one caller, against etcd's put", ("ours_p50_1_vs_etcd", "portwarden/allocate@1 p50", "etcd/put@1 p50")),
-    ("time of one caller, against the bare programs", ("ours_p50_1_vs_bare", "portwarden/allocate@1 p50", "bare/call@1 p50")),
-    ("time of one call in Python, against Rust", ("python_p50_vs_rust_1", "python/sync@1 p50", "portwarden/allocate@1 p50")),
-    ("rate of 64 asyncio callers, against Rust's unary calls", ("asyncio_vs_rust_64", "python/asyncio@64", "portwarden/allocate@64")),
-    ("time from `run` to the program, against Slurm's `srun`", ("start_vs_slurm", "portwarden start", "slurm start")),
-    ("time from `run` to the program, against task-spooler", ("start_vs_task_spooler", "portwarden start", "task-spooler start")),
-    ("time between two queued jobs, against Slurm", ("hand_over_vs_slurm", "portwarden hand-over", "slurm hand-over")),
-    ("time between two queued jobs, against task-spooler", ("hand_over_vs_task_spooler", "portwarden hand-over", "task-spooler hand-over")),
-    ("time for an array of empty jobs, against Slurm", ("array_vs_slurm", "portwarden array", "slurm array")),
-    ("time for an array of empty jobs, against task-spooler", ("array_vs_task_spooler", "portwarden array", "task-spooler array")),
+    (
+        "rate of unary allocations, 64 clients, against the bare programs",
+        ("allocate_rpc_vs_bare_64", "portwarden/allocate@64", "bare/call@64"),
+    ),
+    (
+        "rate of unary allocations, 256 clients, against the bare programs",
+        ("allocate_rpc_vs_bare_256", "portwarden/allocate@256", "bare/call@256"),
+    ),
+    (
+        "rate of unary allocations, 64 clients, against etcd's put",
+        ("allocate_rpc_vs_etcd_put_64", "portwarden/allocate@64", "etcd/put@64"),
+    ),
+    (
+        "rate of unary allocations, 256 clients, against etcd's put",
+        ("allocate_rpc_vs_etcd_put_256", "portwarden/allocate@256", "etcd/put@256"),
+    ),
+    (
+        "rate of the Rust client's ordinary calls, 256 callers, against etcd's put",
+        ("allocate_stream_vs_etcd_put_256", "portwarden/batch@256", "etcd/put@256"),
+    ),
+    (
+        "rate of batches, 2 048 commands in flight, against etcd's put",
+        ("allocate_stream_vs_etcd_put_2048", "portwarden/batch@2048", "etcd/put@2048"),
+    ),
+    (
+        "rate on one worker, 64 clients, against one unreplicated PostgreSQL",
+        ("allocate_hot_vs_postgres_64", "portwarden/hot@64", "postgres/hot@64"),
+    ),
+    (
+        "rate of linearizable reads, 256 callers of the leader, against etcd",
+        ("get_vs_etcd_256", "portwarden/get@256", "etcd/get@256"),
+    ),
+    (
+        "the same with the callers spread over the nodes",
+        ("get_spread_vs_etcd_256", "portwarden/get-spread@256", "etcd/get-spread@256"),
+    ),
+    (
+        "time without writes if the leader hangs, against etcd",
+        ("stopped_vs_etcd", "portwarden stopped", "etcd stopped"),
+    ),
+    (
+        "time of one caller, against etcd's put",
+        ("ours_p50_1_vs_etcd", "portwarden/allocate@1 p50", "etcd/put@1 p50"),
+    ),
+    (
+        "time of one caller, against the bare programs",
+        ("ours_p50_1_vs_bare", "portwarden/allocate@1 p50", "bare/call@1 p50"),
+    ),
+    (
+        "time of one call in Python, against Rust",
+        ("python_p50_vs_rust_1", "python/sync@1 p50", "portwarden/allocate@1 p50"),
+    ),
+    (
+        "rate of 64 asyncio callers, against Rust's unary calls",
+        ("asyncio_vs_rust_64", "python/asyncio@64", "portwarden/allocate@64"),
+    ),
+    (
+        "time from `run` to the program, against Slurm's `srun`",
+        ("start_vs_slurm", "portwarden start", "slurm start"),
+    ),
+    (
+        "time from `run` to the program, against task-spooler",
+        ("start_vs_task_spooler", "portwarden start", "task-spooler start"),
+    ),
+    (
+        "time between two queued jobs, against Slurm",
+        ("hand_over_vs_slurm", "portwarden hand-over", "slurm hand-over"),
+    ),
+    (
+        "time between two queued jobs, against task-spooler",
+        ("hand_over_vs_task_spooler", "portwarden hand-over", "task-spooler hand-over"),
+    ),
+    (
+        "time for an array of empty jobs, against Slurm",
+        ("array_vs_slurm", "portwarden array", "slurm array"),
+    ),
+    (
+        "time for an array of empty jobs, against task-spooler",
+        ("array_vs_task_spooler", "portwarden array", "task-spooler array"),
+    ),
 ];
 
 const DETAILS: &[Ratio] = &[

@@ -63,7 +63,8 @@ fn best_fit(
         at == machine && now + job.run_time > start && machines[at].free_at(start) < gpus + job.gpus
     };
     let fits = |at: &usize| {
-        machines[*at].free_at(now) >= job.gpus && !reservation.is_some_and(|it| delays(*at, it))
+        machines[*at].free_at(now) >= job.gpus
+            && !reservation.is_some_and(|reservation| delays(*at, reservation))
     };
     (0..machines.len()).filter(fits).min_by_key(|at| machines[*at].free_at(now))
 }

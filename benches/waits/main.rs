@@ -162,7 +162,7 @@ fn compare_rules(seeds: u64, jobs: usize) -> (Vec<(Rule, [Waits; 2])>, Vec<Strin
     println!("| rule | {} |\n|---|---|---|", FLEETS.map(|fleet| fleet.name).join(" | "));
     let results = [NoReservations, NoTimes, LongestTimes, TrueTimes, Easy].map(|rule| {
         let waits = FLEETS.map(|fleet| rule.measure(&fleet, seeds, jobs));
-        let cells = waits.map(|it| format!("{:.2}, {:.0}", it.all, it.of_whole_machines));
+        let cells = waits.map(|wait| format!("{:.2}, {:.0}", wait.all, wait.of_whole_machines));
         println!("| {} | {} |", rule.name(), cells.join(" | "));
         (rule, waits)
     });
@@ -210,9 +210,10 @@ fn main() -> std::io::Result<()> {
     const LENGTHS: [u64; 7] =
         [MINUTE, 10 * MINUTE, 50 * MINUTE, 70 * MINUTE, 2 * HOUR, 8 * HOUR, DAY];
     let is_full = std::env::args().any(|arg| arg == "--bench");
-    let (seeds, jobs, lengths, duration) = match is_full {
-        true => (SEEDS, JOBS, &LENGTHS[..], 3 * HOUR),
-        false => (1, 100, &LENGTHS[..4], 5 * MINUTE),
+    let (seeds, jobs, lengths, duration) = if is_full {
+        (SEEDS, JOBS, &LENGTHS[..], 3 * HOUR)
+    } else {
+        (1, 100, &LENGTHS[..4], 5 * MINUTE)
     };
     let (results, mut missed) = compare_rules(seeds, jobs);
     missed.retain(|_| is_full);

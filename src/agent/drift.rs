@@ -18,8 +18,9 @@ pub fn log_changes(before: &[v1::Drift], now: &[v1::Drift]) {
 
 /// The differences that are not among `others`. Their details do not count.
 fn except<'a>(all: &'a [v1::Drift], others: &[v1::Drift]) -> Vec<&'a v1::Drift> {
-    let others: BTreeSet<_> = others.iter().map(|it| (it.kind, &it.name, it.port)).collect();
-    all.iter().filter(|it| !others.contains(&(it.kind, &it.name, it.port))).collect()
+    let others: BTreeSet<_> =
+        others.iter().map(|drift| (drift.kind, &drift.name, drift.port)).collect();
+    all.iter().filter(|drift| !others.contains(&(drift.kind, &drift.name, drift.port))).collect()
 }
 
 #[cfg(test)]

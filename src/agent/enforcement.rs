@@ -113,8 +113,10 @@ pub fn observation(
     };
     let devices = look.gpus.iter().filter_map(|gpu| Some((gpu.uuid.clone(), gpu.devices.clone()?)));
     let has_responded = seen.gpus.is_some() && look.failed.is_empty() && look.pending.is_empty();
+
     let ports = spec.ranges.iter().flat_map(|range| range.first..=range.last);
     let of_node = node.iter().filter(|port| **port != 0).map(|port| u32::from(*port));
+
     Observation {
         gpus: updated.as_ref().unwrap_or(&spec.gpus).iter().map(with_uuid).collect(),
         devices: devices.collect(),

@@ -15,7 +15,10 @@ pub enum AgentError {
     NoSuchWorker { worker: String },
     #[error("worker {worker} was removed; restart this agent to register it again")]
     Removed { worker: String },
-    #[error("worker {worker} belongs to an agent on machine {}, and not to this one", .machine.machine_id)]
+    #[error(
+        "worker {worker} belongs to an agent on machine {}, and not to this one",
+        .machine.machine_id
+    )]
     OtherMachine { worker: String, machine: v1::Identity },
     #[error("another agent has taken over worker {worker}, on machine {}", .by.machine_id)]
     Taken { worker: String, by: v1::Identity },

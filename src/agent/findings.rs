@@ -23,10 +23,12 @@ pub fn answer(
     let ports = inquiries.iter().flat_map(|inquiry| &inquiry.ports);
     let ports =
         ports.filter_map(|port| u16::try_from(*port).ok()).map(|port| port..=port).collect();
-    let handles = inquiries.iter().filter_map(|it| it.handle.as_ref()?.handle.clone()).collect();
+    let handles =
+        inquiries.iter().filter_map(|inquiry| inquiry.handle.as_ref()?.handle.clone()).collect();
     let wanted = SampleRequest { ports, handles };
     let seen = host.look(&wanted)?;
     let boot_id = host.identity()?.boot_id;
+
     let answer = |inquiry: v1::Inquiry| {
         let liveness = inquiry.handle.as_ref().filter(|liveness| liveness.boot_id == boot_id);
         let handle =
@@ -61,6 +63,7 @@ fn find(
     let mut finding = v1::Finding { alive: true, ..Default::default() };
     let belongs = |pid: &u32| seen.processes.belongs(*pid, handle);
     let mut own = BTreeSet::new();
+
     for (socket, pids) in &seen.sockets {
         let port = u32::from(socket.port);
         if !inquiry.ports.contains(&port) {
@@ -82,17 +85,20 @@ fn find(
             _ => {}
         }
     }
+
     for v1::GpuSpec { index, uuid, .. } in gpus {
         let Some(exclusive) = inquiry.gpus.get(index) else { continue };
         let gpu = seen.gpus.as_ref().and_then(|look| look.find(*index, uuid));
         if gpu.is_none() && seen.gpus.as_ref().is_some_and(|look| !look.pending.is_empty()) {
             finding.conflict = format!("the driver has not responded for GPU {index}");
         }
+
         let Some(gpu @ GpuSeen { processes, .. }) = gpu else { continue };
         own.extend(processes.keys().copied().filter(belongs));
         if processes.keys().any(belongs) {
             finding.gpus.push(*index);
         }
+
         // Only the largest process on a whole GPU must belong to the instance. A smaller one is no
         // conflict, and neither is a desktop.
         let rivals =
@@ -102,6 +108,7 @@ fn find(
             finding.conflict = format!("process {pid} uses GPU {index}");
         }
     }
+
     let owners = match handle {
         // Only the user of the process itself counts. Its descendants may run as other users, for
         // example below `sudo`.

@@ -41,6 +41,8 @@ pub fn follow(
     if !exact && record.iter().any(|gpu| gpu.uuid.is_empty()) {
         return None;
     }
+
+    // The recorded GPUs are kept, updated or removed first.
     let has_all_answered = look.failed.is_empty() && look.pending.is_empty();
     let seen = |gpu: &v1::GpuSpec| look.gpus.iter().find(|seen| seen.uuid == gpu.uuid);
     let mut gpus: BTreeMap<u32, v1::GpuSpec> = BTreeMap::new();
@@ -58,6 +60,8 @@ pub fn follow(
         };
         gpus.insert(gpu.index, kept);
     }
+
+    // A new slice must wait while a held slice of its GPU is recorded with too much memory.
     let is_new = |seen: &&GpuSeen| record.iter().all(|gpu| gpu.uuid != seen.uuid);
     let if_too_large =
         |gpu| seen(gpu).filter(|seen| seen.memory_bytes < gpu.memory_bytes)?.slice_of.as_ref();
@@ -68,6 +72,8 @@ pub fn follow(
             && !look.hidden.contains(&new.uuid)
             && new.slice_of.as_ref().is_none_or(|whole| !overlapping.contains(whole))
     };
+
+    // A new GPU gets the driver's index if possible, and otherwise the lowest free one.
     let mut displaced = Vec::new();
     for new in look.gpus.iter().filter(is_new).filter(is_usable) {
         match gpus.get(&new.index) {
@@ -86,6 +92,7 @@ pub fn follow(
             gpus.insert(free, spec(free, new));
         }
     }
+
     let changed = gpus.len() != record.len() || gpus.values().any(|gpu| !record.contains(gpu));
     changed.then(|| gpus.into_values().take(GPUS_PER_WORKER_MAX).collect())
 }

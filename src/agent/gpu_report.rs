@@ -41,26 +41,25 @@ impl GpuReport {
     pub fn of(view: &WorkerView, seen: &Seen, ended: &BTreeSet<u64>, follows_driver: bool) -> Self {
         let mut report = GpuReport::default();
         let Some(record) = view.spec().map(|spec| &spec.gpus) else { return report };
+
         for gpu in record {
             let holders = view.in_fair_order().filter(|held| held.has_gpu(gpu.index)).collect_vec();
             let shown = seen.gpus.as_ref().and_then(|look| look.find(gpu.index, &gpu.uuid));
             if let Some(shown) = shown {
                 report.add_use(gpu.index, shown, &holders, seen, ended);
             }
+
             if let Some(mut reason) = fault(gpu, seen, follows_driver) {
                 for held in holders.iter().filter(|_| shown.is_none()) {
-                    report.problems.extend(describe_doubt(
-                        held,
-                        gpu.index,
-                        &Use::HiddenProcesses,
-                        ended,
-                    ));
+                    let doubt = describe_doubt(held, gpu.index, &Use::HiddenProcesses, ended);
+                    report.problems.extend(doubt);
                 }
                 // A node refuses a report with a longer reason.
                 reason.truncate(reason.floor_char_boundary(REASON_MAX_BYTES));
                 report.faults.push(v1::GpuFault { index: gpu.index, reason });
             }
         }
+
         if follows_driver {
             report.add_missing(record, seen);
         }
@@ -85,6 +84,7 @@ impl GpuReport {
             }
         }
         vacated.truncate(VACATED_MAX);
+
         let largest_stranger = users.strangers.iter().max_by_key(|pid| gpu.processes[pid]);
         let pid = largest_stranger.copied().unwrap_or(0);
         self.in_use.push(v1::GpuInUse {
@@ -109,6 +109,7 @@ impl GpuReport {
             self.missing = u32::from(record.iter().all(|gpu| gpu.vendor != *vendor));
         }
         let Some(look) = &seen.gpus else { return };
+
         let is_recorded = |index: u32| record.iter().any(|gpu| index_in_driver(gpu) == index);
         let failed = look.failed.iter().filter(|(index, _)| !is_recorded(**index));
         let is_new = |seen: &&GpuSeen| {
@@ -120,6 +121,7 @@ impl GpuReport {
         let without_slices = look.answers.iter().filter(|(_, gpu)| gpu.lacks_slices());
         let no_slices = NO_SLICES.to_string();
         let faulty = faulty.chain(without_slices.map(|(index, _)| (index, &no_slices)));
+
         let mut by_reason = BTreeMap::<_, Vec<_>>::new();
         for (index, reason) in failed.chain(faulty) {
             by_reason.entry(reason).or_default().push(index);
@@ -180,12 +182,15 @@ fn foreign_processes(
         holders.is_empty() || (have_handles && is_visible)
     };
     let is_worth_naming = |process: &v1::ForeignProcess| {
-        let is_small = (1..HARMLESS_PROCESS_MIN_BYTES).contains(&process.used_bytes); // 0 is unknown
+        // A size of 0 is unknown.
+        let is_small = (1..HARMLESS_PROCESS_MIN_BYTES).contains(&process.used_bytes);
         (process.competes() || !is_small) && process.program != MPS_SERVER
     };
+
     let pids = users.strangers.iter().filter(is_foreign).chain(&users.residents);
     let described = pids.map(|pid| users.describe(*pid)).filter(is_worth_naming);
-    let largest = described.sorted_by_key(|it| (it.resident, Reverse(it.used_bytes)));
+    let largest =
+        described.sorted_by_key(|process| (process.resident, Reverse(process.used_bytes)));
     largest.take(FOREIGN_PROCESSES_MAX).collect()
 }
 
@@ -214,15 +219,17 @@ fn fault_in(look: &Look, gpu: &v1::GpuSpec) -> Option<String> {
         let hidden = is_hidden.then(|| "it is not in CUDA_VISIBLE_DEVICES of the agent".into());
         return seen.fault.clone().or(hidden);
     }
+
     // A fault does not depend on the holders, so any late answer shows it.
     if let Some(late) =
-        look.late.values().flat_map(|late| &late.gpus).find(|it| it.is(*index, uuid))
+        look.late.values().flat_map(|late| &late.gpus).find(|seen| seen.is(*index, uuid))
     {
         return late.fault.clone();
     }
     if let Some(why) = look.failed.get(&index_in_driver(gpu)) {
         return Some(why.clone());
     }
+
     // A missing GPU proves no fault if it may be among the pending ones, or if an operator has
     // described it without a UUID.
     if uuid.is_empty() || !look.pending.is_empty() {
@@ -400,7 +407,7 @@ mod tests {
             let faults = report(&view([]), &seen).faults;
             assert_eq!(faults.len(), expected.len(), "{faults:?}");
             assert!(
-                faults.iter().zip(expected).all(|(it, text)| it.reason.contains(text)),
+                faults.iter().zip(expected).all(|(fault, text)| fault.reason.contains(text)),
                 "{faults:?}"
             );
         }

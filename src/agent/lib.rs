@@ -217,8 +217,8 @@ impl Agent {
     /// Runs until `stop` resolves, or until the worker is removed or taken over by another agent.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), AgentError> {
         let enforcer = self.enforcer.clone();
-        let enforcer =
-            enforcer.map(|it| enforcement::run(it, self.client.clone(), self.host.clone()));
+        let enforcer = enforcer
+            .map(|enforcer| enforcement::run(enforcer, self.client.clone(), self.host.clone()));
         tokio::select! {
             ended = self.serve() => ended,
             Some(never) = OptionFuture::from(enforcer) => match never {},
@@ -235,9 +235,11 @@ impl Agent {
         for why in self.host.blind_spots() {
             warn!("{why}");
         }
+
         self.find_capacity();
         self.find_gpus().await;
         self.register_until_done().await?;
+
         let (shown, view) = watch::channel(WorkerView::default());
         let follower = worker_view::follow(
             self.client.clone(),
@@ -300,21 +302,25 @@ impl Agent {
             }
             self.report_once(known).await?;
             reports_owed = reports_owed.saturating_sub(1);
+
             // After a release or the end of a job, the next holder of the GPUs waits for reports.
             let pause = REPORT_INTERVAL_MIN.max(started.elapsed() * EARLY_REPORT_FACTOR);
-            let released = view.wait_for(|it| reports_owed > 0 || it.last_release > last_release);
+            let released =
+                view.wait_for(|view| reports_owed > 0 || view.last_release > last_release);
+            let enforcer = self.enforcer.as_ref();
             let job_ended =
-                self.enforcer.as_ref().map(|it| join(it.job_ended.notified(), sleep(pause)));
-            match self.inquiries.is_empty() {
-                true => tokio::select! {
+                enforcer.map(|enforcer| join(enforcer.job_ended.notified(), sleep(pause)));
+            if self.inquiries.is_empty() {
+                tokio::select! {
                     biased;
                     () = sleep_until(started + self.interval) => {}
                     _ = join(released.map(drop), sleep(pause)) => {}
                     Some(_) = OptionFuture::from(job_ended) => {}
-                },
+                }
+            } else {
                 // A caller's adoption waits for the findings, so the next report follows as soon as
                 // possible.
-                false => sleep(REPORT_INTERVAL_MIN).await,
+                sleep(REPORT_INTERVAL_MIN).await;
             }
         }
     }
@@ -391,6 +397,7 @@ impl Agent {
         if view.worker.is_none() {
             return Err(AgentError::Removed { worker: self.worker.clone() });
         }
+
         let findings = self.answer_inquiries(view).await;
         let (report, seen) = self.take_sample(view).await?;
         self.sample_number += 1;
@@ -406,37 +413,40 @@ impl Agent {
         });
         drift::log_changes(&self.drift, &report.drift);
         self.drift.clone_from(&report.drift);
+
         let gpus_in_use = report.gpus.clone();
         let timeout = REPORT_TIMEOUT_MAX.min(self.interval.max(Duration::from_secs(2)));
         let client = self.client.with_timeout(timeout);
         match client.worker_report(report).await {
-            Ok(v1::ReportResponse { ignored, lost_after_ms, inquiries, .. }) => {
-                self.inquiries = inquiries;
-                match ignored.as_str() {
-                    "" => self.ignored_reports.resolve("the leader counts reports again"),
-                    why => {
-                        self.ignored_reports.warn(&format!("the leader ignored the report: {why}"));
-                    }
-                }
-                self.report_failure.resolve("the cluster accepts reports again");
-                self.limit_interval(Duration::from_millis(lost_after_ms));
-                let Some(seen) = seen else { return Ok(()) };
-                let listeners = loopback::Listeners::of(&seen);
-                let record_all = async {
-                    for held in view.in_fair_order() {
-                        loopback::record(&self.client, held, listeners.loopback_ports(held)).await;
-                    }
-                };
-                // The next sample continues after a timeout.
-                let _ = tokio::time::timeout(loopback::RECORD_TIMEOUT, record_all).await;
-                if let Some(look) = &seen.gpus {
-                    self.follow_gpus(&client, view, look, &gpus_in_use).await;
-                    self.follow_links(&client, view, look).await;
-                }
-                Ok(())
-            }
-            Err(error) => self.handle_refusal(error).await,
+            Ok(response) => self.accept_response(response),
+            Err(error) => return self.handle_refusal(error).await,
         }
+
+        // The records of the allocations and of the worker follow the sample.
+        let Some(seen) = seen else { return Ok(()) };
+        let listeners = loopback::Listeners::of(&seen);
+        let record_all = async {
+            for held in view.in_fair_order() {
+                loopback::record(&self.client, held, listeners.loopback_ports(held)).await;
+            }
+        };
+        // The next sample continues after a timeout.
+        let _ = tokio::time::timeout(loopback::RECORD_TIMEOUT, record_all).await;
+        if let Some(look) = &seen.gpus {
+            self.follow_gpus(&client, view, look, &gpus_in_use).await;
+            self.follow_links(&client, view, look).await;
+        }
+        Ok(())
+    }
+
+    fn accept_response(&mut self, response: v1::ReportResponse) {
+        self.inquiries = response.inquiries;
+        match response.ignored.as_str() {
+            "" => self.ignored_reports.resolve("the leader counts reports again"),
+            why => self.ignored_reports.warn(&format!("the leader ignored the report: {why}")),
+        }
+        self.report_failure.resolve("the cluster accepts reports again");
+        self.limit_interval(Duration::from_millis(response.lost_after_ms));
     }
 
     /// Samples the host. Returns the report without its header, and the sample unless it has
@@ -453,6 +463,7 @@ impl Agent {
         let seen_open = self.seen_open.clone();
         let slow_gpus = self.slow_gpus.clone();
         let follows_driver = !self.lists_gpus();
+
         // The cost of the report grows with the allocations, so it is built outside the async
         // runtime, too.
         let sampled = spawn_blocking(move || {
@@ -472,8 +483,10 @@ impl Agent {
             Ok(sampled) => sampled,
             Err(error) => return Ok((sample::failed(&error), None)),
         };
+
         self.warn_of_exposed_ranges(view, &kernel);
         self.idle_periods.count(&mut report.gpus, view, Instant::now());
+
         if let Some((enforcer, spec)) = self.enforcer.as_ref().zip(view.spec()) {
             let observed =
                 enforcement::observation(spec, follows_driver, &self.node_ports, &kernel, &seen);
@@ -489,6 +502,7 @@ impl Agent {
                 report.enforcement_problems.extend(reviewed.unwrap_or_else(failed));
             }
         }
+
         Ok((report, Some(seen)))
     }
 
@@ -507,23 +521,27 @@ impl Agent {
     /// Answers the inquiries of the last response. If the host cannot be sampled, there are no
     /// findings, and the leader repeats its inquiries.
     async fn answer_inquiries(&mut self, view: &WorkerView) -> Vec<v1::Finding> {
-        if view.worker.as_ref().is_some_and(|it| it.phase() == v1::WorkerPhase::Unverified) {
+        if view.worker.as_ref().is_some_and(|worker| worker.phase() == v1::WorkerPhase::Unverified)
+        {
             self.restored_at = Some(Instant::now());
         }
         if self.inquiries.is_empty() {
             return Vec::new();
         }
+
         let host = self.host.clone();
         let inquiries = std::mem::take(&mut self.inquiries);
         let gpus = view.spec().map(|spec| spec.gpus.clone()).unwrap_or_default();
         let found = spawn_blocking(move || findings::answer(&*host, &gpus, inquiries)).await;
         let mut found = found.ok().and_then(Result::ok).unwrap_or_default();
+
         // A process can keep a GPU open after its grant has ended. Its adoption would be a new
         // grant that passes the queue, and so defeat time limits and stops. But programs that are
         // missing in a restored backup must adopt their GPUs. That can happen after the worker is
         // `READY` again, because it becomes so once these GPUs are quarantined.
         let is_allowed = self.restored_at.is_some_and(|at| at.elapsed() < ADOPTION_TIMEOUT);
-        if !is_allowed && self.enforcer.as_ref().is_some_and(|it| it.scope().has_gpus()) {
+        if !is_allowed && self.enforcer.as_ref().is_some_and(|enforcer| enforcer.scope().has_gpus())
+        {
             for finding in found.iter_mut().filter(|finding| !finding.gpus.is_empty()) {
                 finding.conflict =
                     "GPUs are enforced, so only an operator can adopt one in use".into();
@@ -543,6 +561,7 @@ impl Agent {
         if is_declared || !is_due {
             return;
         }
+
         if links != record.gpu_links {
             let spec = v1::WorkerSpec { gpu_links: links.clone(), ..v1::WorkerSpec::default() };
             let fields = vec![register::GPU_LINKS.into()];
@@ -576,6 +595,7 @@ impl Agent {
         if gpus == record.gpus {
             return;
         }
+
         let shown = gpus.iter().map(|gpu| format!("{}={}", gpu.index, gpu.uuid));
         let shown = shown.collect::<Vec<_>>().join(", ");
         let spec = v1::WorkerSpec { gpus, ..v1::WorkerSpec::default() };

@@ -45,12 +45,16 @@ impl MemoryMeter {
         for (held, process) in wanted.take(MEASURED_ALLOCATIONS_MAX) {
             roots.entry(&held.owner).or_default().push((held.first_token, process));
         }
+
         for (owner, measurements) in &mut self.by_owner {
             let roots = roots.get(owner.as_str()).map_or(&[][..], Vec::as_slice);
             measurements.collect(roots);
         }
         // The entry of a task that hangs must stay, or its owner could start any number of them.
-        self.by_owner.retain(|owner, it| it.task.is_some() || roots.contains_key(owner.as_str()));
+        self.by_owner.retain(|owner, measurements| {
+            measurements.task.is_some() || roots.contains_key(owner.as_str())
+        });
+
         for (owner, roots) in roots {
             let measurements = self.by_owner.entry(owner.into()).or_default();
             let is_due = measurements.paused_until.is_none_or(|until| until <= Instant::now());
@@ -58,7 +62,8 @@ impl MemoryMeter {
                 measurements.task = Some(tokio::spawn(measure(host.clone(), roots)));
             }
         }
-        self.by_owner.values().flat_map(|it| it.last.iter().copied()).collect()
+
+        self.by_owner.values().flat_map(|measurements| measurements.last.iter().copied()).collect()
     }
 }
 

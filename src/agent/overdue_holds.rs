@@ -60,6 +60,7 @@ impl OverdueHolds {
     ) -> io::Result<Vec<String>> {
         let client = client.with_timeout(REQUEST_TIMEOUT);
         self.follow(&client, view).await?;
+
         let overdue = view.held().filter(|held| self.is_overdue(held));
         let pids: BTreeSet<_> =
             overdue.flat_map(|held| processes_on(held, seen)).map(|(.., pid)| pid).collect();
@@ -93,13 +94,26 @@ impl OverdueHolds {
         };
         let holders: Vec<_> = listed.into_iter().map(holder).collect();
 
-        let exempt = enforcer.exempt_users();
+        Ok(self.signal_overdue(&holders, &processes, &seen, &enforcer.exempt_users()))
+    }
+
+    /// Signals the pinned processes on the GPUs of overdue holds, and describes those that stay.
+    fn signal_overdue(
+        &mut self,
+        holders: &[Holder],
+        processes: &[PinnedProcess],
+        seen: &Seen,
+        exempt: &BTreeSet<u32>,
+    ) -> Vec<String> {
         let mut problems = Vec::new();
         for hold in holders.iter().filter(|holder| holder.is_overdue) {
             let signal = self.next_signal(&hold.held);
-            for (index, gpu, pid) in processes_on(&hold.held, &seen) {
-                let Some(process) = processes.iter().find(|it| it.pid == pid) else { continue };
-                let rivals = holders.iter().filter(|it| !it.is_overdue && it.held.has_gpu(index));
+            for (index, gpu, pid) in processes_on(&hold.held, seen) {
+                let Some(process) = processes.iter().find(|process| process.pid == pid) else {
+                    continue;
+                };
+                let rivals =
+                    holders.iter().filter(|other| !other.is_overdue && other.held.has_gpu(index));
                 let rivals: Vec<_> = rivals.map(|rival| rival.account).collect();
                 // The programs of other accounts on a shared GPU are no problem.
                 if process.user.is_some()
@@ -108,12 +122,11 @@ impl OverdueHolds {
                 {
                     continue;
                 }
+
                 let name = &hold.held.name;
                 let suspect = Suspect { pid, user: process.user, name: &process.name };
-                let why = match (
-                    reason_to_spare(&suspect, gpu, hold.account, &rivals, &exempt),
-                    signal,
-                ) {
+                let spared = reason_to_spare(&suspect, gpu, hold.account, &rivals, exempt);
+                let why = match (spared, signal) {
                     (Some(why), _) => why.to_string(),
                     (None, None) => continue,
                     (None, Some(signal)) => {
@@ -134,14 +147,15 @@ impl OverdueHolds {
                 ));
             }
         }
-        Ok(problems)
+        problems
     }
 
     /// Starts the grace of each hold that was just asked to end, and forgets those that have ended.
     async fn follow(&mut self, client: &Client, view: &WorkerView) -> io::Result<()> {
         self.0.retain(|(token, name), _| {
-            view.allocations.get(name).is_some_and(|it| it.first_token == *token)
+            view.allocations.get(name).is_some_and(|held| held.first_token == *token)
         });
+
         let is_new = |held: &&v1::Allocation| {
             held.is_hold() && !held.gpus.is_empty() && !self.0.contains_key(&key(held))
         };
@@ -153,6 +167,7 @@ impl OverdueHolds {
         if new.is_empty() {
             return Ok(());
         }
+
         let grace_of = client.graces(GRACE_DEFAULT_MS).await.map_err(io::Error::other)?;
         for (held, stop) in new {
             let grace = if stop.grace_ms > 0 {
@@ -169,7 +184,8 @@ impl OverdueHolds {
     }
 
     fn is_overdue(&self, held: &v1::Allocation) -> bool {
-        held.is_hold() && self.0.get(&key(held)).is_some_and(|it| it.grace_ends <= Instant::now())
+        held.is_hold()
+            && self.0.get(&key(held)).is_some_and(|ending| ending.grace_ends <= Instant::now())
     }
 
     /// Many programs abort their shutdown at a second SIGTERM, so there is no signal during
@@ -224,22 +240,20 @@ fn reason_to_spare(
     let Some(user) = process.user.filter(|user| Some(*user) == account) else {
         return Some("it does not certainly belong to the account of the hold");
     };
+
     // A browser or a remote desktop also computes.
     let may_drive_display = gpu.devices.as_ref().is_none_or(|devices| devices.drives_display);
-    [
-        (user == 0 || exempt.contains(&user), "its account is root or exempt"),
-        (
-            gpu.graphics_only.contains(&process.pid) || may_drive_display,
-            "it may be a part of a desktop",
-        ),
-        (process.name == MPS_SERVER, "it may be a server of MPS, which computes for others"),
-        (
-            rivals.iter().any(|rival| rival.is_none_or(|it| it == user)),
-            "its account may have another grant of the GPU",
-        ),
-    ]
-    .into_iter()
-    .find_map(|(applies, why)| applies.then_some(why))
+    if user == 0 || exempt.contains(&user) {
+        Some("its account is root or exempt")
+    } else if gpu.graphics_only.contains(&process.pid) || may_drive_display {
+        Some("it may be a part of a desktop")
+    } else if process.name == MPS_SERVER {
+        Some("it may be a server of MPS, which computes for others")
+    } else if rivals.iter().any(|rival| rival.is_none_or(|uid| uid == user)) {
+        Some("its account may have another grant of the GPU")
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]

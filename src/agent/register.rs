@@ -78,6 +78,8 @@ pub async fn attempt(
         info!(worker = name, "registered the worker");
         return Ok(());
     };
+
+    // The CPUs and the memory are also filled in if the record has none.
     let mut fields = options.fields.clone();
     for (field, recorded) in [(CPUS, record.cpus.into()), (MEMORY, record.memory_bytes)] {
         if recorded == 0 && !fields.iter().any(|named| named == field) {
@@ -85,6 +87,7 @@ pub async fn attempt(
         }
     }
     fields.retain(|field| differs(field, &record, &spec));
+
     info!(worker = name, ?fields, "updating the existing worker");
     match record.identity {
         Some(known) if known == *identity => {}
@@ -101,6 +104,7 @@ pub async fn attempt(
             return Ok(());
         }
     }
+
     if fields.is_empty() {
         return Ok(());
     }

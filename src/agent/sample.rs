@@ -165,11 +165,13 @@ pub fn report(
         listening: !port.listeners.is_empty(),
         pid: port.pids.first().copied().unwrap_or(0),
     };
+
     let handles = Vec::from_iter(handles);
     let emptied = emptied(&plan.ended_jobs, &handles);
     let gone = handles.iter().filter(|handle| !handle.alive).map(|handle| handle.token);
     let ended = gone.chain(emptied.iter().copied()).collect();
     let gpus = GpuReport::of(view, seen, &ended, plan.follows_driver);
+
     v1::ReportRequest {
         revision: view.revision,
         ports: ports.iter().map(port).collect(),
@@ -213,7 +215,7 @@ fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<
     // While the worker is unverified after a restore, a process on the allocation's GPUs may belong
     // to a later allocation that the backup lacks. So it does not count as an orphan.
     let is_verified =
-        view.worker.as_ref().is_some_and(|it| it.phase() != v1::WorkerPhase::Unverified);
+        view.worker.as_ref().is_some_and(|worker| worker.phase() != v1::WorkerPhase::Unverified);
     let mut named = seen.instances.range((held.name.clone(), 0)..=(held.name.clone(), u64::MAX));
     let is_found = named.any(|instance| is_instance(instance, held))
         || (is_verified && seen.orphan_on_gpus(held).is_some());
@@ -223,7 +225,8 @@ fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<
 
 /// The tokens of the ended jobs of an enforcer, except for those whose containers may still run.
 fn emptied(ended_jobs: &[(u64, bool)], handles: &[v1::HandleState]) -> Vec<u64> {
-    let gone: BTreeSet<_> = handles.iter().filter(|it| !it.alive).map(|it| it.token).collect();
+    let gone: BTreeSet<_> =
+        handles.iter().filter(|handle| !handle.alive).map(|handle| handle.token).collect();
     let if_empty = |(token, has_container): (u64, bool)| {
         (!has_container || gone.contains(&token)).then_some(token)
     };
@@ -243,6 +246,7 @@ pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
             port.pid = 0;
         }
     }
+
     let can_shrink = |report: &v1::ReportRequest| {
         let vacated: usize = report.gpus.iter().map(|gpu| gpu.vacated.len()).sum();
         report.handles.len() + report.closed.len() + vacated > 0
@@ -306,10 +310,14 @@ fn drift_of_held_port(
         }
         return closed("the allocation is BOUND, and no socket uses the port".into());
     };
+
     if let Some(detail) = foreign_use(allocation, port, seen) {
         return Some(drift_entry(v1::DriftKind::HeldByAnother, &allocation.name, number, detail));
     }
-    listeners.is_only_local(number.into(), allocation)?.then_some(())?;
+
+    if !listeners.is_only_local(number.into(), allocation)? {
+        return None;
+    }
     let address = &allocation.address;
     closed(format!("the port is open only at a loopback address, and not at {address}"))
 }
@@ -670,12 +678,13 @@ mod tests {
 
     #[test]
     fn unknown_environment_keeps_only_the_allocations_that_it_may_name() {
-        let view = view(["ci", "unix:bob", "unix:eve", "unix:root"].map(|it| held_by(it, it)));
+        let view =
+            view(["ci", "unix:bob", "unix:eve", "unix:root"].map(|owner| held_by(owner, owner)));
         for (user, ended) in [(Some("unix:eve".into()), &["unix:bob"][..]), (None, &[])] {
             let unread_users = [user].into();
             let seen = Seen { alive: vec![Some(false); 4], unread_users, ..Seen::default() };
             let report = report_of(&view, &seen);
-            assert_eq!(Vec::from_iter(report.handles.iter().map(|it| &it.name)), ended);
+            assert_eq!(Vec::from_iter(report.handles.iter().map(|handle| &handle.name)), ended);
             assert!(report.unknown.starts_with("cannot read a process of"));
         }
     }

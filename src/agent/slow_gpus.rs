@@ -37,9 +37,10 @@ impl SlowGpus {
             let unchanged = before.remove(index).filter(|(earlier, _)| *earlier == holders);
             self.0.insert(*index, unchanged.unwrap_or((holders, Instant::now())));
         }
+
         look.accept_late(|LateAnswer { asked_at, gpus }| {
             let is_answered =
-                |gpu: &&v1::GpuSpec| gpus.iter().any(|it| it.is(gpu.index, &gpu.uuid));
+                |gpu: &&v1::GpuSpec| gpus.iter().any(|seen| seen.is(gpu.index, &gpu.uuid));
             let mut answered = record.iter().filter(is_answered);
             answered.all(|gpu| self.0[&gpu.index].1 <= Instant::from_std(*asked_at))
         });

@@ -99,15 +99,18 @@ impl WorkerView {
         let has_ended = matches!(event.r#type.as_str(), "released" | "reclaimed");
         let changed = event.allocation.take();
         apply_event(&mut self.worker, event);
+
         let (name, held) = entry(changed?);
         let cause = held.stop.as_ref().map(v1::Stop::cause);
         if !has_ended && matches!(cause, Some(Cause::Released | Cause::Forced)) {
             self.last_release = held.version;
         }
-        match has_ended {
-            true => self.allocations.remove(&name),
-            false => self.allocations.insert(name, held.clone()),
-        };
+
+        if has_ended {
+            self.allocations.remove(&name);
+        } else {
+            self.allocations.insert(name, held.clone());
+        }
         Some((held, has_ended))
     }
 }
@@ -147,11 +150,13 @@ async fn follow_from_listing(
     // the listing.
     let worker = super::register::find(client, name).await?;
     info!(revision, held = items.len(), "listed the worker's allocations");
+
     if let Some(enforcer) = enforcer {
         enforcer.relist(items.iter().map(|(_, held)| held.clone()).collect()).await;
     }
     let allocations = items.into_iter().collect();
     shown.send_replace(WorkerView { revision, worker, allocations, last_release: 0 });
+
     let from_revision = revision + 1;
     let worker = name.into();
     let request = v1::WatchRequest { from_revision, worker, ..Default::default() };
@@ -173,9 +178,11 @@ async fn follow_from_listing(
             });
             next = watch.next().now_or_never();
         }
+
         if let Some(enforcer) = enforcer {
             enforcer.update(changes.into_values().collect()).await;
         }
+
         match next.and_then(Result::err) {
             // The view keeps its revision during the interruption. So the leader does not apply the
             // agent's reports to newer changes.

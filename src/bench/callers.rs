@@ -77,6 +77,7 @@ impl Caller for Batches {
             let done = Done { kind: "release", operations: held.len() as u64, ports: 0 };
             return failed.map_or(Ok(done), |error| Err(error.to_string()));
         }
+
         let calls = self.gangs.iter().map(|claims| self.client.allocate(claims.clone()));
         let answers = join_all(calls).await;
         let mut failed = None;
@@ -89,6 +90,7 @@ impl Caller for Batches {
                 Err(error) => failed = Some(error.to_string()),
             }
         }
+
         let ports = self.held.iter().map(|held| held.ports.len() as u64).sum();
         failed.map_or(Ok(Done { kind: "allocate", operations: self.held.len() as u64, ports }), Err)
     }

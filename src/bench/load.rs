@@ -99,15 +99,19 @@ pub async fn drive(
     for caller in callers {
         running.spawn(call_repeatedly(caller, measured.clone()));
     }
+
+    // The results of the warm-up are discarded.
     tokio::time::sleep(warm_up).await;
     *guard(&measured) = Some(Measured::default());
     let began = Instant::now();
     over.await;
     let seconds = began.elapsed().as_secs_f64();
     let all = guard(&measured).take();
+
     while let Some(ended) = running.join_next().await {
         ended?;
     }
+
     let Measured { by_kind, operations, ports, errors, example_error } = all.unwrap_or_default();
     let mut latency: BTreeMap<String, Latency> =
         by_kind.iter().map(|(kind, histogram)| (kind.to_string(), latency_of(histogram))).collect();
@@ -116,6 +120,7 @@ pub async fn drive(
         sum.add(histogram)?;
     }
     latency.insert("all".into(), latency_of(&sum));
+
     Ok(Report {
         workload: workload.into(),
         clients,

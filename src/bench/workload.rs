@@ -129,11 +129,8 @@ impl Bench {
 
     /// Returns the names of the workers that this run registers.
     fn workers(&self, args: &Args) -> impl Iterator<Item = String> {
-        let count = match self.on.is_empty() {
-            true if args.hot => 1,
-            true => args.workers,
-            false => 0,
-        };
+        let wanted = if args.hot { 1 } else { args.workers };
+        let count = if self.on.is_empty() { wanted } else { 0 };
         (0..count).map(|i| format!("{}w{i}", self.prefix))
     }
 
@@ -164,15 +161,8 @@ impl Bench {
         v1::claim::Placement::Select(v1::Selection { selector, ..Default::default() })
     }
 
-    /// Creates one caller for each of `--clients`. For the read workloads, it also makes the
-    /// allocations to read.
-    pub async fn callers(&self, args: &Args) -> anyhow::Result<Vec<Box<dyn Caller>>> {
-        let workers: Vec<String> = match self.on.is_empty() {
-            true => self.workers(args).collect(),
-            false => self.on.clone(),
-        };
-        let in_turns: Arc<[String]> =
-            if args.by_label { [].into() } else { workers.clone().into() };
+    /// Creates one client for each of `--connections`.
+    fn clients(&self, args: &Args) -> portwarden_client::Result<Vec<Client>> {
         let combines_calls = matches!(args.workload, Workload::Batch | Workload::GetBatch);
         let options = Options { combines_calls, ..self.options.clone() };
         let connect = |i: u32| {
@@ -182,7 +172,18 @@ impl Bench {
             }
             Client::connect(endpoints, options.clone())
         };
-        let clients: Vec<Client> = (0..args.connections).map(connect).collect::<Result<_, _>>()?;
+        (0..args.connections).map(connect).collect()
+    }
+
+    /// Creates one caller for each of `--clients`. For the read workloads, it also makes the
+    /// allocations to read.
+    pub async fn callers(&self, args: &Args) -> anyhow::Result<Vec<Box<dyn Caller>>> {
+        let workers: Vec<String> =
+            if self.on.is_empty() { self.workers(args).collect() } else { self.on.clone() };
+        let in_turns: Arc<[String]> =
+            if args.by_label { [].into() } else { workers.clone().into() };
+        let clients = self.clients(args)?;
+
         let at = |i: u32| i as usize % clients.len();
         let worker = |i: u32| workers[i as usize % workers.len()].as_str();
         let gang = |name: &str, i: u32| -> Vec<v1::Claim> {
@@ -192,12 +193,14 @@ impl Bench {
             };
             (0..args.gang).map(claim).collect()
         };
+
         let read = |i: u32| format!("{}r{}", self.prefix, i % READ_INSTANCES);
         if !matches!(args.workload, Workload::Allocate | Workload::Batch) {
             for i in 0..READ_INSTANCES {
                 clients[0].allocate(vec![claim(&read(i), worker(i), args.ports)]).await?;
             }
         }
+
         let caller = |i: u32| -> Box<dyn Caller> {
             let name = format!("{}{i}", self.prefix);
             match args.workload {

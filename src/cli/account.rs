@@ -43,11 +43,14 @@ pub fn qualify_for(caller: &str, name: &str) -> String {
 pub fn store() -> anyhow::Result<Store> {
     let dir = paths::jobs_dir()
         .ok_or_else(|| usage("set HOME or XDG_STATE_HOME, where jobs are stored"))?;
+
     // `sudo` can keep HOME. Root must neither run the jobs of that user, nor leave its own files
     // among them.
-    let owner = dir.ancestors().find_map(|dir| dir.metadata().ok()).map_or(0, |it| it.uid());
+    let owner =
+        dir.ancestors().find_map(|dir| dir.metadata().ok()).map_or(0, |metadata| metadata.uid());
     let is_own = [0, geteuid().as_raw()].contains(&owner);
     anyhow::ensure!(is_own, "{} belongs to another user; check HOME", dir.display());
+
     Ok(Store { dir })
 }
 

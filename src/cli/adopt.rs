@@ -65,6 +65,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let handle = Handle::Process(v1::Process { pid, start_ticks });
     let numbers = args.port.iter().map(number_of).collect::<anyhow::Result<Vec<_>>>()?;
     check_listeners(&numbers, pid, &handle)?;
+
     let share = Some(gpu_share(args.gpu_memory));
     let indexes = args.gpu.into_iter().map(u32::from).collect();
     let gpus = v1::GpuRequest { indexes, share, ..Default::default() };
@@ -79,6 +80,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         adopt: Some(v1::Liveness { boot_id: host::boot_id()?, handle: Some(handle) }),
         ..Default::default()
     };
+
     let client = globals.client()?;
     let held = client.allocate(vec![claim]).await?.allocations.pop().unwrap_or_default();
     output::print_grant(globals.output, &held)

@@ -85,7 +85,11 @@ pub(super) struct Source {
 #[derive(Debug, clap::Args)]
 #[command(
     mut_args(parse::with_negative_numbers),
-    group(ArgGroup::new("what").args(["ports", "port", "contiguous", "gpus", "gpu", "cpus", "memory"]).multiple(true)),
+    group(
+        ArgGroup::new("what")
+            .args(["ports", "port", "contiguous", "gpus", "gpu", "cpus", "memory"])
+            .multiple(true)
+    ),
     group(ArgGroup::new("where").args(["worker", "selector"])),
     group(ArgGroup::new("some-ports").args(["ports", "port", "contiguous"]).multiple(true)),
     group(ArgGroup::new("some-gpus").args(["gpus", "gpu"])),
@@ -161,10 +165,20 @@ pub(super) struct ClaimFlags {
     #[arg(long, requires = "some-gpus", help_heading = "Choice of GPUs")]
     gpu_linked: bool,
     /// Number of CPUs to reserve; they are counted, and nothing is pinned
-    #[arg(long, value_name = "N", value_parser = parse::up_to(limits::CPUS_MAX as u32), help_heading = "CPUs and memory")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = parse::up_to(limits::CPUS_MAX as u32),
+        help_heading = "CPUs and memory"
+    )]
     cpus: Option<u32>,
     /// Host memory to reserve, such as 16GiB; it is counted, and is no hard limit
-    #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "CPUs and memory")]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        value_parser = parse::host_memory,
+        help_heading = "CPUs and memory"
+    )]
     memory: Option<u64>,
     /// Reclaim the allocation if it is not confirmed within this time (1s to 24h) [default: 10m,
     /// unless `serve` sets another; with `run`: long enough for the start]
@@ -233,6 +247,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         None if args.dry_run => (client.new_uid(), 0),
         None => (client.new_uid(), client.known_revision().await?),
     };
+
     let gang = args.source.file.is_some();
     let has_own_uid = args.source.uid.is_some();
     let mut claims = args.source.claims()?;
@@ -246,6 +261,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         }
     }
     let mut request = v1::AllocateRequest { dry_run: args.dry_run, ..args.rank.request(claims) };
+
     // The first attempt does not join the queue. If the user retries a command that was granted,
     // this attempt returns its allocations. A waiting request would release them if it were
     // interrupted.
@@ -264,6 +280,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             return Err(repeat_with(error, format!("--uid {uid} --known-revision {known}")));
         }
     };
+
     let allocations: Vec<_> = granted.iter().map(output::Allocation).collect();
     let table = || {
         let table = output::grants(&granted).render(globals.output);
@@ -308,9 +325,10 @@ impl ClaimFlags {
 
     /// Chooses the worker that `own` returns, unless the flags choose one or have a selector.
     pub fn or_worker(self, own: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<Self> {
-        match self.has_placement() {
-            true => Ok(self),
-            false => Ok(ClaimFlags { worker: Some(own()?), ..self }),
+        if self.has_placement() {
+            Ok(self)
+        } else {
+            Ok(ClaimFlags { worker: Some(own()?), ..self })
         }
     }
 
@@ -319,11 +337,13 @@ impl ClaimFlags {
         let has_gpus = self.gpus.is_some() || !self.gpu.is_empty();
         let policy = gpu_policy(self.worker.is_some(), self.policy, has_gpus)
             .map_err(|why| usage(format!("--{why}")))?;
+
         let range = self.range.unwrap_or_default();
         let counted = self
             .ports
             .map(|n| v1::PortRequest { ports: Some(Ports::Count(n)), ..Default::default() });
         let ports = counted.into_iter().chain(self.port).chain(self.contiguous);
+
         let gpus = has_gpus.then(|| v1::GpuRequest {
             count: self.gpus.unwrap_or(0),
             indexes: self.gpu,
@@ -334,6 +354,7 @@ impl ClaimFlags {
             min_memory_bytes: self.gpu_min_memory.unwrap_or_default(),
             linked: self.gpu_linked,
         });
+
         Ok(v1::Claim {
             name,
             placement: placement(self.worker, self.selector, self.policy.unwrap_or_default()),
@@ -433,11 +454,14 @@ struct GpusInFile {
 pub(super) fn read<T>(file: &str, parse: fn(&str) -> Result<T, String>) -> anyhow::Result<T> {
     /// More than the largest request that a node accepts.
     const FILE_MAX_BYTES: u64 = 8 << 20;
+
     let mut text = String::new();
     let read = match file {
         "-" => std::io::stdin().take(FILE_MAX_BYTES + 1).read_to_string(&mut text),
-        _ => File::open(file).and_then(|it| it.take(FILE_MAX_BYTES + 1).read_to_string(&mut text)),
+        _ => File::open(file)
+            .and_then(|opened| opened.take(FILE_MAX_BYTES + 1).read_to_string(&mut text)),
     };
+
     let parsed = match read {
         Ok(bytes) if bytes as u64 <= FILE_MAX_BYTES => parse(&text),
         Ok(_) => Err(format!("the file is larger than {FILE_MAX_BYTES} bytes")),
@@ -478,9 +502,11 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
     if claim.worker.is_some() && claim.selector.is_some() {
         return Err("selector: cannot be combined with worker".into());
     }
+
     let policy = gpu_policy(claim.worker.is_some(), claim.policy, claim.gpus.is_some())?;
     let confirm_within = parse::field("confirm_within", claim.confirm_within, parse::duration)?;
     let gpus = claim.gpus.map(gpus_from_file).transpose()?;
+
     Ok(v1::Claim {
         name: claim.name,
         uid: claim.uid,
@@ -523,11 +549,13 @@ fn gpus_from_file(gpus: GpusInFile) -> Result<v1::GpuRequest, String> {
             return Err(format!("gpus: must have {one}"));
         }
     };
+
     let by_index = gpus.memory_by_index.into_iter().map(|(key, text)| {
         let no_index = |_| format!("gpus.memory_by_index: {key:?} must be the index of a GPU");
         let index = key.parse().map_err(no_index)?;
         size(&format!("gpus.memory_by_index[{index}]"), text).map(|bytes| (index, bytes))
     });
+
     Ok(v1::GpuRequest {
         count: gpus.count,
         indexes: gpus.indexes,
@@ -549,7 +577,8 @@ mod tests {
         let list = "- {name: a, worker: w, ports: [{count: 2}]}\n- name: b\n  selector: zone=a\n  \
                     gpus: {count: 1, memory: 8GiB}\n";
         let keyed = r#"{"claims": [{"name": "a", "worker": "w", "ports": [{"count": 2}]},
-            {"name": "b", "selector": "zone=a", "gpus": {"count": 1, "memory_bytes": 8589934592}}]}"#;
+            {"name": "b", "selector": "zone=a",
+             "gpus": {"count": 1, "memory_bytes": 8589934592}}]}"#;
         let claims = parse_claims(list).unwrap();
         assert_eq!(claims, parse_claims(keyed).unwrap());
         assert_eq!(claims.len(), 2);
@@ -563,7 +592,8 @@ mod tests {
         let other_fields = "
             - {name: a, uid: u, selector: zone=a, gpus: {memory_by_index: {0: 24GiB, 1: 8GiB}}}
             - {name: b, gpus: {indexes: [0], memory_bytes: 9}, ports: [{contiguous: 2, first: 9}]}
-            - {name: c, gpus: {count: 2, exclusive: true, models: [A100], min_memory: 40GB, linked: true}}
+            - name: c
+              gpus: {count: 2, exclusive: true, models: [A100], min_memory: 40GB, linked: true}
             - {name: d, memory: 1073741824, ports: [{specific: 9}], labels: {1: true}}";
         for yaml in [example, other_fields] {
             let value: serde_norway::Value = serde_norway::from_str(yaml).unwrap();

@@ -35,6 +35,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         options: globals.client_options()?,
         on: Vec::new(),
     };
+
     let stopped = stop_signals(1)?.shared();
     let report = async {
         let callers = tokio::select! {
@@ -45,11 +46,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         load::drive(args.workload.name(), callers, WARM_UP, over).await
     };
     let report = report.await;
+
+    // Clean up even if the measurement has failed. Only a second signal interrupts this.
     let again = stop_signals(2)?;
     let cleaned = tokio::select! {
         cleaned = bench.clean_up(&args) => cleaned,
         () = again => Err(anyhow::anyhow!("stopped; workers named {}… are left", bench.prefix)),
     };
+
     let report = report?;
     output::print(globals.output, &report, || text(&report))?;
     cleaned?;
@@ -80,6 +84,7 @@ fn text(report: &Report) -> String {
         .column(Fixed, "P90 MS", |(_, of)| ms(of.p90_ms))
         .column(Fixed, "P99 MS", |(_, of)| ms(of.p99_ms))
         .column(Fixed, "MAX MS", |(_, of)| ms(of.max_ms));
+
     let Report { workload, clients, seconds, operations, errors, .. } = report;
     let mut text = format!(
         "{workload}: {clients} clients, {seconds:.1} s\n{operations} operations, {:.0}/s, {:.0} \

@@ -189,9 +189,13 @@ async fn revoke(name: &str, globals: &Globals) -> anyhow::Result<()> {
             )));
         }
     }
-    output::print(globals.output, &json!({ "revoked": revoked }), || match revoked {
-        true => format!("revoked the certificates with the name {name}"),
-        false => format!("the cluster already refuses certificates with the name {name}"),
+
+    output::print(globals.output, &json!({ "revoked": revoked }), || {
+        if revoked {
+            format!("revoked the certificates with the name {name}")
+        } else {
+            format!("the cluster already refuses certificates with the name {name}")
+        }
     })
 }
 
@@ -202,6 +206,7 @@ fn create(command: Create, globals: &Globals) -> anyhow::Result<()> {
              --ca ca.crt --cert {name}.crt --key {name}.key"
         )
     };
+
     let (written, next) = match command {
         Create::Init(files) => {
             fs::create_dir_all(&files.dir)
@@ -227,6 +232,7 @@ fn create(command: Create, globals: &Globals) -> anyhow::Result<()> {
             (issue(&principal, Vec::new(), &files)?, copy("client", "its commands", &name))
         }
     };
+
     output::print(globals.output, &written, || {
         let Written { cert, key, expires_at_ms, .. } = &written;
         let (cert, key) = (cert.display(), key.display());
@@ -267,7 +273,9 @@ fn write_pair(
     let [cert_path, key_path] =
         ["crt", "key"].map(|extension| files.dir.join(format!("{name}.{extension}")));
     let existing = [&cert_path, &key_path].into_iter().find(|path| path.exists());
-    if let (Some(existing), false) = (existing, files.force) {
+    if let Some(existing) = existing
+        && !files.force
+    {
         let existing = existing.display();
         let text = format!("{existing} exists; use another --dir, or --force to replace it");
         return Err(conflict(text));
@@ -280,6 +288,7 @@ fn write_pair(
         let written = write_file(path, &text, mode, files.force);
         written.with_context(|| format!("cannot write {}", path.display()))?;
     }
+
     Ok(Written {
         name: name.into(),
         ca: files.dir.join("ca.crt"),

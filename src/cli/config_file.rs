@@ -27,9 +27,11 @@ const NOT_KEYS: [&str; 5] = ["config", "help", "install", "restore", "replace"];
 pub fn arguments(mut program: Command, given: &ArgMatches) -> anyhow::Result<Vec<String>> {
     let Some((name, given)) = given.subcommand() else { return Ok(Vec::new()) };
     let Ok(Some(path)) = given.try_get_one::<PathBuf>("config") else { return Ok(Vec::new()) };
+
     let shown = path.display();
     let text = fs::read_to_string(path)
         .map_err(|error| usage(format!("--config: {shown} cannot be read: {error}")))?;
+
     // This adds the global options to the subcommands.
     program.build();
     let command = program.find_subcommand(name).expect("clap has parsed this subcommand");
@@ -55,6 +57,7 @@ pub fn parse<'a>(command: &'a Command, text: &str) -> Result<Vec<(&'a Arg, Strin
     let flags = command.get_arguments().filter_map(|arg| Some((arg.get_long()?, arg)));
     let flags: BTreeMap<_, _> = flags.filter(|(name, _)| !NOT_KEYS.contains(name)).collect();
     let keys = flags.iter().filter(|(_, flag)| !flag.is_hide_set()).map(|(key, _)| key).join(", ");
+
     let mut settings: Vec<(&Arg, String)> = Vec::new();
     for (key, value) in file {
         let line = text.bytes().take(key.span().start).filter(|byte| *byte == b'\n').count() + 1;
@@ -62,6 +65,7 @@ pub fn parse<'a>(command: &'a Command, text: &str) -> Result<Vec<(&'a Arg, Strin
         let bad = |why: String| format!("line {line}: {key}: {why}");
         let unknown = || bad(format!("unknown key; the keys are {keys}"));
         let flag = *flags.get(key.as_str()).ok_or_else(unknown)?;
+
         let values = match value {
             Value::Array(values) if matches!(flag.get_action(), ArgAction::Append) => values,
             value => vec![value],
@@ -76,6 +80,7 @@ pub fn parse<'a>(command: &'a Command, text: &str) -> Result<Vec<(&'a Arg, Strin
             settings.push((flag, argument));
         }
     }
+
     Ok(settings)
 }
 
@@ -89,6 +94,7 @@ fn to_argument(key: &str, flag: &Arg, value: &Value) -> Result<Option<String>, S
         (Value::Integer(number), false) => number.to_string(),
         (_, false) => return Err(format!("{value} must be a string or an integer")),
     };
+
     // clap checks the value again later, but its error would not name the file.
     let argument = format!("--{key}={text}");
     let alone = Arg::new("value").long(key.to_string()).value_delimiter(flag.get_value_delimiter());
@@ -96,6 +102,7 @@ fn to_argument(key: &str, flag: &Arg, value: &Value) -> Result<Option<String>, S
     let checked =
         Command::new("").no_binary_name(true).arg(alone).try_get_matches_from([&argument]);
     let Err(error) = checked else { return Ok(Some(argument)) };
+
     let choices = flag.get_possible_values().iter().map(|value| value.get_name()).join(", ");
     Err(match error.source() {
         Some(why) => format!("invalid value {value}: {why}"),

@@ -96,6 +96,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     // The demo causes elections and broken connections on purpose: logs about them would only
     // confuse.
     log_to_stderr("off", LogFormat::Text)?;
+
     let Args { replicas, schedulers } = args;
     let naive = naive(&args).await;
     let Outcome { placed, table: stored, killed, nodes } = place(&args).await?;
@@ -117,15 +118,16 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         "leader_kills": 1,
         "naive_conflicts": naive_conflicts,
     });
+
     let instances = Table::of(&placed)
-        .column(Fixed, "INSTANCE", |it| &it.allocation.name)
-        .column(Fixed, "WORKER", |it| &it.allocation.worker)
-        .column(Fixed, "PORT", |it| port(&it.allocation))
+        .column(Fixed, "INSTANCE", |instance| &instance.allocation.name)
+        .column(Fixed, "WORKER", |instance| &instance.allocation.worker)
+        .column(Fixed, "PORT", |instance| port(&instance.allocation))
         .column(Fixed, "GPU MEMORY", |_| "1 GiB")
-        .column(Fixed, "TOKEN", |it| it.allocation.token)
-        .column(Fixed, "SCHEDULER", |it| scheduler_name(&it.scheduler))
-        .column(Fixed, "NODE", |it| {
-            nodes.get(&it.endpoint).map(|node| node.to_string()).unwrap_or_default()
+        .column(Fixed, "TOKEN", |instance| instance.allocation.token)
+        .column(Fixed, "SCHEDULER", |instance| scheduler_name(&instance.scheduler))
+        .column(Fixed, "NODE", |instance| {
+            nodes.get(&instance.endpoint).map(|node| node.to_string()).unwrap_or_default()
         });
     let naive_ports = Table::of(&naive)
         .column(Fixed, "PORT", |(port, _)| port)
@@ -148,6 +150,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         instances.render(Format::Wide),
         naive_ports.render(Format::Wide),
     );
+
     output::print(globals.output, &json, || text)?;
     ensure!(
         conflicts == 0,

@@ -72,6 +72,7 @@ fn export(cluster: &Cluster) -> String {
 async fn announce(cluster: &Cluster) -> anyhow::Result<()> {
     let endpoints = cluster.endpoints();
     let Settings { data_dir, listen_http, .. } = &cluster.settings;
+
     output::emit(&format!(
         "{nodes} nodes are running, and node {leader} is the leader
 clients connect to {endpoints}; the data is in {dir}
@@ -79,7 +80,8 @@ every user of this host can change everything; `portwarden up` identifies them
 
 Try, in another terminal:
   {export}
-  portwarden worker register gpu1 --address 127.0.0.1 --range service=40000-40063 --gpu memory=24GiB,model=RTX4090
+  portwarden worker register gpu1 --address 127.0.0.1 --range service=40000-40063 \
+    --gpu memory=24GiB,model=RTX4090
   portwarden allocate web-1 --worker gpu1 --ports 1
   portwarden allocate qwen-1 --selector '' --ports 1 --gpus 1 --gpu-memory 1GiB
   portwarden list
@@ -102,6 +104,7 @@ async fn play_sample(cluster: &Cluster) -> anyhow::Result<()> {
     output::note("inventing a fleet and its last 24 hours");
     let sample = Sample::create(cluster, client.clone()).await?;
     let console = bind_console(client, None).await?;
+
     output::emit(&format!(
         "Open the console in a browser:
   {}
@@ -116,6 +119,7 @@ Ctrl-C stops the cluster.\n",
         console.link,
         export(cluster),
     ))?;
+
     tokio::select! {
         served = console.serve() => Ok(served?),
         () = sample.play() => Ok(()),

@@ -42,6 +42,7 @@ pub struct Args {}
 pub async fn run(_: Args, globals: Globals) -> anyhow::Result<()> {
     let host = Linux::new(Box::new(Driver::patient()));
     let kernel_ports = host.local_ports()?;
+
     let mut checks = Vec::new();
     let mut profile = None;
     if !is_root() && portwarden_enforce::denies_gpus()? {
@@ -62,6 +63,7 @@ pub async fn run(_: Args, globals: Globals) -> anyhow::Result<()> {
         checks.extend(gpus::check(&seen)?);
         profile = Some(Profile::of(&seen));
     }
+
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
     checks.extend([ports(&kernel_ports), enforcement(release.trim()), lingering()?]);
 
@@ -78,7 +80,8 @@ fn ports(kernel: &LocalPorts) -> Check {
             Check::new("ports", Verdict::Warning, warning.split_whitespace().join(" "))
         }
         None => {
-            let spans = ranges.iter().map(|it| format!("{}-{}", it.first, it.last)).join(", ");
+            let spans =
+                ranges.iter().map(|range| format!("{}-{}", range.first, range.last)).join(", ");
             Check::new(
                 "ports",
                 Verdict::Ok,

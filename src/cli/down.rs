@@ -27,6 +27,7 @@ pub struct Args {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let has_default_dir = args.data_dir.is_none();
     let data_dir = args.data_dir.map_or_else(paths::data_dir, Ok)?;
+
     let holder = down::stop(&data_dir).await?;
     if holder.is_none()
         && has_default_dir
@@ -38,6 +39,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             socket.display()
         )));
     }
+
     output::print(globals.output, &json!({ "stopped": holder }), || match holder {
         Some(pid) => {
             format!("stopped portwarden (process {pid}); the data is in {}", data_dir.display())

@@ -241,6 +241,7 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
     let violation = violation.and_then(|v| Precondition::from_str_name(&v.r#type));
     let has_fact =
         |key| refused.details.error_info().is_some_and(|info| info.metadata.contains_key(key));
+
     let text = match (refused.status.code(), reason) {
         (Code::InvalidArgument, _) => "correct this value; `--help` shows its format",
         (Code::Unauthenticated, _) => {
@@ -315,29 +316,30 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
             "free disk space for the data directories, then try again; `portwarden status` names \
              the nodes"
         }
-        (Code::FailedPrecondition, _) => match violation {
-            Some(Precondition::Token | Precondition::Version | Precondition::PortNotHeld) => {
-                "`portwarden get NAME` shows its token, version and ports"
-            }
-            Some(Precondition::WorkerNotReady) => {
-                "a cordoned or draining worker needs `portwarden worker uncordon NAME`, a restored \
-                 one `portwarden worker verify NAME`, and a LOST one a report of its agent"
-            }
-            Some(Precondition::WorkerInUse | Precondition::WouldLose) => {
-                "`portwarden list --worker NAME` shows its allocations"
-            }
-            Some(Precondition::Lingering) => {
-                "its owner can confirm it again; an operator can use `portwarden release NAME \
-                 --force`"
-            }
-            Some(Precondition::Leased) => {
-                "`portwarden attach --take-over` takes it from its holder"
-            }
-            Some(Precondition::PortNotFree) => "`portwarden worker get NAME` shows its ports",
-            Some(Precondition::Bootstrapped) => CREATE_ADMIN,
-            _ => return None,
-        },
+        (Code::FailedPrecondition, _) => precondition_hint(violation?)?,
         _ => return None,
     };
     Some(text.into())
+}
+
+fn precondition_hint(violated: Precondition) -> Option<&'static str> {
+    Some(match violated {
+        Precondition::Token | Precondition::Version | Precondition::PortNotHeld => {
+            "`portwarden get NAME` shows its token, version and ports"
+        }
+        Precondition::WorkerNotReady => {
+            "a cordoned or draining worker needs `portwarden worker uncordon NAME`, a restored \
+             one `portwarden worker verify NAME`, and a LOST one a report of its agent"
+        }
+        Precondition::WorkerInUse | Precondition::WouldLose => {
+            "`portwarden list --worker NAME` shows its allocations"
+        }
+        Precondition::Lingering => {
+            "its owner can confirm it again; an operator can use `portwarden release NAME --force`"
+        }
+        Precondition::Leased => "`portwarden attach --take-over` takes it from its holder",
+        Precondition::PortNotFree => "`portwarden worker get NAME` shows its ports",
+        Precondition::Bootstrapped => CREATE_ADMIN,
+        _ => return None,
+    })
 }

@@ -65,6 +65,7 @@ fn text(answer: &v1::ExplainResponse, format: Format) -> String {
         "" => format!("would be granted:\n{}", output::grants(&answer.allocations).render(format)),
         refusal => wrap(&format!("would be refused: {refusal}"), format.width()),
     };
+
     for claim in &answer.claims {
         let v1::ClaimExplanation { name, candidates, not_ready, workers, gpu_reasons } = claim;
         let summary = format!(
@@ -79,5 +80,6 @@ fn text(answer: &v1::ExplainResponse, format: Format) -> String {
         text += &format!("\n\n{}\n{}", wrap(&summary, format.width()), verdicts.render(format));
         text += &output::section("why these GPUs", gpu_reasons, format);
     }
+
     text
 }

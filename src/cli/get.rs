@@ -50,6 +50,7 @@ pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
         };
         return print_public(&client, &found, &globals).await;
     };
+
     // The files show a job also while the cluster is unavailable.
     let found = found.unwrap_or_else(|error| {
         output::note(&format!("showing only the files of the job: {error}"));
@@ -57,6 +58,7 @@ pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
     });
     let held = found.held.iter().find(|held| submission.owns(held.job()));
     let name = account::qualify(&name);
+
     // A later `run` of this user hides an ended job with its name, and the allocation of somebody
     // else does not.
     let is_foreign = user.is_unix_user && found.name != name;
@@ -101,13 +103,14 @@ impl<'a> Details<'a> {
     async fn read(client: &Client, held: Option<&'a v1::Allocation>) -> Option<Details<'a>> {
         let held = held?;
         let mut details = Details { held: output::Allocation(held), memory_used_bytes: None };
+
         let request = v1::ListUsageRequest { worker: held.worker.clone(), ..Default::default() };
         if held.memory_bytes > 0
             && let Ok(usage) = client.worker_usage(request).await
         {
             let mut all = usage.items.iter().flat_map(|worker| &worker.memory);
-            let own = all.find(|it| it.first_token == held.first_token);
-            details.memory_used_bytes = own.map(|it| it.used_bytes);
+            let own = all.find(|memory| memory.first_token == held.first_token);
+            details.memory_used_bytes = own.map(|memory| memory.used_bytes);
         }
         Some(details)
     }
@@ -119,12 +122,14 @@ async fn print_public(
     globals: &Globals,
 ) -> anyhow::Result<()> {
     let format = globals.output;
-    if let Some(details) = Details::read(client, held.iter().find(|it| it.name == *name)).await {
+    if let Some(details) = Details::read(client, held.iter().find(|held| held.name == *name)).await
+    {
         return output::print(format, &details, || text(&details, globals));
     }
     if let Some(request) = waiting.iter().find(|request| request.job().is_none()) {
         return Err(not_found(request.to_string()));
     }
+
     let json = json!({
         "name": name,
         "allocations": held.iter().map(output::Allocation).collect_vec(),
@@ -148,6 +153,7 @@ async fn print_own(
 ) -> anyhow::Result<()> {
     log_to_stderr("warn", LogFormat::Plain)?;
     let jobs = jobs::statuses(std::slice::from_mut(&mut submission), globals).await?.remove(0);
+
     let spec = &submission.spec;
     let (mut json, command) = match &jobs[..] {
         [job] if job.name == name => (json!(job), spec.job_of(submission.indexes()[0]).command),
@@ -160,9 +166,13 @@ async fn print_own(
     if let (Value::Object(fields), Value::Object(more)) = (&mut json, json!(details)) {
         fields.extend(more);
     }
+
     output::print(globals.output, &json, || {
-        let gpus =
-            spec.claim().gpus.as_ref().map_or(0, |it| it.indexes.len().max(it.count as usize));
+        let gpus = spec
+            .claim()
+            .gpus
+            .as_ref()
+            .map_or(0, |gpus| gpus.indexes.len().max(gpus.count as usize));
         let job = jobs::table(&[&jobs[..]])
             .column(Wide, "GPUS PER JOB", |_| {
                 output::unless_zero(gpus as u64 * u64::from(spec.nodes().unwrap_or(1)))
@@ -171,7 +181,10 @@ async fn print_own(
             .column(Wide, "DIRECTORY", |_| spec.directory.display())
             .column(Wide, "NEXT STEP", |_| &next_step)
             .describe(Format::Wide);
-        [job].into_iter().chain(details.as_ref().map(|it| text(it, globals))).join("\n\n")
+        match &details {
+            Some(details) => format!("{job}\n\n{}", text(details, globals)),
+            None => job,
+        }
     })
 }
 
@@ -197,6 +210,7 @@ fn text(details: &Details<'_>, globals: &Globals) -> String {
         (v1::Phase::Reserved, ms @ 1..) => format!("{} of its last change", output::duration(ms)),
         _ => String::new(),
     };
+
     output::allocations([details.held.0])
         .column(Wide, "MEMORY", memory)
         .column(Wide, "SLOT", |a| &a.slot)

@@ -136,6 +136,7 @@ impl Globals {
         if self.uses_socket() {
             return self;
         }
+
         self.ca = self.ca.or(ca);
         if self.endpoints.is_empty() {
             self.endpoints = endpoints;
@@ -143,6 +144,7 @@ impl Globals {
         if self.endpoints.is_empty() {
             self.endpoints.push(DEFAULT_ENDPOINT.into());
         }
+
         // A flag for a certificate or a token overrides both in the file. Otherwise the token of
         // the file would take precedence over --cert.
         if self.cert.is_none() && self.key.is_none() && self.token_file.is_none() {
@@ -157,11 +159,13 @@ impl Globals {
     /// clusters.
     pub fn client_options(&self) -> anyhow::Result<Options> {
         self.check_tls_flags()?;
+
         let own = self.cert.clone().zip(self.key.clone());
         let tls = self.ca.clone().map(|ca| ClientTls::load(ca, own)).transpose();
         let tls = tls.map_err(|error| usage(error.to_string()))?;
         let token = self.token_file.clone().map(TokenFile::load).transpose();
         let token = token.map_err(|error| usage(error.to_string()))?;
+
         let options = Options {
             timeout: self.timeout(),
             tls,
@@ -170,10 +174,10 @@ impl Globals {
             saves_members: false,
             ..Options::default()
         };
-        Ok(match self.only_endpoints {
-            true => Options { refresh_members_every: Duration::MAX, ..options },
-            false => options,
-        })
+        if self.only_endpoints {
+            return Ok(Options { refresh_members_every: Duration::MAX, ..options });
+        }
+        Ok(options)
     }
 
     /// Checks which flags need each other. clap cannot check this, because some may stand before
@@ -214,6 +218,7 @@ impl Globals {
     pub async fn wait_for_up(&self, limit: Duration) -> anyhow::Result<()> {
         let has_flags =
             !self.endpoints.is_empty() || self.ca.is_some() || self.client_config.is_some();
+
         let began = Instant::now();
         let mut reported = String::new();
         while !has_flags && self.config()? == ClientConfig::default() {
@@ -222,11 +227,13 @@ impl Globals {
             if began.elapsed() >= limit {
                 return Err(error.into());
             }
+
             // Connections are refused while `up` starts normally, so the error is only shown after
             // a delay.
-            let text = match began.elapsed() < UP_ERROR_DELAY {
-                true => "waiting for `portwarden up`".into(),
-                false => format!("still waiting for `portwarden up`: {error}"),
+            let text = if began.elapsed() < UP_ERROR_DELAY {
+                "waiting for `portwarden up`".into()
+            } else {
+                format!("still waiting for `portwarden up`: {error}")
             };
             if text != reported {
                 output::note(&text);
@@ -259,6 +266,7 @@ impl Globals {
         let mut used = load().unwrap_or_default();
         let mut remote = remote_of(&used);
         let mut was_remote = remote.is_some() && used.is_socket_down();
+
         let mut reported = String::new();
         loop {
             sleep(CONFIG_CHECK_EVERY).await;
@@ -266,11 +274,13 @@ impl Globals {
             if current != used {
                 remote = remote_of(&current);
             }
+
             let fallback = remote.clone().filter(|_| current.is_socket_down());
             let is_remote = fallback.is_some();
             if current == used && is_remote == was_remote {
                 continue;
             }
+
             let new = fallback.map_or_else(|| self.client_for(current.clone()), Ok);
             match new.map_err(|error| format!("{error:#}")) {
                 Ok(new) => {

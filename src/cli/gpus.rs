@@ -144,6 +144,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         }
         (fetched, _) => fetched?,
     };
+
     if args.watch {
         tokio::spawn(globals.clone().follow_config(client.clone()));
         tokio::select! {
@@ -191,15 +192,18 @@ async fn watch(
             }
             (Err(error), size) => {
                 let text = printable(&format!("no current data: {error}"));
-                size.map(|size| text::frame(&text, size)).unwrap_or_else(|| {
+                if let Some(size) = size {
+                    text::frame(&text, size)
+                } else {
                     output::note(&text);
                     String::new()
-                })
+                }
             }
         };
         if !emit(&shown)? {
             return Ok(());
         }
+
         tokio::time::sleep(WATCH_INTERVAL).await;
         fetched = fetch(client, worker).await;
     }
@@ -252,6 +256,7 @@ impl Gpu {
         let holders = allocations.iter().filter_map(|held| Holder::new(held, index, measured));
         let holders = holders.collect_vec();
         let state = worker.gpus.iter().find(|gpu| gpu.index == index);
+
         Gpu {
             worker: worker.name.clone(),
             worker_phase: worker.phase().as_str_name(),
@@ -279,7 +284,8 @@ impl Holder {
     /// Returns `None` if the allocation has no share of the GPU.
     fn new(held: &v1::Allocation, index: u32, gpu: Option<&v1::GpuUsage>) -> Option<Holder> {
         let share = held.gpus.iter().find(|gpu| gpu.index == index)?;
-        let measured = gpu.and_then(|gpu| gpu.holders.iter().find(|it| it.name == held.name));
+        let measured =
+            gpu.and_then(|gpu| gpu.holders.iter().find(|holder| holder.name == held.name));
         Some(Holder {
             name: held.name.clone(),
             owner: output::non_empty(output::owner(held)).map(String::from),

@@ -107,7 +107,8 @@ fn root_pages(program: &Command, groups: &[Group]) -> (String, String) {
     let short = format!("{intro}\n{first}\n{others}\n{more}\n");
 
     let commands = groups.iter().map(|group| group.describe(styles, TITLE_COLUMNS + 1)).join("\n");
-    let options = [GLOBAL_HEADING, TLS_HEADING].map(|it| root_options(program, it)).join("\n");
+    let options =
+        [GLOBAL_HEADING, TLS_HEADING].map(|heading| root_options(program, heading)).join("\n");
     (short, format!("{intro}\n{commands}\n{options}\n{}\n", explanation(program)))
 }
 
@@ -139,10 +140,7 @@ fn long_page(command: &Command) -> String {
     let globals = globals.filter_map(Arg::get_long).map(|name| format!("--{name}")).join(", ");
     let more = format!("Global options (see `portwarden --help`): {globals}");
     let page = command.clone().after_help(format!("{more}\n\n{}", explanation(command)));
-    render(page.mut_args(|arg| match arg.is_global_set() {
-        true => arg.hide(true),
-        false => in_full(arg),
-    }))
+    render(page.mut_args(|arg| if arg.is_global_set() { arg.hide(true) } else { in_full(arg) }))
 }
 
 fn render(mut page: Command) -> String {

@@ -43,7 +43,12 @@ A note on stderr names each gap of the history that affects the result. Exit
 code 1: nothing was found, but that proves nothing because of such a gap.")]
 pub struct Args {
     /// Only allocations that existed during this second
-    #[arg(long, value_name = "TIME", value_parser = past_time, conflicts_with_all = ["since", "until"])]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = past_time,
+        conflicts_with_all = ["since", "until"]
+    )]
     at: Option<u64>,
     /// Start of the period [default: 24h before its end]
     #[arg(long, value_name = "TIME", value_parser = past_time)]
@@ -72,7 +77,10 @@ pub struct Args {
     selector: Option<String>,
     /// Show GPU hours and waiting times; one row for each owner, worker or program
     #[arg(long, value_name = "BY", hide_possible_values = true)]
-    #[arg(value_parser = parse::choice(["owner", "worker", "program"], [Group::Owner, Group::Worker, Group::Program]))]
+    #[arg(value_parser = parse::choice(
+        ["owner", "worker", "program"],
+        [Group::Owner, Group::Worker, Group::Program],
+    ))]
     sum: Option<Group>,
     /// Show at most this many allocations
     #[arg(
@@ -124,6 +132,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         Some(until_ms) => format!("from {} to {}", local(since_ms), local(until_ms)),
         None => format!("since {}", local(since_ms)),
     };
+
     let mut filter = v1::HistoryFilter {
         since_ms,
         until_ms: until_ms.unwrap_or(0),
@@ -136,11 +145,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         with_gpus: false,
         any_prefix: false,
     };
+
     let client = globals.client()?;
     let format = globals.output;
     if !filter.name.is_empty() && !filter.name.contains('/') {
         filter.name = full_name(&client, &User::of(&globals, &client).await?, &filter).await?;
     }
+
     let (is_empty, gaps) = match args.sum {
         Some(group) => {
             let found = client.history_sums(filter, group).await?;
@@ -156,14 +167,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             (found.items.is_empty(), found.gaps)
         }
     };
+
     let gaps = gaps.iter().map(gap_text).join("; ");
-    match (is_empty, gaps.is_empty()) {
-        (true, false) => {
-            anyhow::bail!("it is unknown whether an allocation matched {period}: {gaps}")
-        }
-        (false, false) => output::note(&format!("the result may be incomplete: {gaps}")),
-        (true, true) => output::note(&format!("no allocation matched {period}")),
-        (false, true) => {}
+    if !gaps.is_empty() {
+        anyhow::ensure!(!is_empty, "it is unknown whether an allocation matched {period}: {gaps}");
+        output::note(&format!("the result may be incomplete: {gaps}"));
+    } else if is_empty {
+        output::note(&format!("no allocation matched {period}"));
     }
     Ok(())
 }
@@ -247,6 +257,7 @@ fn print_records(format: Format, records: &[v1::HistoryRecord]) -> anyhow::Resul
         let ms = end_ms(r).unwrap_or(now_ms.max(r.granted_at_ms)).checked_sub(r.granted_at_ms);
         ms.map(|ms| style.mark(r.is_upper_bound(), duration(ms))).unwrap_or_default()
     };
+
     output::print(format, &records.iter().map(Record).collect_vec(), || {
         Table::of(records)
             .column(Name, "NAME", |r| &r.name)

@@ -62,6 +62,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     start_log(&Default::default())?;
     globals.wait_for_up(args.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
     let client = globals.patient_client()?;
+
     let name = args.name.unwrap_or_else(|| generated_name("hold".as_ref()));
     let full_name = User::of(&globals, &client).await?.name_for_claim(&name);
     let claim = args.claim.or_worker(|| globals.own_worker())?.claim(full_name)?;
@@ -71,11 +72,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         Ok(held) => held,
         Err(error) => return exit_with(to_exit_code(error)?),
     };
+
     let variables = run::variables_of_hold(&client, &held).await;
     output::print(globals.output, &output::Allocation(&held), || {
         let quoted = |value: &str| value.replace('\'', r"'\''");
         variables.iter().map(|(key, value)| format!("export {key}='{}'", quoted(value))).join("\n")
     })?;
+
     let time = held.remaining_ms.map(|ms| format!(", for {}", output::duration(ms)));
     let summary = run::summary(&held);
     let time = time.unwrap_or_default();
@@ -86,11 +89,16 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
              limit frees them; when you are done, run `portwarden release {name} --force`"
         ));
     }
-    let when = match held.worker == globals.own_worker()? {
-        _ if held.gpus.is_empty() => None,
-        _ if is_enforced(&held.worker)? => Some("this machine enforces grants"),
-        true => None,
-        false => Some("if that worker enforces grants"),
+
+    let is_here = held.worker == globals.own_worker()?;
+    let when = if held.gpus.is_empty() {
+        None
+    } else if is_enforced(&held.worker)? {
+        Some("this machine enforces grants")
+    } else if is_here {
+        None
+    } else {
+        Some("if that worker enforces grants")
     };
     if let Some(when) = when {
         output::note(&format!(

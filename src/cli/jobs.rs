@@ -42,13 +42,22 @@ pub struct Args {
     /// --retry=stopped
     #[arg(long, value_name = "STATE", requires = "names", value_delimiter = ',')]
     #[arg(num_args = 0.., require_equals = true, default_missing_values = &RETRIED[..2])]
-    #[arg(value_parser = parse::choice(RETRIED, [State::Failed, State::Interrupted, State::Stopped]))]
+    #[arg(value_parser = parse::choice(
+        RETRIED,
+        [State::Failed, State::Interrupted, State::Stopped],
+    ))]
     retry: Vec<State>,
     /// With --retry: new time limit, such as 8h (1s to 3650d)
     #[arg(long, value_name = "DURATION", requires = "retry", value_parser = parse::time)]
     time: Option<Duration>,
     /// With --retry: new priority, -1000 to 1000
-    #[arg(long, value_name = "N", requires = "retry", allow_negative_numbers = true, value_parser = parse::priority)]
+    #[arg(
+        long,
+        value_name = "N",
+        requires = "retry",
+        allow_negative_numbers = true,
+        value_parser = parse::priority
+    )]
     priority: Option<i32>,
     /// Run a background process of the jobs; only portwarden itself passes this flag
     #[arg(long, num_args = 2, value_names = ["ROLE", "FILE"], help_heading = "Advanced")]
@@ -66,11 +75,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     if let [role, file] = &args.internal[..] {
         return internal::run(role, file, globals).await;
     }
+
     log_to_stderr("warn", LogFormat::Plain)?;
     let store = account::store()?;
     let named = args.names.iter().map(|name| account::find_jobs(name));
     let mut submissions =
         if args.names.is_empty() { store.list()? } else { named.try_collect()? };
+
     // A dependency must wait again before the jobs that follow it.
     submissions.sort_by_key(Submission::id);
     for submission in &mut submissions {
@@ -82,6 +93,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             store.notify()?;
         }
     }
+
     let jobs = statuses(&mut submissions, &globals).await?;
     let per_row = if args.names.is_empty() || !args.retry.is_empty() { usize::MAX } else { 1 };
     let rows = jobs.iter().flat_map(|jobs| jobs.chunks(per_row)).collect_vec();
@@ -115,22 +127,29 @@ pub(super) async fn statuses(
         output::note(&format!("{error}; no job starts until that works"));
         view.disk_error = Some(error.to_string());
     }
-    for submission in submissions.iter_mut().filter(|it| it.spec.origin == view.here) {
+
+    for submission in
+        submissions.iter_mut().filter(|submission| submission.spec.origin == view.here)
+    {
         if let Err(error) = submission.reap(&submission.spec.local.clone()) {
             output::note(&format!("cannot record the end of a job: {error}"));
         }
     }
     resume(&store, submissions, &view.here, account::name());
+
     if submissions.iter().any(Submission::is_active)
         && let Err(error) = read_cluster(&mut view, submissions, globals).await
     {
         output::note(&format!("cannot read the cluster: {error}"));
     }
+
     let mut jobs = Vec::new();
-    for it in submissions {
+    for submission in submissions {
         // Otherwise a job that has just ended would seem to have lost its allocation.
-        it.refresh_jobs(&it.indexes())?;
-        jobs.push(it.jobs.keys().map(|index| view.status(it, *index)).collect_vec());
+        submission.refresh_jobs(&submission.indexes())?;
+        jobs.push(
+            submission.jobs.keys().map(|index| view.status(submission, *index)).collect_vec(),
+        );
     }
     Ok(jobs)
 }
@@ -139,8 +158,10 @@ pub(super) async fn statuses(
 async fn read_cluster(view: &mut View, of: &[Submission], globals: &Globals) -> anyhow::Result<()> {
     let client = globals.client()?.with_timeout(globals.optional_timeout());
     view.read_cluster(&client, &account::prefix()).await?;
+
     let is_queued = |name| view.queue.contains_key::<String>(&name);
-    if let Some(first) = of.iter().find(|it| it.names_in(State::Waiting).any(is_queued))
+    if let Some(first) =
+        of.iter().find(|submission| submission.names_in(State::Waiting).any(is_queued))
         && let Some(hint) = free_elsewhere(&client, first.spec.claim()).await
     {
         output::note(&hint);
@@ -161,36 +182,23 @@ pub(super) fn table<'a>(rows: &'a [&'a [Status]]) -> Table<'a, &'a [Status]> {
     let time = |jobs: &[Status]| jobs.iter().filter_map(|job| job.elapsed_ms).max();
     let code = |jobs: &[Status]| jobs.iter().filter_map(|job| job.exit_code).max();
     let workers = |jobs: &&[Status]| {
-        let of_job =
-            jobs.iter().map(|job| job.worker.iter().chain(job.ranks.iter().map(|it| &it.worker)));
-        of_job.flatten().unique().join(",")
-    };
-    let gpus = |jobs: &&[Status]| match jobs {
-        [job] if job.ranks.len() > 1 => job
-            .ranks
+        let of_job = jobs
             .iter()
-            .map(|it| output::gpus_text(&it.gpus))
-            .filter(|it| !it.is_empty())
-            .join(" + "),
-        [job] => output::gpus_text(&job.gpus),
-        _ => {
-            let running = jobs.iter().filter(|job| job.state == State::Running);
-            output::unless_zero(
-                running.map(|job| (job.gpus.len() * job.ranks.len().max(1)) as u64).sum(),
-            )
-        }
+            .map(|job| job.worker.iter().chain(job.ranks.iter().map(|rank| &rank.worker)));
+        of_job.flatten().unique().join(",")
     };
     let reason = |jobs: &&[Status]| {
         let explained = jobs.iter().filter(|job| job.reason.is_some());
         explained.min_by_key(|job| job.state).and_then(|job| job.reason.clone()).unwrap_or_default()
     };
+
     Table::of(rows)
         .column(Name, "NAME", |jobs| {
-            jobs.get(1).and_then(|it| it.array.as_ref()).unwrap_or(&jobs[0].name)
+            jobs.get(1).and_then(|job| job.array.as_ref()).unwrap_or(&jobs[0].name)
         })
         .column(Fixed, "STATE", states)
         .column(Elastic, "WORKER", workers)
-        .column(Optional, "GPUS", gpus)
+        .column(Optional, "GPUS", |jobs| gpus_cell(jobs))
         .column(Optional, "EXIT", |jobs| {
             code(jobs).map(|code| code.to_string()).unwrap_or_default()
         })
@@ -203,4 +211,20 @@ pub(super) fn table<'a>(rows: &'a [&'a [Status]]) -> Table<'a, &'a [Status]> {
         .column(Wide, "SUBMITTED ON", |jobs| &jobs[0].submitted_on)
         .column(Wide, "LOG", |jobs| jobs[0].log.display())
         .column(Remark, "REASON", reason)
+}
+
+/// Shows the GPUs of a single job, or the number of GPUs that the running jobs of an array use.
+fn gpus_cell(jobs: &[Status]) -> String {
+    match jobs {
+        [job] if job.ranks.len() > 1 => {
+            let of_ranks = job.ranks.iter().map(|rank| output::gpus_text(&rank.gpus));
+            of_ranks.filter(|text| !text.is_empty()).join(" + ")
+        }
+        [job] => output::gpus_text(&job.gpus),
+        _ => {
+            let running = jobs.iter().filter(|job| job.state == State::Running);
+            let counts = running.map(|job| (job.gpus.len() * job.ranks.len().max(1)) as u64);
+            output::unless_zero(counts.sum())
+        }
+    }
 }

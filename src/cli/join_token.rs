@@ -66,11 +66,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     if take_over.is_some() && matches!(role, MachineRole::Node) {
         return Err(usage("--take-over needs --role worker"));
     }
+
     let client = globals.client()?;
     let ca = client.issue_certificates(Default::default()).await?.ca;
     let host = join::reachable_machine(&client).await?;
     let shown = file.as_deref().unwrap_or(Path::new("join.token")).display().to_string();
     let secret = Secret::new(&join::token_prefix(&ca)?, file)?;
+
     let kind = match role {
         MachineRole::Node => JOIN_TOKENS,
         MachineRole::Worker => WORKER_JOIN_TOKENS,
@@ -84,6 +86,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     };
     let created = client.create_token(token.clone(), secret.hash()).await;
     secret.deliver(token, created, globals.output)?;
+
     output::note(&format!(
         "within {}, run this on the new machine, with the token in the file {shown}:\n  \
          portwarden up --address ITS_ADDRESS --join {host} --join-token-file {shown}",

@@ -235,9 +235,10 @@ fn wrap_with(line: &str, width: usize, indent: &str) -> String {
 fn csv_cell(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_alphanumeric() || "@-._:/".contains(c));
     let escape = if text.starts_with(['=', '+', '@', '-']) && !is_plain { "'" } else { "" };
-    match text.contains([',', '"']) {
-        true => format!("\"{escape}{}\"", text.replace('"', "\"\"")),
-        false => format!("{escape}{text}"),
+    if text.contains([',', '"']) {
+        format!("\"{escape}{}\"", text.replace('"', "\"\""))
+    } else {
+        format!("{escape}{text}")
     }
 }
 
@@ -326,7 +327,7 @@ a-name-that-is-too-long  unix:bob         5s   9";
     fn cell_has_no_control_characters_in_any_format() {
         for format in [Format::Table, Format::Csv] {
             let text =
-                Table::of(["\x1b\n=1"].iter()).column(Kind::Name, "A", |it| it).render(format);
+                Table::of(["\x1b\n=1"].iter()).column(Kind::Name, "A", |cell| cell).render(format);
             assert_eq!(&text[1..], "\n\\u001b\\u000a=1");
         }
     }

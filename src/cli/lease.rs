@@ -127,9 +127,12 @@ async fn get(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
 
 async fn revoke(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
     let answer = client.lease_revoke(id).await.map_err(repeatable)?;
-    output::print(format, &answer, || match answer.revoked {
-        true => format!("revoked lease {id}"),
-        false => format!("lease {id} does not exist, or has ended already"),
+    output::print(format, &answer, || {
+        if answer.revoked {
+            format!("revoked lease {id}")
+        } else {
+            format!("lease {id} does not exist, or has ended already")
+        }
     })
 }
 
@@ -141,9 +144,11 @@ async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyho
         // This returns an error immediately if a lease does not exist.
         leases.push(client.lease_get(id, None).await?.lease.unwrap_or_default());
     }
+
     let keeper = Keeper::start_with(client, boot_clock());
     let kept = leases.iter().map(|lease| keep_one(keeper.keep(lease), args.once, format));
     let kept: FuturesUnordered<_> = kept.collect();
+
     let stop = stop_signals(1)?;
     let within = if args.once { timeout } else { Duration::MAX };
     tokio::select! {
@@ -161,6 +166,7 @@ async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyho
 async fn keep_one(mut lease: Holding, once: bool, format: Format) -> anyhow::Result<()> {
     let id = lease.id();
     let ttl_ms = parse::ms(lease.ttl());
+
     loop {
         match lease.changed().await {
             LeaseStatus::Held { .. } => {

@@ -275,6 +275,7 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(code) => return code,
     };
+
     let runtime = match &cli.command {
         // These subcommands run nodes or generate load, so they need all cores.
         Command::Everyday(Everyday::Up(_))
@@ -287,6 +288,7 @@ pub fn main() -> ExitCode {
         // example on a stderr that nobody reads.
         _ => tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build(),
     };
+
     match runtime {
         // The future is large, and each move would touch more pages of the stack.
         Ok(runtime) => runtime.block_on(Box::pin(run(cli))),
@@ -305,12 +307,15 @@ fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
         let _ = error.print();
         ExitCode::from(error.exit_code() as u8)
     };
+
     let mut program = Cli::command();
     let given = program.try_get_matches_from_mut(&words);
     let mut given =
         given.map_err(|error| print(run::with_tip(with_help(error, &words), &program, &words)))?;
     let mut cli = Cli::from_arg_matches(&given).map_err(print)?;
     let format = cli.globals.output;
+
+    // The settings of the file become further arguments, and all are parsed again.
     let from_file =
         config_file::arguments(program, &given).map_err(|error| report(&error, format, false))?;
     if !from_file.is_empty() {
@@ -319,6 +324,7 @@ fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
         cli = Cli::from_arg_matches(&given).map_err(print)?;
     }
     settings::check_refused(&given).map_err(|error| report(&error, format, false))?;
+
     if let (Command::Everyday(Everyday::Up(up)), Some((_, given))) =
         (&mut cli.command, given.subcommand())
     {

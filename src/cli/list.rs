@@ -57,7 +57,10 @@ pub(super) struct Selection {
     selector: Option<String>,
     /// Only allocations in this phase
     #[arg(long, ignore_case = true)]
-    #[arg(value_parser = parse::choice(["RESERVED", "BOUND", "LINGERING"], [Reserved, Bound, Lingering]))]
+    #[arg(value_parser = parse::choice(
+        ["RESERVED", "BOUND", "LINGERING"],
+        [Reserved, Bound, Lingering],
+    ))]
     phase: Option<v1::Phase>,
     /// Only allocations whose names have this prefix
     #[arg(long)]
@@ -141,6 +144,8 @@ impl Selection {
             ..Default::default()
         };
         let found = client.list(request).await?.items;
+
+        // Distinguish a worker without allocations from one that does not exist.
         if let (Some(worker), []) = (&self.worker, found.as_slice()) {
             client.worker_get(worker, Some(read)).await?;
         }

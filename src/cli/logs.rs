@@ -43,6 +43,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         let here = globals.own_worker()?;
         resume(&store, std::slice::from_ref(&submission), &here, account::name());
     }
+
     let mut code = 0;
     for index in submission.indexes() {
         if submission.jobs.len() > 1 {
@@ -56,6 +57,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             code = exit_code(&submission.jobs[&index]);
         }
     }
+
     exit_with(code)
 }
 
@@ -74,12 +76,14 @@ async fn print(
             None => (offset, Box::new(io::stdout())),
         });
     }
+
     let mut reported = None;
     loop {
         for (rank, (offset, to)) in (0..).zip(&mut logs) {
             *offset += submission.copy_log(index, rank, *offset, to)?;
             to.flush()?;
         }
+
         let is_empty = logs.iter().all(|(offset, _)| *offset == 0);
         // The record is older than the output, so the output of an ended job is complete.
         let Record { state, reason, .. } = &submission.jobs[&index];
@@ -91,6 +95,7 @@ async fn print(
         if !follow || !state.is_active() {
             return Ok(());
         }
+
         tokio::time::sleep(FOLLOW_INTERVAL).await;
         submission.refresh_jobs(&submission.indexes())?;
     }

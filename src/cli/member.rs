@@ -196,6 +196,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             client.transfer_leader(member.id(&client).await?).await
         }
     };
+
     let members = members.map_err(repeatable)?;
     output::print(globals.output, &members, || output::members_table(&members, globals.output))
 }
@@ -208,7 +209,8 @@ async fn remove_machine(
     deadline: Instant,
 ) -> anyhow::Result<Vec<v1::Member>> {
     let mut removed = client.machine_remove(&name, force).await;
-    if matches!(&removed, Err(ClientError::Refused(refused)) if refused.is_for(Precondition::WorkerInUse))
+    if let Err(ClientError::Refused(refused)) = &removed
+        && refused.is_for(Precondition::WorkerInUse)
     {
         output::note(&format!("worker {name} is draining; --force ends its allocations at once"));
         let left = wait_until_empty(client, &name, deadline).await?;

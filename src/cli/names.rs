@@ -102,10 +102,13 @@ impl InCluster {
         if name.contains('/') {
             return Ok(all);
         }
+
         let (_, owners) = client.quotas("").await?;
-        let callers = owners.iter().flat_map(|it| it.members.iter().chain([&it.owner]));
-        let names = callers.filter(|it| is_user_name(it)).map(|it| account::qualify_for(it, name));
-        for name in names.filter(|it| InstanceName::parse(it).is_ok()).unique() {
+        let callers = owners.iter().flat_map(|quota| quota.members.iter().chain([&quota.owner]));
+        let names = callers
+            .filter(|caller| is_user_name(caller))
+            .map(|caller| account::qualify_for(caller, name));
+        for name in names.filter(|name| InstanceName::parse(name).is_ok()).unique() {
             all.push(InCluster::find(client, &name).await?);
         }
         all.retain(|found| !found.is_empty());
@@ -125,12 +128,10 @@ pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow:
     if own.name == name || !own.is_empty() || jobs.as_ref().is_some_and(|jobs| jobs.is_active()) {
         return Ok(own);
     }
+
     let literal = InCluster::find(client, name).await?;
-    let mut owners = literal
-        .held
-        .iter()
-        .map(|it| &it.granted_by)
-        .chain(literal.waiting.iter().map(|it| &it.owner));
+    let holders = literal.held.iter().map(|held| &held.granted_by);
+    let mut owners = holders.chain(literal.waiting.iter().map(|request| &request.owner));
     if user.is_unix_user
         && let Some(owner) = owners.find(|owner| **owner != user.caller)
         && (jobs.is_some() || is_in_history(client, &own.name).await)
@@ -143,15 +144,21 @@ pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow:
     if !literal.is_empty() {
         return Ok(literal);
     }
+
     // A script may stop its job in any case, and must not fail because others use the same name.
-    let others =
-        InCluster::of_all_users(client, name).await?.into_iter().map(|it| it.name).join(" or ");
-    let advice = format!("for that of another user, type the full name: {others}");
-    match (others.is_empty(), jobs.is_some()) {
-        (false, false) => return Err(not_found(format!("{} does not exist; {advice}", own.name))),
-        (false, true) => super::output::note(&advice),
-        (true, _) => {}
+    let others = InCluster::of_all_users(client, name)
+        .await?
+        .into_iter()
+        .map(|other| other.name)
+        .join(" or ");
+    if !others.is_empty() {
+        let advice = format!("for that of another user, type the full name: {others}");
+        if jobs.is_none() {
+            return Err(not_found(format!("{} does not exist; {advice}", own.name)));
+        }
+        super::output::note(&advice);
     }
+
     Ok(if jobs.is_some() { own } else { literal })
 }
 

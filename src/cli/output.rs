@@ -161,7 +161,9 @@ json_objects! {
 
     Port(p: v1::Port) { name: non_empty(&p.name), range, number }
 
-    Gpu(g: v1::Gpu) { index, uuid: non_empty(&g.uuid), memory_bytes, exclusive, vendor: non_empty(&g.vendor) }
+    Gpu(g: v1::Gpu) {
+        index, uuid: non_empty(&g.uuid), memory_bytes, exclusive, vendor: non_empty(&g.vendor)
+    }
 
     Worker(w: v1::Worker) {
         name,
@@ -206,7 +208,8 @@ json_objects! {
     Status(s: v1::StatusResponse) {
         cluster_id,
         leader: NonZero::new(s.leader),
-        revision, term, feature_level, sizing, workers, allocations, load, node, members, problems, notes,
+        revision, term, feature_level, sizing, workers, allocations, load, node, members, problems,
+        notes,
     }
 }
 
@@ -355,9 +358,12 @@ fn spans<L: PartialEq>(
     numbers: impl Iterator<Item = (L, u32)>,
 ) -> impl Iterator<Item = (L, String)> {
     let single = numbers.map(|(label, number)| (label, number, number));
-    let joined = single.coalesce(|a, b| match a.0 == b.0 && a.2 + 1 == b.1 {
-        true => Ok((a.0, a.1, b.2)),
-        false => Err((a, b)),
+    let joined = single.coalesce(|(label, first, last), (next_label, next_first, next_last)| {
+        if label == next_label && last + 1 == next_first {
+            Ok((label, first, next_last))
+        } else {
+            Err(((label, first, last), (next_label, next_first, next_last)))
+        }
     });
     joined.map(|(label, first, last)| {
         (label, if first == last { first.to_string() } else { format!("{first}-{last}") })
@@ -375,9 +381,12 @@ fn ports_text(ports: &[v1::Port]) -> String {
 /// Formats whole GPUs as `#0-3`, and a share as `#4:8GiB`. Without the `#`, an index would read as
 /// a count.
 pub fn gpus_text(gpus: &[v1::Gpu]) -> String {
-    let share = |gpu: &v1::Gpu| match gpu.exclusive {
-        true => String::new(),
-        false => format!(":{}", bytes(gpu.memory_bytes).replace(' ', "")),
+    let share = |gpu: &v1::Gpu| {
+        if gpu.exclusive {
+            String::new()
+        } else {
+            format!(":{}", bytes(gpu.memory_bytes).replace(' ', ""))
+        }
     };
     let spans = spans(gpus.iter().map(|gpu| (share(gpu), gpu.index)));
     spans.map(|(share, span)| format!("#{span}{share}")).join(",")
@@ -414,6 +423,7 @@ pub fn workers<'a>(workers: impl IntoIterator<Item = &'a v1::Worker>) -> Table<'
         |gpu: &&v1::GpuUse| gpu.holder_count == 0 && gpu.quarantine.is_none() && !gpu.foreign_use;
     let models =
         |w: &v1::Worker| spec(w).gpus.iter().flat_map(|g| non_empty(&g.model)).unique().join(", ");
+
     Table::of(workers)
         .column(Name, "NAME", |w| &w.name)
         .column(Fixed, "PHASE", phases)
@@ -435,7 +445,9 @@ pub fn workers<'a>(workers: impl IntoIterator<Item = &'a v1::Worker>) -> Table<'
         .column(Wide, "QUARANTINED PORTS", |w| ports(w, |r| r.quarantined_count))
         .column(Wide, "LABELS", |w| labels_text(&spec(w).labels))
         .column(Wide, "VERSION", |w| w.version)
-        .column(Wide, "AGENT ON", |w| spec(w).identity.as_ref().map_or("", |it| &it.machine_id))
+        .column(Wide, "AGENT ON", |w| {
+            spec(w).identity.as_ref().map_or("", |identity| &identity.machine_id)
+        })
 }
 
 /// Formats `3 of 8`, or nothing if the whole is 0.
@@ -468,6 +480,7 @@ pub fn worker_text(worker: &v1::Worker, format: Format) -> String {
     if let Some(before) = phase_before(worker) {
         lines.push(format!("{before} again when its agent reports, or when it is verified"));
     }
+
     if let cpus @ 1.. = spec(worker).cpus {
         lines.push(format!("CPUs: {} of {cpus} free", cpus.saturating_sub(worker.cpus_held)));
     }
@@ -480,28 +493,34 @@ pub fn worker_text(worker: &v1::Worker, format: Format) -> String {
     }
     lines.extend(worker.ranges.iter().flat_map(range_lines));
     for (gpu, v1::GpuSpec { resident_bytes, .. }) in worker.gpus.iter().zip(&spec(worker).gpus) {
-        let free = free_memory(gpu, *resident_bytes);
-        lines.push(match gpu.holders.join(", ") {
-            _ if gpu.holder_count == 0 => format!("GPU {}: {free} free", gpu.index),
-            holders => format!("GPU {}: used by {holders}; {free} free", gpu.index),
-        });
-        if *resident_bytes > 0 {
-            lines.push(format!(
-                "GPU {}: {} are kept for a desktop",
-                gpu.index,
-                bytes(*resident_bytes)
-            ));
-        }
-        if let Some(v1::GpuQuarantine { reason, since, .. }) = &gpu.quarantine {
-            lines.push(format!("GPU {}: {}", gpu.index, quarantine_text(*since, reason)));
-        }
+        lines.extend(gpu_lines(gpu, *resident_bytes));
     }
+
     let details = lines.iter().map(|line| wrap(line, format.width())).join("\n");
     let mut text = format!("{}\n\n{details}", workers([worker]).render(format));
     if !spec(worker).gpu_links.is_empty() && worker.gpus.len() > 1 {
         text.push_str(&format!("\n\n{}", links_table(spec(worker), format)));
     }
     text
+}
+
+fn gpu_lines(gpu: &v1::GpuUse, resident_bytes: u64) -> Vec<String> {
+    let index = gpu.index;
+    let free = free_memory(gpu, resident_bytes);
+    let usage = if gpu.holder_count == 0 {
+        format!("GPU {index}: {free} free")
+    } else {
+        format!("GPU {index}: used by {}; {free} free", gpu.holders.join(", "))
+    };
+
+    let mut lines = vec![usage];
+    if resident_bytes > 0 {
+        lines.push(format!("GPU {index}: {} are kept for a desktop", bytes(resident_bytes)));
+    }
+    if let Some(v1::GpuQuarantine { reason, since, .. }) = &gpu.quarantine {
+        lines.push(format!("GPU {index}: {}", quarantine_text(*since, reason)));
+    }
+    lines
 }
 
 /// Describes the use of a port range, and each of its quarantined ports.
@@ -556,10 +575,14 @@ pub fn members_table(members: &[v1::Member], format: Format) -> String {
         _ => n.to_string(),
     };
     let has_spare = members.iter().any(|m| m.spare && !m.pending && m.state != "unreachable");
-    let replacement = |ms| match has_spare {
-        true => format!("replaced in {}", duration(ms)),
-        false => "no spare can replace it".into(),
+    let replacement = |ms| {
+        if has_spare {
+            format!("replaced in {}", duration(ms))
+        } else {
+            "no spare can replace it".into()
+        }
     };
+
     Table::of(members)
         .column(Name, "ID", |m| m.id)
         .column(Elastic, "NAME", |m| &m.name)

@@ -79,9 +79,9 @@ pub fn time(text: &str) -> Result<Duration, String> {
 /// hours to most people.
 fn with_units(text: &str) -> Option<String> {
     let (days, clock) = text.split_once('-').unwrap_or(("0", text));
-    let numbers = [days].into_iter().chain(clock.split(':')).map(|it| it.parse::<u32>().ok());
+    let numbers = [days].into_iter().chain(clock.split(':')).map(|part| part.parse::<u32>().ok());
     let [days, hours, minutes, seconds] = numbers.collect_array()?;
-    let [minutes, seconds] = [minutes, seconds].map(|it| it.filter(|it| *it < 60));
+    let [minutes, seconds] = [minutes, seconds].map(|number| number.filter(|number| *number < 60));
     Some(format!("{}d {}h {}m {}s", days?, hours?, minutes?, seconds?))
 }
 
@@ -303,6 +303,7 @@ pub fn gpu(text: &str) -> Result<GpuFlag, String> {
         if !given.insert(key) {
             return Err(format!("{key:?} is given twice"));
         }
+
         match key {
             "memory" => spec.memory_bytes = memory(value).map_err(|e| format!("memory {e}"))?,
             "model" => spec.model = value.into(),
@@ -312,6 +313,7 @@ pub fn gpu(text: &str) -> Result<GpuFlag, String> {
             _ => return Err(format!("{key:?} must be one of memory, model, uuid, index, vendor")),
         }
     }
+
     if spec.memory_bytes == 0 {
         return Err("memory must be given, such as memory=24GiB".into());
     }
@@ -330,6 +332,7 @@ pub fn linked_gpus(text: &str) -> Result<LinkedGpus, String> {
         )
     };
     let (link, spans) = text.split_once('=').ok_or_else(form)?;
+
     let index = |text| gpu_index(text).map_err(|_| form());
     let mut gpus = BTreeSet::new();
     for span in spans.split(',') {
@@ -343,6 +346,7 @@ pub fn linked_gpus(text: &str) -> Result<LinkedGpus, String> {
     if gpus.len() < 2 {
         return Err(form());
     }
+
     let link = link.parse::<Link>().map_err(limit)?;
     let pairs = gpus.into_iter().array_combinations();
     Ok(pairs.map(|[a, b]| v1::GpuLink { a, b, link: link.to_string() }).collect())

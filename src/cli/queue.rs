@@ -125,7 +125,8 @@ pub(super) fn rows(requests: &[v1::WaitingRequest]) -> Vec<v1::WaitingRequest> {
 
 pub(super) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingRequest> {
     let name = |r: &v1::WaitingRequest| {
-        let ranks = (0..).zip(&r.names).take_while(|(rank, it)| **it == rank_name(r.name(), *rank));
+        let ranks =
+            (0..).zip(&r.names).take_while(|(rank, name)| **name == rank_name(r.name(), *rank));
         match (r.names.len(), ranks.count(), r.array()) {
             (0 | 1, ..) => r.name().to_string(),
             (count, ranks, _) if count == ranks => format!("{} ({ranks} machines)", r.name()),
@@ -133,6 +134,7 @@ pub(super) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingReq
             (count, _, None) => format!("{} (+{})", r.name(), count - 1),
         }
     };
+
     Table::of(requests)
         .column(Name, "NAME", name)
         .column(Fixed, "POSITION", |r| r.position)
@@ -158,8 +160,9 @@ pub(super) async fn wait_for_grant(
     let interrupted = stop_signals(1)?;
     let mut waiter = Keeper::start(client.clone()).wait_for(request);
     let show = report_places(output::note);
+    let deadline = wait.map(|wait| Instant::now() + wait);
     let granted = tokio::select! {
-        granted = waiter.granted_before(wait.map(|wait| Instant::now() + wait), show) => granted.map_err(to_cli_error),
+        granted = waiter.granted_before(deadline, show) => granted.map_err(to_cli_error),
         () = interrupted => Err(failure(INTERRUPTED, "stopped by a signal".into())),
     };
     tokio::select! {
@@ -215,10 +218,8 @@ pub(super) async fn remove(
     // Remove the requests from the back. If the first one left first, the next would be granted its
     // reserved GPUs.
     for request in requests.iter().rev() {
-        match client
-            .stop_as(kind_for(request.array()), request.name(), request.ticket, reason)
-            .await
-        {
+        let kind = kind_for(request.array());
+        match client.stop_as(kind, request.name(), request.ticket, reason).await {
             Ok(_) => removed.extend(request.names.iter().cloned()),
             Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => {
                 granted.extend(allocations_of(client, request).await?);

@@ -132,6 +132,7 @@ pub struct Limits {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let is_change = matches!(args, Args::Set(_) | Args::Team { .. });
+
     let shown = match args {
         Args::List { owner } => owner,
         Args::Set(Set { target, limits }) => {
@@ -162,8 +163,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             Some(team)
         }
     };
+
     let shown = rows(&client, shown.as_deref()).await?;
     print(globals.output, &shown)?;
+
     if is_change && let [changed] = &shown[..] {
         let has_account = |user: &str| !matches!(User::from_name(user), Ok(None));
         let all = rows(&client, None).await?;
@@ -177,9 +180,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 /// Explains why a change may not have the effect that the operator expects.
 fn notes(changed: &Row, all: &[Row], has_account: impl Fn(&str) -> bool) -> Vec<String> {
     let Some(owner) = &changed.owner else { return Vec::new() };
+
     let teams = all.iter().filter(|row| row.members.contains(owner)).flat_map(|row| &row.owner);
     let overridden =
         teams.map(|team| format!("{owner} is a member of {team}, whose quota applies instead"));
+
     let is_active = |name: &String| {
         all.iter().any(|row| row.owner.as_ref() == Some(name) && row.used != Some(Used::default()))
     };
@@ -194,6 +199,7 @@ fn notes(changed: &Row, all: &[Row], has_account: impl Fn(&str) -> bool) -> Vec<
                  token or certificate"
             )
         });
+
     overridden.chain(unknown).collect()
 }
 
@@ -229,6 +235,7 @@ struct Used {
 async fn rows(client: &Client, only: Option<&str>) -> anyhow::Result<Vec<Row>> {
     let (default, owners) = client.quotas(only.unwrap_or_default()).await?;
     let of_default = Row { quota: default, limits: default, ..Row::default() };
+
     let of_owners = owners.into_iter().map(|row| {
         let used = Used {
             gpus: row.gpus,
@@ -240,16 +247,22 @@ async fn rows(client: &Client, only: Option<&str>) -> anyhow::Result<Vec<Row>> {
             preemptible_gpus: row.preemptible_gpus,
             preemptible_ports: row.preemptible_ports,
         };
+
         let owner = row.owner;
         let quota = row.quota.unwrap_or_default();
         let members = row.members;
-        let default =
-            match owner.starts_with("unix:") || members.iter().any(|it| it.starts_with("unix:")) {
-                true => default,
-                false => v1::Quota { max_time_ms: None, max_idle_ms: None, ..default },
-            };
+
+        // The default time limits apply only to Unix users and their teams.
+        let has_unix_user =
+            owner.starts_with("unix:") || members.iter().any(|member| member.starts_with("unix:"));
+        let default = if has_unix_user {
+            default
+        } else {
+            v1::Quota { max_time_ms: None, max_idle_ms: None, ..default }
+        };
         Row { owner: Some(owner), quota, limits: or(quota, default), used: Some(used), members }
     });
+
     Ok(match only {
         None => [of_default].into_iter().chain(of_owners).collect(),
         Some("") => vec![of_default],
@@ -265,21 +278,22 @@ fn print(format: Format, rows: &[Row]) -> anyhow::Result<()> {
     let preemptible =
         |used: Used| output::amounts(used.preemptible_gpus, used.preemptible_ports, 0, 0);
     let memory = |r: &Row| {
-        cell(r.used.map(|it| it.gpu_memory_bytes), r.limits.gpu_memory_bytes, output::bytes)
+        cell(r.used.map(|used| used.gpu_memory_bytes), r.limits.gpu_memory_bytes, output::bytes)
     };
     // These columns appear only if somebody uses or limits the resource.
     let counted = |r: &Row, of: fn(Used) -> u64, limit: Option<u64>, text| {
         cell(r.used.map(of).filter(|used| *used > 0 || limit.is_some()), limit, text)
     };
-    let waiting = |r: &Row| cell(r.used.map(|it| it.waiting), r.limits.max_waiting, number);
+    let waiting = |r: &Row| cell(r.used.map(|used| used.waiting), r.limits.max_waiting, number);
+
     let table = Table::of(rows)
         .column(Name, "OWNER", |r| r.owner.as_deref().unwrap_or(DEFAULT))
-        .column(Fixed, "GPUS", |r| cell(r.used.map(|it| it.gpus), r.limits.gpus, number))
+        .column(Fixed, "GPUS", |r| cell(r.used.map(|used| used.gpus), r.limits.gpus, number))
         .column(Fixed, "GPU MEMORY", memory)
-        .column(Fixed, "PORTS", |r| cell(r.used.map(|it| it.ports), r.limits.ports, number))
-        .column(Optional, "CPUS", |r| counted(r, |it| it.cpus, r.limits.cpus, number))
+        .column(Fixed, "PORTS", |r| cell(r.used.map(|used| used.ports), r.limits.ports, number))
+        .column(Optional, "CPUS", |r| counted(r, |used| used.cpus, r.limits.cpus, number))
         .column(Optional, "MEMORY", |r| {
-            counted(r, |it| it.memory_bytes, r.limits.memory_bytes, output::bytes)
+            counted(r, |used| used.memory_bytes, r.limits.memory_bytes, output::bytes)
         })
         .column(Elastic, "PREEMPTIBLE", |r| r.used.map(preemptible).unwrap_or_default())
         .column(Fixed, "WAITING", waiting)

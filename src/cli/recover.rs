@@ -75,6 +75,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     if !args.force {
         survivor.check_quorum_is_lost().await?;
     }
+
     let Survivor { id, table, .. } = &survivor;
     output::note(&format!(
         "recovering the state of node {id}: revision {}, log entry {}; later changes are lost, \
@@ -82,12 +83,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         table.state.revision,
         table.applied.map_or(0, |at| at.index),
     ));
+
     let (Some(from), Some(id), Some(initial_cluster)) = (args.from, args.id, args.initial_cluster)
     else {
         let created = survivor.recover_in_place().await?;
         note_old_cluster(&created);
         return output::print(globals.output, &created, || text(&created));
     };
+
     let cluster = NewCluster { data_dir, id, initial_cluster };
     let created = cluster.recover(&survivor)?;
     output::note(&format!(

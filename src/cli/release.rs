@@ -101,21 +101,28 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let Some(name) = args.name.clone() else {
         return release_selected(&client, args, globals.output).await;
     };
+
     // A token belongs to exactly the name with which it was granted.
     let name = match args.token {
         Some(_) => name,
         None => find_to_change(&client, &User::of(&globals, &client).await?, &name).await?.name,
     };
+
     let force = Authority::Force(v1::Force { reason: args.reason });
     let request = request(&name, args.token.map_or(force, Authority::Token), args.now);
     let response = match args.token {
         Some(token) => client.release_with(request).await.map_err(fenced_by(token))?,
         None => client.release_with(request).await?,
     };
-    output::print(globals.output, &Released(&response), || match response.released {
-        true if response.lingering => format!("released {name}; {LINGERS}"),
-        true => format!("released {name}"),
-        false => format!("{name} has no allocation: it was released before, or never allocated"),
+
+    output::print(globals.output, &Released(&response), || {
+        if !response.released {
+            format!("{name} has no allocation: it was released before, or never allocated")
+        } else if response.lingering {
+            format!("released {name}; {LINGERS}")
+        } else {
+            format!("released {name}")
+        }
     })
 }
 
@@ -147,6 +154,7 @@ async fn release_selected(
     if !yes {
         found.ask("Release them?", format)?;
     }
+
     let calls = found.held.iter().map(|held| async move {
         Ok::<_, ClientError>((held.name.clone(), release_as_listed(client, held, now).await?))
     });
@@ -160,8 +168,13 @@ async fn release_selected(
         if released.as_ref().is_some_and(|response| response.lingering) {
             done.lingering.push(name.clone());
         }
-        if released.is_some() { &mut done.released } else { &mut done.kept }.push(name);
+        if released.is_some() {
+            done.released.push(name);
+        } else {
+            done.kept.push(name);
+        }
     }
+
     output::print(format, &done, || {
         let mut text = format!("released {} allocations", done.released.len());
         if !done.lingering.is_empty() {

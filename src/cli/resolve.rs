@@ -192,6 +192,7 @@ impl Query {
             let of = self.owner.as_ref().map_or(String::new(), |owner| format!(" of {owner}"));
             return format!("no BOUND instance{of} with {port} matches {}", self.selector);
         };
+
         match copy.allocations().get(name) {
             None => format!("there is no allocation {name}"),
             Some(held) if !self.accepts_owner(held) => format!("{name} belongs to {}", held.owner),
@@ -213,6 +214,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let Args { query, wait, template, to, command } = args;
     let template = template.zip(to).map(|(from, to)| Template::load(&from, to, command));
     let template = template.transpose()?;
+
     if template.is_none() && !wait {
         let client = globals.client()?;
         let meanings = query.meanings(&User::of(&globals, &client).await?);
@@ -220,11 +222,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         let query = choose(&client, &meanings).await?.unwrap_or(&meanings[meanings.len() - 1]);
         return print(&look_up(&client, query).await?, &globals);
     }
+
     let limit = globals.timeout.filter(|_| wait).unwrap_or(Duration::MAX);
     let started = Instant::now();
     globals.wait_for_up(limit).await?;
     let client = globals.patient_client()?;
     let meanings = query.meanings(&User::of(&globals, &client).await?);
+
     let (publisher, mut current) = watch::channel(None);
     let consume = async {
         let first = wait_for_first(&mut current, wait, started, limit).await?;
@@ -291,6 +295,7 @@ async fn look_up(client: &Client, query: &Query) -> anyhow::Result<Vec<Instance>
     if !found.is_empty() {
         return Ok(found);
     }
+
     let mut why = query.describe_absence(&copy);
     if let Some(name) = &query.name
         && let Ok(Named::Waiting(request)) = queue::look_up(client, name).await
@@ -347,11 +352,14 @@ impl RestoreGrace {
             self.missing = Some((self.last.1.clone(), Instant::now() + RESTORE_GRACE));
         }
         self.missing.take_if(|(_, until)| *until <= Instant::now());
-        let mut all: BTreeMap<_, _> = found.into_iter().map(|it| (it.name.clone(), it)).collect();
+
+        let mut all: BTreeMap<_, _> =
+            found.into_iter().map(|instance| (instance.name.clone(), instance)).collect();
         if let Some((missing, _)) = &mut self.missing {
             missing.retain(|old| all.get(&old.name).is_none_or(|new| new.endpoint != old.endpoint));
             all.extend(missing.iter().map(|old| (old.name.clone(), old.clone())));
         }
+
         self.last = (revision, all.into_values().collect());
         self.last.1.clone()
     }
@@ -364,11 +372,13 @@ async fn publish(client: &Client, query: &Query, to: &watch::Sender<Instances>) 
     let mut listed_at = Instant::now();
     let mut is_failing = false;
     let mut grace = RestoreGrace::default();
+
     loop {
         if listed_at.elapsed() > RELIST_INTERVAL {
             copy = query.follow(client);
             listed_at = Instant::now();
         }
+
         match copy.next().await {
             Ok(_) => {
                 if std::mem::take(&mut is_failing) {
@@ -421,7 +431,11 @@ mod tests {
                 ..Instance::default()
             };
             let found = endpoints.split_whitespace().map(instance).collect();
-            grace.complete(Revision(revision), found).iter().map(|it| &it.endpoint).join(" ")
+            grace
+                .complete(Revision(revision), found)
+                .iter()
+                .map(|instance| &instance.endpoint)
+                .join(" ")
         };
         assert_eq!(list(8, "a2 b1 c1 d1"), "a2 b1 c1 d1");
         assert_eq!(list(9, "a2 b1 c1"), "a2 b1 c1");

@@ -151,7 +151,11 @@ pub struct Args {
     #[command(flatten)]
     claim: ClaimFlags,
     /// Run on any machine, with ssh; it must share this directory and ~/.local/state
-    #[arg(long, env = "PORTWARDEN_ANYWHERE", value_parser = clap::builder::BoolishValueParser::new())]
+    #[arg(
+        long,
+        env = "PORTWARDEN_ANYWHERE",
+        value_parser = clap::builder::BoolishValueParser::new()
+    )]
     anywhere: bool,
     /// Run on N machines at once, as for torchrun; each has --gpus, and the first has the ports.
     /// This implies --anywhere
@@ -213,11 +217,20 @@ pub struct Args {
     cgroup: Option<String>,
     /// Ports on which the program must listen before the allocation is confirmed
     #[arg(long, default_value = "all", help_heading = "Startup")]
-    #[arg(value_parser = parse::choice(["all", "any", "none"], [Ready::All, Ready::Any, Ready::Started]))]
+    #[arg(value_parser = parse::choice(
+        ["all", "any", "none"],
+        [Ready::All, Ready::Any, Ready::Started],
+    ))]
     listens: Ready,
     /// Confirm the allocation only after an HTTP GET of this path, at the first port, has returned
     /// a status of 2xx
-    #[arg(long, value_name = "PATH", value_parser = http_path, requires = "some-ports", help_heading = "Startup")]
+    #[arg(
+        long,
+        value_name = "PATH",
+        value_parser = http_path,
+        requires = "some-ports",
+        help_heading = "Startup"
+    )]
     ready: Option<PathAndQuery>,
     /// Delay of SIGTERM to the program after `portwarden stop`, a preemption or SIGTERM to `run`,
     /// in which load balancers can remove the instance (0s to 24h)
@@ -262,6 +275,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let mut job = to_job(args, &globals)?;
     check_executable(&job.command[0])?;
     globals.wait_for_up(job.grant.retry_timeout()).await?;
+
     // `client.toml` may have appeared during the wait.
     let here = Some(Placement::Worker(globals.own_worker()?));
     let claim = &mut job.grant.claim;
@@ -270,13 +284,15 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     }
     let client = globals.patient_client()?;
     claim.name = User::of(&globals, &client).await?.name_for_claim(&claim.name);
+
     // The ranks of a gang are connected through the files of a plan, even if there is only one.
     let needs_plan = anywhere || job.grant.nodes.is_some();
     if needs_plan || claim.placement != here {
         // With --anywhere, this is the first request that has to outlast an outage.
-        let planner = match anywhere {
-            true => client.with_timeout(job.grant.retry_timeout().max(globals.timeout())),
-            false => globals.client()?,
+        let planner = if anywhere {
+            client.with_timeout(job.grant.retry_timeout().max(globals.timeout()))
+        } else {
+            globals.client()?
         };
         let spec = Spec { is_attached: true, ..to_spec(job.clone(), log, &globals)? };
         match Plan::new(&planner, spec, anywhere).await {
@@ -294,6 +310,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             _ => {}
         }
     }
+
     tokio::spawn(mention_other_machines(client.clone(), job.grant.claim.clone()));
     exit_with(run::run(client, job).await.or_else(to_exit_code)?)
 }
@@ -303,14 +320,12 @@ pub(super) fn check_executable(program: &OsStr) -> anyhow::Result<()> {
     let Err(error) = run::check_executable(program) else { return Ok(()) };
     if Path::new(program).is_file() {
         let file = program.to_string_lossy();
-        output::note(&match file.contains('/') {
-            true => {
-                format!("run `chmod +x {file}`, or name its interpreter, as in `-- bash {file}`")
-            }
-            false => {
-                format!("for a script in this directory, write `-- bash {file}` or `-- ./{file}`")
-            }
-        });
+        let advice = if file.contains('/') {
+            format!("run `chmod +x {file}`, or name its interpreter, as in `-- bash {file}`")
+        } else {
+            format!("for a script in this directory, write `-- bash {file}` or `-- ./{file}`")
+        };
+        output::note(&advice);
     }
     exit_with(to_exit_code(error)?)
 }
@@ -340,6 +355,7 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
     let name = args.name.unwrap_or_else(|| generated_name(&args.command[0]));
     let flags =
         if anywhere { args.claim } else { args.claim.or_worker(|| globals.own_worker())? };
+
     let mut claim = flags.claim(name)?;
     if claim.ports.is_empty() && claim.gpus.is_none() && claim.memory_bytes == 0 {
         claim.cpus = claim.cpus.max(1);
@@ -351,6 +367,7 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
     if let Some(nodes) = args.nodes {
         prepare_gang(&mut claim, nodes)?;
     }
+
     run::check_command(&args.command, &claim).map_err(usage)?;
     if let Some(within) = confirm_within
         && within < args.start_timeout
@@ -362,20 +379,15 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
             humantime::format_duration(args.start_timeout),
         )));
     }
-    if let Some(gpus) = &claim.gpus
-        && let [index] = gpus.indexes[..]
-        && index > 0
-    {
-        output::note(&format!(
-            "--gpu {index} requests the GPU with index {index}; for a number of GPUs, use --gpus"
-        ));
-    }
+    mention_gpu_index(&claim);
+
     if claim.confirm_within_ms == 0 {
         // The program may also have to wait for closing connections on its ports.
         let wait = args.wait.unwrap_or(run::RETRY_TIMEOUT);
         let within = parse::ms(args.start_timeout + wait + CONFIRM_MARGIN);
         claim.confirm_within_ms = within.min(limits::SPAN_MAX_MS);
     }
+
     let cidfile = run::names_cidfile(&args.command).then_some(ContainerSource::Cidfile);
     let named =
         args.container.map(ContainerSource::Container).or(args.cgroup.map(ContainerSource::Cgroup));
@@ -383,6 +395,7 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
         let text = "{cidfile} already names the container: remove --container and --cgroup";
         return Err(usage(text));
     }
+
     Ok(JobSpec {
         grant: GrantSpec { nodes: args.nodes, ..args.rank.grant(claim, args.wait, args.lease_ttl) },
         command: args.command,
@@ -397,6 +410,18 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
         stop_grace: args.stop_timeout,
         all_gpus_visible: args.all_gpus_visible,
     })
+}
+
+/// Points out that `--gpu 2` is an index, because the user may have meant `--gpus 2`.
+fn mention_gpu_index(claim: &v1::Claim) {
+    if let Some(gpus) = &claim.gpus
+        && let [index] = gpus.indexes[..]
+        && index > 0
+    {
+        output::note(&format!(
+            "--gpu {index} requests the GPU with index {index}; for a number of GPUs, use --gpus"
+        ));
+    }
 }
 
 /// Checks the claim of a job with `--nodes`, and adds the rendezvous port unless `--port master=…`

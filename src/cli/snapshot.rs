@@ -118,6 +118,7 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()
     // A rename needs the same file system. Check that the directory is writable before the download
     // starts.
     NamedTempFile::new_in(dir).map_err(cannot)?;
+
     let bar = output::progress_bar("saving {bytes} ({bytes_per_sec})", 0);
     let fresh = || NamedTempFile::new_in(dir).map(BufWriter::new);
     let progress = |copied: BackupSummary| bar.set_position(copied.bytes);
@@ -127,12 +128,14 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()
         BackupError::Client(error) => error.into(),
         BackupError::Write(error) => anyhow::anyhow!("{}: {error}", file.display()),
     })?;
+
     let temp = out.into_inner().map_err(|error| error.into_error())?;
     temp.as_file().sync_all()?;
     // This detects an incomplete or damaged file now, and not when somebody needs it.
     let summary = Summary::read(temp.path())?;
     temp.persist(file)?;
     File::open(dir)?.sync_all()?;
+
     output::print(globals.output, &summary, || {
         format!("saved {} at revision {}\n\n{}", file.display(), summary.revision, text(&summary))
     })
@@ -147,8 +150,9 @@ pub(super) fn note_old_cluster(created: &Created) {
              the new cluster, but nothing can keep a majority of the old nodes from granting the \
              same ports and GPUs to other clients"
         ),
-        None => "this restore is a rehearsal, so clients still accept the old cluster; if the new one is to take over, \
-                 restore it with --replace instead".into(),
+        None => "this restore is a rehearsal, so clients still accept the old cluster; if the new \
+                 one is to take over, restore it with --replace instead"
+            .into(),
     });
 }
 
@@ -164,22 +168,26 @@ pub(super) fn print_created(
         let Created { cluster_id, workers, allocations, .. } = created;
         let dir = data_dir.display();
         let peer = &initial_cluster.0[id];
+
         // If the peer address is not on loopback, suggest to listen for clients on the same host,
         // with TLS.
         let host = peer.rsplit_once(':').map_or(peer.as_str(), |(host, _)| host);
         let addr = peer.parse::<SocketAddr>();
         let here = host == "localhost" || addr.is_ok_and(|addr| addr.ip().is_loopback());
-        let beyond = match here {
-            true => String::new(),
-            false => format!(" --listen {host}:7601 --ca ca.crt --cert NAME.crt --key NAME.key"),
+        let beyond = if here {
+            String::new()
+        } else {
+            format!(" --listen {host}:7601 --ca ca.crt --cert NAME.crt --key NAME.key")
         };
-        let start = match cluster.is_of_up() {
-            true => format!("up --data-dir {dir}"),
-            false => format!(
+        let start = if cluster.is_of_up() {
+            format!("up --data-dir {dir}")
+        } else {
+            format!(
                 "serve --id {id} --data-dir {dir} --listen-peer {peer}{beyond} --initial-cluster \
                  {initial_cluster}"
-            ),
+            )
         };
+
         format!(
             "created cluster {cluster_id} in {dir}, with {workers} workers and {allocations} \
              allocations\n\nNext:\n  portwarden {start}\n  portwarden worker verify --all    # not \
@@ -193,6 +201,7 @@ fn text(summary: &Summary) -> String {
     let Summary { cluster_id, revision, log_index, workers, allocations, leases, .. } = summary;
     let members = summary.members.iter().map(|m| format!("{}={}", m.id, m.peer)).join(",");
     let history = Some(summary.history_bytes).filter(|bytes| *bytes > 0).map(output::bytes);
+
     format!(
         "cluster:      {cluster_id}\n\
          members:      {members}\n\

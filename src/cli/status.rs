@@ -46,11 +46,12 @@ fn text(status: &v1::StatusResponse, format: Format) -> String {
         0 => "unknown".into(),
         id => format!("node {id}"),
     };
+
     let summary = Table::of([status])
         .column(Fixed, "workers", |s| s.workers)
-        .column(Fixed, "free GPUs", |_| load(|it| output::part_of(it.free_gpus, it.gpus)))
+        .column(Fixed, "free GPUs", |_| load(|load| output::part_of(load.free_gpus, load.gpus)))
         .column(Fixed, "allocations", |s| s.allocations)
-        .column(Fixed, "waiting", |_| load(|it| it.waiting.to_string()))
+        .column(Fixed, "waiting", |_| load(|load| load.waiting.to_string()))
         .column(Wide, "cluster", |s| &s.cluster_id)
         .column(Wide, "leader", leader)
         .column(Wide, "term", |s| s.term)
@@ -59,6 +60,7 @@ fn text(status: &v1::StatusResponse, format: Format) -> String {
         .column(Wide, "size", |s| output::sizing_text(s.sizing.as_ref()))
         .column(Wide, "answered by", |s| format!("node {}, version {}", s.node, s.version))
         .column(Fixed, "problems", |s| s.problems.len());
+
     format!(
         "{}\n\n{}{}{}",
         summary.describe(format),

@@ -77,10 +77,12 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let kind_for = |array: Option<&str>| {
         if array.is_some_and(|array| whole.contains(array)) { Kind::Array } else { Kind::Instance }
     };
+
     // Later submissions go first, so that they do not fail because of a stopped dependency.
     let mut unrecorded = submitted.iter_mut().rev().flat_map(Submission::stop).collect_vec();
     // The cluster remembers the stops of the others.
     unrecorded.retain(|(name, _)| !in_cluster.contains(name));
+
     // The waiting requests leave first, so that they do not get what the others release.
     let (dequeued, granted) = queue::remove(&client, &waiting, &args.reason, kind_for).await?;
     for submission in &mut submitted {
@@ -88,6 +90,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     }
     let found = found.into_iter().chain(granted).unique_by(|held| held.name.clone()).collect_vec();
     let mut left = mark(&client, &found, &args.reason, |held| kind_for(held.array())).await?;
+
     let may_return = unrecorded.first().map(|(_, error)| {
         let names = unrecorded.iter().map(|(name, _)| name.clone()).collect_vec();
         let names = summarize(&names, &submitted).join(", ");
@@ -96,6 +99,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
              space, and repeat this command"
         )
     });
+
     if args.wait != Some(Duration::ZERO) {
         if args.wait.is_none() {
             wait_while(&client, &mut left, |held| held.lease != 0).await?;
@@ -107,11 +111,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             return Err(timed_out(format!("still waiting for {waits}")));
         }
     }
+
     // A job whose `run` was killed has now lost its allocation.
     for submission in &mut submitted {
         submission.settle(&client).await?;
     }
-    let jobs = submitted.iter().flat_map(|it| it.names_in(State::Stopped)).collect();
+
+    let jobs =
+        submitted.iter().flat_map(|submission| submission.names_in(State::Stopped)).collect();
     let (stopping, stopped): (Vec<_>, Vec<_>) =
         found.into_iter().map(|held| held.name).partition(|name| left.contains_key(name));
     let stopped = [jobs, dequeued, stopped].concat().into_iter().unique().collect_vec();
@@ -134,9 +141,13 @@ fn summarize(names: &[String], submitted: &[Submission]) -> impl Iterator<Item =
         rank > 0 && names.iter().any(|name| name == job)
     };
     for name in names.iter().filter(|name| !is_further_rank(name)) {
-        let array = submitted.iter().find(|it| !it.spec.select(name).is_empty());
-        groups.entry(array.map_or(name, |it| &it.spec.claim().name)).or_default().push(name);
+        let array = submitted.iter().find(|submission| !submission.spec.select(name).is_empty());
+        groups
+            .entry(array.map_or(name, |submission| &submission.spec.claim().name))
+            .or_default()
+            .push(name);
     }
+
     let text = |(array, names): (_, Vec<&String>)| match names[..] {
         [name] => name.clone(),
         _ => format!("{} jobs of {array}", names.len()),
@@ -186,6 +197,7 @@ async fn wait_while(
     let mut pause = LOOKUP_PAUSE_MIN;
     let quiet_until = Instant::now() + QUIET_TIMEOUT;
     let mut reported = BTreeMap::new();
+
     while left.values().any(is_awaited) {
         let is_quiet = Instant::now() < quiet_until;
         for held in left.values() {
@@ -193,8 +205,10 @@ async fn wait_while(
                 output::note(&format!("waiting for {}", describe_wait(held)));
             }
         }
+
         tokio::time::sleep(pause).await;
         pause = (pause * 5 / 4).min(LOOKUP_PAUSE_MAX);
+
         for (name, held) in left.clone() {
             let found = match client.get(&name, None).await {
                 Err(error) if error.code() == Some(Code::NotFound) => None,

@@ -96,22 +96,26 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     let anywhere = args.run.is_anywhere();
     let log = args.run.log(&globals);
     start_log(&log)?;
+
     let script = args.script.as_deref().map(read_script).transpose()?;
     // The job gets the name of its script, and not that of the interpreter.
     args.run.command.splice(..0, args.script.clone().map(OsString::from));
     let mut job = to_job(args.run, &globals)?;
     job.command.splice(..0, script.iter().flat_map(|script| script.interpreter.clone()));
     slurm::warn_of_slurm(&job.command, script.as_ref());
+
     let name = account::qualify(&job.grant.claim.name);
     let prefix = account::prefix();
     if !name.starts_with(&prefix) {
         return Err(usage(format!("name {name} must have no slash, or begin with {prefix}")));
     }
     job.grant.claim.name.clone_from(&name);
+
     // An earlier job may still have to build the program.
     if args.after.is_empty() && !job.command[0].to_string_lossy().contains(INDEX) {
         check_executable(&job.command[0])?;
     }
+
     let client = globals.client()?;
     let store = account::store()?;
     let mut spec = Spec { array: args.array, ..to_spec(job, log, &globals)? };
@@ -122,18 +126,17 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     for name in args.after.iter().map(|name| account::qualify(name)) {
         spec.after.push(Dependency { id: store.find(&name)?.id(), name });
     }
+
     let mut plan = Plan::new(&client, spec, anywhere).await?;
     store.check_name(&plan.spec)?;
-    if client
-        .get(&name, None)
-        .await
-        .is_ok_and(|found| found.allocation.is_some_and(|it| it.is_hold()))
-    {
+    let existing = client.get(&name, None).await.ok().and_then(|found| found.allocation);
+    if existing.is_some_and(|held| held.is_hold()) {
         return Err(conflict(format!(
             "{name} is a hold, in which only `run` can start a program; choose another name"
         )));
     }
     plan.check(&client, &store, globals.optional_timeout()).await?;
+
     let hint = plan.hint(&client).await;
     let spec = plan.submit(&store, account::name())?.spec;
     mention_index_in_code(&spec);
@@ -146,6 +149,7 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     if let Some(hint) = hint {
         output::note(&hint);
     }
+
     let jobs = spec.indexes().into_iter().map(|index| spec.name_of(index)).collect_vec();
     output::print(globals.output, &json!({"name": name, "jobs": jobs}), || name.clone())
 }
@@ -153,7 +157,9 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
 fn read_script(path: &Path) -> anyhow::Result<Script> {
     let read = match path.to_str() {
         Some("-") => Script::read(io::stdin()),
-        _ => File::open(path).map_err(|it| format!("cannot be read: {it}")).and_then(Script::read),
+        _ => File::open(path)
+            .map_err(|error| format!("cannot be read: {error}"))
+            .and_then(Script::read),
     };
     read.map_err(|why| usage(format!("--script {} {why}", path.display())))
 }
@@ -166,7 +172,7 @@ fn read_script(path: &Path) -> anyhow::Result<Script> {
 fn has_unread_input(command: &[OsString]) -> bool {
     let stdin = io::stdin();
     let has_data = rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0);
-    let is_pipe = fstat(&stdin).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_fifo());
+    let is_pipe = fstat(&stdin).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_fifo());
     let program = Path::new(&command[0]).file_name().unwrap_or_default().to_string_lossy();
     let reads_program = (program.starts_with("python")
         || matches!(&*program, "sh" | "bash" | "zsh"))

@@ -62,11 +62,13 @@ impl Targets {
             names.insert(found.add_named(client, &user, name).await?);
         }
         found.whole.clone_from(&names);
+
         if self.names.is_empty() {
             found.waiting = self.selection.waiting(client, self.mine).await?;
             found.held = self.selection.changeable(client, self.mine).await?;
             found.whole = self.selection.whole_arrays(&found.waiting, &found.held);
         }
+
         names.extend(found.names_in_cluster());
         // An account without a readable home directory has no jobs.
         if let Some(store) = account::store().ok().filter(|store| store.dir.exists()) {
@@ -75,6 +77,7 @@ impl Targets {
                 is_selected || names.contains(name) || names.contains(&claim.name)
             })?;
         }
+
         if self.names.is_empty() && !self.yes {
             found.ask(question, globals.output)?;
         }
@@ -111,10 +114,9 @@ impl Found {
     /// The names of the jobs that have neither a request nor an allocation.
     pub fn unqueued(&self) -> Vec<String> {
         let known = self.names_in_cluster();
-        let jobs = self
-            .submitted
-            .iter()
-            .flat_map(|it| it.names_in(State::Waiting).chain(it.names_in(State::Running)));
+        let jobs = self.submitted.iter().flat_map(|submission| {
+            submission.names_in(State::Waiting).chain(submission.names_in(State::Running))
+        });
         jobs.filter(|name| !known.contains(name)).collect()
     }
 

@@ -500,9 +500,13 @@ fn first_token_of_each_help_page_names_its_kind() {
 
 #[test]
 fn demo_suggests_valid_commands() {
-    let lines = super::demo::NEXT_STEPS.lines().filter_map(|it| it.strip_prefix("  portwarden "));
+    let lines =
+        super::demo::NEXT_STEPS.lines().filter_map(|line| line.strip_prefix("  portwarden "));
     let commands: Vec<_> = lines.map(|line| line.split('#').next().unwrap().trim()).collect();
-    assert!(!commands.is_empty() && commands.iter().all(|it| parse(it).is_ok()), "{commands:?}");
+    assert!(
+        !commands.is_empty() && commands.iter().all(|line| parse(line).is_ok()),
+        "{commands:?}"
+    );
 }
 
 #[test]
@@ -774,9 +778,9 @@ fn json_of_an_allocation_has_the_documented_fields() {
         }],
         "token": 7, "version": 9, "phase": "BOUND", "lease": null, "labels": {"k": "v"},
         "reason": "shown to people", "liveness": null, "granted_at_ms": 0, "granted_by": "alice",
-        "changed_at_ms": 0, "changed_by": null, "confirm_within_ms": 0, "program": null, "stop": null, "preemptible": false, "swaps": 1,
-        "cpus": 0, "memory_bytes": 0, "priority": 0, "time_ms": null, "remaining_ms": null, "notice": null,
-        "slot": null, "worker_lost": false,
+        "changed_at_ms": 0, "changed_by": null, "confirm_within_ms": 0, "program": null,
+        "stop": null, "preemptible": false, "swaps": 1, "cpus": 0, "memory_bytes": 0, "priority": 0,
+        "time_ms": null, "remaining_ms": null, "notice": null, "slot": null, "worker_lost": false,
     });
     assert_eq!(shown, expected);
 }
@@ -811,8 +815,8 @@ fn json_of_a_worker_has_the_documented_fields() {
     let shown = serde_json::to_value(output::Worker(&worker)).unwrap();
     let expected = json!({
         "name": "w1", "address": "10.0.0.1", "phase": "LOST", "phase_before": "CORDONED",
-        "labels": {}, "advertise_address": null, "gpu_overcommit_percent": 0, "gpu_links": [], "memory_bytes": 0,
-        "memory_held_bytes": 0, "cpus": 0, "cpus_held": 0,
+        "labels": {}, "advertise_address": null, "gpu_overcommit_percent": 0, "gpu_links": [],
+        "memory_bytes": 0, "memory_held_bytes": 0, "cpus": 0, "cpus_held": 0,
         "ranges": [{
             "name": "service", "first": 1, "last": 9, "managed": 0, "free": 0, "held": 0,
             "reserved": 0, "quarantined_count": 0, "closing_count": 0, "closing": [],
@@ -820,7 +824,8 @@ fn json_of_a_worker_has_the_documented_fields() {
         }],
         "reserved": [9],
         "gpus": [{
-            "index": 0, "uuid": null, "model": "M", "vendor": null, "memory_bytes": 0, "held_bytes": 0,
+            "index": 0, "uuid": null, "model": "M", "vendor": null,
+            "memory_bytes": 0, "held_bytes": 0,
             "exclusive": false, "foreign_use": false, "holder_count": 0, "holders": [],
             "unified_memory": false, "resident_bytes": 0,
             "quarantined": {"reason": "broken", "since": 6},
@@ -873,7 +878,8 @@ fn json_of_the_status_has_the_documented_fields() {
                      "pending": false, "spare": false, "replaced_in_ms": 7}],
         "problems": ["p"], "notes": ["n"],
         "term": 2, "feature_level": 1, "sizing": {"voters": 3, "replace_after_ms": 0},
-        "workers": 3, "allocations": 6, "node": 1, "load": {"gpus": 8, "free_gpus": 3, "waiting": 2},
+        "workers": 3, "allocations": 6, "node": 1,
+        "load": {"gpus": 8, "free_gpus": 3, "waiting": 2},
     });
     assert_eq!(shown, expected);
     status.leader = 0;
@@ -917,7 +923,8 @@ fn tables_for_operators_fit_into_100_columns() {
         [{"name": name, "role": "scheduler", "name_prefix": name, "worker": host,
             "created_by": name, "expires_at_ms": 1}],
         [{"name": name, "role": "agent", "machine": host, "host": host, "join_token": name}],
-        [{"id": 1, "name": host, "role": "voter", "state": "unreachable", "endpoint": host, "replaced_in_ms": 599_000}],
+        [{"id": 1, "name": host, "role": "voter", "state": "unreachable", "endpoint": host,
+            "replaced_in_ms": 599_000}],
     ]);
     let (tokens, certificates, members): (Vec<_>, Vec<_>, Vec<_>) =
         serde_json::from_value(listings).unwrap();

@@ -149,9 +149,13 @@ async fn revoke(client: &Client, name: &str, format: Format) -> anyhow::Result<(
     if answer.revoked && is_last_admin(&tokens, name, wall_clock_ms()) {
         output::note(&format!("no access token with the role admin is left; {CREATE_ADMIN}"));
     }
-    output::print(format, &answer, || match answer.revoked {
-        true => format!("revoked the token {name}"),
-        false => format!("there is no token {name}"),
+
+    output::print(format, &answer, || {
+        if answer.revoked {
+            format!("revoked the token {name}")
+        } else {
+            format!("there is no token {name}")
+        }
     })
 }
 
@@ -190,6 +194,7 @@ async fn bootstrap(args: Bootstrap, globals: Globals) -> anyhow::Result<()> {
             "--endpoints must be the address of the node of --data-dir, and no other",
         ));
     }
+
     let options = Options { refresh_members_every: Duration::MAX, ..globals.client_options()? };
     let client = Client::connect(endpoints, options)?;
     let secret = Secret::new(TOKEN_PREFIX, args.file)?;
@@ -197,6 +202,7 @@ async fn bootstrap(args: Bootstrap, globals: Globals) -> anyhow::Result<()> {
     if created.as_ref().is_err_and(|error| error.code() == Some(Code::Unauthenticated)) {
         bail!("the secret in --data-dir belongs to another node than --endpoints");
     }
+
     let name = FIRST_TOKEN.into();
     let role = Role::Admin.name().into();
     let token = v1::AccessToken { name, role, ..Default::default() };
@@ -253,6 +259,7 @@ impl Secret {
             Err(error @ ClientError::OutcomeUnknown { .. }) => (token, Some(error)),
             Err(error) => return Err(error.into()),
         };
+
         let Secret { text, file } = self;
         let (shown, created) = match file {
             None => (text.clone(), Created { about, token: Some(text), file: None }),
@@ -268,6 +275,7 @@ impl Secret {
                 (shown, Created { about, token: None, file: Some(file) })
             }
         };
+
         output::print(format, &created, || shown)?;
         error.map_or(Ok(()), |error| Err(error.into()))
     }

@@ -98,11 +98,13 @@ fn print(event: Event<'_>, format: Format) -> anyhow::Result<()> {
             let Ready { worker, config, data_dir, config_path, .. } = ready;
             let json = json!({
                 "worker": worker.name, "socket": config.socket, "endpoints": config.endpoints,
-                "data_dir": data_dir.display().to_string(), "client_config": config_path.display().to_string(),
+                "data_dir": data_dir.display().to_string(),
+                "client_config": config_path.display().to_string(),
             });
             (json, next_steps(ready))
         }
     };
+
     output::print(format, &json, || text)
 }
 
@@ -118,6 +120,7 @@ fn describe_service(Installed { unit, is_enforced, program, copied_from }: &Inst
     });
     // The rules outlast the service, and would keep every user from the GPUs.
     let unenforce = is_enforced.then(|| format!(" && sudo {} unenforce", output::quoted(program)));
+
     format!(
         "portwarden runs as {unit}, and starts at each boot\n  \
          portwarden status\n  \
@@ -130,15 +133,19 @@ fn describe_service(Installed { unit, is_enforced, program, copied_from }: &Inst
 }
 
 fn next_steps(Ready { worker, host, has_node, data_dir, config, .. }: Ready<'_>) -> String {
-    let gpus = match worker.spec.as_ref().is_some_and(|spec| !spec.gpus.is_empty()) {
-        true => "\n  portwarden run llm --gpus 1 --ports 1 -- vllm serve MODEL --port {port}",
-        false => "",
+    let gpus = if worker.spec.as_ref().is_some_and(|spec| !spec.gpus.is_empty()) {
+        "\n  portwarden run llm --gpus 1 --ports 1 -- vllm serve MODEL --port {port}"
+    } else {
+        ""
     };
-    let more = match config.ca.is_some() {
-        _ if !has_node => "portwarden join-token create, on a machine with a node",
-        true => "portwarden join-token create",
-        false => "portwarden down; portwarden up --address IP_OF_THIS_MACHINE",
+    let more = if !has_node {
+        "portwarden join-token create, on a machine with a node"
+    } else if config.ca.is_some() {
+        "portwarden join-token create"
+    } else {
+        "portwarden down; portwarden up --address IP_OF_THIS_MACHINE"
     };
+
     format!(
         "portwarden is running at {host}, with its data in {}\n\
          All users of this machine can use it, at the socket {}\n\n{}\n\n\

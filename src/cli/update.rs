@@ -45,11 +45,13 @@ pub struct Args {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let mut found = args.targets.find(&client, "Update them?", &globals).await?;
+
     // The records change first, so that the scheduler does not mistake this command for that of an
     // operator.
     let (recorded, mut errors) = update_records(&client, &mut found, &args).await;
     let (jobs, unchanged): (Vec<_>, Vec<_>) =
         found.unqueued().into_iter().partition(|name| recorded.contains(name));
+
     let mut results = Vec::new();
     for request in &found.waiting {
         results.extend(update_request(&client, request, &args).await);
@@ -59,29 +61,12 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     }
     let (updated, refusals): (Vec<_>, Vec<_>) = results.into_iter().partition_result();
     errors.extend(refusals.into_iter().map(anyhow::Error::from));
-    let allocations = updated.iter().flat_map(|it| &it.allocation).unique_by(|held| &held.name);
-    let requests = updated.iter().flat_map(|it| &it.waiting);
-    let json = json!({
-        "allocations": allocations.clone().map(output::Allocation).collect_vec(),
-        "waiting": requests.clone().map(queue::Request).collect_vec(),
-        "jobs": jobs,
-    });
+
     if !updated.is_empty() || !jobs.is_empty() || errors.is_empty() {
-        output::print(globals.output, &json, || {
-            let requests = requests.map(|it| line(it.name(), it.priority, it.time_ms, None));
-            let held =
-                allocations.map(|it| line(&it.name, it.priority, it.time_ms, it.remaining_ms));
-            let mut lines = requests.chain(held).collect_vec();
-            match &jobs[..] {
-                [] => {}
-                [name] => lines.push(format!("updated {name}, which is not in the queue yet")),
-                _ => {
-                    lines.push(format!("updated {} jobs that are not in the queue yet", jobs.len()))
-                }
-            }
-            if lines.is_empty() { "no allocation is selected".into() } else { lines.join("\n") }
-        })?;
+        print(globals.output, &updated, &jobs)?;
     }
+
+    // Only one error can be returned, so the others are printed here.
     let last = errors.pop();
     for error in errors {
         output::note(&error.to_string());
@@ -89,6 +74,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     if let Some(error) = last {
         return Err(error);
     }
+
     if let Some(first) = unchanged.first() {
         let count = unchanged.len();
         let text = format!(
@@ -97,6 +83,36 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         return Err(with_hint(CONFLICT, text, "check them with `portwarden jobs`, and try again"));
     }
     Ok(())
+}
+
+/// Prints the updated requests and allocations. `jobs` are the updated jobs that have neither.
+fn print(
+    format: output::Format,
+    updated: &[v1::UpdateAllocationResponse],
+    jobs: &[String],
+) -> anyhow::Result<()> {
+    let allocations =
+        updated.iter().flat_map(|response| &response.allocation).unique_by(|held| &held.name);
+    let requests = updated.iter().flat_map(|response| &response.waiting);
+    let json = json!({
+        "allocations": allocations.clone().map(output::Allocation).collect_vec(),
+        "waiting": requests.clone().map(queue::Request).collect_vec(),
+        "jobs": jobs,
+    });
+
+    output::print(format, &json, || {
+        let requests =
+            requests.map(|request| line(request.name(), request.priority, request.time_ms, None));
+        let held = allocations
+            .map(|held| line(&held.name, held.priority, held.time_ms, held.remaining_ms));
+        let mut lines = requests.chain(held).collect_vec();
+        match jobs {
+            [] => {}
+            [name] => lines.push(format!("updated {name}, which is not in the queue yet")),
+            _ => lines.push(format!("updated {} jobs that are not in the queue yet", jobs.len())),
+        }
+        if lines.is_empty() { "no allocation is selected".into() } else { lines.join("\n") }
+    })
 }
 
 /// Updates the records of the user's jobs that have no grant yet. Returns their names, and the
@@ -108,6 +124,7 @@ async fn update_records(
 ) -> (BTreeSet<String>, Vec<anyhow::Error>) {
     let update = Update { priority: args.priority, time_ms: args.time.map(parse::ms) };
     let granted: BTreeSet<_> = found.held.iter().map(|held| &held.name).collect();
+
     let mut names = BTreeSet::new();
     let mut errors = Vec::new();
     for submission in &mut found.submitted {
@@ -134,7 +151,8 @@ async fn update_request(
         && let Ok(granted) = queue::allocations_of(client, request).await
         && !granted.is_empty()
     {
-        let updates = granted.iter().map(|it| client.update(&it.name, it.token, time, priority));
+        let updates =
+            granted.iter().map(|held| client.update(&held.name, held.token, time, priority));
         return futures::future::join_all(updates).await;
     }
     vec![first]

@@ -90,6 +90,7 @@ impl<'a> From<&'a v1::WatchEvent> for Event<'a> {
         };
         // The event for a removed worker only contains its name.
         let worker = worker.as_ref().filter(|worker| worker.spec.is_some());
+
         Event {
             revision: event.revision,
             r#type,
@@ -118,6 +119,7 @@ impl Event<'_> {
                 format!("gpus={} ports={} priority={}", r.gpus, r.ports, r.priority)
             }),
         };
+
         if !self.by.is_empty() {
             let separator = if detail.is_empty() { "" } else { ", " };
             detail = format!("{detail}{separator}by {}", self.by);
@@ -125,6 +127,7 @@ impl Event<'_> {
         if !self.reason.is_empty() {
             detail = format!("{detail}  ({})", self.reason);
         }
+
         let revision = self.revision.to_string();
         let time = output::timestamp(self.at_ms);
         let line = columns(&revision, &time, self.r#type, &self.name, &detail);
@@ -147,6 +150,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         ticks: false,
     });
     let mut stop = std::pin::pin!(stop_signals(1)?);
+
     let mut started = false;
     loop {
         let update = tokio::select! {
@@ -162,6 +166,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             }
             update => update?.events,
         };
+
         let mut lines = String::new();
         if !std::mem::replace(&mut started, true) && globals.output != Format::Json {
             lines = columns("REVISION", "TIME", "TYPE", "NAME", "DETAIL") + "\n";

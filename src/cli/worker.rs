@@ -167,18 +167,29 @@ pub(super) struct SpecFlags {
     pub gpu: Vec<parse::GpuFlag>,
     /// The link between each pair of these GPUs, as `nvidia-smi topo -m` shows it, such as NV12=0,2
     /// or PHB=0-3. May be repeated; a pair gets the nearest of its links, or else SYS
-    #[arg(long, value_name = "LINK=GPUS", value_parser = parse::linked_gpus, help_heading = "Advanced")]
+    #[arg(
+        long,
+        value_name = "LINK=GPUS",
+        value_parser = parse::linked_gpus,
+        help_heading = "Advanced"
+    )]
     pub gpu_link: Vec<parse::LinkedGpus>,
     /// Grant more memory of each GPU than it has: 150 grants 36 GiB of 24 GiB [default: 100]
     #[arg(
         long,
         value_name = "PERCENT",
-        value_parser = clap::value_parser!(u32).range(100..=i64::from(limits::GPU_OVERCOMMIT_MAX_PERCENT)),
+        value_parser = clap::value_parser!(u32)
+            .range(100..=i64::from(limits::GPU_OVERCOMMIT_MAX_PERCENT)),
         help_heading = "Advanced"
     )]
     pub gpu_overcommit: Option<u32>,
     /// Number of CPUs that instances can reserve [default: as the agent detects them]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=limits::CPUS_MAX as i64), help_heading = "Advanced")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u32).range(0..=limits::CPUS_MAX as i64),
+        help_heading = "Advanced"
+    )]
     pub cpus: Option<u32>,
     /// Host memory that instances can reserve, such as 64GiB [default: as the agent detects it]
     #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "Advanced")]
@@ -404,6 +415,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             client.worker_lift_quarantine(request).await
         }
     };
+
     let worker = response.map_err(repeatable)?.worker.unwrap_or_default();
     let text = || output::worker_text(&worker, globals.output);
     output::print(globals.output, &output::Worker(&worker), text)
@@ -440,27 +452,29 @@ json_objects! {
 async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result<()> {
     let Remove { name, force, reason, yes } = args;
     let mut held = Vec::new();
-    let response = match force {
-        true => {
-            held = allocations_on(client, &name).await?.into_iter().map(|a| a.name).collect();
-            if !yes && !held.is_empty() {
-                let count = held.len();
-                let names = first_names(&held);
-                let what = format!("worker {name} has {count} allocations ({names})");
-                question::ask(&what, "Remove the worker and release them?")?;
-            }
-            client.worker_force_remove(&name, &reason).await?
-        }
-        false => client.worker_remove(&name).await.map_err(repeatable)?,
-    };
-    output::print(format, &Removed(&response, &held), || match (response.removed, &held[..]) {
-        (true, []) => format!("removed worker {name}"),
-        (true, held) => {
+    let response = if force {
+        held = allocations_on(client, &name).await?.into_iter().map(|a| a.name).collect();
+        if !yes && !held.is_empty() {
             let count = held.len();
-            let names = first_names(held);
+            let names = first_names(&held);
+            let what = format!("worker {name} has {count} allocations ({names})");
+            question::ask(&what, "Remove the worker and release them?")?;
+        }
+        client.worker_force_remove(&name, &reason).await?
+    } else {
+        client.worker_remove(&name).await.map_err(repeatable)?
+    };
+
+    output::print(format, &Removed(&response, &held), || {
+        if !response.removed {
+            format!("worker {name} does not exist")
+        } else if held.is_empty() {
+            format!("removed worker {name}")
+        } else {
+            let count = held.len();
+            let names = first_names(&held);
             format!("removed worker {name}, and released its {count} allocations: {names}")
         }
-        (false, _) => format!("worker {name} does not exist"),
     })
 }
 
@@ -475,16 +489,20 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
             .await
             .map_err(repeatable)?;
     }
+
     let request = v1::ListQueueRequest { worker: name.clone(), ..Default::default() };
     let waiting = queue::rows(&client.queue(request).await?.items);
     if !waiting.is_empty() {
         let table = queue::table(&waiting).render(globals.output);
         output::note(&format!("these requests wait for {name} until `worker uncordon`:\n{table}"));
     }
-    let left = match wait {
-        true => wait_until_empty(client, &name, deadline).await?,
-        false => allocations_on(client, &name).await?,
+
+    let left = if wait {
+        wait_until_empty(client, &name, deadline).await?
+    } else {
+        allocations_on(client, &name).await?
     };
+
     let worker = client.worker_get(&name, None).await?.worker.unwrap_or_default();
     output::print(globals.output, &Drained(&worker, &left), || {
         let worker = output::workers([&worker]).render(globals.output);
@@ -496,6 +514,7 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
             ),
         }
     })?;
+
     if wait && !left.is_empty() {
         return Err(still_held(&name, &left));
     }
@@ -529,6 +548,7 @@ pub(super) async fn wait_until_empty(
 ) -> Result<Vec<v1::Allocation>, ClientError> {
     let mut held = client.follow(Filter { worker: worker.into(), ..Filter::default() });
     held.next().await?;
+
     let mut printed = None;
     while !held.allocations().is_empty() {
         let left = held.allocations().len();
@@ -536,13 +556,11 @@ pub(super) async fn wait_until_empty(
             let names = first_names(&held.allocations().keys().cloned().collect_vec());
             output::note(&format!("allocations left on worker {worker}: {left} ({names})"));
         }
-        match timeout_at(deadline, held.next()).await {
-            Ok(change) => {
-                change?;
-            }
-            Err(_) => break,
-        }
+
+        let Ok(change) = timeout_at(deadline, held.next()).await else { break };
+        change?;
     }
+
     Ok(held.allocations().values().cloned().collect())
 }
 
@@ -634,6 +652,7 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
     };
     let link = |text: String| parse::linked_gpus(&text).map_err(|why| format!(": {text:?} {why}"));
     let range = |r: RangeInFile| v1::PortRange { name: r.name, first: r.first, last: r.last };
+
     let spec = v1::WorkerSpec {
         address: worker.address,
         labels: worker.labels,
@@ -647,6 +666,7 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
         gpu_overcommit_percent: worker.gpu_overcommit,
         identity: None,
     };
+
     // The same checks as on the server, so that an invalid file changes nothing.
     WorkerName::parse(&worker.name).map_err(|why| format!(".{why}"))?;
     worker_spec(Some(&spec)).map_err(|why| format!(" ({}): {}", worker.name, why.message()))?;
@@ -673,7 +693,9 @@ mod tests {
               labels: {zone: a, 1: true}
               ranges: [{name: service, first: 1, last: 9}]
               reserved: [2]
-              gpus: [{index: 0, memory: 24GiB, model: A100, uuid: GPU-1, vendor: nvidia}, {memory_bytes: 9}]
+              gpus:
+                - {index: 0, memory: 24GiB, model: A100, uuid: GPU-1, vendor: nvidia}
+                - {memory_bytes: 9}
               gpu_links: [NV12=0-1]
               memory: 64GiB
               advertise: gpu1.example

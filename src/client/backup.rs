@@ -48,6 +48,11 @@ impl Client {
     /// piece.
     ///
     /// The timeout of the client limits the time without progress, not the whole transfer.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Write`] if `fresh` or a write to the output fails, or [`BackupError::Client`]
+    /// with a [common error](Client#common-errors).
     pub async fn backup<W: Write>(
         &self,
         request: v1::SnapshotRequest,
@@ -56,6 +61,7 @@ impl Client {
     ) -> Result<(W, BackupSummary), BackupError> {
         let mut rotation = self.rotation();
         let mut last_progress = Instant::now();
+
         loop {
             let mut out = fresh()?;
             let copied = async {
@@ -69,6 +75,7 @@ impl Client {
                 })
                 .await
             };
+
             let (why, requested_pause) = match copied.await {
                 Ok(copied) => {
                     rotation.answered();
@@ -81,12 +88,14 @@ impl Client {
                 Err(CopyError::Attempt(AttemptError::NotDone { why, pause })) => (why, pause),
                 Err(CopyError::Attempt(AttemptError::Uncertain { why })) => (why, None),
             };
+
             let left = self.timeout.saturating_sub(last_progress.elapsed());
             if rotation.failed(&why) || left.is_zero() {
                 let why = with_endpoint(rotation.endpoint(), why);
                 let overloaded = requested_pause.is_some();
                 return Err(ClientError::Unavailable { why, overloaded }.into());
             }
+
             let pause = rotation.move_on(requested_pause);
             sleep(pause.min(left)).await;
         }
@@ -109,12 +118,14 @@ async fn copy<W: Write>(
         let Some(piece) = piece.map_err(|status| CopyError::Attempt(classify(status)))? else {
             return Ok(copied);
         };
+
         let v1::SnapshotChunk { data, revision, allocations, workers } = piece;
         if revision > 0 || allocations > 0 || workers > 0 {
             copied.revision = revision;
             copied.allocations = allocations;
             copied.workers = workers;
         }
+
         out.write_all(&data).map_err(CopyError::Write)?;
         copied.bytes += data.len() as u64;
         progress(copied);

@@ -3,9 +3,12 @@
 //! # Example
 //!
 //! ```text
-//! task 1 allocates              No other attempt is in flight, so it is sent at once, as a unary request.
-//! tasks 2 to 40 allocate        They join one batch, which is sent when they have all had their turn on the runtime.
-//! the batch gets its response   The node was overloaded for task 7. Only that call makes another attempt.
+//! task 1 allocates              No other attempt is in flight, so it is sent at once, as a unary
+//!                               request.
+//! tasks 2 to 40 allocate        They join one batch, which is sent when they have all had their
+//!                               turn on the runtime.
+//! the batch gets its response   The node was overloaded for task 7. Only that call makes another
+//!                               attempt.
 //! ```
 //!
 //! A batch replaces one attempt, and not a call. So the retries, deadlines and errors are those of
@@ -93,6 +96,7 @@ pub(super) async fn send(
     let Batches { attempts, is_denied, .. } = &endpoint.batches;
     let has_company = Arc::strong_count(attempts) > 1;
     let _attempt = request.command.is_some().then(|| attempts.clone());
+
     if let Some((command, size)) = &request.command
         && has_company
         && time_limit >= SHORTEST_SHARED_TIMEOUT
@@ -111,6 +115,7 @@ pub(super) async fn send(
             result => return response_to(command, result?),
         }
     }
+
     // The box keeps this large future out of the calls that share a request.
     Box::pin(send_unary(path, endpoint, request.unary.clone(), time_limit)).await
 }
@@ -143,17 +148,21 @@ async fn send_batch(
         permit = timeout(COLLECT_TIMEOUT, endpoint.batches.in_flight.acquire()) => Some(permit),
         _ = closed => None,
     };
+
     // The last response has woken its callers, and their next commands should join this batch.
     yield_now().await;
     joined.close();
     let mut members = Vec::new();
     while joined.recv_many(&mut members, BATCH_COMMANDS_MAX).await > 0 {}
     members.retain(|member| !member.done.is_closed());
+
+    // The earliest deadline applies to the whole batch.
     let Some(deadline) = members.iter().map(|member| member.deadline).min() else { return };
     let items = members.iter().map(|member| member.command.clone()).collect();
     let request = Envelope { items }.encode_to_vec().into();
     let time_limit = deadline.saturating_duration_since(Instant::now());
     let response = send_unary(methods::BATCH.info.path, &endpoint, request, time_limit).await;
+
     let results = response.and_then(|response| results_in(response, members.len()));
     for (at, member) in members.into_iter().enumerate() {
         let result = results.as_ref().map(|results| results[at].clone()).map_err(Clone::clone);

@@ -73,6 +73,10 @@ impl Client {
     /// Calls a unary method with an encoded request, and returns the encoded response. It is for
     /// proxies. The effect of `method` must be that of this request, because it decides about
     /// retries.
+    ///
+    /// # Errors
+    ///
+    /// The refusals of `method`, or a [common error](Client#common-errors).
     pub async fn relay(&self, method: MethodInfo, request: Bytes) -> Result<Bytes> {
         self.call_encoded(method, Payload::alone(request), None).await
     }
@@ -90,11 +94,13 @@ impl Client {
         let mut rotation = self.rotation();
         // Whether all endpoints that answered were overloaded.
         let mut overloaded = None;
+
         for attempt in 1.. {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 break;
             }
+
             let mut gives_up = false;
             let requested_pause =
                 match self.attempt_next(method, &mut rotation, &request, deadline).await {
@@ -143,18 +149,22 @@ impl Client {
                         None
                     }
                 };
+
             tracing::debug!(
                 method = path,
                 attempt,
                 errors = rotation.errors(),
                 "an attempt failed"
             );
+
+            // After an uncertain attempt, the call uses all its time to find out the outcome.
             let pause = rotation.move_on(requested_pause);
             if uncertain.is_none() && (gives_up || !self.has_time(pause, deadline)) {
                 break;
             }
             sleep(pause.min(deadline.saturating_duration_since(Instant::now()))).await;
         }
+
         let errors = rotation.errors();
         Err(match uncertain {
             Some(uncertain) => ClientError::OutcomeUnknown { why: uncertain },
@@ -287,6 +297,7 @@ async fn call_endpoint<T>(
     let mut grpc =
         Grpc::new(endpoint.channel.clone()).max_decoding_message_size(RESPONSE_MAX_BYTES);
     let mut has_answered = false;
+
     let response = async {
         grpc.ready()
             .await
@@ -295,15 +306,18 @@ async fn call_endpoint<T>(
         endpoint
             .replaced
             .read_header(response.as_ref().map_or_else(Status::metadata, Response::metadata));
+
         // A replaced node counts as unreachable, so that the client never prefers it.
         if let Err(status) = &response
             && let Some(why) = endpoint.replaced.describe_refusal(status)
         {
             return Err(AttemptError::NotDone { why, pause: None });
         }
+
         has_answered = response.as_ref().map_or_else(is_from_node, |_| true);
         response.map(Response::into_inner).map_err(classify)
     };
+
     let response = timeout(time_limit, response).await;
     endpoint.record(has_answered);
     response.unwrap_or_else(|_| {
@@ -342,6 +356,7 @@ fn resolve_refusal(
     let is_final = refused.status.code() == Code::InvalidArgument;
     // After `UID_EXPIRED` the cluster does not grant the earlier request either.
     let is_final = is_final || refused.uid_expired_at().is_some();
+
     let is_inconclusive = match effect {
         Effect::Idempotent => !is_final,
         // Two refusals are conclusive, because they would have stopped the earlier attempt too: the
@@ -355,6 +370,7 @@ fn resolve_refusal(
         }
         Effect::Read | Effect::Expiring | Effect::Once => false,
     };
+
     match uncertain {
         Some(uncertain) if is_inconclusive => ClientError::OutcomeUnknown {
             why: format!("{uncertain}; a repeat was refused: {}", refused.status.message()),

@@ -40,7 +40,10 @@ pub enum StartError<E> {
 
 /// The ports that were tried, and the reason why there was no further attempt.
 #[derive(Debug, thiserror::Error)]
-#[error("{name}: {reason}; tried {}", .tried.iter().map(|(port, why)| format!("{port} ({why})")).join(", "))]
+#[error(
+    "{name}: {reason}; tried {}",
+    .tried.iter().map(|(port, why)| format!("{port} ({why})")).join(", ")
+)]
 pub struct NoPortLeft {
     /// Name of the allocation.
     pub name: String,
@@ -66,7 +69,8 @@ impl Client {
     /// use portwarden_client::{Client, StartError, StartAttempt};
     /// use portwarden_client::v1;
     ///
-    /// # async fn example(client: Client, allocation: v1::Allocation) -> Result<(), StartError<std::io::Error>> {
+    /// # type Error = StartError<std::io::Error>;
+    /// # async fn example(client: Client, allocation: v1::Allocation) -> Result<(), Error> {
     /// let (allocation, listener) = client
     ///     .start_on(allocation, 10, async |allocation| {
     ///         let port = allocation.ports[0].number;
@@ -86,6 +90,12 @@ impl Client {
     ///
     /// After an error the caller must release the allocation, unless [`NoPortLeft::reclaimed`] is
     /// true. The allocation may have one port more replaced than the last one passed to `start`.
+    ///
+    /// # Errors
+    ///
+    /// - [`StartError::Start`] if `start` fails.
+    /// - [`StartError::NoPortLeft`] if the retries are used up, or the cluster has no other port.
+    /// - [`StartError::Call`] with an error of [`Client::report_conflict`].
     pub async fn start_on<T, E>(
         &self,
         held: v1::Allocation,
@@ -104,6 +114,10 @@ impl Client {
     /// The argument of `ports_in_use` is true after [`StartAttempt::PrefersOther`]. The list should
     /// then also have the ports that the instance can use but prefers to avoid, such as those in
     /// TIME_WAIT.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::start_on`].
     pub async fn start_avoiding<T, E, F: Future<Output = Vec<u32>>>(
         &self,
         mut held: v1::Allocation,
@@ -118,12 +132,14 @@ impl Client {
                 StartAttempt::InUse { port, why } => (port, why, false),
                 StartAttempt::PrefersOther { port, why } => (port, why, true),
             };
+
             let also_in_use = if tried.is_empty() {
                 Vec::new()
             } else {
                 next_after(port, ports_in_use(or_keep).await)
             };
             tried.push((port, why));
+
             // Also report the last port, so that no other instance gets it.
             let name = held.name.clone();
             let token = held.token;
@@ -131,22 +147,21 @@ impl Client {
             let request =
                 v1::ReportConflictRequest { name, token, version, port, or_keep, also_in_use };
             let answer = self.call(methods::REPORT_CONFLICT, request).await?;
+
             let reclaimed = answer.reclaimed;
-            let reason = match reclaimed {
-                true => answer.reason,
-                false if tried.len() > retries as usize => {
+            if reclaimed || tried.len() > retries as usize {
+                let reason = if reclaimed {
+                    answer.reason
+                } else {
                     format!("no port was free in {retries} retries")
-                }
-                // If the allocation started to linger, it lost its lease. Keep the original one for
-                // the confirmation.
-                false => {
-                    let lease = held.lease;
-                    held = v1::Allocation { lease, ..answer.allocation.unwrap_or_default() };
-                    continue;
-                }
-            };
-            let no_port_left = NoPortLeft { name: held.name, tried, reason, reclaimed };
-            return Err(StartError::NoPortLeft(Box::new(no_port_left)));
+                };
+                let no_port_left = NoPortLeft { name: held.name, tried, reason, reclaimed };
+                return Err(StartError::NoPortLeft(Box::new(no_port_left)));
+            }
+
+            // If the allocation started to linger, it lost its lease. Keep the original one for the
+            // confirmation.
+            held = v1::Allocation { lease: held.lease, ..answer.allocation.unwrap_or_default() };
         }
     }
 }

@@ -51,6 +51,7 @@ impl Client {
         let known = endpoints.iter().map(|endpoint| self.ask(endpoint.clone(), None, deadline));
         let mut next = known.map(FutureExt::boxed).chain([self.ask_saved_members().boxed()]);
         let mut addresses = Some(self.ask_addresses().boxed());
+
         let mut asked = FuturesUnordered::<BoxFuture<'_, Asked>>::new();
         let mut errors = BTreeMap::new();
         loop {
@@ -66,6 +67,7 @@ impl Client {
                 Err(_) => asked.extend(addresses.take()),
             }
         }
+
         errors.retain(|name, _| endpoints.iter().any(|endpoint| endpoint.name == *name));
         Err(errors)
     }
@@ -80,6 +82,7 @@ impl Client {
     ) -> Asked {
         let request = ListMembersRequest { endpoints_only: true };
         let time_limit = deadline.saturating_duration_since(Instant::now());
+
         let why = match self.call_once(methods::MEMBERS, &endpoint, &request, time_limit).await {
             Ok(response) if cluster_id.is_none_or(|id| id == response.cluster_id) => {
                 let list = self.endpoint_list();

@@ -179,6 +179,7 @@ impl Endpoints {
         if self.connect.is_none() || response.cluster_id.is_empty() {
             return;
         }
+
         let names = response.members.into_iter().map(|member| member.endpoint);
         let names: Vec<_> = names.filter(|name| !name.is_empty()).collect();
         let members = Members { cluster_id: response.cluster_id, endpoints: names };
@@ -186,6 +187,8 @@ impl Endpoints {
         if members.endpoints.is_empty() || members == current.members {
             return;
         }
+
+        // The members come first, and then the configured endpoints that are not among them.
         let endpoint = |name: &String| {
             let mut existing = current.endpoints.iter().chain(&self.configured).chain([from]);
             let existing = existing.find(|endpoint| endpoint.name == *name).cloned();
@@ -195,9 +198,11 @@ impl Endpoints {
         let others = self.configured.iter();
         let others = others.filter(|endpoint| !members.endpoints.contains(&endpoint.name));
         endpoints.extend(others.cloned());
+
         current.endpoints = endpoints;
         current.members = members.clone();
         drop(current);
+
         if let Some(saved) = self.saved.clone() {
             spawn_blocking(move || saved.save(&members));
         }

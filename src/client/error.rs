@@ -149,10 +149,7 @@ impl ClientError {
 }
 
 fn summarize(errors: &str) -> &'static str {
-    match are_unreachable(errors) {
-        true => "cannot reach any node",
-        false => "no node accepted the request",
-    }
+    if are_unreachable(errors) { "cannot reach any node" } else { "no node accepted the request" }
 }
 
 /// Whether the errors of all endpoints say that they cannot be reached.
@@ -186,11 +183,13 @@ pub(super) enum AttemptError {
 pub(super) fn classify(status: Status) -> AttemptError {
     let why = status.message().to_string();
     if let Some(why) = describe_cause(&status) {
-        return match is_connect_error(&status) {
-            true => AttemptError::NotDone { why, pause: None },
-            false => AttemptError::Uncertain { why },
+        return if is_connect_error(&status) {
+            AttemptError::NotDone { why, pause: None }
+        } else {
+            AttemptError::Uncertain { why }
         };
     }
+
     let details = status.get_error_details();
     match own_reason(&details) {
         Some(Reason::NotReady | Reason::NotExecuted | Reason::NotLeader) => {
@@ -211,6 +210,7 @@ pub(super) fn classify(status: Status) -> AttemptError {
         }
         _ => {}
     }
+
     match status.code() {
         Code::Unknown
         | Code::Internal

@@ -65,6 +65,11 @@ impl Follow {
     ///
     /// After an error the caller may call again: the copy then continues, or is listed again.
     /// Cancel safe: the caller may drop the future and call again.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::list`] and [`Watch::next`]. `COMPACTED` and `AHEAD` from the watch
+    /// are not returned: they cause a new listing.
     pub async fn next(&mut self) -> Result<FollowUpdate> {
         loop {
             let Some(watch) = &mut self.watch else { return self.list().await };

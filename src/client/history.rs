@@ -33,6 +33,11 @@ impl<T> HistoryResult<T> {
 impl Client {
     /// Returns at most `limit` allocations that existed during a period: first those that still
     /// exist, by name, and then the others, from the latest end to the earliest.
+    ///
+    /// # Errors
+    ///
+    /// `PAGE_EXPIRED` if too many allocations end between the first page and the last, or a [common
+    /// error](Client#common-errors).
     pub async fn history(
         &self,
         filter: v1::HistoryFilter,
@@ -44,10 +49,12 @@ impl Client {
             // An extra record shows whether the result is truncated.
             request.page_size = (limit - found.items.len()).saturating_add(1).min(PAGE_SIZE) as u32;
             let page = self.call(methods::HISTORY_LIST, request.clone()).await?;
+
             found.items.extend(page.records);
             found.add_gaps(page.gaps);
             found.is_truncated = found.items.len() > limit;
             found.items.truncate(limit);
+
             if found.is_truncated || page.next_page_token.is_empty() {
                 return Ok(found);
             }
@@ -56,6 +63,11 @@ impl Client {
     }
 
     /// Returns the use during a period by each owner, worker or program, in order of name.
+    ///
+    /// # Errors
+    ///
+    /// `PAGE_EXPIRED` if too many allocations end between the first page and the last, or a [common
+    /// error](Client#common-errors).
     pub async fn history_sums(
         &self,
         filter: v1::HistoryFilter,
@@ -65,12 +77,14 @@ impl Client {
             v1::SumHistoryRequest { filter: Some(filter), by: by.into(), ..Default::default() };
         let mut found = HistoryResult::default();
         let mut sums = BTreeMap::<_, v1::HistorySum>::new();
+
         loop {
             let page = self.call(methods::HISTORY_SUM, request.clone()).await?;
             for sum in page.sums {
                 sums.entry(sum.group.clone()).and_modify(|total| total.add(&sum)).or_insert(sum);
             }
             found.add_gaps(page.gaps);
+
             if page.next_page_token.is_empty() {
                 return Ok(HistoryResult { items: sums.into_values().collect(), ..found });
             }

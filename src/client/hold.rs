@@ -37,7 +37,11 @@ pub enum Ending {
 
 impl Client {
     /// Allocates a claim on a new lease with this TTL (1 s to 24 h), and renews the lease in the
-    /// background. The errors are those of [`Client::allocate`].
+    /// background.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::lease_grant`] and [`Client::allocate`].
     pub async fn hold(&self, claim: impl Into<v1::Claim>, ttl: Duration) -> Result<Held> {
         let lease = Keeper::start(self.clone()).grant(ttl).await?;
         let mut claim = v1::Claim { lease: lease.id(), ..claim.into() };
@@ -67,6 +71,10 @@ impl Held {
     }
 
     /// Starts the instance, and replaces ports that are in use: see [`Client::start_on`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::start_on`].
     pub async fn start<T, E>(
         &mut self,
         retries: u32,
@@ -79,6 +87,10 @@ impl Held {
     }
 
     /// Reports that the instance runs and listens: see [`Client::confirm`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::confirm`].
     pub async fn confirm(&mut self) -> Result<()> {
         self.allocation =
             self.client.confirm(&self.allocation).await?.allocation.unwrap_or_default();
@@ -86,16 +98,26 @@ impl Held {
     }
 
     /// Waits until the instance must end. The caller may drop the future.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::wait_for_stop`].
     pub async fn wait_for_ending(&mut self) -> Result<Ending> {
         tokio::select! {
             biased;
             _ = self.lease.lost() => Ok(Ending::Lost),
-            stop = self.client.wait_for_stop(&self.allocation) => Ok(stop?.map_or(Ending::Lost, Ending::Stopped)),
+            stop = self.client.wait_for_stop(&self.allocation) => {
+                Ok(stop?.map_or(Ending::Lost, Ending::Stopped))
+            }
         }
     }
 
     /// Releases the allocation after its instance has ended, and revokes the lease. Returns false
     /// if the allocation has already ended, or was taken over.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn release(mut self) -> Result<bool> {
         let released = match self.client.release_allocation(&self.allocation).await {
             Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => false,

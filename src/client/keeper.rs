@@ -126,6 +126,10 @@ impl Keeper {
     }
 
     /// Creates a lease with this TTL (1 s to 24 h) and keeps it alive.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::lease_grant`].
     pub async fn grant(&self, ttl: Duration) -> Result<Holding> {
         let sent = self.now();
         let lease = self.client.lease_grant(ttl).await?.lease.unwrap_or_default();
@@ -290,6 +294,7 @@ impl LeaseQueue {
                     entry.senders.push(status);
                     return self.put(id, entry);
                 }
+
                 let known = *status.borrow();
                 let due = match known {
                     LeaseStatus::Held { until } => {
@@ -423,6 +428,7 @@ impl KeeperTask {
                 }
                 () = sleep(wake.min(WAKE_INTERVAL)), if !self.lease_queue.leases.is_empty() => {}
             }
+
             self.renew();
         }
     }
@@ -447,10 +453,13 @@ impl KeeperTask {
             Err(AttemptError::Uncertain { why }) => (why, None),
             Err(AttemptError::Refused(refused)) => (refused.status.message().into(), None),
         };
+
         let why = with_endpoint(self.rotation.endpoint(), why);
         tracing::debug!(why, "a renewal of leases failed");
         self.overdue += u32::from(is_overdue);
         self.lease_queue.requeue(ids.into_iter().map(|id| (id, sent)));
+
+        // The pause takes the place of a request in flight, so no renewal is sent during it.
         let pause = self.rotation.move_on(requested_pause);
         self.in_flight = Some(Box::pin(async move {
             sleep(pause).await;
@@ -465,6 +474,7 @@ impl KeeperTask {
         if due.is_empty() {
             return;
         }
+
         // The timeout leaves time to renew all leases over another node, also those that are due
         // later.
         let shortest = self.lease_queue.leases.values().map(|lease| lease.ttl).min();
@@ -473,6 +483,7 @@ impl KeeperTask {
             .max(FIRST_RESPONSE_TIMEOUT)
             .saturating_mul(1 << self.overdue.min(8))
             .min(self.client.shared.attempt_timeout);
+
         let sent = (self.lease_queue.clock)();
         let request = v1::KeepAliveRequest { ids: due.into_iter().map(|(id, _)| id).collect() };
         let (client, mut rotation) = (self.client.clone(), self.rotation.clone());
@@ -487,6 +498,7 @@ impl KeeperTask {
                 }
                 Err(error) => Err(error),
             };
+
             // A node that cannot renew the leases returns an error shortly before the timeout, so
             // the threshold must be lower.
             let is_overdue = began.elapsed() > time_limit / 2;

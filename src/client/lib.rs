@@ -85,6 +85,8 @@
 //! - [`Client::wait_for_stop`] tells a holder when its instance should end.
 //! - [`Client::start_on`] starts an instance and replaces ports that turn out to be in use.
 
+#![warn(clippy::missing_errors_doc)]
+
 mod backup;
 mod batch;
 mod batch_state;
@@ -218,11 +220,19 @@ impl Default for Options {
 /// It is cheap to clone, and clones share their connections. See the [crate documentation](crate)
 /// for an example, and for the rules of retries.
 ///
-/// Every method waits at most for the timeout in [`Options`]. The methods share these errors:
+/// Every method waits at most for the timeout in [`Options`].
+///
+/// # Common errors
+///
+/// Every method that calls the cluster can return these errors:
 ///
 /// - [`ClientError::Refused`]: the cluster rejected the request and changed nothing.
 /// - [`ClientError::Unavailable`]: no endpoint served the request, and nothing was changed.
 /// - [`ClientError::OutcomeUnknown`]: the change may or may not be done. Reads never return it.
+///
+/// Any request can be refused with `INVALID_ARGUMENT`, `UNAUTHENTICATED` or `PERMISSION_DENIED`.
+/// Each method lists its typical other refusals by their [code](ClientError::code),
+/// [reason](ClientError::reason) or [precondition](Refused::is_for).
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -277,8 +287,10 @@ impl Client {
     /// members then, and again at the interval in [`Options`]. So it uses nodes that were added and
     /// avoids nodes that were removed.
     ///
-    /// Returns [`ClientError::Endpoint`] if the list is empty or an endpoint is malformed, or for a
-    /// token without TLS.
+    /// # Errors
+    ///
+    /// [`ClientError::Endpoint`] if the list is empty, has a malformed endpoint, or mixes a Unix
+    /// socket with TCP endpoints. An access token over TCP without TLS causes the same error.
     pub fn connect(endpoints: Vec<String>, options: Options) -> Result<Self> {
         let tls = options.tls.clone();
         let is_local = endpoints.iter().any(|endpoint| endpoint.starts_with(UNIX_SCHEME));
@@ -293,17 +305,23 @@ impl Client {
                 None => Ok(channel_to(&endpoint, address, tls.as_ref())),
             }
         };
+
         let mut channels = Vec::with_capacity(endpoints.len());
         for endpoint in endpoints {
             let channel = connect(&endpoint, None)?;
             channels.push((endpoint, channel));
         }
+
         let finds_members = options.refresh_members_every < Duration::MAX;
         Self::new(channels, options, finds_members.then(|| Box::new(connect) as Connect))
     }
 
     /// Like [`Client::connect`], but over existing channels, and without looking for other members.
     /// The simulation uses it to connect clients over its own sockets.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Endpoint`] if the list is empty, or for an access token over TCP without TLS.
     pub fn from_channels(endpoints: Vec<(String, Channel)>, options: Options) -> Result<Self> {
         Self::new(endpoints, options, None)
     }
@@ -321,6 +339,7 @@ impl Client {
             let why = "must use TLS, because the client sends an access token".into();
             return Err(ClientError::Endpoint { endpoint: first.clone(), why });
         }
+
         let names = endpoints.iter().map(|(name, _)| name.as_str());
         let replaced = Arc::new(ReplacedClusters::load(options.members_dir.as_deref()));
         let members_dir = options.members_dir.filter(|_| options.saves_members);
@@ -335,6 +354,7 @@ impl Client {
             options.token,
             replaced,
         );
+
         let shared = Shared {
             endpoints: Mutex::new(Arc::new(endpoints)),
             attempt_timeout: options.attempt_timeout,
@@ -360,7 +380,10 @@ impl Client {
     /// Parses `host:port`, `http://host:port` or `unix:PATH` and sets the timeouts of the
     /// connection.
     ///
-    /// Returns [`ClientError::Endpoint`] for another scheme, or a port outside 1 to 65535.
+    /// # Errors
+    ///
+    /// [`ClientError::Endpoint`] for another scheme, a malformed host, a port outside 1 to 65535,
+    /// or a relative path.
     pub fn endpoint(endpoint: &str) -> Result<Endpoint> {
         let bad = |why: &str| ClientError::Endpoint { endpoint: endpoint.into(), why: why.into() };
         let (scheme, authority) = match endpoint.strip_prefix(UNIX_SCHEME) {
@@ -372,10 +395,12 @@ impl Client {
         if scheme != "http" {
             return Err(bad("must be host:port or http://host:port"));
         }
+
         let port = authority.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         if port.is_none_or(|port| port == 0) {
             return Err(bad("must be host:port with a port of 1 to 65535"));
         }
+
         let endpoint = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|_| bad("must be host:port or http://host:port"))?;
         Ok(endpoint
@@ -425,8 +450,17 @@ impl Client {
     /// If the claims lack only ports that are still closing, the call waits for them within its
     /// timeout.
     ///
-    /// Common reasons of a refusal ([`ClientError::reason`]) are [`Reason::Capacity`],
-    /// [`Reason::PortsClosing`] and [`Reason::NameTaken`].
+    /// # Errors
+    ///
+    /// - [`Reason::Capacity`] if the claims do not fit, or exceed a quota.
+    /// - [`Reason::PortsClosing`] if the ports do not close in time, or are kept for another
+    ///   instance.
+    /// - [`Reason::NameTaken`] if another request has the name or the slot of a claim.
+    /// - [`Reason::UidExpired`] if a uid was used before, or is too old to check.
+    /// - [`Reason::LowSpace`] if the disks of the cluster are nearly full.
+    /// - `NOT_FOUND` if the worker or the lease of a claim does not exist.
+    /// - `WORKER_NOT_READY` if a claim names a worker that accepts no new allocations.
+    /// - A [common error](Client#common-errors).
     pub async fn allocate(
         &self,
         claims: impl IntoIterator<Item = impl Into<v1::Claim>>,
@@ -437,6 +471,10 @@ impl Client {
 
     /// Like [`Client::allocate`], with full control over the request, such as its priority and its
     /// time limit.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::allocate`].
     pub async fn submit(&self, mut request: v1::AllocateRequest) -> Result<v1::AllocateResponse> {
         if request.dry_run {
             self.give_uids(&mut request.claims, 0);
@@ -470,6 +508,7 @@ impl Client {
                 self.withdraw(claims);
             }
         });
+
         let answer = self.call_command(methods::ALLOCATE, Command::Allocate(request.clone())).await;
         if let Ok(response) = &answer
             && response.waiting.is_none()
@@ -478,6 +517,8 @@ impl Client {
             let why = "the response lacks the allocation of a claim".into();
             return Err(ClientError::OutcomeUnknown { why });
         }
+
+        // The caller receives a definite outcome, so the withdrawal is disarmed.
         if !matches!(answer, Err(ClientError::OutcomeUnknown { .. })) {
             ScopeGuard::into_inner(withdrawal);
         }
@@ -489,6 +530,10 @@ impl Client {
     ///
     /// A caller that chooses uids itself sends this revision in its claims. The cluster then
     /// refuses a copy of the request that the network delivers late.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn known_revision(&self) -> Result<u64> {
         let known = self.shared.revision.load(Ordering::Relaxed);
         if known != 0 {
@@ -531,11 +576,19 @@ impl Client {
 
     /// Returns the response that [`Client::allocate`] would return now, without changing anything.
     /// New allocations in it have neither token nor version.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::allocate`].
     pub async fn allocate_dry_run(&self, claims: Vec<v1::Claim>) -> Result<v1::AllocateResponse> {
         self.submit(v1::AllocateRequest { claims, dry_run: true, ..Default::default() }).await
     }
 
     /// Reports for each examined worker whether the claims fit there and, if not, what is missing.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn explain(
         &self,
         mut claims: Vec<v1::Claim>,
@@ -564,8 +617,11 @@ impl Client {
     /// its lease. This method then confirms it again and returns it to the same lease, which must
     /// still be alive.
     ///
-    /// Returns [`ClientError::Refused`] with `FAILED_PRECONDITION` if the token or the ports of the
-    /// allocation have changed.
+    /// # Errors
+    ///
+    /// - `NOT_FOUND` if the allocation or its lease has ended.
+    /// - `FAILED_PRECONDITION` if the token or the ports of the allocation have changed.
+    /// - A [common error](Client#common-errors).
     pub async fn confirm(&self, held: &v1::Allocation) -> Result<v1::ConfirmResponse> {
         let v1::Allocation { name, token, lease, ports, .. } = held;
         let deadline = Instant::now() + self.timeout;
@@ -579,11 +635,14 @@ impl Client {
             let command = Command::Confirm(request);
             async move { client.call_after(methods::CONFIRM, command, uncertain).await }
         };
+
         let failed = match confirm(held.version, None).await {
             Err(error) if error.code() == Some(Code::FailedPrecondition) => error,
             Err(error @ ClientError::OutcomeUnknown { .. }) => error,
             answer => return answer,
         };
+
+        // The allocation may linger, or an attempt without a response may have confirmed it.
         let uncertain = match &failed {
             ClientError::OutcomeUnknown { why } => Some(why.clone()),
             _ => None,
@@ -593,6 +652,7 @@ impl Client {
         else {
             return Err(failed);
         };
+
         match found.phase() {
             _ if found.token != *token || found.ports != *ports => Err(failed),
             v1::Phase::Lingering => confirm(found.version, uncertain).await,
@@ -608,6 +668,13 @@ impl Client {
     ///
     /// A `version` of 0 accepts any version. A lingering allocation becomes `BOUND` again, without
     /// a lease if the request names none.
+    ///
+    /// # Errors
+    ///
+    /// - `NOT_FOUND` if the allocation or the lease has ended.
+    /// - `TOKEN` or `VERSION` if the allocation has another one.
+    /// - `INVALID_ARGUMENT` if the liveness handle is from another machine or boot.
+    /// - A [common error](Client#common-errors).
     pub async fn confirm_with(&self, request: v1::ConfirmRequest) -> Result<v1::ConfirmResponse> {
         self.call_command(methods::CONFIRM, Command::Confirm(request)).await
     }
@@ -619,6 +686,10 @@ impl Client {
     ///
     /// An allocation with a liveness handle keeps its GPUs until the worker's agent has seen the
     /// instance end. [`Client::release_allocation`] avoids that wait.
+    ///
+    /// # Errors
+    ///
+    /// `TOKEN` if the allocation has another token, or a [common error](Client#common-errors).
     pub async fn release(&self, name: &str, token: u64) -> Result<v1::ReleaseResponse> {
         let authority = Some(v1::release_request::Authority::Token(token));
         self.release_with(v1::ReleaseRequest { name: name.into(), authority, ..Default::default() })
@@ -627,6 +698,10 @@ impl Client {
 
     /// Releases an allocation with full control over the request, such as `may_run` and `now`. A
     /// request with `force` is never retried (see [`Client::force_release`]).
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::release`].
     pub async fn release_with(&self, request: v1::ReleaseRequest) -> Result<v1::ReleaseResponse> {
         let method = match request.authority {
             Some(v1::release_request::Authority::Force(_)) => methods::FORCE_RELEASE,
@@ -643,6 +718,10 @@ impl Client {
     ///
     /// The client never retries this call, because the name may have a new holder by then. After a
     /// lost response it returns [`ClientError::OutcomeUnknown`].
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn force_release(&self, name: &str, reason: &str) -> Result<v1::ReleaseResponse> {
         let force = v1::Force { reason: reason.into() };
         let authority = Some(v1::release_request::Authority::Force(force));
@@ -652,6 +731,11 @@ impl Client {
 
     /// Replaces the ports on which an instance listens only at a loopback address. Service
     /// discovery leaves them out.
+    ///
+    /// # Errors
+    ///
+    /// `NOT_FOUND` if the allocation has ended, `TOKEN` if it has another token, or a [common
+    /// error](Client#common-errors).
     pub async fn set_loopback_ports(
         &self,
         name: &str,
@@ -667,6 +751,14 @@ impl Client {
     /// The cluster quarantines the port and replaces it with the next free port of the range. If
     /// there is none, it reclaims the allocation and sets `reclaimed` in the response. A `version`
     /// of 0 accepts any version of the allocation. [`Client::start_on`] runs the whole loop.
+    ///
+    /// # Errors
+    ///
+    /// - `NOT_FOUND` if the allocation has ended.
+    /// - `TOKEN` or `VERSION` if the allocation has another one.
+    /// - `PORT_NOT_HELD` if it does not hold the port.
+    /// - `FAILED_PRECONDITION` if its worker is lost or unverified.
+    /// - A [common error](Client#common-errors).
     pub async fn report_conflict(
         &self,
         name: &str,
@@ -684,8 +776,11 @@ impl Client {
         self.call_command(methods::REPORT_CONFLICT, Command::ReportConflict(request)).await
     }
 
-    /// Returns one allocation by name; `NOT_FOUND` if there is none. Without `read` the result is
-    /// linearizable.
+    /// Returns one allocation by name. Without `read` the result is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// `NOT_FOUND` if no allocation has this name, or a [common error](Client#common-errors).
     pub async fn get(&self, name: &str, read: Option<v1::ReadOptions>) -> Result<v1::GetResponse> {
         let request = v1::GetRequest { name: name.into(), read };
         self.call_command(methods::GET, Command::Get(request)).await
@@ -694,12 +789,21 @@ impl Client {
     /// Returns all allocations that match the filters of the request, at one revision.
     ///
     /// The listing starts over if the node no longer keeps its revision, up to eight times.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::PageExpired`] if the listing has started over too often, or a [common
+    /// error](Client#common-errors).
     pub async fn list(&self, request: v1::ListRequest) -> Result<Listing<v1::Allocation>> {
         self.list_map(request, |allocation| allocation).await
     }
 
     /// Like [`Client::list`], but converts each page as it arrives. A caller that keeps little of
     /// each allocation then needs little memory.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::list`].
     pub async fn list_map<T>(
         &self,
         request: v1::ListRequest,
@@ -717,6 +821,13 @@ impl Client {
     // Workers.
 
     /// Registers a worker, or replaces the specification of an existing one.
+    ///
+    /// # Errors
+    ///
+    /// - `WOULD_LOSE` if `spec` lacks a port or GPU that an allocation holds.
+    /// - `AGENT_REPORTS` if the worker's agent still reports from another boot or namespace.
+    /// - [`Reason::IdentityTaken`] or [`Reason::AddressTaken`] if `spec` overlaps another worker.
+    /// - A [common error](Client#common-errors).
     pub async fn worker_register(
         &self,
         name: &str,
@@ -728,6 +839,10 @@ impl Client {
 
     /// Changes only the named `fields` of a worker: `address`, `labels`, `ranges`, `reserved`,
     /// `gpus` or `identity`.
+    ///
+    /// # Errors
+    ///
+    /// `NOT_FOUND` if there is no such worker, or an error of [`Client::worker_register`].
     pub async fn worker_update(
         &self,
         name: &str,
@@ -740,6 +855,10 @@ impl Client {
 
     /// Sets whether new allocations may be placed on a worker. Existing allocations are not
     /// affected.
+    ///
+    /// # Errors
+    ///
+    /// `NOT_FOUND` if there is no such worker, or a [common error](Client#common-errors).
     pub async fn worker_set_phase(
         &self,
         name: &str,
@@ -751,12 +870,20 @@ impl Client {
 
     /// Marks a worker as verified, after an operator has compared its allocations with its host. A
     /// restored worker gets no new allocations before that.
+    ///
+    /// # Errors
+    ///
+    /// `NOT_FOUND` if there is no such worker, or a [common error](Client#common-errors).
     pub async fn worker_verify(&self, name: &str) -> Result<v1::WorkerResponse> {
         self.call(methods::WORKER_VERIFY, v1::VerifyRequest { name: name.into() }).await
     }
 
     /// Removes a worker without allocations. The response has `removed: false` if there is no such
     /// worker.
+    ///
+    /// # Errors
+    ///
+    /// `WORKER_IN_USE` if the worker has allocations, or a [common error](Client#common-errors).
     pub async fn worker_remove(&self, name: &str) -> Result<v1::RemoveResponse> {
         self.call(methods::WORKER_REMOVE, v1::RemoveRequest { name: name.into(), force: None })
             .await
@@ -766,6 +893,10 @@ impl Client {
     ///
     /// The client never retries this call: after a lost response it returns
     /// [`ClientError::OutcomeUnknown`].
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn worker_force_remove(
         &self,
         name: &str,
@@ -778,10 +909,19 @@ impl Client {
 
     /// Sends one sample of an agent: the sockets, processes and GPUs that it observed. Retries are
     /// safe, because the leader counts each sample once.
+    ///
+    /// # Errors
+    ///
+    /// - `NOT_FOUND` if the worker is not registered.
+    /// - [`Reason::OtherIdentity`] if it is registered for another boot or network namespace.
+    /// - A [common error](Client#common-errors).
     pub async fn worker_report(&self, request: v1::ReportRequest) -> Result<v1::ReportResponse> {
         self.call(methods::WORKER_REPORT, request).await
     }
 
+    /// # Errors
+    ///
+    /// `NOT_FOUND` if there is no such worker, or a [common error](Client#common-errors).
     pub async fn worker_get(
         &self,
         name: &str,
@@ -791,6 +931,10 @@ impl Client {
     }
 
     /// Returns all workers that match the request, at one revision, like [`Client::list`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::list`].
     pub async fn worker_list(
         &self,
         request: v1::ListWorkersRequest,
@@ -804,6 +948,10 @@ impl Client {
     }
 
     /// Returns the measured usage of the GPUs of all workers that match the request.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::list`].
     pub async fn worker_usage(
         &self,
         request: v1::ListUsageRequest,
@@ -818,6 +966,12 @@ impl Client {
 
     /// Excludes either ports or GPUs of a worker from new allocations. The ports must be free. The
     /// holders of a GPU keep it.
+    ///
+    /// # Errors
+    ///
+    /// - `NOT_FOUND` if there is no such worker.
+    /// - `PORT_NOT_FREE` if a port is held, reserved or outside the worker's ranges.
+    /// - A [common error](Client#common-errors).
     pub async fn worker_quarantine(
         &self,
         request: v1::QuarantineRequest,
@@ -825,6 +979,9 @@ impl Client {
         self.call(methods::WORKER_QUARANTINE, request).await
     }
 
+    /// # Errors
+    ///
+    /// `NOT_FOUND` if there is no such worker, or a [common error](Client#common-errors).
     pub async fn worker_lift_quarantine(
         &self,
         request: v1::LiftQuarantineRequest,
@@ -835,16 +992,27 @@ impl Client {
     // The cluster.
 
     /// Returns the state of the cluster as the first node that answers sees it.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn status(&self) -> Result<v1::StatusResponse> {
         self.call(methods::STATUS, v1::StatusRequest {}).await
     }
 
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn members(&self) -> Result<Vec<v1::Member>> {
         Ok(self.members_and_sizing().await?.members)
     }
 
     /// Returns the members with their roles and endpoints only. The node answers from its own log,
     /// so this is cheap.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn member_endpoints(&self) -> Result<Vec<v1::Member>> {
         let request = v1::ListMembersRequest { endpoints_only: true };
         Ok(self.call(methods::MEMBERS, request).await?.members)
@@ -852,18 +1020,33 @@ impl Client {
 
     /// Returns the name of this client as a caller, such as `unix:alice`. It is empty without
     /// authentication.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn caller(&self) -> Result<String> {
         let request = v1::ListMembersRequest { endpoints_only: true };
         Ok(self.call(methods::MEMBERS, request).await?.caller)
     }
 
     /// Returns the members, and the number of voters that the cluster maintains automatically.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn members_and_sizing(&self) -> Result<v1::ListMembersResponse> {
         self.call(methods::MEMBERS, v1::ListMembersRequest::default()).await
     }
 
     /// Signs the certificates of a machine that joins the cluster. The client must identify itself
     /// with a join token. An admin can send an empty request, for the certificate of the CA.
+    ///
+    /// # Errors
+    ///
+    /// - `FAILED_PRECONDITION` if the cluster gets its certificates from elsewhere, or has the
+    ///   maximum number of members.
+    /// - `ALREADY_EXISTS` if the token is for workers, and another machine has the name.
+    /// - A [common error](Client#common-errors).
     pub async fn issue_certificates(
         &self,
         request: v1::IssueCertificatesRequest,
@@ -872,6 +1055,11 @@ impl Client {
     }
 
     /// Gets new certificates for a machine whose keys the cluster has recorded.
+    ///
+    /// # Errors
+    ///
+    /// A refusal if the cluster has not recorded the keys, or a [common
+    /// error](Client#common-errors).
     pub async fn renew_certificates(
         &self,
         request: v1::IssueCertificatesRequest,
@@ -880,6 +1068,10 @@ impl Client {
     }
 
     /// Returns the recorded certificates and the revoked names, in order of name.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn certificates(&self) -> Result<Vec<v1::Certificate>> {
         let mut all: Vec<v1::Certificate> = Vec::new();
         loop {
@@ -896,6 +1088,11 @@ impl Client {
 
     /// Revokes all certificates with this name, and removes the member that has them. Returns false
     /// if the cluster already refused the name.
+    ///
+    /// # Errors
+    ///
+    /// `FAILED_PRECONDITION` if the member cannot be removed now, or a [common
+    /// error](Client#common-errors).
     pub async fn revoke_certificates(&self, name: &str) -> Result<bool> {
         let request = v1::RevokeCertificatesRequest { name: name.into() };
         Ok(self.call(methods::REVOKE_CERTIFICATES, request).await?.revoked)
@@ -905,6 +1102,11 @@ impl Client {
     /// its addresses for nodes and for clients, as `host:port`.
     ///
     /// Like the other membership methods, it returns all members after the change.
+    ///
+    /// # Errors
+    ///
+    /// `FAILED_PRECONDITION` if the membership does not allow this node, or a [common
+    /// error](Client#common-errors).
     pub async fn member_add(&self, id: u64, peer: &str, client: &str) -> Result<Vec<v1::Member>> {
         let request = v1::AddMemberRequest { id, peer: peer.into(), client: client.into() };
         Ok(self.call(methods::MEMBER_ADD, request).await?.members)
@@ -912,6 +1114,12 @@ impl Client {
 
     /// Makes a learner a voter. Waits within the timeout until the learner has caught up with the
     /// log.
+    ///
+    /// # Errors
+    ///
+    /// - [`Reason::Lagging`] if the change needs a member that has not caught up with the log.
+    /// - `MEMBERSHIP` if the change is not allowed now. The message has the reason.
+    /// - A [common error](Client#common-errors).
     pub async fn member_promote(&self, id: u64) -> Result<Vec<v1::Member>> {
         self.while_lagging(async |client| {
             client.call(methods::MEMBER_PROMOTE, v1::MemberRequest { id }).await
@@ -942,6 +1150,12 @@ impl Client {
     ///
     /// With `force` the cluster accepts the removal even if too few of the remaining members are
     /// live.
+    ///
+    /// # Errors
+    ///
+    /// - [`Reason::Lagging`] if the change needs a member that has not caught up with the log.
+    /// - `MEMBERSHIP` if the change is not allowed now. The message has the reason.
+    /// - A [common error](Client#common-errors).
     pub async fn member_remove(&self, id: u64, force: bool) -> Result<Vec<v1::Member>> {
         let request = || v1::RemoveMemberRequest { id, force, name: String::new() };
         self.while_lagging(async |client| client.call(methods::MEMBER_REMOVE, request()).await)
@@ -953,6 +1167,10 @@ impl Client {
     ///
     /// With `force` the cluster ends the allocations. The client then does not retry the call after
     /// a lost response.
+    ///
+    /// # Errors
+    ///
+    /// `WORKER_IN_USE` as described above, or an error of [`Client::member_remove`].
     pub async fn machine_remove(&self, name: &str, force: bool) -> Result<Vec<v1::Member>> {
         self.while_lagging(async |client| {
             let method = if force { methods::FORCE_MACHINE_REMOVE } else { methods::MEMBER_REMOVE };
@@ -962,13 +1180,22 @@ impl Client {
     }
 
     /// Transfers leadership to this member.
+    ///
+    /// # Errors
+    ///
+    /// - [`Reason::Lagging`] if the change needs a member that has not caught up with the log.
+    /// - `MEMBERSHIP` if the change is not allowed now. The message has the reason.
+    /// - A [common error](Client#common-errors).
     pub async fn transfer_leader(&self, id: u64) -> Result<Vec<v1::Member>> {
         Ok(self.call(methods::TRANSFER_LEADER, v1::MemberRequest { id }).await?.members)
     }
 
     /// Raises the feature level of the cluster and returns the level in force.
     ///
-    /// The cluster refuses a lower level, and a level that some member does not support.
+    /// # Errors
+    ///
+    /// `FAILED_PRECONDITION` for a lower level, or if a member is unreachable or does not support
+    /// the level. Otherwise a [common error](Client#common-errors).
     pub async fn set_feature_level(&self, level: u32) -> Result<u32> {
         let request = v1::SetFeatureLevelRequest { level };
         Ok(self.call(methods::SET_FEATURE_LEVEL, request).await?.feature_level)
@@ -976,6 +1203,10 @@ impl Client {
 
     /// Sets the number of voters that the cluster maintains automatically, and after which time a
     /// spare replaces an unreachable voter. A value that is `None` stays. Returns both values.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn set_sizing(
         &self,
         voters: Option<u32>,
@@ -997,6 +1228,7 @@ impl Client {
         let mut restarts = 0;
         let mut items = Vec::new();
         let mut token = String::new();
+
         loop {
             match page(token).await {
                 Ok((more, next, revision)) => {

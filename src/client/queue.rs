@@ -11,6 +11,10 @@ impl Client {
     /// up to `wait`.
     ///
     /// The call can also return earlier without a change, for example if its node fails.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn await_request(
         &self,
         claims: &[v1::ClaimId],
@@ -34,6 +38,10 @@ impl Client {
 
     /// Removes a request from the queue, or releases its allocations if it was granted meanwhile.
     /// No instance of the request may run. The cluster never grants these uids afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn cancel(&self, claims: &[v1::ClaimId]) -> Result<v1::CancelResponse> {
         let response =
             self.call(methods::CANCEL, v1::CancelRequest { claims: claims.to_vec() }).await?;
@@ -43,6 +51,12 @@ impl Client {
 
     /// Records that `runner` is about to start the program of a grant, and moves the grant to its
     /// lease. Only the claims of `portwarden run` and `portwarden submit` need this.
+    ///
+    /// # Errors
+    ///
+    /// - `NOT_FOUND` if the grant has ended.
+    /// - `COLLECTED` if another process has collected or confirmed it.
+    /// - A [common error](Client#common-errors).
     pub async fn collect(
         &self,
         held: &v1::Allocation,
@@ -56,6 +70,13 @@ impl Client {
 
     /// Changes the time limit or the priority of an allocation, or of a waiting request with its
     /// ticket as `token`. `None` keeps a value. A changed limit still counts from the grant.
+    ///
+    /// # Errors
+    ///
+    /// - `TOKEN` if the allocation has another token.
+    /// - `INVALID_ARGUMENT` for a new time limit if the instance was already asked to end, or would
+    ///   keep GPUs that are reserved for a waiting request.
+    /// - A [common error](Client#common-errors).
     pub async fn update(
         &self,
         name: &str,
@@ -69,6 +90,10 @@ impl Client {
     }
 
     /// Returns the waiting requests by position, at one revision, like [`Client::list`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::list`].
     pub async fn queue(
         &self,
         request: v1::ListQueueRequest,
@@ -83,29 +108,47 @@ impl Client {
 
     /// Replaces the quota of an owner, or the default quota if `owner` is empty. A quota without
     /// limits removes it.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn quota_set(&self, owner: &str, quota: v1::Quota) -> Result<v1::SetQuotaResponse> {
         let request = v1::SetQuotaRequest { owner: owner.into(), quota: Some(quota) };
         self.call(methods::QUOTA_SET, request).await
     }
 
     /// Replaces the members of a team, whose name begins with `@`.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn team_set(&self, team: &str, members: Vec<String>) -> Result<v1::SetQuotaResponse> {
         self.call(methods::TEAM_SET, v1::SetTeamRequest { team: team.into(), members }).await
     }
 
     /// Reads the quotas, and returns a function from an owner to its grace. That is `default_ms` if
     /// no quota sets one.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::quotas`].
     pub async fn graces(&self, default_ms: u64) -> Result<impl Fn(&str) -> Duration + use<>> {
         let (default, owners) = self.quotas("").await?;
         Ok(move |owner: &str| {
-            let own =
-                owners.iter().find(|it| it.owner == owner).and_then(|it| it.quota?.max_grace_ms);
+            let own = owners
+                .iter()
+                .find(|entry| entry.owner == owner)
+                .and_then(|entry| entry.quota?.max_grace_ms);
             Duration::from_millis(own.or(default.max_grace_ms).unwrap_or(default_ms))
         })
     }
 
     /// Returns the default quota, and the quota and the use of `owner`, or of all owners if it is
     /// empty.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::list`].
     pub async fn quotas(&self, owner: &str) -> Result<(v1::Quota, Vec<v1::OwnerQuota>)> {
         let pages = self.all_pages(async |page_token| {
             let request =

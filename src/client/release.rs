@@ -18,6 +18,10 @@ impl Client {
     /// Its GPUs are free at once if its handle is a process of this machine that no longer exists,
     /// or the calling process. With any other handle, or if the caller is in a container, the
     /// allocation lingers until the worker's agent has seen the instance end.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::release`].
     pub async fn release_allocation(&self, held: &v1::Allocation) -> Result<v1::ReleaseResponse> {
         self.release_with(v1::ReleaseRequest {
             name: held.name.clone(),
@@ -30,6 +34,10 @@ impl Client {
 
     /// Gives an allocation up although its instance may still run. On a worker with an agent, it
     /// keeps its GPUs until the agent has seen them unused.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::release`].
     pub async fn release_may_run(&self, held: &v1::Allocation) -> Result<v1::ReleaseResponse> {
         self.release_with(v1::ReleaseRequest {
             name: held.name.clone(),

@@ -37,7 +37,11 @@ impl ReplacedClusters {
         let ids = read_ids(&dir).unwrap_or_else(|error| {
             // A client that cannot enter the directory has saved nothing there.
             if dir.exists() {
-                tracing::warn!(dir = %dir.display(), %error, "cannot read the list of replaced clusters");
+                tracing::warn!(
+                    dir = %dir.display(),
+                    %error,
+                    "cannot read the list of replaced clusters"
+                );
             }
             Vec::new()
         });
@@ -61,7 +65,11 @@ impl ReplacedClusters {
             if let Some(dir) = &self.dir
                 && let Err(error) = save_id(dir, id)
             {
-                tracing::warn!(dir = %dir.display(), %error, "cannot save the id of a replaced cluster");
+                tracing::warn!(
+                    dir = %dir.display(),
+                    %error,
+                    "cannot save the id of a replaced cluster"
+                );
             }
         }
     }

@@ -26,9 +26,15 @@ impl Client {
     ///
     /// A claim with a uid finds only that start of the instance, with the same ports and GPUs.
     /// Replicas may share such a uid, so after a lost response `created` is false for all of them.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::allocate`]. [`Reason::NameTaken`] means that the name belongs to a
+    /// waiting request, or to an allocation that this claim cannot find.
     pub async fn ensure(&self, claim: impl Into<v1::Claim>) -> Result<Ensured> {
         let claim = claim.into();
         let deadline = Instant::now() + self.timeout;
+
         loop {
             let error = match self.until(deadline).allocate([claim.clone()]).await {
                 Ok(mut granted) => {
@@ -39,6 +45,7 @@ impl Client {
                 }
                 Err(error) => error,
             };
+
             let Some(existing) = existing_allocation(&claim, &error) else { return Err(error) };
             match self.until(deadline).get(&existing.name, None).await {
                 Ok(v1::GetResponse { allocation: Some(allocation), .. })
@@ -57,6 +64,15 @@ impl Client {
     ///
     /// The former holder, and every replica that loses the race, gets [`Reason::TakenOver`] from
     /// then on.
+    ///
+    /// # Errors
+    ///
+    /// - `NOT_FOUND` if the allocation or the lease has ended.
+    /// - `TOKEN` if the allocation has another token.
+    /// - `LEASED` if it is on another lease.
+    /// - `LINGERING` if it lingers for another reason than the end of its lease.
+    /// - `INVALID_ARGUMENT` if it belongs to `portwarden run`, `hold` or `submit`.
+    /// - A [common error](Client#common-errors).
     pub async fn take_over(&self, found: &v1::Allocation, lease: u64) -> Result<v1::Allocation> {
         let name = found.name.clone();
         self.take_over_with(v1::TakeOverRequest { name, token: found.token, lease, force: false })
@@ -65,6 +81,10 @@ impl Client {
 
     /// Like [`Client::take_over`]. With `force`, it also takes an allocation from a lease that has
     /// not ended.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::take_over`].
     pub async fn take_over_with(&self, request: v1::TakeOverRequest) -> Result<v1::Allocation> {
         Ok(self.call(methods::TAKE_OVER, request).await?.allocation.unwrap_or_default())
     }

@@ -110,6 +110,7 @@ impl EndpointRotation {
                 return Ok(());
             }
         }
+
         let untried = self.next_endpoints(self.untried() as usize);
         // Later in a round, the probes get less time. A node that failed earlier in the round may
         // only have been busy, and silent endpoints must not delay its retry for long.
@@ -117,6 +118,7 @@ impl EndpointRotation {
             0 => deadline,
             _ => deadline.min(Instant::now() + PROBE_TIMEOUT),
         };
+
         // Probes are rare and their future is large, so the box keeps it out of the future of each
         // call.
         match Box::pin(self.client.first_to_answer(&untried, HEDGE_DELAY, find_until)).await {
@@ -136,6 +138,7 @@ impl EndpointRotation {
                     let why = why(endpoint);
                     self.errors.insert(endpoint.name.clone(), with_endpoint(endpoint, why));
                 }
+
                 // The others have failed, too, so the next failure ends the round.
                 self.in_round += untried.len() - 1;
                 Err(AttemptError::NotDone { why: why(self.endpoint()), pause: None })
@@ -186,6 +189,7 @@ impl EndpointRotation {
         if !self.list.has_choice() {
             return pending().await;
         }
+
         let began = Instant::now();
         loop {
             let answered = self.endpoint().answered().map_or(began, |answered| answered.max(began));
@@ -193,6 +197,7 @@ impl EndpointRotation {
                 sleep_until(answered + PROBE_DELAY).await;
                 continue;
             }
+
             let all = self.next_endpoints(self.len());
             let deadline = Instant::now() + self.client.shared.attempt_timeout;
             match Box::pin(self.client.first_to_answer(&all, PROBE_TIMEOUT, deadline)).await {

@@ -10,11 +10,19 @@ impl Client {
     /// this method does not wait for that.
     ///
     /// The response has no allocation if there was none.
+    ///
+    /// # Errors
+    ///
+    /// `TOKEN` if the allocation has another token, or a [common error](Client#common-errors).
     pub async fn stop(&self, name: &str, token: u64, reason: &str) -> Result<v1::StopResponse> {
         self.stop_as(Kind::Instance, name, token, reason).await
     }
 
     /// Like [`Client::stop`], for a whole array or for an eviction.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::stop`].
     pub async fn stop_as(
         &self,
         kind: Kind,
@@ -28,6 +36,11 @@ impl Client {
     }
 
     /// Takes an instance out of service discovery for good, without asking it to end.
+    ///
+    /// # Errors
+    ///
+    /// `NOT_FOUND` if the allocation has ended, `TOKEN` if it has another token, or a [common
+    /// error](Client#common-errors).
     pub async fn unlist(&self, name: &str, token: u64, reason: &str) -> Result<v1::StopResponse> {
         let request = v1::StopRequest {
             name: name.into(),
@@ -43,6 +56,11 @@ impl Client {
     /// the mark if it has one, and releases the allocation.
     ///
     /// The wait continues while the cluster is unavailable. The caller may drop the future.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Refused`] if the cluster refuses to list or watch the allocation, for example
+    /// because the access token was revoked.
     pub async fn wait_for_stop(&self, held: &v1::Allocation) -> Result<Option<v1::Stop>> {
         let (worker, name_prefix) = (held.worker.clone(), held.name.clone());
         let mut follow = self.follow(Filter { worker, name_prefix, ..Filter::default() });

@@ -92,6 +92,7 @@ impl Proxy {
         if method == methods::MEMBERS.info {
             return Ok(once(&*self.members.lock().unwrap()));
         }
+
         let delay = *self.delay.lock().unwrap();
         if !delay.is_zero() {
             sleep(delay).await;
@@ -99,10 +100,12 @@ impl Proxy {
         if method == methods::BATCH.info {
             return self.relay_batch(v1::BatchRequest::decode(request).unwrap()).await;
         }
+
         *self.reads.lock().unwrap() += usize::from(!method.writes());
         if let Some(status) = self.next_failure(method) {
             return Err(status);
         }
+
         let responses = self.forward(method, request).await;
         if method.writes()
             && let left @ 1.. = &mut *self.lost_responses.lock().unwrap()
@@ -120,6 +123,7 @@ impl Proxy {
             *left -= 1;
             return Err(Status::permission_denied("a reader cannot send batches"));
         }
+
         let method_of = |command: &v1::BatchCommand| command.command.as_ref().unwrap().method();
         let methods: Vec<_> = batch.commands.iter().map(method_of).collect();
         *self.reads.lock().unwrap() += usize::from(methods.iter().any(|method| !method.writes()));

@@ -33,6 +33,9 @@ pub struct TokenFileError {
 pub struct TokenFile(Arc<Reloaded<AsciiMetadataValue>>);
 
 impl TokenFile {
+    /// # Errors
+    ///
+    /// The errors of [`read_token`].
     pub fn load(file: PathBuf) -> Result<TokenFile, TokenFileError> {
         Reloaded::new(vec![file.clone()], move || read_header(&file)).map(TokenFile)
     }
@@ -44,6 +47,10 @@ impl TokenFile {
 }
 
 /// Reads the token in a file, which must have exactly one line.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read, or does not contain exactly one word of printable ASCII.
 pub fn read_token(file: &Path) -> Result<String, TokenFileError> {
     let error = |problem| TokenFileError { file: file.into(), problem };
     let text = fs::read_to_string(file).map_err(|cause| {
@@ -71,6 +78,11 @@ fn read_header(file: &Path) -> Result<AsciiMetadataValue, TokenFileError> {
 impl Client {
     /// Creates an access token with this name, role and scope. `hash` is the SHA-256 of its text,
     /// which the caller chooses and keeps secret. The text needs at least 256 random bits.
+    ///
+    /// # Errors
+    ///
+    /// `ALREADY_EXISTS` if a different token has this name, or a [common
+    /// error](Client#common-errors).
     pub async fn create_token(
         &self,
         token: v1::AccessToken,
@@ -86,6 +98,11 @@ impl Client {
     /// node that it calls. Each node has another secret, so the client must have a single endpoint
     /// and must not look for other members (see
     /// [`Options::refresh_members_every`](super::Options::refresh_members_every)).
+    ///
+    /// # Errors
+    ///
+    /// `BOOTSTRAPPED` if the first token was already created, or a [common
+    /// error](Client#common-errors).
     pub async fn bootstrap_token(
         &self,
         name: &str,
@@ -99,11 +116,19 @@ impl Client {
     ///
     /// The response has `revoked: false` if there was no such token, for example because an earlier
     /// attempt of the same call ended it.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn revoke_token(&self, name: &str) -> Result<v1::RevokeTokenResponse> {
         self.call(methods::TOKEN_REVOKE, v1::RevokeTokenRequest { name: name.into() }).await
     }
 
     /// Returns all access tokens in order of name, without their texts.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn tokens(&self) -> Result<Vec<v1::AccessToken>> {
         Ok(self.call(methods::TOKEN_LIST, v1::ListTokensRequest {}).await?.tokens)
     }

@@ -107,12 +107,20 @@ impl Keeper {
 
 impl Waiter {
     /// Waits until the request is granted.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Waiter::next`].
     pub async fn granted(&mut self) -> Result<Vec<v1::Allocation>, WaitError> {
         self.granted_before(None, |_| {}).await
     }
 
     /// Like [`Waiter::granted`], and passes each place to `show`. The deadline does not interrupt
     /// the submission, so a refusal keeps its own error.
+    ///
+    /// # Errors
+    ///
+    /// [`WaitError::TimedOut`] if the deadline passes, or an error of [`Waiter::next`].
     pub async fn granted_before(
         &mut self,
         deadline: Option<Instant>,
@@ -136,6 +144,14 @@ impl Waiter {
 
     /// Returns the grant as soon as there is one. Until then, returns the place in the queue: at
     /// once, and then every few seconds. Cancel-safe.
+    ///
+    /// # Errors
+    ///
+    /// - [`WaitError::Call`] if the cluster refuses a call, or is unavailable before the request
+    ///   has joined the queue.
+    /// - [`WaitError::Removed`] if the request was stopped, or the lease of a claim has ended.
+    /// - [`WaitError::Lost`] if the request has lost its place, and only the caller can resubmit
+    ///   it.
     pub async fn next(&mut self) -> Result<Progress, WaitError> {
         loop {
             let step = match self.stage {
@@ -158,6 +174,10 @@ impl Waiter {
 
     /// Leaves the queue, unless the grant was returned, and revokes the waiter's own lease. A drop
     /// does the same in the background, which is too late for a program that exits.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
     pub async fn cancel(mut self) -> Result<()> {
         self.withdrawal().await
     }
@@ -169,6 +189,7 @@ impl Waiter {
         }
         self.client.finish_withdrawals(&self.request.claims).await?;
         self.client.choose_uids(&mut self.request.claims).await?;
+
         let before = replace(&mut self.stage, Stage::Sent);
         let response = match self.client.call(methods::ALLOCATE, self.request.clone()).await {
             Ok(response) => response,
@@ -180,11 +201,13 @@ impl Waiter {
             }
         };
         self.client.record_revision(response.revision);
+
         let Some(waiting) = response.waiting else {
             return Ok(Some(self.grant(response.allocations)));
         };
         self.stage = Stage::Queued(Duration::ZERO);
         self.has_waited = true;
+
         // The response of `Allocate` lacks the position in the queue, so `Await` fetches it. If
         // that fails, the next step tries again.
         Ok(self.poll(Duration::ZERO).await.unwrap_or(Some(Progress::Waiting(waiting))))
@@ -206,6 +229,7 @@ impl Waiter {
             sleep_until(self.next_poll).await;
             self.next_poll = Instant::now() + POLL_INTERVAL_MIN;
         }
+
         let response = self.client.await_request(&self.claim_ids(), wait).await?;
         self.client.record_revision(response.revision);
         match response.state() {

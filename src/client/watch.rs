@@ -122,10 +122,14 @@ impl Watch {
 
     /// Waits for the next update.
     ///
-    /// Returns [`ClientError::Unavailable`] if no node accepted the watch within the timeout of the
-    /// client. The caller may call again without losing changes. Any other error is final.
-    ///
     /// Cancel safe: the caller may drop the future and call again.
+    ///
+    /// # Errors
+    ///
+    /// - [`ClientError::Unavailable`] if no node accepted the watch within the timeout of the
+    ///   client. The caller may call again without losing changes.
+    /// - [`ClientError::Refused`] is final. After `COMPACTED` or `AHEAD`, list again and start a
+    ///   new watch.
     pub async fn next(&mut self) -> Result<WatchUpdate> {
         let mut failing_since = None;
         loop {
@@ -137,6 +141,7 @@ impl Watch {
                 }
                 Err(error) => error,
             };
+
             self.close_stream();
             let deadline = *failing_since.get_or_insert_with(Instant::now) + self.client.timeout;
             let (why, pause) = match error {
@@ -145,10 +150,12 @@ impl Watch {
                 AttemptError::Refused(refused) => (self.handle_refusal(refused)?, None),
             };
             self.check_compacted(deadline)?;
+
             let gives_up = self.rotation.failed(&why);
             let why = with_endpoint(self.rotation.endpoint(), why);
             let overloaded = pause.is_some();
             tracing::debug!(why, seen = self.seen, "the watch moves to the next endpoint");
+
             let pause = self.rotation.move_on(pause).max(self.client.jitter(RECONNECT_DELAY));
             let left = deadline.saturating_duration_since(Instant::now());
             if gives_up || left.is_zero() {
@@ -187,10 +194,10 @@ impl Watch {
     fn check_compacted(&mut self, deadline: Instant) -> Result<()> {
         let Some((refusal, tried)) = &mut self.compacted else { return Ok(()) };
         tried.insert(self.rotation.endpoint().name.clone());
-        match tried.len() == self.rotation.len() || Instant::now() >= deadline {
-            true => Err(ClientError::Refused(refusal.clone())),
-            false => Ok(()),
+        if tried.len() == self.rotation.len() || Instant::now() >= deadline {
+            return Err(ClientError::Refused(refusal.clone()));
         }
+        Ok(())
     }
 
     /// Reads one message, and opens a stream first if there is none. Returns `None` if the revision
@@ -209,11 +216,13 @@ impl Watch {
                 self.stream.insert(stream)
             }
         };
+
         let message = timeout(IDLE_TIMEOUT, stream.message()).await;
         let ended = |why: String| AttemptError::Uncertain { why };
         if self.replaced != self.client.endpoint_list().replaced.ids() {
             return Err(ended("the stream may come from a replaced cluster".into()));
         }
+
         match message {
             Err(_) => Err(ended(format!("no message for {} s", IDLE_TIMEOUT.as_secs()))),
             // The access token of the stream was revoked or has expired. The client may have a new

@@ -139,6 +139,7 @@ impl Program {
     pub fn load(hook: Hook, code: &[Instruction]) -> io::Result<Program> {
         const CGROUP_DEVICE: u32 = 15;
         const CGROUP_SOCK_ADDR: u32 = 18;
+
         let load = |log: &mut [u8]| {
             let attributes = Attributes::default()
                 .number(if hook == Hook::Device { CGROUP_DEVICE } else { CGROUP_SOCK_ADDR })
@@ -156,6 +157,7 @@ impl Program {
             // `log.len()` bytes, and returns a descriptor.
             Ok(Program { fd: unsafe { attributes.open(Command::Load) }?, hook })
         };
+
         // The first attempt has no log, because a log that is too long fails the load.
         load(&mut []).map_err(|error: io::Error| {
             let mut log = vec![0; VERIFIER_LOG_BYTES];

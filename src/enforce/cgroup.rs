@@ -39,7 +39,9 @@ pub fn dir_of(pid: i32) -> io::Result<PathBuf> {
 /// ignored.
 pub fn remove(dir: &Path) {
     // A user may have replaced the cgroup by a large tree.
-    let is_of_root = |it: &DirEntry| it.metadata().is_ok_and(|it| it.is_dir() && it.uid() == 0);
+    let is_of_root = |entry: &DirEntry| {
+        entry.metadata().is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == 0)
+    };
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     for below in entries.filter(is_of_root) {
         remove(&below.path());

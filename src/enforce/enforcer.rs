@@ -59,6 +59,7 @@ impl Enforcer {
         if !process::geteuid().is_root() {
             return Err(io::Error::other("it needs root: use sudo"));
         }
+
         let root = File::open(cgroup::root()?)?.into();
         let lock = store::lock()?;
         let earlier = Program::attached_to(&root)
@@ -70,14 +71,17 @@ impl Enforcer {
                 "this machine has the rules of another agent; `portwarden unenforce` removes them",
             ));
         }
+
         check_cgroups()?;
         let filters = Filters::load(root, scope, owner.network_namespace)?;
         // Each job needs a descriptor.
         let files = process::getrlimit(Nofile);
         process::setrlimit(Nofile, Rlimit { current: files.maximum, ..files })?;
+
         let mut machine: Machine = store::load(store::MACHINE)?.unwrap_or_default();
         (machine.scope, machine.exempt) = (scope, exempt_users().unwrap_or(machine.exempt));
         let state = State::new(filters, machine, Job::load_all()?);
+
         let listener = socket::bind()?;
         store::save(store::OWNER, &owner)?;
         Ok(Enforcer {
@@ -205,10 +209,11 @@ impl Enforcer {
         for found in unknown.into_iter().map(|held| self.grant(held)) {
             let mut state = guard(&self.state);
             let current = state.grants.get(&(&*found.held).into());
-            if found.account.is_some() && current.is_some_and(|it| it.held == found.held) {
+            if found.account.is_some() && current.is_some_and(|grant| grant.held == found.held) {
                 state.attempt(|state| state.put(found));
             }
         }
+
         let exempt = exempt_users().map_err(cannot("read the exempt users"));
         guard(&self.state).attempt(|state| exempt.map(|users| state.machine.exempt = users));
     }
@@ -281,8 +286,8 @@ fn check_cgroups() -> io::Result<()> {
 fn local_addresses() -> io::Result<BTreeSet<Ipv6Addr>> {
     let mut local = BTreeSet::from([Ipv6Addr::UNSPECIFIED, Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()]);
     for address in nix::ifaddrs::getifaddrs()?.filter_map(|interface| interface.address) {
-        local.extend(address.as_sockaddr_in().map(|it| it.ip().to_ipv6_mapped()));
-        local.extend(address.as_sockaddr_in6().map(|it| it.ip()));
+        local.extend(address.as_sockaddr_in().map(|socket| socket.ip().to_ipv6_mapped()));
+        local.extend(address.as_sockaddr_in6().map(|socket| socket.ip()));
     }
     Ok(local)
 }

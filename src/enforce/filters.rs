@@ -86,11 +86,13 @@ impl Filters {
             }
             present.remove(&rule);
         }
+
         for rule in &wanted - present {
             self.map.insert(&rule.key())?;
             *self.counts.entry(rule.key()).or_default() += 1;
             present.insert(rule);
         }
+
         if present.is_empty() {
             self.by_source.remove(&source);
         }

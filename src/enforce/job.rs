@@ -57,15 +57,18 @@ impl Job {
         // The caller may have ended since it connected, and another process may have its pid. That
         // can be a daemon of root, which takes the caller's effective user id for a moment.
         let caller = open_process(pid)?.ok_or_else(gone)?;
-        let status = Process::new(pid).and_then(|it| it.status()).map_err(io::Error::other)?;
+        let status =
+            Process::new(pid).and_then(|process| process.status()).map_err(io::Error::other)?;
         let is_own = status.ruid == uid && status.euid == uid;
         let run = open_process(status.ppid)?.filter(|_| is_own).ok_or_else(gone)?;
+
         let dir = cgroup::dir_of(pid).map_err(cannot("use the cgroup of `run`"))?;
         let dir = dir.join(format!("portwarden-{pid}-{}", now().as_micros()));
         let cgroup = Cgroup::create(&dir)?;
         let check = || if has_exited(&caller)? { Err(gone()) } else { Ok(()) };
         let moved = check().and_then(|()| cgroup.add(pid)).and_then(|()| check());
         moved.inspect_err(|_| cgroup::remove(&dir)).map_err(cannot("enter a new cgroup"))?;
+
         let container = asked.has_container.then(Vec::new);
         Ok(Job {
             key,

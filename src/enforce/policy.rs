@@ -138,9 +138,10 @@ impl Machine {
         let mut has_changed = false;
         for port in held.ports.iter().map(|port| port.number) {
             has_changed |= self.open_ports.remove(&port);
-            has_changed |= match held.is_private() {
-                true => self.private_ports.insert(port),
-                false => self.private_ports.remove(&port),
+            has_changed |= if held.is_private() {
+                self.private_ports.insert(port)
+            } else {
+                self.private_ports.remove(&port)
             };
         }
         has_changed
@@ -152,7 +153,7 @@ impl Machine {
     }
 
     fn nodes_of(&self, index: u32) -> &[Resource] {
-        self.gpus.get(&index).and_then(|uuid| self.devices.get(uuid)).map_or(&[], |it| &it.nodes)
+        self.gpus.get(&index).and_then(|uuid| self.devices.get(uuid)).map_or(&[], |gpu| &gpu.nodes)
     }
 
     /// The GPUs of the driver that everybody can open.
@@ -167,7 +168,8 @@ impl Machine {
     pub fn managed_nodes(&self) -> BTreeMap<Resource, u32> {
         let open: BTreeSet<_> = self.open_gpus().flat_map(|gpu| &gpu.nodes).collect();
         let of_gpu = |index| self.nodes_of(index).iter().map(move |node| (*node, index));
-        self.gpus.keys().copied().flat_map(of_gpu).filter(|it| !open.contains(&it.0)).collect()
+        let nodes = self.gpus.keys().copied().flat_map(of_gpu);
+        nodes.filter(|(node, _)| !open.contains(node)).collect()
     }
 
     /// Whether a job can open no GPU of the machine other than its own.
@@ -196,18 +198,22 @@ impl Machine {
         uid: Option<u32>,
         cgroups: Option<&Cgroups>,
     ) -> BTreeSet<Rule> {
-        let container = cgroups.filter(|it| !it.has_ended).and_then(|it| it.container.as_ref());
-        let job = cgroups.filter(|it| !it.was_killed).map(|it| it.job);
+        let container = cgroups
+            .filter(|cgroups| !cgroups.has_ended)
+            .and_then(|cgroups| cgroups.container.as_ref());
+        let job = cgroups.filter(|cgroups| !cgroups.was_killed).map(|cgroups| cgroups.job);
         let of_job = |resource| job.map(|id| Rule::Cgroup(resource, id));
         let rights = |resource, uid: Option<u32>| {
             let shared = container.into_iter().flatten().map(move |id| Rule::Shared(resource, *id));
             shared.chain(of_job(resource)).chain(uid.map(|uid| Rule::User(resource, uid)))
         };
+
         let mut rules = BTreeSet::new();
         for port in held.ports.iter().map(|port| Resource::port(port.number)) {
             rules.insert(Rule::Managed(port));
             rules.extend(rights(port, uid));
         }
+
         // A rootless engine leaves the job, and prepares the GPUs before its container exists.
         let is_for_account = held.is_hold() || cgroups.is_none() || container.is_some();
         // A new MIG slice can have the index of a destroyed one that is still held.

@@ -74,6 +74,8 @@ pub fn assemble(hook: Hook, rules: &Set, namespace: u64) -> Vec<Instruction> {
         Hook::Device => program.read_device(),
         _ => program.read_port(namespace),
     }
+
+    // A resource that is not enforced is open to all.
     let is_bind = matches!(hook, Hook::Bind4 | Hook::Bind6);
     if hook == Hook::Device || is_bind {
         program.allow_unless(Kind::Managed);
@@ -81,12 +83,15 @@ pub fn assemble(hook: Hook, rules: &Set, namespace: u64) -> Vec<Instruction> {
         program.allow_unless(Kind::Private);
         program.allow_remote(matches!(hook, Hook::Connect4 | Hook::Send4));
     }
+
+    // The caller needs a right through its cgroup or its user.
     program.exit_if_cgroup(Kind::Cgroup, ALLOW);
     if hook == Hook::Device {
         program.exit_if_cgroup(Kind::Job, DENY);
     }
     program.exit_if_cgroup(Kind::Shared, ALLOW);
     program.allow_user();
+
     if is_bind {
         program.immediate(Op::Move, R1, -libc::EADDRINUSE);
         program.call(Helper::SetRetval);

@@ -86,6 +86,7 @@ pub async fn serve(listener: &UnixListener, callers: &Callers, handler: Handler)
             })?;
             Ok((caller, slot))
         });
+
         let handler = handler.clone();
         match admitted {
             Err(error) => respond(&stream, Err(error)),
@@ -124,6 +125,7 @@ impl Handler {
     fn handle(&self, request: Request, pid: i32, uid: u32) -> io::Result<VisibleGpus> {
         let Handler { state, check_driver } = self;
         let visible = guard(state).authorize(&request, uid)?;
+
         match request.action {
             Action::Check => {}
             Action::Share(cgroups) => guard(state).share(&request.key, cgroups)?,

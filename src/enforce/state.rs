@@ -118,8 +118,10 @@ impl State {
     /// Replaces all allocations by a listing. The job of a missing one loses its rights, but gets
     /// no deadline.
     pub fn relist(&mut self, listed: Vec<Grant>) {
-        let keys: BTreeSet<_> = listed.iter().map(|it| AllocationKey::from(&*it.held)).collect();
-        let missing: Vec<_> = self.grants.keys().filter(|it| !keys.contains(it)).cloned().collect();
+        let keys: BTreeSet<_> =
+            listed.iter().map(|grant| AllocationKey::from(&*grant.held)).collect();
+        let missing: Vec<_> =
+            self.grants.keys().filter(|key| !keys.contains(key)).cloned().collect();
         self.put_all(listed);
         for key in missing {
             self.grants.remove(&key);
@@ -129,9 +131,13 @@ impl State {
 
     fn update(&mut self, key: &AllocationKey) -> io::Result<()> {
         let cgroups = self.jobs.get(key).map(|job| &job.cgroups);
-        let mut rules = BTreeSet::from_iter(cgroups.map(|it| Rule::Job(it.job)));
+        let mut rules = BTreeSet::from_iter(cgroups.map(|cgroups| Rule::Job(cgroups.job)));
         if let Some(Grant { held, account }) = self.grants.get(key) {
-            rules.extend(self.machine.rules_of(held, account.as_ref().map(|it| it.uid), cgroups));
+            rules.extend(self.machine.rules_of(
+                held,
+                account.as_ref().map(|account| account.uid),
+                cgroups,
+            ));
         }
         let updated = self.filters.set(Some(key.clone()), rules);
         updated.inspect_err(|_| self.applied = None).map_err(cannot("update the BPF map"))
@@ -149,6 +155,7 @@ impl State {
         if self.is_removed {
             return Ok(());
         }
+
         self.is_observed = true;
         self.machine.observe(seen);
         for grant in self.grants.values() {
@@ -157,6 +164,7 @@ impl State {
         if self.applied.as_ref() == Some(&self.machine) {
             return self.filters.attach();
         }
+
         // The rights come first, so that a holder is never denied.
         let keys: BTreeSet<_> = self.grants.keys().chain(self.jobs.keys()).cloned().collect();
         for key in keys.iter() {
@@ -164,6 +172,7 @@ impl State {
         }
         self.update_machine()?;
         self.filters.attach().map_err(cannot("attach the filters"))?;
+
         store::write(store::NOTICE, &notice(&self.machine))?;
         self.applied = Some(self.machine.clone());
         Ok(())
@@ -171,14 +180,24 @@ impl State {
 
     /// Checks that the rules of an allocation are in force, and that it belongs to the caller.
     pub fn authorize(&self, request: &Request, uid: u32) -> io::Result<VisibleGpus> {
-        let is_own = |grant: &Grant| grant.account.as_ref().is_some_and(|it| it.uid == uid);
-        match self.grants.get(&request.key).filter(|it| it.held.version >= request.version) {
-            _ if !self.filters.is_attached => refuse("the agent has not installed its rules"),
-            None => refuse("the agent has not received the allocation"),
-            Some(grant) if uid != 0 && !is_own(grant) => Err(not_the_account(uid)),
-            _ if !self.machine.scope.has_gpus() => Ok(VisibleGpus::All),
-            _ if self.machine.isolates_jobs() => Ok(VisibleGpus::Own),
-            _ => Ok(VisibleGpus::OwnAndOpen),
+        if !self.filters.is_attached {
+            return refuse("the agent has not installed its rules");
+        }
+        let grant = self.grants.get(&request.key);
+        let Some(grant) = grant.filter(|grant| grant.held.version >= request.version) else {
+            return refuse("the agent has not received the allocation");
+        };
+        let is_own = grant.account.as_ref().is_some_and(|account| account.uid == uid);
+        if uid != 0 && !is_own {
+            return Err(not_the_account(uid));
+        }
+
+        if !self.machine.scope.has_gpus() {
+            Ok(VisibleGpus::All)
+        } else if self.machine.isolates_jobs() {
+            Ok(VisibleGpus::Own)
+        } else {
+            Ok(VisibleGpus::OwnAndOpen)
         }
     }
 
@@ -251,6 +270,7 @@ impl State {
                 }
             }
         }
+
         for (key, has_ended) in due {
             if has_ended && self.grants.contains_key(&key) {
                 on_end();
@@ -270,17 +290,20 @@ impl State {
         if self.is_removed {
             return vec!["the rules were removed; restart the agent".into()];
         }
+
         let mut problems = Vec::from_iter(self.failure.take());
         let unknown = self.machine.gpus().filter(|(_, devices)| devices.is_none());
         let unknown: Vec<_> = unknown.map(|(index, _)| index).collect();
         if !unknown.is_empty() {
             problems.push(format!("GPUs {unknown:?} are open to all: no driver names their nodes"));
         }
+
         let is_unusable =
-            |it: &&Grant| it.account.is_none() && it.held.labels.contains_key(USER_LABEL);
+            |grant: &&Grant| grant.account.is_none() && grant.held.labels.contains_key(USER_LABEL);
         problems.extend(self.grants.values().find(is_unusable).map(|Grant { held, .. }| {
             format!("only root can use {}: its label {USER_LABEL} names no account", held.name)
         }));
+
         problems.extend(self.kept_descriptors.iter().cloned());
         problems
     }
@@ -306,7 +329,7 @@ fn notice(machine: &Machine) -> String {
     if machine.scope.has_ports() {
         text += "ports are enforced here: use `portwarden run --ports 1 -- CMD {port}`\n";
     }
-    for (index, _) in machine.gpus().filter(|(_, gpu)| gpu.is_some_and(|it| it.drives_display)) {
+    for (index, _) in machine.gpus().filter(|(_, gpu)| gpu.is_some_and(|gpu| gpu.drives_display)) {
         text += &format!("GPU {index} is not enforced, because it drives a display\n");
     }
     text

@@ -9,9 +9,10 @@ use portwarden_table::{Invalid, check_text, limits};
 
 /// Checks the address of a worker: a host name or IP address without a port.
 pub(super) fn check_host(field: &str, value: &str) -> Result<(), Invalid> {
-    match is_name(value) || value.parse::<IpAddr>().is_ok() {
-        true => Ok(()),
-        false => Err(Invalid::new(field, value, "a host name or IP address, without a port")),
+    if is_name(value) || value.parse::<IpAddr>().is_ok() {
+        Ok(())
+    } else {
+        Err(Invalid::new(field, value, "a host name or IP address, without a port"))
     }
 }
 

@@ -96,6 +96,7 @@ impl Api {
                 let caller = shown.clone();
                 let certificate = certificate.cloned();
                 let identity = Authenticated { caller, token: None, certificate };
+
                 if self.check_valid(&identity).is_err() {
                     self.confirm_tokens(Instant::now(), deadline).await?;
                     self.check_valid(&identity)?;

@@ -87,11 +87,9 @@ impl CallBudget {
         if message.len() <= UNCOUNTED_MAX_BYTES {
             return Ok(None);
         }
+
         let mut bytes = RequestBytes::new(budget.clone());
-        match bytes.add(message.len()) {
-            true => Ok(Some(bytes)),
-            false => Err(overloaded()),
-        }
+        if bytes.add(message.len()) { Ok(Some(bytes)) } else { Err(overloaded()) }
     }
 
     /// Prepares a response that can be large. Returns `None` if there are no limits.
@@ -233,13 +231,12 @@ impl http_body::Body for RequestBody {
             }
             frame => ready!(frame),
         };
+
         let received = frame.map(|frame| {
             let frame = frame?;
             let length = frame.data_ref().map_or(0, Bytes::len);
-            match bytes.as_mut().is_none_or(|bytes| bytes.add(length)) {
-                true => Ok(frame),
-                false => Err(overloaded()),
-            }
+            let fits_budget = bytes.as_mut().is_none_or(|bytes| bytes.add(length));
+            if fits_budget { Ok(frame) } else { Err(overloaded()) }
         });
         Poll::Ready(received)
     }
@@ -323,7 +320,8 @@ where
         };
         *is_over = true;
         let mut trailers = HeaderMap::new();
-        let _ = status.add_header(&mut trailers); // fails only for a message that is no header value
+        // This fails only for a message that is not a valid header value.
+        let _ = status.add_header(&mut trailers);
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 

@@ -73,6 +73,7 @@ impl Api {
         let method = handler.method;
         let caller = &call.identity.caller;
         let deadline = call.deadline;
+
         // The content of a request decides whether it is urgent, so the node parses it before it
         // checks its capacity.
         let parse = async {
@@ -84,6 +85,7 @@ impl Api {
         };
         let parsed = parse.await;
         let urgent = parsed.as_ref().is_ok_and(|parsed| method.is_urgent() || parsed.is_urgent());
+
         let run = pin!(async move {
             check_tokens_allowed(caller, method)?;
             let parsed = parsed?;
@@ -92,10 +94,12 @@ impl Api {
             {
                 return Err(Status::permission_denied(format!("{}: {why}", caller.name)));
             }
+
             let route = parsed.route();
             if route != Route::Local {
                 self.check_token(&call.identity, deadline).await?;
             }
+
             let certificate = call.identity.certificate.clone();
             let context = Context { caller: caller.clone(), certificate, deadline };
             let run_locally = || parsed.run(state, &context);
@@ -116,6 +120,7 @@ impl Api {
                 }
             }
         });
+
         self.admit(method, urgent, call, run).await
     }
 
@@ -154,9 +159,11 @@ impl Api {
             timer.code = Code::ResourceExhausted;
             return Err(errors::overloaded(RETRY_AFTER));
         };
+
         let request_id = self.request_id(call.request_id.as_ref());
         let span = span(method.path, &request_id, &call.identity.caller, false);
         let result = request_id::under(request_id, run).instrument(span.clone()).await;
+
         timer.code = result.as_ref().err().map_or(Code::Ok, Status::code);
         if let Err(status) = &result {
             record_denial(method.path, &call.identity.caller, call.address, status);
@@ -215,12 +222,12 @@ fn authorize(caller: &Caller, method: MethodInfo) -> Result<(), Status> {
 /// it would be valid once the cluster uses TLS.
 fn check_tokens_allowed(caller: &Caller, method: MethodInfo) -> Result<(), Status> {
     let changes_tokens = method.path.starts_with("/portwarden.v1.Tokens/") && method.writes();
-    match changes_tokens && *caller == Caller::Unchecked {
-        true => Err(Status::failed_precondition(
+    if changes_tokens && *caller == Caller::Unchecked {
+        return Err(Status::failed_precondition(
             "access tokens need TLS: start the nodes with --ca, --cert and --key",
-        )),
-        false => Ok(()),
+        ));
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -53,11 +53,13 @@ impl Estimate {
             };
             let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
             let content = message.split_off(..length)?;
+
             if let Some((count, _)) = self.items.get_mut(field.full_name()) {
                 *count += 1;
             } else if field.is_list() || field.is_map() {
                 self.items.insert(field.full_name().into(), (1, field.name().into()));
             }
+
             match field.kind() {
                 // No message of the API contains itself, so the recursion is shallow.
                 Kind::Message(inner) => {

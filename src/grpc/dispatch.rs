@@ -124,6 +124,7 @@ impl Api {
                     "no leader accepted the request within the timeout ({why})"
                 )));
             }
+
             tracing::debug!(method = method.path, tried, why, "waiting for a leader");
             tokio::select! {
                 () = sleep(backoff) => backoff = (backoff * 2).min(LONGEST_RETRY_DELAY),
@@ -228,9 +229,10 @@ impl Attempt {
             Err(ForwardError::NotSent(why)) => retry(format!("cannot reach node {peer}: {why}")),
             Err(ForwardError::Broken(why)) => {
                 let why = format!("the connection to node {peer} broke: {why}");
-                match method.writes() {
-                    true => Attempt::Done(Err(errors::outcome_unknown(&why))),
-                    false => retry(why),
+                if method.writes() {
+                    Attempt::Done(Err(errors::outcome_unknown(&why)))
+                } else {
+                    retry(why)
                 }
             }
         }

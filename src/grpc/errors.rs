@@ -12,8 +12,8 @@ use portwarden_proto::{DOMAIN, Precondition, REPLACED_FACT, Reason};
 use portwarden_server::leader::membership::NotChanged;
 use portwarden_server::{CallError, RETRY_AFTER};
 use portwarden_table::{
-    Allocation, InstanceName, Invalid, Lack, LackKind, PortUnavailable, Refusal, ReleaseReason,
-    Request, Revision, Shortage, Tombstone, WorkerName,
+    Allocation, InstanceName, Invalid, Lack, PortUnavailable, Refusal, ReleaseReason, Request,
+    Revision, Shortage, Tombstone, WorkerName,
 };
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -80,6 +80,7 @@ pub fn refusal(refusal: Refusal) -> Status {
         let details = ErrorDetails::with_resource_info(kind, name, "", text.as_str());
         Status::with_error_details(Code::AlreadyExists, text.as_str(), details)
     };
+
     match &refusal {
         Refusal::Invalid(error) => invalid(error.clone()),
         Refusal::NoWorker(name) => not_found("worker", name.as_str()),
@@ -159,20 +160,7 @@ pub fn refusal(refusal: Refusal) -> Status {
         Refusal::PortNotFree { worker, .. } => {
             precondition(Precondition::PortNotFree, worker.as_str())
         }
-        Refusal::NothingFits { name, shortage } => {
-            let mut facts = shortage_facts(shortage);
-            facts.insert("claim".into(), name.to_string());
-            if let Shortage::OnWorker { lack: Lack::Port { taken, .. }, .. } = shortage
-                && let PortUnavailable::Kept(holder) = taken
-                && holder != name
-            {
-                facts.insert("kept_for".into(), holder.to_string());
-            }
-            match shortage.is_temporary() {
-                true => ports_closing(text, facts),
-                false => capacity(text, facts),
-            }
-        }
+        Refusal::NothingFits { name, shortage } => nothing_fits(text, name, shortage),
         Refusal::NeverFits { name, shortage } => {
             let mut facts = shortage_facts(shortage);
             facts.extend(metadata([("claim", name.to_string()), ("never_fits", "true".into())]));
@@ -211,6 +199,20 @@ pub fn refusal(refusal: Refusal) -> Status {
             capacity(text, metadata([("what", what.to_string()), ("limit", limit.to_string())]))
         }
     }
+}
+
+/// The status for a claim that cannot be placed at present.
+fn nothing_fits(text: String, name: &InstanceName, shortage: &Shortage) -> Status {
+    let mut facts = shortage_facts(shortage);
+    facts.insert("claim".into(), name.to_string());
+    if let Shortage::OnWorker { lack: Lack::Port { taken, .. }, .. } = shortage
+        && let PortUnavailable::Kept(holder) = taken
+        && holder != name
+    {
+        facts.insert("kept_for".into(), holder.to_string());
+    }
+
+    if shortage.is_temporary() { ports_closing(text, facts) } else { capacity(text, facts) }
 }
 
 /// Like [`refusal`], and adds the time after which a retry can succeed, if there is one.
@@ -303,12 +305,12 @@ fn ports_closing(text: String, facts: HashMap<String, String>) -> Status {
 
 /// The metadata about a shortage: the exhausted resource with its numbers.
 fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
-    let (worker, lack) = match shortage {
-        Shortage::OnWorker { worker, lack } => (worker, lack),
+    match shortage {
+        Shortage::OnWorker { worker, lack } => lack_facts(worker, lack),
         Shortage::Unfinished { limit, found } => {
             let mut facts = shortage_facts(found);
             facts.insert("search_limit".into(), limit.to_string());
-            return facts;
+            facts
         }
         Shortage::OnSelection { looked_at, candidates, not_ready, reasons, .. } => {
             let mut facts = metadata([
@@ -316,13 +318,16 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
                 ("candidates", candidates.to_string()),
                 ("not_ready", not_ready.to_string()),
             ]);
-            let lacked = |(kind, count): &(LackKind, u64)| {
-                (format!("lacking_{}", kind.name()), count.to_string())
-            };
-            facts.extend(reasons.iter().map(lacked));
-            return facts;
+            for (kind, count) in reasons.iter() {
+                facts.insert(format!("lacking_{}", kind.name()), count.to_string());
+            }
+            facts
         }
-    };
+    }
+}
+
+/// The metadata about the resource that one worker lacks.
+fn lack_facts(worker: &WorkerName, lack: &Lack) -> HashMap<String, String> {
     let mut facts = metadata([("worker", worker.to_string())]);
     if let holders @ [_, ..] = lack.holders() {
         facts.insert("holders".into(), holders.iter().join(","));
@@ -331,6 +336,7 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
     if lack.is_permanent() {
         add("never_fits", "true".into());
     }
+
     match lack {
         Lack::NoRanges | Lack::SameWorker | Lack::Excluded => {}
         Lack::NoRange(range) => {

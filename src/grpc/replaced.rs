@@ -12,11 +12,12 @@ use super::errors;
 /// Fails if a request lists the cluster of this node as replaced.
 pub(super) fn check(node: &Node, request: &HeaderMap) -> Result<(), Status> {
     let Some(own) = node.cluster_id() else { return Ok(()) };
+
     let lists = request.get_all(REPLACED_HEADER).iter().filter_map(|list| list.to_str().ok());
-    match lists.flat_map(|list| list.split(',')).any(|id| id.trim() == own) {
-        true => Err(errors::cluster_replaced(own)),
-        false => Ok(()),
+    if lists.flat_map(|list| list.split(',')).any(|id| id.trim() == own) {
+        return Err(errors::cluster_replaced(own));
     }
+    Ok(())
 }
 
 /// Lists the predecessors of this cluster in a response, if it has any.

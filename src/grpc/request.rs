@@ -193,6 +193,7 @@ impl Router {
         if let Some(connection) = connection {
             connection.set_proven(&identity.caller);
         }
+
         let budget = CallBudget::of(connection);
         let _busy = budget.busy();
         let request_id = headers.get("x-request-id").cloned();
@@ -216,12 +217,14 @@ impl Router {
         let api = &self.services.api;
         let path = handler.method.path;
         let is_batch = path == methods::BATCH.info.path;
+
         let held = (path == methods::AWAIT.info.path).then(|| budget.hold_call()).flatten();
         // A batch is urgent if one of its commands is, but it is not parsed yet. So the budget of
         // the caller treats every batch as urgent. The limit of the node applies after parsing, and
         // can still refuse it.
         let is_urgent = handler.method.is_urgent() || is_batch;
         let _permit = if held.is_some() { None } else { budget.start_call(is_urgent)? };
+
         let is_large = handler.is_large || is_batch && call.identity.caller.is_account();
         if is_large || protocol == Protocol::Json && json::is_large(path, request.body()) {
             call.large_response = budget.large_response();
@@ -237,6 +240,7 @@ impl Router {
             response_bytes.store(response.len(), Ordering::Relaxed);
             Ok(response)
         };
+
         let request = request.map(|body| budget.limit(body));
         let response = match protocol {
             Protocol::Grpc => {
@@ -265,8 +269,12 @@ impl Router {
         if !budget.counts_unsent((json_bytes as usize).max(response_bytes.into_inner())) {
             return Ok(response);
         }
+
         let permits = call.large_response.map(|large| large.permits);
-        let permits = permits.inspect(|permits| budget.limit_reading(permits)).unwrap_or_default();
+        if let Some(permits) = &permits {
+            budget.limit_reading(permits);
+        }
+        let permits = permits.unwrap_or_default();
         Ok(response.map(|body| Body::new(budget.count_response(body, permits))))
     }
 
@@ -280,6 +288,7 @@ impl Router {
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
         let permits = budget.start_stream()?;
+
         let api = &self.services.api;
         let response = match request.uri().path() {
             path if path == methods::WATCH.info.path && protocol == Protocol::Json => {
@@ -308,6 +317,7 @@ impl Router {
             }
             path => return Err(Status::unimplemented(format!("there is no method {path}"))),
         };
+
         Ok(response.map(|body| Body::new(budget.count_response(body, permits))))
     }
 }

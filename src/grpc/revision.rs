@@ -24,9 +24,10 @@ impl Api {
         request: peer::RevisionRequest,
         deadline: Deadline,
     ) -> Result<Bytes, Failure> {
-        let view = match request.urgent {
-            true => self.inner.node.read_urgently(deadline).await?,
-            false => self.inner.node.read(deadline).await?,
+        let view = if request.urgent {
+            self.inner.node.read_urgently(deadline).await?
+        } else {
+            self.inner.node.read(deadline).await?
         };
         let read_index = view.applied.map(|applied| applied.index);
         Ok(encode(&peer::RevisionResponse { revision: view.state.revision.0, read_index }))

@@ -80,6 +80,7 @@ where
     let standard = standard_services(readiness)?;
     let router = Arc::new(Router { services, web, standard });
     let connections = GracefulShutdown::new();
+
     // The listener closes at the end of this statement, so new clients are refused during the wait
     // below.
     incoming
@@ -91,6 +92,7 @@ where
             ready(())
         })
         .await;
+
     connections.shutdown().await;
     Ok(())
 }
@@ -102,6 +104,7 @@ where
     let client = Client::of(&io);
     let server = http_server(&client);
     let client = Arc::new(client);
+
     let shared = (router, client.clone());
     let service = service_fn(move |request: Request<Incoming>| {
         let (router, client) = shared.clone();
@@ -113,6 +116,7 @@ where
         };
         response.map(Ok::<_, Infallible>)
     });
+
     let connection = shutdown.watch(server.serve_connection(TokioIo::new(io), service)).boxed();
     if let Some(Err(error)) = run_within_share(&client, connection).await {
         tracing::debug!(%error, "the connection of a client failed");
@@ -144,9 +148,11 @@ async fn run_within_share<F: Future>(client: &Client, connection: F) -> Option<F
 /// accepted. A server that also accepts HTTP/1.1 waits for the first bytes of the client instead.
 /// So such a connection gets only HTTP/2.
 fn http_server(client: &Client) -> auto::Builder<TokioExecutor> {
-    let http2_only = client.connection.as_ref().is_some_and(|it| it.has_agreed_on_http2);
+    let http2_only =
+        client.connection.as_ref().is_some_and(|connection| connection.has_agreed_on_http2);
     let resets_max = if client.limited().is_some() { LIMITED_RESETS_MAX } else { RESETS_MAX };
     let caps = client.caller.caps();
+
     let mut server = auto::Builder::new(TokioExecutor::new());
     // The timer enables hyper's limit of 30 s for the head of a request.
     server.http1().timer(TokioTimer::new()).max_buf_size(HEAD_MAX_BYTES);
@@ -162,6 +168,7 @@ fn http_server(client: &Client) -> auto::Builder<TokioExecutor> {
         // h2 closes the connection.
         .max_pending_accept_reset_streams(caps.streams_per_connection as usize)
         .max_local_error_reset_streams(resets_max);
+
     if http2_only { server.http2_only() } else { server }
 }
 

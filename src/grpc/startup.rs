@@ -152,13 +152,16 @@ fn serve_http(
     let is_loopback =
         listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
     let names = (is_loopback && tls.is_none()).then_some(names);
+
     let incoming = Box::pin(tcp_incoming(listener, Kind::Http, tls));
     // axum passes the `Addr` of a custom listener to the handlers only if the listener is a
     // `TapIo`.
     let listener = HttpListener { incoming }.tap_io(|_| {});
+
     let app = app.route("/healthz", get(|| async { "ok\n" }));
     let app = app.layer(from_fn_with_state(names, admit_http));
     let app = app.into_make_service_with_connect_info::<connections::ConnectInfo>();
+
     tokio::spawn(async move {
         if let Err(e) = axum::serve(listener, app).with_graceful_shutdown(stopped(stop)).await {
             error!("the HTTP listener failed: {e}");
@@ -230,6 +233,7 @@ impl Server {
             let data_dir = config.data_dir.clone();
             let names = web.hosts.clone();
             let node = Node::start(config, peers, tls).await?;
+
             let clients = listen_for_clients(clients).map_err(StartError::Listen)?;
             let for_clients =
                 server_tls.clone().map(|tls| if is_local { tls.optional() } else { tls });
@@ -238,14 +242,17 @@ impl Server {
             let mut server = Server::of(node, web, stream::select(clients, users)).await;
             server.local = Some(local);
             server.services.api.inner.is_local.store(is_local, Ordering::Relaxed);
+
             let drained = metrics.clone();
             let stopping = stopped(server.stop.subscribe());
             server.tasks.push(tokio::spawn(drain_histograms(drained, stopping)));
+
             if server_tls.is_some() {
                 let secret = bootstrap_secret(&data_dir)?;
                 let _ =
                     server.services.api.inner.bootstrap_secret.set(Sha256::digest(secret).into());
             }
+
             if let Some(listener) = http_listener {
                 let app = http(server.node.clone(), metrics, server_tls.clone());
                 let tls = server_tls.filter(|_| !is_local);
@@ -270,6 +277,7 @@ impl Server {
         node.serve_calls(Arc::new(services.clone()));
         let (stop, stopping) = watch::channel(false);
         let readiness = Readiness::new().await;
+
         let served =
             serve(services.clone(), web, readiness.clone(), clients, stopped(stopping.clone()));
         let served = tokio::spawn(async move {
@@ -277,10 +285,12 @@ impl Server {
                 error!("the client listener failed: {e}");
             }
         });
+
         let readiness_task =
             tokio::spawn(publish_readiness(node.clone(), readiness, stopped(stopping)));
         let progress_task =
             tokio::spawn(services::watch::send_progress_until_stop(services.api.clone()));
+
         Server {
             node,
             local: None,
@@ -309,6 +319,7 @@ impl Server {
         let request = encode(&request);
         let handler = services::handler(method.path).expect("each unary method has a handler");
         let call = (handler.parse)(request.clone()).expect("the request is valid for every hash");
+
         loop {
             let context = Context::unchecked(Instant::now() + DEFAULT_TIMEOUT);
             let run_locally = || call.run(&self.services, &context);
@@ -361,13 +372,16 @@ pub async fn find_cluster(
     let Listeners { clients, peers, http, tls, web, .. } = listeners;
     let client_port = clients.local_addr().map_err(StartError::Listen)?.port();
     let peers = duplicate(peers).map_err(StartError::Listen)?;
+
     let (stop, stopping) = watch::channel(false);
     let http = http.as_ref().map(duplicate).transpose().map_err(StartError::Listen)?;
     let server_tls = tls.as_ref().map(|tls| tls.server.clone());
     let names = web.hosts.clone();
     let app = http_without_cluster();
     let health = http.map(|listener| serve_http(listener, server_tls, names, app, stopping));
+
     let found = formation::find_cluster(config, seeds, peers, client_port, tls.clone()).await;
+
     let _ = stop.send(true);
     if let Some(health) = health {
         let _ = timeout_at(Instant::now() + DRAIN_TIMEOUT, health).await;
@@ -415,16 +429,18 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
     let ready = move || {
         let ready = node.is_ready();
         async move {
-            match ready {
-                true => (StatusCode::OK, "ready\n"),
-                false => (
+            if ready {
+                (StatusCode::OK, "ready\n")
+            } else {
+                (
                     StatusCode::SERVICE_UNAVAILABLE,
                     "not ready: this node is still recovering, was removed, or has no contact with \
                      a leader\n",
-                ),
+                )
             }
         }
     };
+
     // Rendering takes milliseconds, so it runs outside the runtime, for one request at a time.
     let renderer = Arc::new(Mutex::new(metrics));
     let render = move |ConnectInfo(connection): ConnectInfo<connections::ConnectInfo>,
@@ -442,9 +458,11 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
                 return Err((StatusCode::UNAUTHORIZED, why));
             }
             connection.set_proven(&caller);
+
             let expiry = expires_at.map(|at| at.duration_since(UNIX_EPOCH).unwrap_or_default());
             gauge!("portwarden_certificate_expires_timestamp_seconds")
                 .set(expiry.map_or(f64::INFINITY, |since_epoch| since_epoch.as_secs_f64()));
+
             let metrics = renderer.lock_owned().await;
             let rendered = spawn_blocking(move || {
                 metrics_process::Collector::default().collect();
@@ -453,12 +471,14 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
             rendered.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n"))
         }
     };
+
     // Any local user can reach this listener, and must not delay the other ones.
     let turns = Arc::new(Turns::default());
     let in_turns = from_fn(move |request: Request, next: Next| {
         let turns = turns.clone();
         async move { turns.run(next.run(request)).await }
     });
+
     axum::Router::new().route("/readyz", get(ready)).route("/metrics", get(render)).layer(in_turns)
 }
 
@@ -492,6 +512,7 @@ fn recorder() -> PrometheusHandle {
     const SECONDS: &[f64] =
         &[0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
     const COUNTS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0];
+
     static HANDLE: LazyLock<PrometheusHandle> = LazyLock::new(|| {
         let mut builder = PrometheusBuilder::new();
         for (matcher, buckets) in [
@@ -502,11 +523,13 @@ fn recorder() -> PrometheusHandle {
         ] {
             builder = builder.set_buckets_for_metric(matcher, buckets).expect("no list is empty");
         }
+
         let recorder = builder.build_recorder();
         let handle = recorder.handle();
         if metrics::set_global_recorder(recorder).is_err() {
             error!("another metrics recorder is installed; /metrics stays empty");
         }
+
         metrics_process::Collector::default().describe();
         telemetry::describe();
         describe_metrics();

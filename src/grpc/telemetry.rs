@@ -21,11 +21,13 @@ pub fn describe_metrics() {
         metrics::Unit::Seconds,
         "Time from a call's arrival to its answer, by method and gRPC code"
     );
+
     metrics::describe_counter!(
         errors::OVERLOADED_TOTAL,
         "Calls that were refused because of overload"
     );
     metrics::counter!(errors::OVERLOADED_TOTAL).absolute(0);
+
     metrics::describe_counter!(
         DENIED_TOTAL,
         "Calls that were refused because of the caller: without a valid credential, or without the \
@@ -34,6 +36,7 @@ pub fn describe_metrics() {
     for reason in ["credential", "permission"] {
         counter!(DENIED_TOTAL, "reason" => reason).absolute(0);
     }
+
     let _registered = metrics::histogram!(
         RPC_SECONDS, "method" => methods::ALLOCATE.info.path, "code" => code_name(Code::Ok)
     );
@@ -62,9 +65,10 @@ pub(super) fn record_denial(
 pub(super) fn span(method: &str, request_id: &str, caller: &Caller, forwarded: bool) -> Span {
     let forwarded = forwarded.then_some(true);
     let caller = caller.principal().map(|caller| &*caller.name);
-    match method.starts_with("/portwarden.v1.Cluster/") {
-        true => tracing::info_span!("rpc", method, request_id, caller, forwarded),
-        false => tracing::debug_span!("rpc", method, request_id, caller, forwarded),
+    if method.starts_with("/portwarden.v1.Cluster/") {
+        tracing::info_span!("rpc", method, request_id, caller, forwarded)
+    } else {
+        tracing::debug_span!("rpc", method, request_id, caller, forwarded)
     }
 }
 

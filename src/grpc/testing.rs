@@ -117,12 +117,14 @@ impl TestNode {
             initial_sizing: None,
             machine: None,
         };
+
         // The directory must outlive this handle, because a test may keep only the address of the
         // node.
         tokio::spawn(async move {
             let _dir = dir;
             pending::<()>().await;
         });
+
         let peers = stream::pending::<io::Result<Connection>>();
         let node = Node::start_with(config, data, peers, Dial::default()).await.unwrap();
         TestNode { services: Services::new(node.clone()), node, web: WebAccess::default() }

@@ -70,7 +70,8 @@ impl Tag {
 /// A term of a record. The fields are little-endian:
 ///
 /// ```text
-/// term u32, worker u16, owner u16, Unix time of the grant in seconds u32, position u32, revision u64
+/// term u32, worker u16, owner u16, Unix time of the grant in seconds u32, position u32,
+/// revision u64
 /// ```
 #[derive(Clone, Copy)]
 pub(super) struct Posting<'a>(pub &'a [u8; POSTING_BYTES]);

@@ -93,6 +93,7 @@ impl Reader {
                     && span.until_ms >= query.since_ms
                     && *granted_ms <= query.until_ms
             });
+
         for (scanned, segment) in relevant.enumerate() {
             if scanned == SCAN_SEGMENTS_MAX {
                 return Ok(Some((segment.span.last + 1, 0)));

@@ -39,12 +39,14 @@ impl Store {
             index: transaction.open_table(INDEX)?,
             retention,
         };
+
         for part in missing(&writer.segments, span.first.max(1)..=span.last) {
             let (first, last) = part.into_inner();
             let start = records.partition_point(|record| record.revision < first);
             let end = records.partition_point(|record| record.revision <= last);
             writer.append(Span { first, last, ..span }, &records[start..end])?;
         }
+
         let bytes = writer.expire(now_ms)?;
         drop(writer);
         transaction.commit()?;
@@ -67,6 +69,7 @@ impl Writer<'_> {
     fn append(&mut self, span: Span, records: &[Record]) -> Result<(), Error> {
         let full_bytes = SEGMENT_BYTES.min(self.retention.bytes / SEGMENT_DIVISOR);
         self.insert_records(span, records)?;
+
         let mut segment = self.segment_for(span)?;
         let mut postings = Vec::new();
         for group in records.chunk_by(|a, b| a.revision == b.revision) {
@@ -78,6 +81,7 @@ impl Writer<'_> {
                 segment.span.until_ms = segment.span.until_ms.max(record.ended_ms);
                 segment.span.last = record.revision;
             }
+
             if segment.bytes >= full_bytes {
                 self.seal(segment, &std::mem::take(&mut postings))?;
                 let Span { last, until_ms, .. } = segment.span;
@@ -88,6 +92,7 @@ impl Writer<'_> {
                     Segment::empty(Span { first: last + 1, last, from_ms: until_ms, until_ms });
             }
         }
+
         segment.span.last = span.last;
         segment.span.until_ms = segment.span.until_ms.max(span.until_ms);
         if !postings.is_empty() {

@@ -67,6 +67,7 @@ impl Gpus for Amd {
         if nodes.is_empty() {
             return Ok(None);
         }
+
         let without_id = nodes.extract_if(.., |_, node| node.unique_id == 0);
         let unsupported = without_id.map(|(index, _)| (index, WITHOUT_ID.into())).collect();
         let counts = nodes.values().counts_by(|node| node.unique_id);
@@ -81,6 +82,7 @@ impl Gpus for Amd {
                 Reading { gpus: gpus.map_err(|error| describe_error(&error)), answers: None }
             });
         }
+
         let mut look = Look { unsupported, ..collect(asked, ANSWER_TIMEOUT, HANG_TIMEOUT) };
         look.failed.extend(partitions.into_iter().map(|(index, _)| (index, PARTITIONED.into())));
         Ok(Some(look))
@@ -139,11 +141,13 @@ fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
     if partition.is_some_and(|mode| ["DPX", "TPX", "QPX", "CPX"].contains(&mode.as_str())) {
         return Err(io::Error::new(ErrorKind::Unsupported, PARTITIONED));
     }
+
     let memory_bytes = number(&device.join("mem_info_vram_total"))?;
     let used_bytes = number(&device.join("mem_info_vram_used"))?;
     if is_lost(&device.join("config"))? {
         return Err(io::Error::other("it has fallen off the bus"));
     }
+
     let model = match text(&device.join("product_name")) {
         Ok(name) if !name.is_empty() => name,
         _ => format!("AMD GPU {}", text(&device.join("device"))?),
@@ -153,6 +157,7 @@ fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
     let devices = super::devices::of_amd(&device);
     let unlisted_bytes = used_bytes.saturating_sub(processes.values().sum());
     let drives_display = devices.as_ref().is_some_and(|devices| devices.drives_display);
+
     Ok(GpuSeen {
         vendor: AMD,
         index,

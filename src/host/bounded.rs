@@ -62,6 +62,7 @@ pub fn read_each<'a, T: Send + 'static>(
         if overdue.len() >= OVERDUE_READS_MAX {
             continue;
         }
+
         let read = read.clone();
         let sender = sender.clone();
         let current = Arc::new(AtomicU32::new(0));
@@ -76,6 +77,7 @@ pub fn read_each<'a, T: Send + 'static>(
         });
     }
     drop(sender);
+
     let began = Instant::now();
     let mut results = Vec::new();
     while let Some(left) = READ_TIMEOUT.checked_sub(began.elapsed())
@@ -83,6 +85,7 @@ pub fn read_each<'a, T: Send + 'static>(
     {
         results.extend(result);
     }
+
     if began.elapsed() >= READ_TIMEOUT {
         guard(&OVERDUE).extend(readers);
     }

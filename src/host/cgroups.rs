@@ -47,13 +47,14 @@ impl Hierarchies {
         if !matches!(namespace, Ok(INIT_CGROUP_NAMESPACE)) {
             return Err("not in the host's cgroup namespace, so the paths of cgroups differ".into());
         }
+
         let mounts = mounts().map_err(|error| format!("cannot read the mounts: {error}"))?;
         let whole = mounts.into_iter().filter(|m| m.fs_type.starts_with("cgroup") && m.root == "/");
         let roots: Vec<_> = whole.map(|mount| mount.mount_point).collect();
-        match roots.is_empty() {
-            true => Err("no cgroup file system is mounted".into()),
-            false => Ok(Hierarchies { roots, listed: OnceCell::new() }),
+        if roots.is_empty() {
+            return Err("no cgroup file system is mounted".into());
         }
+        Ok(Hierarchies { roots, listed: OnceCell::new() })
     }
 
     /// Whether the cgroup at `path`, or one below it, has a process. A cgroup that does not exist
@@ -76,7 +77,7 @@ impl Hierarchies {
     /// read.
     pub fn processes(&self, handle: &Handle) -> BTreeSet<i32> {
         let dirs = self.roots.iter().flat_map(|root| dirs_of(root, handle));
-        let pids: String = dirs.filter_map(|it| text(&it.join("cgroup.procs")).ok()?).collect();
+        let pids: String = dirs.filter_map(|dir| text(&dir.join("cgroup.procs")).ok()?).collect();
         pids.lines().flat_map(str::parse).collect()
     }
 }

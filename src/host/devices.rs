@@ -32,12 +32,13 @@ pub(crate) fn of_slice(gpu: &Answers, slice: &Answers) -> Option<GpuDevices> {
     let major = majors.lines().find_map(|line| line.strip_suffix(" nvidia-caps"))?.trim();
     // The lines have the forms `gpu0/gi1/access 12` and `gpu0/gi1/ci0/access 13`.
     let minors = fs::read_to_string("/proc/driver/nvidia-caps/mig-minors").ok()?;
+
     let mut found = of_nvidia(gpu)?;
     let mut path = format!("gpu{}", gpu.value(Query::Minor)?);
     for (level, query) in [("gi", Query::GpuInstance), ("ci", Query::ComputeInstance)] {
         path += &format!("/{level}{}", slice.value(query)?);
         let minor =
-            minors.lines().find_map(|it| it.strip_prefix(&path)?.strip_prefix("/access "))?;
+            minors.lines().find_map(|line| line.strip_prefix(&path)?.strip_prefix("/access "))?;
         found.nodes.push(Resource::device(major.parse().ok()?, minor.parse().ok()?));
     }
     Some(found)

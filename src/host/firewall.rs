@@ -140,6 +140,7 @@ fn published(effects: &[Effect]) -> Vec<Published> {
             }
         }
     }
+
     let mut published = Vec::new();
     for Effect { ports, next, .. } in effects {
         let all = reached(next, &targets);
@@ -218,27 +219,7 @@ impl Rule {
         let number = |kind| attribute(data, kind).and_then(be32);
         let register = |kind| number(kind).map(register_offset);
         match name {
-            b"payload" => {
-                let (Some(at), Some(base), Some(offset), Some(length)) =
-                    (register(1), number(2), number(3), number(4))
-                else {
-                    return true;
-                };
-                self.registers.retain(|byte, _| !(at..at + length as usize).contains(byte));
-                match (base, offset, length) {
-                    (2, 2, 2) => {
-                        self.registers.insert(at, Value::DestinationPort);
-                    }
-                    (2, 0, 4) => {
-                        self.registers.insert(at + 2, Value::DestinationPort);
-                    }
-                    (1, 16, 1..=4) | (1, 24, 1..=16) => {
-                        let value = Value::DestinationAddress(length as usize);
-                        self.registers.insert(at, value);
-                    }
-                    _ => {}
-                }
-            }
+            b"payload" => self.load_payload(data),
             b"cmp" => {
                 let (Some(at), Some(op)) = (register(1), number(2)) else { return true };
                 let value =
@@ -275,12 +256,33 @@ impl Rule {
             b"match" | b"target" => self.extension(data),
             // These load something else into a register.
             b"meta" | b"ct" | b"fib" | b"bitwise" => {
-                let written = register(if name == b"bitwise" { 2 } else { 1 });
-                written.map(|at| self.registers.remove(&at));
+                if let Some(written) = register(if name == b"bitwise" { 2 } else { 1 }) {
+                    self.registers.remove(&written);
+                }
             }
             _ => {}
         }
         true
+    }
+
+    /// Follows an expression that copies bytes of the packet into registers.
+    fn load_payload(&mut self, data: &[u8]) {
+        let number = |kind| attribute(data, kind).and_then(be32);
+        let (Some(at), Some(base), Some(offset), Some(length)) =
+            (number(1).map(register_offset), number(2), number(3), number(4))
+        else {
+            return;
+        };
+        self.registers.retain(|byte, _| !(at..at + length as usize).contains(byte));
+
+        // Base 1 is the network header (IPv4 or IPv6), and base 2 is the transport header.
+        let (at, value) = match (base, offset, length) {
+            (2, 2, 2) => (at, Value::DestinationPort),
+            (2, 0, 4) => (at + 2, Value::DestinationPort),
+            (1, 16, 1..=4) | (1, 24, 1..=16) => (at, Value::DestinationAddress(length as usize)),
+            _ => return,
+        };
+        self.registers.insert(at, value);
     }
 
     fn leads_to(&mut self, next: Next) {
@@ -338,14 +340,19 @@ impl Rule {
         let (Some(at), Some(set), false) = (at, attribute(data, 1), is_inverted) else {
             return true;
         };
+
         let table = self.beside(Vec::new());
         let elements = elements(&table, set);
+
+        // The key of a set can concatenate several fields, such as an address and a port.
         let length = elements.first().map_or(0, |element| element.key.len());
         let key: Vec<_> =
-            self.registers.range(at..at + length).map(|(byte, v)| (byte - at, v)).collect();
-        let port_at =
-            key.iter().find(|(_, v)| matches!(v, Value::DestinationPort)).map(|(at, _)| *at);
-        let address_at = key.iter().find_map(|(at, v)| match v {
+            self.registers.range(at..at + length).map(|(byte, value)| (byte - at, value)).collect();
+        let port_at = key
+            .iter()
+            .find(|(_, value)| matches!(value, Value::DestinationPort))
+            .map(|(at, _)| *at);
+        let address_at = key.iter().find_map(|(at, value)| match value {
             Value::DestinationAddress(length) => Some(*at..at + length),
             _ => None,
         });
@@ -354,6 +361,7 @@ impl Rule {
                 element.key != element.last || element.key.get(bytes).is_none_or(is_local)
             })
         };
+
         let mut all_ports = Vec::new();
         let mut matched = false;
         for element in elements.iter().filter(is_for_this_host) {
@@ -371,6 +379,7 @@ impl Rule {
                 self.ports = before;
             }
         }
+
         if port_at.is_some() {
             self.matches(all_ports);
         }
@@ -399,6 +408,7 @@ impl Rule {
                 else {
                     return;
                 };
+
                 let mut ports = Vec::new();
                 let mut i = 0;
                 while i < usize::from(*count).min(15) {
@@ -453,10 +463,12 @@ fn parse_elements(answers: &[Vec<u8>]) -> Vec<Element> {
             ends.insert(first);
             continue;
         }
+
         let verdict = attribute(element, 2).and_then(|data| attribute(data, 2));
         let last = key(10).unwrap_or_else(|| first.clone());
         elements.push(Element { key: first, last, chain: verdict.and_then(jump) });
     }
+
     if !ends.is_empty() {
         for element in &mut elements {
             element.last = match ends.range(element.key.clone()..).find(|end| **end > element.key) {
@@ -521,7 +533,7 @@ fn without_nul(text: &[u8]) -> Vec<u8> {
 /// The attributes that follow each other in a message: their kinds and their contents.
 fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     let all = NlasIterator::new(bytes).map_while(Result::ok);
-    all.map(|it| (it.kind(), &it.into_inner()[NLA_HEADER_SIZE..it.length().into()]))
+    all.map(|nla| (nla.kind(), &nla.into_inner()[NLA_HEADER_SIZE..nla.length().into()]))
 }
 
 fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
@@ -531,7 +543,7 @@ fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
 /// The generation number of the rules. It changes with every change of them.
 fn generation() -> io::Result<u32> {
     let generation =
-        ask(GET_GENERATION, 0, &[])?.pop().and_then(|(_, it)| be32(attribute(&it, 1)?));
+        ask(GET_GENERATION, 0, &[])?.pop().and_then(|(_, message)| be32(attribute(&message, 1)?));
     generation.ok_or_else(|| io::Error::other("the kernel returned no generation of its rules"))
 }
 
@@ -541,7 +553,10 @@ fn ask(kind: u16, family: u8, attributes: &[u8]) -> io::Result<Vec<(u8, Vec<u8>)
     let flags = if kind == GET_GENERATION { NLM_F_ACK } else { NLM_F_DUMP };
     let request = [&[family, 0, 0, 0], attributes].concat();
     let response = netlink::request(NETLINK_NETFILTER, kind, flags, &request)?;
-    Ok(response.iter().filter_map(|it| Some((*it.first()?, it.get(4..)?.to_vec()))).collect())
+    Ok(response
+        .iter()
+        .filter_map(|message| Some((*message.first()?, message.get(4..)?.to_vec())))
+        .collect())
 }
 
 #[cfg(test)]

@@ -84,9 +84,10 @@ impl<'a> GpuUsers<'a> {
             if users.owned.len() > before {
                 continue;
             }
-            match seen.is_resident(pid, gpu) {
-                true => users.residents.push(pid),
-                false => users.strangers.push(pid),
+            if seen.is_resident(pid, gpu) {
+                users.residents.push(pid);
+            } else {
+                users.strangers.push(pid);
             }
         }
         users
@@ -152,7 +153,7 @@ impl<'a> GpuUsers<'a> {
         let Some(program) = self.seen.gpu_programs.get(&pid) else { return false };
         let Some(start) = start_of(held).filter(|_| !program.is_mps_server()) else { return false };
         let mut process = self.seen.processes.select([&pid]);
-        process.any(|it| it.start_ticks != UNKNOWN_START && it.start_ticks < start)
+        process.any(|found| found.start_ticks != UNKNOWN_START && found.start_ticks < start)
     }
 }
 

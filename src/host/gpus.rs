@@ -209,10 +209,12 @@ pub(super) fn collect(
 ) -> Look {
     let mut look = Look::default();
     for (&index, GpuQueries { call, late, is_overdue }) in queries {
-        let result = match is_overdue {
-            true => Err(CallError::Pending(call.age())),
-            false => call.wait(answer_timeout),
+        let result = if *is_overdue {
+            Err(CallError::Pending(call.age()))
+        } else {
+            call.wait(answer_timeout)
         };
+
         let why = match result {
             Ok(Reading { gpus, answers }) => {
                 *late = None;

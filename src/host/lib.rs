@@ -249,7 +249,8 @@ struct SocketOwners {
 impl SocketOwners {
     fn of(&mut self, sockets: &[Socket], all: &Processes) -> &Owners {
         self.samples += 1;
-        let inodes: BTreeSet<_> = sockets.iter().map(|it| it.inode).filter(|it| *it != 0).collect();
+        let inodes: BTreeSet<_> =
+            sockets.iter().map(|socket| socket.inode).filter(|inode| *inode != 0).collect();
         // An owner may have passed its socket to a child and exited.
         let is_known = |pids: &BTreeSet<u32>| {
             (pids.is_empty() && !self.last.is_partial) || pids.iter().any(|pid| all.lives(*pid))
@@ -336,21 +337,28 @@ impl Host for Linux {
         let mut sockets = sockets::sockets(ports)?;
         sockets.retain(|socket| socket.state != SocketState::Closing);
         let published = self.published(ports)?;
+
         let mut seen = Seen::default();
         match self.gpus.look() {
             Ok(gpus) => seen.gpus = gpus,
             Err(error) => seen.gpu_error = Some(error),
         }
+
         let on_gpus = seen.pids_on_gpus();
         if !(handles.is_empty() && sockets.is_empty() && on_gpus.is_empty()) {
             seen.processes = processes::processes()?;
         }
         let named = handles.iter().filter_map(process_of).map(|process| process.pid);
         let compared: BTreeSet<_> = named.chain(on_gpus.iter().copied()).collect();
-        read_starts(&mut seen.processes, |it| it.pids().any(|pid| compared.contains(&pid)));
+        read_starts(&mut seen.processes, |process| {
+            process.pids().any(|pid| compared.contains(&pid))
+        });
+
         self.add_sockets(sockets, &mut seen);
         let owners = add_containers(published, &mut seen);
         seen.read_gpu_programs();
+
+        // Only the handle of a container or a cgroup needs the cgroups of the processes.
         if handles.iter().any(|handle| process_of(handle).is_none()) {
             let users = seen.processes.select(owners.union(&on_gpus));
             let mut cgroups = read_each(users, processes::cgroups_of);
@@ -359,9 +367,11 @@ impl Host for Linux {
                 process.cgroups = cgroups.remove(&process.pid).unwrap_or_default();
             }
         }
+
         seen.alive = check_liveness(handles, &seen.processes);
         let ended = handles.iter().zip(&seen.alive).filter(|(_, alive)| **alive == Some(false));
-        if let Some(first) = ended.filter_map(|(it, _)| Some(process_of(it)?.start_ticks)).min() {
+        let starts = ended.filter_map(|(handle, _)| Some(process_of(handle)?.start_ticks));
+        if let Some(first) = starts.min() {
             seen.instances = seen.read_instances(first).into_values().collect();
         }
         Ok(seen)

@@ -25,9 +25,10 @@ pub struct Listeners(BTreeMap<u32, bool>);
 impl Listeners {
     pub fn of(seen: &Seen) -> Self {
         let mut ports = BTreeMap::new();
-        for (socket, _) in seen.sockets.iter().filter(|(it, _)| it.state == SocketState::Listening)
-        {
-            *ports.entry(socket.port.into()).or_insert(true) &= socket.loopback;
+        for (socket, _) in &seen.sockets {
+            if socket.state == SocketState::Listening {
+                *ports.entry(socket.port.into()).or_insert(true) &= socket.loopback;
+            }
         }
         Listeners(ports)
     }

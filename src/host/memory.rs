@@ -29,12 +29,9 @@ pub fn descendants(root: u32) -> io::Result<BTreeSet<u32>> {
     while let Some(pid) = pending.pop() {
         let threads = absent_if(&[GONE], fs::read_dir(format!("/proc/{pid}/task")))?;
         for thread in threads.into_iter().flatten() {
-            let read = thread.and_then(|it| fs::read_to_string(it.path().join("children")));
-            let children = absent_if(&[GONE], read)?;
-            let children = children
-                .iter()
-                .flat_map(|text| text.split_whitespace())
-                .flat_map(str::parse::<u32>);
+            let read = thread.and_then(|thread| fs::read_to_string(thread.path().join("children")));
+            let Some(children) = absent_if(&[GONE], read)? else { continue };
+            let children = children.split_whitespace().flat_map(str::parse::<u32>);
             pending.extend(children.filter(|child| found.insert(*child)));
         }
     }

@@ -30,13 +30,16 @@ pub fn request_first(
     request.set_length((HEADER_BYTES + payload.len()) as u32);
     request.set_message_type(kind);
     request.set_flags(NLM_F_REQUEST | flags);
+
     let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     socket.send(&request.into_inner(), 0)?;
+
     let mut payloads = Vec::new();
     for _ in 0..DATAGRAMS_MAX {
         let mut datagram = Vec::with_capacity(DATAGRAM_MAX_BYTES);
         socket.recv(&mut datagram, 0)?;
+
         let mut rest = &datagram[..];
         while !rest.is_empty() {
             let message = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
@@ -49,6 +52,7 @@ pub fn request_first(
                     _ => Ok(payloads),
                 };
             }
+
             payloads.push(message.payload().to_vec());
             if payloads.len() == count {
                 return Ok(payloads);

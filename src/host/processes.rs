@@ -55,11 +55,13 @@ pub fn with_ancestors(is_wanted: impl Fn(&u32) -> bool) -> io::Result<Processes>
         let mut next = entry?.file_name().to_string_lossy().parse().ok().filter(&is_wanted);
         while let Some(pid) = next.take().filter(|pid| !found.contains_key(pid)) {
             match absent_if(&[GONE, hidden], read(pid)) {
-                Ok(process) => next = process.map(|it| found.entry(pid).or_insert(it).parent),
+                Ok(Some(process)) => next = Some(found.entry(pid).or_insert(process).parent),
+                Ok(None) => {}
                 Err(error) => unread = Some(format!("process {pid}: {error}")),
             }
         }
     }
+
     let mut all = Processes::from_iter(found.into_values());
     all.unread = unread;
     Ok(all)
@@ -301,7 +303,7 @@ mod tests {
         let own = std::process::id();
         let found = with_ancestors(|pid| *pid == own).unwrap();
         assert!(found.lives(own) && found.lives(std::os::unix::process::parent_id()));
-        assert!(found.iter().all(|it| it.pid == own || found.is_below(own, it.pid)));
+        assert!(found.iter().all(|process| process.pid == own || found.is_below(own, process.pid)));
     }
 
     #[test]

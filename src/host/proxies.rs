@@ -77,7 +77,8 @@ impl<'a> Containers<'a> {
 
     /// Returns the processes of the container for each port proxy among `pids`.
     pub fn served_by(&self, pids: &BTreeSet<u32>) -> BTreeMap<u32, BTreeSet<u32>> {
-        let proxies = self.processes.select(pids).filter(|it| PROXIES.contains(&&*it.name));
+        let proxies =
+            self.processes.select(pids).filter(|process| PROXIES.contains(&&*process.name));
         let targets = read_each(proxies, |pid| Ok(targets_in(pid, &read_file(pid, "cmdline")?)));
         targets.into_iter().map(|(pid, targets)| (pid, self.behind(targets))).collect()
     }
@@ -89,12 +90,16 @@ fn index(all: &Processes) -> BTreeMap<Target, Vec<u32>> {
     let own = namespace_of(std::process::id()).ok();
     let mut members = BTreeMap::<_, Vec<_>>::new();
     let mut targets = BTreeSet::new();
-    for process in all.select(namespaces.keys()).filter(|it| Some(namespaces[&it.pid]) != own) {
+    for process in all.select(namespaces.keys()) {
         let namespace = namespaces[&process.pid];
+        if Some(namespace) == own {
+            continue;
+        }
         members.entry(namespace).or_default().push(process.pid);
         targets.insert((Target::Member(process.pid), namespace));
         targets.insert((Target::Parent(process.parent), namespace));
     }
+
     // All processes of a namespace see the same addresses.
     for (pid, found) in read_each(all.select(members.values().map(|pids| &pids[0])), addresses) {
         targets.extend(found.into_iter().map(|ip| (Target::Address(ip), namespaces[&pid])));
@@ -103,6 +108,7 @@ fn index(all: &Processes) -> BTreeMap<Target, Vec<u32>> {
         let name = mount.mount_point.file_name().map(|name| Target::Mount(name.into()));
         targets.extend(name.zip(inode_in(&mount.root, "net:")));
     }
+
     let mut index = BTreeMap::<_, Vec<_>>::new();
     for (target, namespace) in targets {
         let pids = members.get(&namespace).into_iter().flatten().take(SERVED_MAX);

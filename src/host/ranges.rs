@@ -73,10 +73,7 @@ pub fn parse_spans(text: &str) -> Option<Vec<Span>> {
 }
 
 fn show_span((first, last): &Span) -> String {
-    match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    }
+    if first == last { first.to_string() } else { format!("{first}-{last}") }
 }
 
 /// Merges spans that overlap or are adjacent.

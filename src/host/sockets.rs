@@ -92,8 +92,8 @@ pub fn sockets(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
 /// socket's user.
 pub fn loopback_clients() -> io::Result<Vec<(u16, u32)>> {
     let mut all = entries(&[0..=u16::MAX])?;
-    all.retain(|it| {
-        matches!(it.tcp_state, None | Some(TCP_SYN_SENT)) && is_loopback(it.remote.ip())
+    all.retain(|entry| {
+        matches!(entry.tcp_state, None | Some(TCP_SYN_SENT)) && is_loopback(entry.remote.ip())
     });
     Ok(all.iter().map(|client| (client.remote.port(), client.uid)).collect())
 }
@@ -104,7 +104,8 @@ fn entries(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Entry>> {
         found.extend(match absent_if(&[UNSUPPORTED, FORBIDDEN], dump(family, protocol, ports))? {
             Some(dumped) => dumped,
             None => match from_proc(family, protocol) {
-                Err(ProcError::NotFound(_)) if family == AF_INET6 => continue, // the kernel lacks IPv6
+                // The kernel lacks IPv6.
+                Err(ProcError::NotFound(_)) if family == AF_INET6 => continue,
                 listed => listed.map_err(io::Error::other)?,
             },
         });
@@ -147,6 +148,7 @@ fn dump(family: u8, protocol: u8, ports: &[RangeInclusive<u16>]) -> io::Result<V
         let tcp_state = (protocol == IPPROTO_TCP).then_some(state);
         Ok(Entry { local, remote, tcp_state, uid, inode: inode.into() })
     };
+
     let list = |states: u32, count| {
         // This is `struct inet_diag_req_v2` with no specific socket, followed by its attribute.
         let request =
@@ -154,6 +156,7 @@ fn dump(family: u8, protocol: u8, ports: &[RangeInclusive<u16>]) -> io::Result<V
                 .concat();
         netlink::request_first(count, NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)
     };
+
     let mut response = Vec::new();
     // A socket is bound before it listens or connects, so this order misses none that changes in
     // between.

@@ -9,7 +9,15 @@
 #include <string.h>
 #include <unistd.h>
 
-enum { OK = 0, INVALID = 2, NOT_SUPPORTED = 3, NOT_FOUND = 6, TOO_SMALL = 7, NOT_LOADED = 9, LOST = 15 };
+enum {
+    OK = 0,
+    INVALID = 2,
+    NOT_SUPPORTED = 3,
+    NOT_FOUND = 6,
+    TOO_SMALL = 7,
+    NOT_LOADED = 9,
+    LOST = 15
+};
 enum { LINES_MAX = 128, WORDS_MAX = 7, SLICES_MAX = 7, SWITCH_BUS = 200 };
 
 typedef unsigned long long number;
@@ -18,14 +26,19 @@ struct line {
     char words[WORDS_MAX][80];
     /* Everything after the first word. */
     char rest[160];
-    /* The handle of the GPU or slice that the line describes, from 1. It is 0 before the first one. */
+    /* The handle of the GPU or slice that the line describes, from 1. It is 0 before the first one.
+     */
     intptr_t device;
 };
 
-static int is(const struct line *line, const char *kind) { return strcmp(line->words[0], kind) == 0; }
+static int is(const struct line *line, const char *kind) {
+    return strcmp(line->words[0], kind) == 0;
+}
 static number word(const struct line *line, int at) { return strtoull(line->words[at], NULL, 10); }
 static int is_slice(const struct line *l) { return is(l, "slice") || is(l, "part"); }
-static int is_gpu(const struct line *l) { return is(l, "gpu") || is(l, "mig") || is(l, "card") || is(l, "lost") || is(l, "hang"); }
+static int is_gpu(const struct line *l) {
+    return is(l, "gpu") || is(l, "mig") || is(l, "card") || is(l, "lost") || is(l, "hang");
+}
 
 /* The file, as the calling thread has last read it. The list ends with an empty line. */
 static __thread struct line lines[LINES_MAX + 1];
@@ -43,8 +56,10 @@ static int read_file(void) {
     struct line *l = lines;
     while (l < lines + LINES_MAX && fgets(text, sizeof text, file)) {
         memset(l, 0, sizeof *l);
-        char(*w)[80] = l->words;
-        if (sscanf(text, "%79s %79s %79s %79s %79s %79s %79s", w[0], w[1], w[2], w[3], w[4], w[5], w[6]) < 1) continue;
+        char (*w)[80] = l->words;
+        if (sscanf(text, "%79s %79s %79s %79s %79s %79s %79s", w[0], w[1], w[2], w[3], w[4], w[5],
+                   w[6]) < 1)
+            continue;
         sscanf(text, "%*s %159[^\n]", l->rest);
         device += is_gpu(l) || is_slice(l);
         l++->device = device;
@@ -56,13 +71,16 @@ static int read_file(void) {
 
 /* Finds a line of a device by its first word, and by its second one unless that is NULL. */
 static struct line *find(void *device, const char *kind, const char *name) {
-    EACH(l) if (l->device == (intptr_t)device && is(l, kind) && (!name || !strcmp(l->words[1], name))) return l;
+    EACH(l)
+        if (l->device == (intptr_t)device && is(l, kind) && (!name || !strcmp(l->words[1], name)))
+            return l;
     return NULL;
 }
 
 /* The line that introduces a device. */
 static struct line *head(void *device) {
-    EACH(l) if (l->device == (intptr_t)device) return l;
+    EACH(l)
+        if (l->device == (intptr_t)device) return l;
     return NULL;
 }
 
@@ -81,7 +99,8 @@ static int lookup(void *device, const char *query, number *value) {
     if (l) return *value = word(l, 2), OK;
     if ((l = find(device, "error", query))) return word(l, 2);
     if (is(h, "card") || is(h, "part")) return NOT_SUPPORTED;
-    if (!strcmp(query, "minor") || !strcmp(query, "gpu_instance")) return *value = (intptr_t)device, OK;
+    if (!strcmp(query, "minor") || !strcmp(query, "gpu_instance"))
+        return *value = (intptr_t)device, OK;
     if (!strcmp(query, "mig_mode")) return *value = is(h, "mig"), OK;
     if (!strcmp(query, "total_mib")) return *value = word(h, 2), OK;
     if (!strcmp(query, "used_mib")) return *value = word(h, 3), OK;
@@ -141,7 +160,8 @@ int nvmlDeviceGetCount_v2(unsigned *count) {
 
 int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **device) {
     read_file();
-    EACH(l) if (is_gpu(l) && !index--) return ask(*device = (void *)l->device, "identity");
+    EACH(l)
+        if (is_gpu(l) && !index--) return ask(*device = (void *)l->device, "identity");
     return INVALID;
 }
 
@@ -177,14 +197,26 @@ int nvmlDeviceGetMigMode(void *device, unsigned *current, unsigned *pending) {
     return answer(device, "mig_mode", current);
 }
 
-int nvmlDeviceGetMinorNumber(void *device, unsigned *minor) { return answer(device, "minor", minor); }
-int nvmlDeviceGetGpuInstanceId(void *device, unsigned *id) { return answer(device, "gpu_instance", id); }
-int nvmlDeviceGetComputeInstanceId(void *device, unsigned *id) { return answer(device, "compute_instance", id); }
-int nvmlDeviceGetDisplayActive(void *device, unsigned *is_active) { return answer(device, "display_active", is_active); }
-int nvmlDeviceGetUtilizationRates(void *device, unsigned rates[2]) { return answer(device, "utilization_percent", rates); }
+int nvmlDeviceGetMinorNumber(void *device, unsigned *minor) {
+    return answer(device, "minor", minor);
+}
+int nvmlDeviceGetGpuInstanceId(void *device, unsigned *id) {
+    return answer(device, "gpu_instance", id);
+}
+int nvmlDeviceGetComputeInstanceId(void *device, unsigned *id) {
+    return answer(device, "compute_instance", id);
+}
+int nvmlDeviceGetDisplayActive(void *device, unsigned *is_active) {
+    return answer(device, "display_active", is_active);
+}
+int nvmlDeviceGetUtilizationRates(void *device, unsigned rates[2]) {
+    return answer(device, "utilization_percent", rates);
+}
 
-/* Only the uncorrectable errors since the last reset come from the file. Every card has had some in its lifetime. */
-int nvmlDeviceGetTotalEccErrors(void *device, unsigned is_uncorrectable, unsigned is_lifetime, number *count) {
+/* Only the uncorrectable errors since the last reset come from the file. Every card has had some in
+ * its lifetime. */
+int nvmlDeviceGetTotalEccErrors(void *device, unsigned is_uncorrectable, unsigned is_lifetime,
+                                number *count) {
     *count = 2;
     if (is_lifetime || !is_uncorrectable) return OK;
     return ask(device, "uncorrectable_errors") ?: lookup(device, "uncorrectable_errors", count);
@@ -219,7 +251,9 @@ static int memory(void *device, number bytes[4]) {
     if (result != OK) return result;
     lookup(device, "reserved_mib", &reserved);
     lookup(device, "used_mib", &used);
-    memcpy(bytes, (number[]){total << 20, reserved << 20, (total - reserved - used) << 20, used << 20}, 4 * sizeof *bytes);
+    memcpy(bytes,
+           (number[]){total << 20, reserved << 20, (total - reserved - used) << 20, used << 20},
+           4 * sizeof *bytes);
     return OK;
 }
 
@@ -230,27 +264,39 @@ int nvmlDeviceGetMemoryInfo(void *device, number to[3]) {
     return result;
 }
 
-/* Lists the processes whose lists contain the letter. The drivers 535.43 to 535.86 have a fourth word in each entry. */
-static int list_processes(void *device, const char *query, char letter, unsigned *count, number *entries) {
+/* Lists the processes whose lists contain the letter. The drivers 535.43 to 535.86 have a fourth
+ * word in each entry. */
+static int list_processes(void *device, const char *query, char letter, unsigned *count,
+                          number *entries) {
     int result = ask(device, query);
     if (result != OK) return result;
-    int is_wide = strcmp(version(), "535.43") >= 0 && strcmp(version(), "535.87") < 0 && strchr(version() + 4, '.') == version() + 6;
+    int is_wide = strcmp(version(), "535.43") >= 0 && strcmp(version(), "535.87") < 0 &&
+                  strchr(version() + 4, '.') == version() + 6;
     unsigned words = is_wide ? 4 : 3, room = *count;
     *count = 0;
     EACH(l) {
         number pid = 0, mib = 0;
         if (is(l, "xorg") && letter == 'G' && is(head(device), "gpu")) pid = word(l, 1), mib = 4;
         if (l == head(device) && letter != 'M') pid = word(l, 4), mib = word(l, 5);
-        if (l->device == (intptr_t)device && is(l, "process") && strchr(l->words[1], letter)) pid = word(l, 2), mib = word(l, 3);
-        if (pid && (*count)++ < room) memcpy(entries + (*count - 1) * words, (number[]){pid, mib << 20, -1, 0}, words * sizeof *entries);
+        if (l->device == (intptr_t)device && is(l, "process") && strchr(l->words[1], letter))
+            pid = word(l, 2), mib = word(l, 3);
+        if (pid && (*count)++ < room)
+            memcpy(entries + (*count - 1) * words, (number[]){pid, mib << 20, -1, 0},
+                   words * sizeof *entries);
     }
     return *count > room ? TOO_SMALL : OK;
 }
 
 #define PROCESS_LISTS(v) \
-    int nvmlDeviceGetComputeRunningProcesses_##v(void *d, unsigned *n, number *to) { return list_processes(d, "compute_processes", 'C', n, to); } \
-    int nvmlDeviceGetGraphicsRunningProcesses_##v(void *d, unsigned *n, number *to) { return list_processes(d, "graphics_processes", 'G', n, to); } \
-    int nvmlDeviceGetMPSComputeRunningProcesses_##v(void *d, unsigned *n, number *to) { return list_processes(d, "mps_processes", 'M', n, to); }
+    int nvmlDeviceGetComputeRunningProcesses_##v(void *d, unsigned *n, number *to) { \
+        return list_processes(d, "compute_processes", 'C', n, to); \
+    } \
+    int nvmlDeviceGetGraphicsRunningProcesses_##v(void *d, unsigned *n, number *to) { \
+        return list_processes(d, "graphics_processes", 'G', n, to); \
+    } \
+    int nvmlDeviceGetMPSComputeRunningProcesses_##v(void *d, unsigned *n, number *to) { \
+        return list_processes(d, "mps_processes", 'M', n, to); \
+    }
 
 PROCESS_LISTS(v2)
 
@@ -259,7 +305,9 @@ PROCESS_LISTS(v3)
 
 /* The first word is the version of the structure. */
 int nvmlDeviceGetMemoryInfo_v2(void *device, number to[5]) { return memory(device, to + 1); }
-int nvmlDeviceGetNumaNodeId(void *device, unsigned *node) { return answer(device, "numa_node", node); }
+int nvmlDeviceGetNumaNodeId(void *device, unsigned *node) {
+    return answer(device, "numa_node", node);
+}
 #endif
 
 /* The bus of a GPU is its handle. */
@@ -279,7 +327,8 @@ static unsigned nvlink(void *device, unsigned link) {
     number own = (intptr_t)device;
     read_file();
     EACH(l) {
-        number count = word(l, 1), a = word(l, 2) + 1, b = is(l, "switch") ? SWITCH_BUS : word(l, 3) + 1;
+        number count = word(l, 1), a = word(l, 2) + 1,
+               b = is(l, "switch") ? SWITCH_BUS : word(l, 3) + 1;
         if (!(is(l, "nvlink") || is(l, "switch")) || (a != own && b != own)) continue;
         if (link < count) return a == own ? b : a;
         link -= count;
@@ -300,6 +349,8 @@ int nvmlDeviceGetNvLinkRemotePciInfo_v2(void *device, unsigned link, struct pci 
 int nvmlDeviceGetTopologyCommonAncestor(void *a, void *b, unsigned *level) {
     read_file();
     *level = 50;
-    EACH(l) if (is(l, "pcie") && word(l, 2) + 1 == (uintptr_t)a && word(l, 3) + 1 == (uintptr_t)b) *level = word(l, 1);
+    EACH(l)
+        if (is(l, "pcie") && word(l, 2) + 1 == (uintptr_t)a && word(l, 3) + 1 == (uintptr_t)b)
+            *level = word(l, 1);
     return OK;
 }

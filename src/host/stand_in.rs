@@ -7,12 +7,13 @@
 //! GPU or a slice, with sizes in MiB:
 //!
 //! ```text
-//! gpu UUID MEMORY USED [PID USED [PERCENT]]   has Xorg on it, and optionally a process that computes and renders
+//! gpu UUID MEMORY USED [PID USED [PERCENT]]   has Xorg on it, and optionally a process that
+//!                                             computes and renders
 //! mig UUID                                    is divided into the slices that follow
 //! slice UUID MEMORY USED [PID USED]
 //! lost                                        has fallen off the bus
 //! hang                                        does not respond while the line is there
-//! card UUID, part UUID                        a GPU or a slice that has only the answers that follow
+//! card UUID, part UUID                        a GPU or a slice with only the answers that follow
 //! ```
 //!
 //! The minor number of a GPU, and the GPU instance of a slice, is its position among these lines,

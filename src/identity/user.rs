@@ -23,10 +23,11 @@ pub fn user_name(uid: u32, account: Option<&str>) -> String {
     let Some(account) = account else { return format!("{USERS}uid/{uid}") };
     let mut name = USERS.to_string();
     for byte in account.bytes() {
-        match byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
-            true => name.push(byte.into()),
+        if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
+            name.push(byte.into());
+        } else {
             // Writing to a String cannot fail.
-            false => drop(write!(name, ":{byte:02x}")),
+            let _ = write!(name, ":{byte:02x}");
         }
     }
     name

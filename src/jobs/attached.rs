@@ -39,7 +39,7 @@ pub async fn run_attached(client: &Client, store: &Store, mut plan: Plan) -> Res
     // A shell leaves its loop after Ctrl-C only if the command has died of the signal.
     let by_terminal = signals
         .last_termination()
-        .map_or(has_terminal(), |it| it.sender == signals::Sender::Terminal);
+        .map_or(has_terminal(), |received| received.sender == signals::Sender::Terminal);
     if i32::from(code) == 128 + Signal::INT.as_raw() && by_terminal {
         raise_with_default_action(Signal::INT);
     }

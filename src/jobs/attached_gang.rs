@@ -76,8 +76,9 @@ pub(crate) async fn run_gang(
     signals: &mut Signals,
 ) -> Result<Option<u8>> {
     let (_guard, draft) = store.draft(&plan.spec)?;
+    let probes = offers.iter().map(|offer| probe(client, &draft, &offer.worker));
     let probes = tokio::select! {
-        probes = join_all(offers.iter().map(|offer| probe(client, &draft, &offer.worker))) => probes,
+        probes = join_all(probes) => probes,
         signal = signals.next_termination() => return Err(RunError::Stopped(signal).into()),
     };
     let mut senders = Vec::new();
@@ -91,8 +92,10 @@ pub(crate) async fn run_gang(
         return Ok(None);
     }
     let attempt = draft.attempt(&offers[0].uid);
-    let links =
-        (0..).zip(senders).zip(offers).map(|((rank, sender), it)| Link::open(rank, sender, it));
+    let links = (0..)
+        .zip(senders)
+        .zip(offers)
+        .map(|((rank, sender), offer)| Link::open(rank, sender, offer));
     let links = links.try_collect()?;
     let mut gang =
         Gang { client, draft, attempt, links, checks: JoinSet::new(), signals_passed: 0 };
@@ -184,7 +187,7 @@ impl Gang<'_> {
             if let Err(error) = self.draft.refresh() {
                 warn!("cannot read the state of the job: {error}");
             }
-            let is_in_vain = signal.is_some_and(|it| signals::TERMINATING.contains(&it))
+            let is_in_vain = signal.is_some_and(|signal| signals::TERMINATING.contains(&signal))
                 || self.links.iter().any(|link| link.is_closed)
                 || Instant::now() > start_deadline;
             if is_in_vain && self.draft.jobs[&0].start.is_none() && self.draft.withdraw_start()? {
@@ -241,7 +244,7 @@ impl Gang<'_> {
         };
         for (rank, link) in self.links.iter_mut().enumerate() {
             let is_suspect =
-                link.is_closed || unconfirmed.iter().any(|it| it.worker == link.worker);
+                link.is_closed || unconfirmed.iter().any(|start| start.worker == link.worker);
             link.is_out_of_contact &= is_suspect;
             if is_suspect && !link.is_being_checked && !progress.has_ended(rank as u32) {
                 link.is_being_checked = true;
@@ -279,7 +282,7 @@ impl Gang<'_> {
                  there",
                 silent.map(|(_, start)| &start.worker).join(", ")
             );
-            let first = progress.failure()?.map(|it| it.rank).filter(has_code);
+            let first = progress.failure()?.map(|failure| failure.rank).filter(has_code);
             let Some((rank, failed)) = first.zip(first.and_then(|rank| progress.end(rank).ok()?))
             else {
                 return Err(JobError::OutcomeUnknown(lost));

@@ -4,8 +4,10 @@
 //! reaches the next attempt.
 //!
 //! ```text
-//! gang-UID/ready-1    rank 1 has collected its grant; it deletes the file when its program has finished
-//! gang-UID/failure    the first rank that has failed or was stopped; the others then stop their programs
+//! gang-UID/ready-1    rank 1 has collected its grant; it deletes the file when its program has
+//!                     finished
+//! gang-UID/failure    the first rank that has failed or was stopped; the others then stop their
+//!                     programs
 //! gang-UID/end-1      the result of rank 1, after its last process has ended
 //! gang-UID/signal-0   the first signal that `portwarden run` has passed on to all ranks
 //! ```
@@ -148,9 +150,10 @@ impl Progress {
             return Ok(None);
         }
         let ends: Vec<_> =
-            start.ranks().filter_map(|(it, _)| self.end(it).transpose()).try_collect()?;
+            start.ranks().filter_map(|(rank, _)| self.end(rank).transpose()).try_collect()?;
         let first = self.failure()?.map(|failure| failure.rank);
-        let Some((rank, start)) = deciding_rank(&ends, first).and_then(|it| start.ranks().nth(it))
+        let Some((rank, start)) =
+            deciding_rank(&ends, first).and_then(|rank| start.ranks().nth(rank))
         else {
             return Ok(Some(End { state: State::Succeeded, code: Some(0), ..End::default() }));
         };
@@ -196,8 +199,12 @@ impl Submission {
     pub(crate) fn other_ranks(&self, uid: &str, version: u32) -> io::Result<Option<Vec<Start>>> {
         let Some(count) = self.spec.nodes() else { return Ok(Some(Vec::new())) };
         let progress = self.attempt(uid).read()?;
-        let start =
-            |rank| Ok(progress.ready(rank)?.filter(|it| it.version == version).map(|it| it.start));
+        let start = |rank| {
+            Ok(progress
+                .ready(rank)?
+                .filter(|ready| ready.version == version)
+                .map(|ready| ready.start))
+        };
         (1..count).map(start).collect()
     }
 
@@ -213,7 +220,7 @@ impl Submission {
         let progress = self.spec.nodes().and_then(|_| self.attempt(&start.uid).read().ok());
         let is_unconfirmed = |(rank, _): &(u32, &Start)| {
             !held.get(&rank_name(&name, *rank)).is_some_and(is_live)
-                && !progress.as_ref().is_some_and(|it| it.has_ended(*rank))
+                && !progress.as_ref().is_some_and(|progress| progress.has_ended(*rank))
         };
         start.ranks().filter(is_unconfirmed).map(|(_, start)| start).collect()
     }
@@ -250,12 +257,13 @@ impl Submission {
                 (record.state, record.exit_code),
                 (State::Running, _) | (State::Stopped, None)
             );
-            if !is_open || record.start.as_ref().is_none_or(|it| it.uid != start.uid) {
+            if !is_open || record.start.as_ref().is_none_or(|recorded| recorded.uid != start.uid) {
                 return Ok(());
             }
-            let next = match end.continues {
-                true => record.continued(),
-                false => record.next(end.state, &end.reason),
+            let next = if end.continues {
+                record.continued()
+            } else {
+                record.next(end.state, &end.reason)
             };
             if self.advance(index, Record { exit_code: end.code, ..next })? {
                 return Ok(());

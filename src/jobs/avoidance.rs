@@ -128,7 +128,8 @@ impl<'a> Findings<'a> {
         let mut findings = Findings { failing: Vec::new(), survivors: BTreeMap::new() };
         for (worker, trials) in by_worker {
             let failing = failing_places(&trials);
-            let survivors = trials.iter().filter(|it| it.failed_at_ms.is_none()).map(|it| it.start);
+            let survivors =
+                trials.iter().filter(|trial| trial.failed_at_ms.is_none()).map(|trial| trial.start);
             let survivors = survivors
                 .filter(|start| !failing.iter().any(|place| place.contains(worker, &start.gpus)));
             findings.survivors.insert(worker, survivors.collect());

@@ -108,14 +108,15 @@ impl Context {
                 || key == "HOST" && value == host_name
         };
         let here = host_name()?;
-        let local = env::vars_os().filter(|it| {
-            is_in(LOGIN_VARIABLES, &it.0)
-                || is_elsewhere && (is_of_machine(it, &here) || is_in("PORTWARDEN_", &it.0))
+        let local = env::vars_os().filter(|variable| {
+            is_in(LOGIN_VARIABLES, &variable.0)
+                || is_elsewhere
+                    && (is_of_machine(variable, &here) || is_in("PORTWARDEN_", &variable.0))
         });
         let stored = self
             .environment
             .iter()
-            .filter(|it| !(is_elsewhere && is_of_machine(it, &self.host_name)));
+            .filter(|variable| !(is_elsewhere && is_of_machine(variable, &self.host_name)));
         command.env_clear().envs(local).envs(stored.cloned());
         if self.missing_temporary_directory().is_some() {
             command.env_remove("TMPDIR");

@@ -56,9 +56,9 @@ pub fn check_writable(dir: &Path) -> io::Result<()> {
     });
     written.map_err(|error| {
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.into());
-        let device = |path: &Path| path.metadata().map(|it| it.dev()).ok();
+        let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
         let disk =
-            dir.ancestors().take_while(|it| device(it) == device(&dir)).last().unwrap_or(&dir);
+            dir.ancestors().take_while(|path| device(path) == device(&dir)).last().unwrap_or(&dir);
         let text = format!(
             "cannot write to the disk {}, which has {}: {error}",
             disk.display(),

@@ -73,7 +73,8 @@ impl Line {
     /// Reads the records, and forgets the requests that a retry has replaced.
     pub fn refresh(&mut self) -> Result {
         self.submission.refresh()?;
-        self.queued.retain(|index, it| self.submission.jobs[index].is_current(it.holder.as_ref()));
+        self.queued
+            .retain(|index, queued| self.submission.jobs[index].is_current(queued.holder.as_ref()));
         Ok(self.submission.reap(&self.submission.spec.local.clone())?)
     }
 
@@ -94,7 +95,9 @@ impl Line {
     /// Gives up all requests and uncollected grants. This needs no disk.
     pub async fn retreat(&mut self, client: &Client, held: &Held) -> Result {
         self.withdraw(client).await?;
-        for held in held.values().filter(|it| it.uncollected && self.submission.owns(it.job())) {
+        for held in
+            held.values().filter(|held| held.uncollected && self.submission.owns(held.job()))
+        {
             client.cancel(&[held.into()]).await?;
         }
         Ok(())
@@ -131,12 +134,12 @@ impl Line {
         let waiting = self.submission.in_state(State::Waiting).into_iter();
         self.unsent = waiting
             .clone()
-            .filter(|it| !self.queued.contains_key(it) && namesake(it).is_none())
+            .filter(|index| !self.queued.contains_key(index) && namesake(index).is_none())
             .collect();
         self.unsent.truncate(throttle.saturating_sub(granted + self.queued.len()));
         // A `run` or a hold of the user may keep the name for ever, so `--wait` applies.
         let is_blocked =
-            |index: &u32| namesake(index).is_some_and(|it| !self.submission.owns(it.job()));
+            |index: &u32| namesake(index).is_some_and(|held| !self.submission.owns(held.job()));
         let blocked = waiting.filter(is_blocked).collect_vec();
 
         let now = Instant::now();
@@ -166,7 +169,7 @@ impl Line {
                 group.queued += 1;
             } else if held
                 .get(&submission.spec.name_of(index))
-                .is_some_and(|it| it.phase() == v1::Phase::Reserved)
+                .is_some_and(|held| held.phase() == v1::Phase::Reserved)
             {
                 group.starting += 1;
             } else if !is_paused && self.unsent.binary_search(&index).is_ok() {
@@ -315,7 +318,9 @@ impl Line {
         let mut overdue = Vec::new();
         for index in self.submission.in_state(State::Waiting) {
             let name = self.submission.spec.name_of(index);
-            let Some(request) = queue.get(&name).filter(|it| self.submission.owns(it.job())) else {
+            let Some(request) =
+                queue.get(&name).filter(|request| self.submission.owns(request.job()))
+            else {
                 self.forget_if_ended(client, index).await?;
                 continue;
             };

@@ -26,10 +26,11 @@ pub fn logout_kills(account: &str) -> bool {
 pub(crate) fn kills_sessions(account: &str) -> bool {
     let paths = |name| CONFIG_DIRS.iter().map(move |dir| Path::new(dir).join(name));
     let drop_ins = paths("logind.conf.d").flat_map(fs::read_dir).flatten().flatten();
-    let drop_ins: BTreeMap<_, PathBuf> = drop_ins.map(|it| (it.file_name(), it.path())).collect();
+    let drop_ins: BTreeMap<_, PathBuf> =
+        drop_ins.map(|entry| (entry.file_name(), entry.path())).collect();
     let files =
         paths("logind.conf").rfind(|file| file.exists()).into_iter().chain(drop_ins.into_values());
-    let files = files.filter(|file| file.extension().is_some_and(|it| it == "conf"));
+    let files = files.filter(|file| file.extension().is_some_and(|extension| extension == "conf"));
     kills(&files.flat_map(fs::read_to_string).collect::<Vec<_>>().join("\n"), account)
 }
 

@@ -54,7 +54,7 @@ pub fn excluding<'a>(
 ) -> Option<Placement> {
     let selection = match &claim.placement {
         Some(Placement::Worker(name)) => {
-            return claim.placement.clone().filter(|_| !workers.any(|it| it == name));
+            return claim.placement.clone().filter(|_| !workers.any(|worker| worker == name));
         }
         Some(Placement::Select(selection)) => selection.clone(),
         None => v1::Selection::default(),

@@ -48,8 +48,8 @@ impl Plan {
             client.worker_list(v1::ListWorkersRequest { selector, ..Default::default() })
         };
         let mut remote = match spec.claim().placement.clone() {
-            Some(Placement::Worker(it)) => {
-                Vec::from_iter(client.worker_get(&it, None).await?.worker)
+            Some(Placement::Worker(name)) => {
+                Vec::from_iter(client.worker_get(&name, None).await?.worker)
             }
             Some(Placement::Select(selection)) => list(selection.selector).await?.items,
             None => list(String::new()).await?.items,
@@ -70,7 +70,7 @@ impl Plan {
     /// A machine that does not respond within `limit` may only be slow, so the job can still be
     /// placed there.
     pub async fn check(&mut self, client: &Client, store: &Store, limit: Duration) -> Result {
-        for lost in self.remote.extract_if(.., |it| it.phase() == v1::WorkerPhase::Lost) {
+        for lost in self.remote.extract_if(.., |worker| worker.phase() == v1::WorkerPhase::Lost) {
             warn!("cannot use {} until its agent reports again", lost.name);
         }
         if !self.remote.is_empty() {
@@ -124,7 +124,8 @@ impl Plan {
     }
 
     pub(crate) fn can_use(&self, worker: &str) -> bool {
-        self.remote.iter().any(|it| it.name == worker) && !self.spec.unusable.contains_key(worker)
+        self.remote.iter().any(|remote| remote.name == worker)
+            && !self.spec.unusable.contains_key(worker)
     }
 
     /// The placement of the claim, without the unusable workers.

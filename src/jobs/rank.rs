@@ -100,11 +100,18 @@ impl Rank {
     ) -> Result<Option<Grant>> {
         let name = submission.spec.name_of(self.index);
         let obstacle = tokio::select! {
-            waited = self.wait_for_others(submission, version) => waited.err().map(|error| error.to_string()),
-            rank = self.find_lost_grant(client, &name) => Some(format!("rank {rank} has lost its grant")),
-            () = sleep(START_TIMEOUT) => Some(format!("some ranks were not ready within \
-                                                       {START_TIMEOUT:?}")),
-            _ = signals.next_termination() => Some(format!("a signal has ended rank {}", self.number)),
+            waited = self.wait_for_others(submission, version) => {
+                waited.err().map(|error| error.to_string())
+            }
+            rank = self.find_lost_grant(client, &name) => {
+                Some(format!("rank {rank} has lost its grant"))
+            }
+            () = sleep(START_TIMEOUT) => {
+                Some(format!("some ranks were not ready within {START_TIMEOUT:?}"))
+            }
+            _ = signals.next_termination() => {
+                Some(format!("a signal has ended rank {}", self.number))
+            }
         };
         if submission.jobs.get(&self.index).is_some_and(|record| record.version == version) {
             match obstacle {

@@ -127,7 +127,8 @@ impl Record {
 
     /// Whether the job has started since the user last submitted it.
     pub(crate) fn has_started_since_retry(&self) -> bool {
-        self.continuations > 0 || self.start.as_ref().is_some_and(|it| it.at_ms > self.generation)
+        self.continuations > 0
+            || self.start.as_ref().is_some_and(|start| start.at_ms > self.generation)
     }
 
     pub fn has_started_in(&self, held: &v1::Allocation) -> bool {
@@ -143,9 +144,10 @@ pub(crate) struct Brief(State, Option<u8>, bool, u64);
 impl Brief {
     /// Returns `None` unless the change is a stop or an end.
     pub fn between(last: &Record, next: &Record) -> Option<Brief> {
-        let brief_fields = |it: &Record| (it.state, it.exit_code, it.is_stopping);
-        let other_fields =
-            |it: &Record| (it.start.clone(), it.generation, it.terms, it.continuations);
+        let brief_fields = |record: &Record| (record.state, record.exit_code, record.is_stopping);
+        let other_fields = |record: &Record| {
+            (record.start.clone(), record.generation, record.terms, record.continuations)
+        };
         (brief_fields(last) != brief_fields(next) && other_fields(last) == other_fields(next))
             .then_some(Brief(next.state, next.exit_code, next.is_stopping, next.at_ms))
     }

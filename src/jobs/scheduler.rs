@@ -185,7 +185,9 @@ impl Scheduler {
         let ids = store.ids()?;
         lines.retain(|id, _| ids.binary_search(id).is_ok());
         let new = ids.iter().filter(|id| !lines.contains_key(*id)).filter_map(|id| store.open(id));
-        for submission in new.filter(|it| self.service.serves(&it.spec)).collect_vec() {
+        for submission in
+            new.filter(|submission| self.service.serves(&submission.spec)).collect_vec()
+        {
             // The probes of a recent `submit` are newer than the known outages.
             let spec = &submission.spec;
             if now_ms() < spec.submitted_at_ms + PROBE_TTL_MS {
@@ -266,7 +268,7 @@ impl Scheduler {
             let outages = self.outages.of(&line.submission.spec);
             let findings = Findings::of(line.submission.jobs.values(), now_ms());
             let avoided =
-                findings.into_avoided(&self.client, |it| !outages.contains_key(it)).await?;
+                findings.into_avoided(&self.client, |worker| !outages.contains_key(worker)).await?;
             line.submission.set_avoided(avoided);
         }
         let exclude = avoidance::exclusions(&line.submission.avoided);
@@ -447,7 +449,7 @@ impl Scheduler {
     /// Records why a job cannot join the queue, for `portwarden jobs`. It and the jobs behind it
     /// fail at the end of `--wait`.
     fn record_obstacles(&mut self, line: &mut Line, index: u32, refusal: Option<String>) -> Result {
-        let outages = self.outages.of(&line.submission.spec).values().map(|it| &it.why);
+        let outages = self.outages.of(&line.submission.spec).values().map(|outage| &outage.why);
         let reason = outages.chain(&refusal).join("; ");
         if line.submission.jobs[&index].reason != reason {
             line.submission.set(index, State::Waiting, &reason)?;

@@ -21,8 +21,11 @@ use crate::submission::Submission;
 /// Starts the schedulers of those submissions that belong to the worker `here`, and deletes its old
 /// ones.
 pub fn resume(store: &Store, submissions: &[Submission], here: &str, account: &str) {
-    let active = submissions.iter().filter(|it| it.is_active()).map(|it| &it.spec);
-    let local = active.filter(|it| it.origin == here);
+    let active = submissions
+        .iter()
+        .filter(|submission| submission.is_active())
+        .map(|submission| &submission.spec);
+    let local = active.filter(|spec| spec.origin == here);
     for spec in local.unique_by(|spec| Service::of(store, spec).name) {
         if let Err(error) = Service::of(store, spec).start(account, spec.confinement) {
             warn!("your jobs wait until you run `portwarden jobs` in a new login here: {error}");

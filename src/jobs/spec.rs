@@ -143,7 +143,8 @@ impl Spec {
         let is_rank = self.nodes().is_some_and(|count| rank < count) && name != self.claim().name;
         let name = if is_rank { job } else { name };
         let index = name.rsplit('-').next().and_then(|index| index.parse().ok());
-        let exists = |index: &u32| self.array.as_ref().is_some_and(|it| it.indexes.contains(index));
+        let exists =
+            |index: &u32| self.array.as_ref().is_some_and(|array| array.indexes.contains(index));
         let job = index.filter(|index| exists(index) && self.name_of(*index) == name);
         if name == self.claim().name { self.indexes() } else { Vec::from_iter(job) }
     }

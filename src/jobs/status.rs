@@ -33,7 +33,13 @@ pub async fn read_held(client: &Client, prefix: &str) -> Result<Held> {
 
 pub async fn read_queue(client: &Client, prefix: &str) -> Result<Queue> {
     let request = v1::ListQueueRequest { name_prefix: prefix.into(), ..Default::default() };
-    Ok(client.queue(request).await?.items.into_iter().map(|it| (it.name().into(), it)).collect())
+    Ok(client
+        .queue(request)
+        .await?
+        .items
+        .into_iter()
+        .map(|queued| (queued.name().into(), queued))
+        .collect())
 }
 
 /// One job, and its JSON in `portwarden jobs`.
@@ -174,12 +180,14 @@ impl View {
         if let Some(error) = &self.disk_error {
             return error.clone();
         }
-        let after = spec.after.iter().map(|it| &it.name).join(", ");
+        let after = spec.after.iter().map(|dependency| &dependency.name).join(", ");
         let held = spec.job.grant.names(name).iter().find_map(|name| self.held.get(name));
         let why = match (self.queue.get(name), held, spec.throttle()) {
             (Some(request), ..) => return request.reason.clone(),
-            (_, Some(it), _) if record.has_started_in(it) => "its last allocation is ending".into(),
-            (_, Some(it), _) if it.job().is_none() => {
+            (_, Some(held), _) if record.has_started_in(held) => {
+                "its last allocation is ending".into()
+            }
+            (_, Some(held), _) if held.job().is_none() => {
                 "another allocation of yours has its name".into()
             }
             (_, Some(held), _) => format!("granted on {}", held.worker),
@@ -187,7 +195,7 @@ impl View {
             _ if !after.is_empty() => format!("starts after {after}"),
             (.., Some(throttle)) => format!("{throttle} may run at a time"),
             _ if !self.has_cluster => "its place in the queue is unknown".into(),
-            _ if self.queue.values().any(|it| it.job().is_some()) => {
+            _ if self.queue.values().any(|request| request.job().is_some()) => {
                 "held back behind your jobs in the queue".into()
             }
             // The command has just made sure that the scheduler of this machine runs.
@@ -205,7 +213,8 @@ impl View {
 fn explain_failure(submission: &Submission, record: &Record) -> Option<String> {
     let is_unexplained = record.state == State::Failed && record.reason.is_empty();
     let start = record.start.as_ref().filter(|_| is_unexplained)?;
-    let place = submission.avoided.iter().find(|it| it.contains(&start.worker, &start.gpus))?;
+    let place =
+        submission.avoided.iter().find(|place| place.contains(&start.worker, &start.gpus))?;
     Some(format!("later jobs avoided {place}"))
 }
 

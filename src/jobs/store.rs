@@ -99,7 +99,7 @@ impl Store {
     /// Returns the latest submission that has this name or a job with it, with only the named jobs.
     pub fn find(&self, name: &str) -> Result<Submission> {
         let mut all = self.ids()?.into_iter().filter_map(|id| self.open(&id));
-        let found = all.rfind(|it| !it.spec.select(name).is_empty());
+        let found = all.rfind(|submission| !submission.spec.select(name).is_empty());
         let mut found = found.ok_or_else(|| JobError::NotFound(name.into()))?;
         found.refresh_jobs(&found.spec.select(name))?;
         Ok(found)
@@ -125,18 +125,21 @@ impl Store {
     pub fn expire(&self, origin: &str) -> io::Result<()> {
         let retention = Duration::from_hours(24 * RETENTION_MAX_DAYS);
         let is_old = |id: &&String| {
-            let changed = self.dir.join(id).join(RECORDS).metadata().and_then(|it| it.modified());
+            let changed =
+                self.dir.join(id).join(RECORDS).metadata().and_then(|metadata| metadata.modified());
             changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > retention))
         };
         let old = self.names()?.iter().filter(is_old).filter_map(|id| self.open(id)).collect_vec();
         let all = if old.is_empty() { Vec::new() } else { self.list()? };
         for mut old in old.into_iter().filter(|old| old.spec.origin == origin) {
             old.refresh()?;
-            let is_in_use = match old.id().starts_with(DRAFT) {
-                true => !old.in_state(State::Running).is_empty(),
-                false => old.is_active(),
+            let is_in_use = if old.id().starts_with(DRAFT) {
+                !old.in_state(State::Running).is_empty()
+            } else {
+                old.is_active()
             };
-            if !is_in_use && !all.iter().flat_map(|it| &it.spec.after).any(|it| it.id == old.id()) {
+            let mut dependencies = all.iter().flat_map(|submission| &submission.spec.after);
+            if !is_in_use && !dependencies.any(|dependency| dependency.id == old.id()) {
                 let trash = tempfile::Builder::new().prefix(DRAFT).tempdir_in(&self.dir)?;
                 fs::rename(&old.dir, &trash)?;
             }
@@ -195,7 +198,7 @@ mod tests {
         ];
         kept.sort();
         store.expire("").unwrap();
-        let names = store.names().unwrap().into_iter().filter(|it| !it.starts_with("lock-"));
+        let names = store.names().unwrap().into_iter().filter(|name| !name.starts_with("lock-"));
         assert_eq!(names.sorted().collect_vec(), kept);
     }
 

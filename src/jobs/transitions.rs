@@ -310,7 +310,7 @@ impl Submission {
         let mut granted = Vec::new();
         for index in self.indexes() {
             let found = self.spec.names_of(index).into_iter().filter_map(|name| held.remove(&name));
-            let found = found.filter(|it| self.owns(it.job())).collect_vec();
+            let found = found.filter(|held| self.owns(held.job())).collect_vec();
             let settled = self.settle_job(client, index, &found).await;
             // The stop of the allocations must not depend on the disk. The scheduler completes the
             // records later.

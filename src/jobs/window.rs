@@ -98,7 +98,9 @@ impl Window {
         let ranked = groups
             .iter()
             .filter(|group| group.queued > 0 || !group.unsent.is_empty())
-            .sorted_by_key(|it| (it.shape.preemptible, Reverse(it.shape.priority), it.queued == 0));
+            .sorted_by_key(|group| {
+                (group.shape.preemptible, Reverse(group.shape.priority), group.queued == 0)
+            });
         let mut chosen = BTreeSet::new();
         for group in ranked {
             if chosen.len() < QUEUED_SHAPES_MAX {

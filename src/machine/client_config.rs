@@ -80,6 +80,7 @@ impl ClientConfig {
     /// Parses the text of a file in the directory `dir`.
     fn parse(text: &str, dir: &Path) -> Result<ClientConfig, String> {
         let mut config: ClientConfig = toml::from_str(text).map_err(|error| error.to_string())?;
+
         for endpoint in &config.endpoints {
             Client::endpoint(endpoint).map_err(|error| format!("endpoints: {error}"))?;
         }
@@ -92,6 +93,8 @@ impl ClientConfig {
         if config.ca.is_none() && (config.cert.is_some() || config.token_file.is_some()) {
             return Err("ca: is required for cert and token_file, because it turns TLS on".into());
         }
+
+        // Relative paths start at the directory of the file.
         let ClientConfig { socket, ca, cert, key, token_file, .. } = &mut config;
         for file in [socket, ca, cert, key, token_file].into_iter().flatten() {
             *file = std::path::absolute(dir.join(&*file)).map_err(|error| error.to_string())?;

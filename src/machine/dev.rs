@@ -75,6 +75,8 @@ impl Cluster {
         }
         let initial_sizing =
             settings.has_sizing().then(|| settings.sizing(nodes.into())).transpose()?;
+
+        // Bind all listeners first, because each node starts with the addresses of all members.
         let (mut bound, mut members) = (Vec::new(), BTreeMap::new());
         for id in 1..=nodes {
             let plan = plan(&settings, id)?;
@@ -86,6 +88,7 @@ impl Cluster {
         if nodes > 1 {
             check_peer_address(&peer_file, &members[&1])?;
         }
+
         let mut servers = Vec::new();
         for (config, listeners) in bound {
             let config = NodeConfig {
@@ -98,6 +101,7 @@ impl Cluster {
             servers.push(Server::start(config, listeners).await?);
         }
         try_join_all(servers.iter().map(Server::enter_cluster)).await?;
+
         fs::write(&peer_file, &members[&1])
             .with_context(|| format!("cannot write {}", peer_file.display()))?;
         let cluster = Cluster { servers, settings, _temporary: None };

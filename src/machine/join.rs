@@ -104,6 +104,8 @@ pub(crate) async fn redeem(
             file.display()
         ))
     })?;
+
+    // The token is sent only to a node whose CA has the fingerprint that the token contains.
     let found = find_authority(&endpoint, ca_sha256, CONNECT_TIMEOUT).await;
     let Some(ca) = found.map_err(|error| cannot_connect(member, &error))? else {
         let text = format!(
@@ -113,12 +115,14 @@ pub(crate) async fn redeem(
         );
         return Err(conflict(text));
     };
+
     let token = TokenFile::load(file.into()).map_err(|error| bad(error.to_string()))?;
     let tls = Some(ClientTls::trusting(ca)?);
     let refresh_members_every = Duration::MAX;
     let options = Options { tls, token: Some(token), refresh_members_every, ..Options::default() };
     let client =
         Client::connect(vec![endpoint], options)?.failing_fast().with_timeout(ISSUE_TIMEOUT);
+
     let request =
         v1::IssueCertificatesRequest { join_token: join_token.clone(), ..message(name, request) };
     let issued = client.issue_certificates(request).await.map_err(|error| match error.code() {
@@ -128,6 +132,7 @@ pub(crate) async fn redeem(
         )),
         _ => error.into(),
     })?;
+
     let v1::IssueCertificatesResponse { ca, node, client } = issued;
     if fingerprint(&parse_pem(&ca)?) != ca_sha256 {
         bail!(

@@ -118,6 +118,7 @@ pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
              as info,portwarden_raft=debug: {why}"
         ))
     };
+
     // EnvFilter takes a misspelled level for the name of a target, and then logs nothing else.
     let is_level = |word: &&str| word.parse::<LevelFilter>().is_ok();
     let is_filter = |word: &&str| word.contains('=') || word.contains("::");
@@ -125,16 +126,20 @@ pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
     // A filter on the fields of a span, as in `[span{field=value}]`, may contain commas: it is not
     // checked here.
     let mut unknown = words.iter().filter(|word| !is_level(word) && !is_filter(word));
-    if let (Some(word), false) = (unknown.next(), filter.contains('[')) {
+    if let Some(word) = unknown.next()
+        && !filter.contains('[')
+    {
         return Err(bad(&format!("{word:?} is not a level")));
     }
     if words.is_empty() {
         return Err(bad("it is empty"));
     }
+
     // h2 warns about single frames, so any client could fill the log. A directive of the user
     // replaces this one.
     let filter = format!("h2=off,{}", words.join(","));
     let filter: EnvFilter = filter.parse().map_err(|e| bad(&format!("{e}")))?;
+
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         // If stderr is closed, reporting the failed write would go to stderr too, and panic.

@@ -64,6 +64,7 @@ impl Plan {
             initial_sizing: None,
             machine: None,
         };
+
         let [clients, peers, _] = PORTS.map(|port| HostPort::new(LOOPBACK, port));
         let hosts = listen.iter().chain(listen_http).map(HostPort::url_host).collect();
         Ok(Plan {
@@ -150,6 +151,7 @@ pub async fn until_stopped(
     };
     let failed = select_all(servers.iter().map(|s| Box::pin(s.node.failed())));
     let removed = select_all(servers.iter().map(|s| Box::pin(s.node.removed())));
+
     tokio::select! {
         why = entered => anyhow::bail!(why),
         (why, _, _) = failed => anyhow::bail!(why),
@@ -164,6 +166,7 @@ pub async fn until_stopped(
         }
         () = stopped => {}
     }
+
     info!("stopping");
     let asked_again = stop_signals(2)?;
     let stop = async {

@@ -36,7 +36,8 @@ pub fn duration_in(
     shown: &str,
     text: &str,
 ) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).ok().filter(|it| limits.contains(it));
+    let duration =
+        humantime::parse_duration(text).ok().filter(|duration| limits.contains(duration));
     duration.ok_or_else(|| format!("must be {shown}, such as 30s, 5m, 12h or 1d"))
 }
 

@@ -96,9 +96,10 @@ pub fn is_listening(socket: &Path) -> bool {
 /// The directory in which clients save the members of their clusters. `XDG_CACHE_HOME` also applies
 /// to root, so that a service or a test can set it.
 pub fn members_dir() -> Option<PathBuf> {
-    let cache = match is_root() {
-        true => absolute_path("XDG_CACHE_HOME").or(Some(SYSTEM_CACHE.into())),
-        false => user_dir("XDG_CACHE_HOME", ".cache"),
+    let cache = if is_root() {
+        absolute_path("XDG_CACHE_HOME").or(Some(SYSTEM_CACHE.into()))
+    } else {
+        user_dir("XDG_CACHE_HOME", ".cache")
     };
     Some(cache?.join("portwarden/members"))
 }

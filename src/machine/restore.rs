@@ -92,12 +92,14 @@ impl NewCluster {
                  node creates the cluster; start the others with empty directories"
             )));
         }
+
         let replaces = replaced.as_ref().map(|old| old.cluster_id.clone());
         let state = match replaced {
             Some(old) => before.successor(old, wall_clock()),
             None => before.restored(wall_clock()),
         };
         let revision = state.revision.0;
+
         let cluster_id =
             restore(state, data_dir, *id, &initial_cluster.0).map_err(|error| match error {
                 RestoreError::NotEmpty(_) | RestoreError::MountPoint(_) => {
@@ -105,6 +107,7 @@ impl NewCluster {
                 }
                 error => error.into(),
             })?;
+
         let (workers, allocations) = (before.worker_count(), before.allocation_count());
         Ok(Created {
             cluster_id,
@@ -273,6 +276,7 @@ impl Summary {
         let state = &backup.state;
         let members = head.membership.nodes.iter();
         let unverified = |w: &&Arc<Worker>| w.phase == WorkerPhase::Unverified;
+
         Ok(Summary {
             cluster_id: backup.cluster_id().to_string(),
             format: portwarden_storage::codec::VERSION,

@@ -58,6 +58,7 @@ impl<'a> Sample<'a> {
         for (owner, gpus) in [("", 20), ("unix:carol", 6), ("unix:dave", 2)] {
             client.quota_set(owner, v1::Quota { gpus: Some(gpus), ..Default::default() }).await?;
         }
+
         let lease = Keeper::start(client.clone()).grant(LEASE_TTL).await?;
         let mut sample = Sample { cluster, client, lease, submitted: [0; JOBS.len()] };
         let mut ago = PAST;
@@ -69,6 +70,7 @@ impl<'a> Sample<'a> {
             ago = ago.saturating_sub(Duration::from_secs(60 * minutes));
             backdate_entries(ago);
         }
+
         sample.client.worker_set_phase(CORDONED, v1::WorkerPhase::Cordoned).await?;
         Ok(sample)
     }
@@ -123,6 +125,7 @@ impl<'a> Sample<'a> {
         let waiting = waiting.into_iter().flat_map(|request| request.names);
         let names = waiting.chain(held.into_iter().map(|held| held.name)).unique();
         let copies = names.filter_map(|name| Some(Job::of(&name)?.app)).counts();
+
         let mut requests = Vec::new();
         for (job, submitted) in JOBS.iter().zip(&mut self.submitted) {
             for _ in copies.get(job.app).copied().unwrap_or(0)..job.copies {
@@ -136,6 +139,7 @@ impl<'a> Sample<'a> {
                 requests.push((job.user, request));
             }
         }
+
         join_all(
             requests.into_iter().map(|(user, request)| self.send(user, methods::ALLOCATE, request)),
         )

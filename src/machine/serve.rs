@@ -77,6 +77,7 @@ pub fn run(settings: Settings, options: Options) -> Running<'static> {
         let plan = options.plan(&settings)?;
         let bootstrap_token = options.bootstrap_token()?;
         settings.logging.start(DEFAULT_LOG_LEVEL)?;
+
         let listeners = plan.listen().await?;
         if plan.tls.is_none() {
             warn!(
@@ -84,6 +85,7 @@ pub fn run(settings: Settings, options: Options) -> Running<'static> {
                  local user"
             );
         }
+
         // The node may still wait for the others. `systemctl start` must not wait with it, because
         // the others may be started after it.
         notify_ready();
@@ -98,11 +100,13 @@ impl Options {
     fn plan(&self, settings: &Settings) -> anyhow::Result<Plan> {
         let mut plan = Plan::new(settings)?;
         DataDir::check_format(&plan.config.data_dir)?;
+
         let stored_id = DataDir::owner(&plan.config.data_dir).ok().filter(|id| *id != 0);
         // With --expect, the node gets its id from the others.
         let id = self.id.or(stored_id).or(self.expect.and(Some(0)));
         plan.config.id =
             id.ok_or_else(|| usage("--id is required (see portwarden serve --help)"))?;
+
         let tls = self.tls.clone().map(NodeTls::load).transpose();
         plan.tls = tls.map_err(|error| usage(error.to_string()))?;
         if let Some((flag, address)) = plan.public_address()
@@ -117,6 +121,7 @@ impl Options {
                  cluster: pass --insecure only in an isolated network"
             )));
         }
+
         if settings.has_sizing() && self.expect.is_none() {
             return Err(usage(
                 "--voters and --replace-after need --expect; in a running cluster, use `portwarden \
@@ -124,6 +129,7 @@ impl Options {
             ));
         }
         plan.config.initial_sizing = self.expect.map(|nodes| settings.sizing(nodes)).transpose()?;
+
         plan.config.advertise = self.advertise(plan.clients)?;
         (plan.config.entry, plan.config.advertise_peer) = self.entry(&plan)?;
         // Clients can reach the node under these names too.
@@ -178,6 +184,7 @@ impl Options {
             let own = own_address(nodes, plan.config.id, &reached)?;
             return Ok((ClusterStart::Create(nodes.0.clone()), own));
         }
+
         // If it listens on all addresses, the node keeps the peer address that it has registered
         // before.
         let is_unknown = self.advertise_peer.is_none() && peers.ip().is_unspecified();
@@ -196,6 +203,7 @@ impl Options {
             (None, [member]) => Ok(ClusterStart::Join(member.to_string())),
             (None, _) => Err("--join: must be one address, unless --expect is set".into()),
         };
+
         Ok((entry.map_err(usage)?, if is_unknown { String::new() } else { reached }))
     }
 

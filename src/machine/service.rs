@@ -37,6 +37,7 @@ pub fn stop_signals(count: usize) -> anyhow::Result<impl Future<Output = ()>> {
         });
         Ok(received)
     });
+
     let received =
         RECEIVED.as_ref().map_err(|error| anyhow!("cannot wait for signals: {error}"))?;
     let mut received = received.subscribe();

@@ -49,7 +49,13 @@ pub struct Settings {
     pub listen_http: Option<HostPort>,
     /// Allow cross-origin requests from this origin, such as `https://console.example.com`; can be
     /// repeated
-    #[arg(long, value_name = "ORIGIN", value_parser = origin, value_delimiter = ',', help_heading = "Network")]
+    #[arg(
+        long,
+        value_name = "ORIGIN",
+        value_parser = origin,
+        value_delimiter = ',',
+        help_heading = "Network"
+    )]
     pub allow_origin: Vec<String>,
 
     /// Number of voters that a new cluster maintains: 1, 3, 5 or 7. Further nodes are spares

@@ -104,6 +104,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     if options.install {
         install::check_possible(options)?;
     }
+
     if let Some(pid) = DataDir::holder(data_dir) {
         if options.differ_from(&UpToml::load(data_dir)?) {
             return Err(conflict(format!(
@@ -113,6 +114,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
         }
         return report(Event::AlreadyRuns { pid, data_dir });
     }
+
     let socket_path = std::path::absolute(paths::socket(options.client_config.as_deref()))?;
     // Any user can create a socket that `find_socket` finds, and that must not keep root from
     // starting.
@@ -121,6 +123,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     if let Some(socket) = running.or_else(|| find_other().filter(|_| !paths::is_root())) {
         return report(runs_for_another(&socket, options)?);
     }
+
     options.enforcement.remember_hosts();
     let machine = Machine::new(settings, options, data_dir)?;
     let config_path =
@@ -130,9 +133,11 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
         Some(backup) => report(Event::Restored(restore(backup, options.replace, &machine)?))?,
         None => machine.check_earlier_cluster(&config_path)?,
     }
+
     if options.install {
         return report(Event::Installed(install::run(&machine, options).await?));
     }
+
     let started = match machine.start(options).await {
         Ok(Some(started)) => started,
         Ok(None) => return Ok(()),
@@ -145,12 +150,14 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
             };
         }
     };
+
     let client = machine.client()?;
     let own = machine.own_node(&started);
     let scope = options.enforcement.enforce;
     let dir = Some(machine.data_dir.clone());
     let agent = machine.agent(&client)?.enforcing(scope, dir, machine.ports().into());
     let agent = agent.map_err(machine::agent_error)?.run(stop_signals(1)?);
+
     // No other machine can reach a node on loopback.
     let only_node =
         own.as_ref().filter(|_| machine.address().is_none()).map(|own| own.node.clone());
@@ -164,10 +171,12 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
         }
         agent.await
     };
+
+    let serving = serve_users(&machine, own, &client, &socket_path, &config_path, report);
     tokio::select! {
         ended = run_until_stopped(started, &machine, &client) => ended,
         failed = agent_failure(agent) => Err(failed),
-        Err(failed) = serve_users(&machine, own, &client, &socket_path, &config_path, report) => Err(failed),
+        Err(failed) = serving => Err(failed),
     }
 }
 
@@ -208,6 +217,7 @@ async fn serve_users(
             warn!("cannot store the name of the worker for later starts: {error:#}");
         }
     }
+
     let worker = Some(machine.worker());
     let path = Some(socket.into());
     let local = ClientConfig { socket: path, worker, ..ClientConfig::default() };
@@ -217,22 +227,28 @@ async fn serve_users(
     // The system-wide `client.toml` takes precedence over the search for an ordinary user's socket.
     let shared = paths::client_configs().into_iter().skip(1).find(|path| path.exists());
     if let Some(shared) = shared.filter(|_| socket == paths::socket(None)) {
-        warn!(file = %shared.display(), "other users find this socket only after root has deleted \
-                                         this file");
+        warn!(
+            file = %shared.display(),
+            "other users find this socket only after root has deleted this file"
+        );
     }
+
     let socket = LocalSocket::bind(socket, &machine.worker())?;
     let mut tasks = socket.serve(own, client.clone(), machine.client_tls()?);
     // `systemctl start` must not wait for a quorum, because the other machines may be started after
     // it.
     notify_ready();
+
     let announce = async {
         use v1::WorkerPhase::{Lost, Unverified};
         let worker = wait_for_worker(client, machine, &[Lost, Unverified]).await?;
         while portwarden_enforce::is_pending(&worker.name)? {
             sleep(CHECK_PAUSE).await;
         }
+
         let config = machine.client_config(local, &client.members().await.unwrap_or_default());
         store(&config, config_path);
+
         let host = machine.host();
         let has_node = !machine.is_worker();
         let data_dir = &*machine.data_dir;
@@ -246,6 +262,7 @@ async fn serve_users(
         }))?;
         follow_members(client, machine, config, config_path).await
     };
+
     tokio::select! {
         failed = announce => failed,
         Some(Err(panicked)) = tasks.join_next() => Err(panicked.into()),
@@ -336,6 +353,7 @@ async fn wait_for_worker(
 ) -> anyhow::Result<v1::Worker> {
     let name = &machine.worker();
     let here = Linux::new(Box::new(NoGpus)).identity()?;
+
     let started = Instant::now();
     let mut warn_at = Some(started + SLOW_START);
     loop {
@@ -343,6 +361,7 @@ async fn wait_for_worker(
         if warn_at.take_if(|at| Instant::now() > *at).is_some() {
             warn!("portwarden cannot be used yet: {}", why_not_ready(name, found.as_ref()));
         }
+
         let is_ready = |worker: &v1::Worker| {
             let is_here = |spec: &v1::WorkerSpec| {
                 spec.identity.as_ref() == Some(&here)
@@ -353,6 +372,7 @@ async fn wait_for_worker(
         if let Some(worker) = found.filter(is_ready) {
             return Ok(worker);
         }
+
         // Machines that start together must not overload the nodes for which they wait.
         sleep((started.elapsed() / 4).clamp(CHECK_PAUSE, READY_CHECK_PAUSE)).await;
     }

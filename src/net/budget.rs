@@ -271,7 +271,9 @@ impl ConnectionBudget {
 
     /// The permits that a call needs before its large response is built.
     pub fn large_responses(&self) -> Vec<&Arc<Semaphore>> {
-        once(&self.large_responses).chain(self.callers().map(|it| &it.large_responses)).collect()
+        once(&self.large_responses)
+            .chain(self.callers().map(|caller| &caller.large_responses))
+            .collect()
     }
 
     /// Starts a stream, which lasts until the permits are dropped. Returns `None` if there are too
@@ -436,11 +438,13 @@ impl Unsent {
             caller: caller.clone(),
             closing: budget.closing.clone(),
         });
+
         if !connection.is_closing {
             caller.unsent_bytes.fetch_add(bytes, Relaxed);
             self.bytes += bytes;
         }
         connection.bytes += bytes;
+
         if let Some(account) = budget.account.get()
             && account.unsent_bytes.load(Relaxed) > ACCOUNT_UNSENT_MAX_BYTES
         {
@@ -466,7 +470,10 @@ impl Unsent {
     /// Closes the connection with the most unsent bytes, of the caller with the most among the
     /// selected ones. Of equal ones it closes the oldest.
     fn close_largest(&mut self, selects: impl Fn(&Arc<CallerBudget>) -> bool) {
-        let open = self.connections.values_mut().filter(|it| !it.is_closing && selects(&it.caller));
+        let open = self
+            .connections
+            .values_mut()
+            .filter(|connection| !connection.is_closing && selects(&connection.caller));
         let largest = open.rev().max_by_key(|connection| {
             (connection.caller.unsent_bytes.load(Relaxed), connection.bytes)
         });
@@ -476,6 +483,7 @@ impl Unsent {
             self.bytes = 0;
             return;
         };
+
         largest.is_closing = true;
         largest.closing.close();
         largest.caller.unsent_bytes.fetch_sub(largest.bytes, Relaxed);

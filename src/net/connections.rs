@@ -193,6 +193,7 @@ impl Entrance {
     ) {
         let caller = Caller::Known(Arc::new(user));
         let Some(open) = self.limits.enter(&caller, None) else { return };
+
         let in_process = TcpConnectInfo { local_addr: None, remote_addr: None };
         let info = ConnectInfo {
             tcp: carrier.as_ref().map_or(in_process, |carrier| carrier.tcp.clone()),
@@ -213,6 +214,7 @@ fn accept(listener: TcpListener, kind: Kind) -> impl Stream<Item = TcpStream> {
     // acknowledged.
     let incoming =
         TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE_IDLE));
+
     stream::unfold(incoming, move |mut incoming| async move {
         loop {
             // During a flood, this task would otherwise accept and refuse a hundred connections
@@ -254,31 +256,35 @@ struct Limits {
 async fn admit(entrance: Entrance, tcp: TcpStream) -> Option<Connection> {
     let kind = entrance.limits.kind;
     let from = tcp.peer_addr().ok();
-    match entrance.limits.secure(tcp).await {
-        Ok((socket, caller)) => {
-            let Some(open) = entrance.limits.enter(&caller, from) else {
-                entrance.limits.refuse(socket);
-                return None;
-            };
-            let has_tunnels = matches!(&socket, Socket::Right(tls) if tls.get_ref().1.alpn_protocol() == Some(TUNNEL_PROTOCOL));
-            let connection = Connection::new(socket, caller, open);
-            if !has_tunnels {
-                return Some(connection);
-            }
-            let carrier = connection.info.clone();
-            let machine =
-                Principal::clone(carrier.caller.principal().filter(|_| kind == Kind::Client)?);
-            tokio::spawn(serve_tunnels(connection, machine, move |tunnel, user| {
-                entrance.admit(tunnel, user, carrier.certificate.clone(), Some(carrier));
-            }));
-            None
-        }
+    let (socket, caller) = match entrance.limits.secure(tcp).await {
+        Ok(secured) => secured,
         Err(refusal) => {
             counter!("portwarden_handshakes_failed_total", "kind" => kind.name()).increment(1);
             debug!(kind = kind.name(), ?from, %refusal, "refused a connection");
-            None
+            return None;
         }
+    };
+    let Some(open) = entrance.limits.enter(&caller, from) else {
+        entrance.limits.refuse(socket);
+        return None;
+    };
+
+    let has_tunnels = match &socket {
+        Socket::Right(tls) => tls.get_ref().1.alpn_protocol() == Some(TUNNEL_PROTOCOL),
+        Socket::Left(_) => false,
+    };
+    let connection = Connection::new(socket, caller, open);
+    if !has_tunnels {
+        return Some(connection);
     }
+
+    // Only an identified caller on the client listener may open tunnels.
+    let carrier = connection.info.clone();
+    let machine = Principal::clone(carrier.caller.principal().filter(|_| kind == Kind::Client)?);
+    tokio::spawn(serve_tunnels(connection, machine, move |tunnel, user| {
+        entrance.admit(tunnel, user, carrier.certificate.clone(), Some(carrier));
+    }));
+    None
 }
 
 impl Limits {
@@ -661,6 +667,7 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         let filled = buf.filled().len();
+
         // An unknown client that sends without a pause would keep its turn for megabytes, and
         // escape its deadline. So each of its reads is followed by a pending one.
         if std::mem::take(&mut this.has_just_read) && this.prove_until.is_some() {
@@ -668,6 +675,7 @@ impl AsyncRead for Connection {
             cx.waker().wake_by_ref();
             return this.poll_limits(cx).map(Err);
         }
+
         let read = Pin::new(&mut this.socket).poll_read(cx, buf);
         if read.is_ready() {
             this.has_just_read = true;

@@ -128,6 +128,7 @@ impl Handshakes {
         let stalling = || io::Error::other("this address has too many unfinished handshakes");
         let running = self.admit(source_of(tcp.peer_addr()?.ip())).ok_or_else(stalling)?;
         let _slot = self.enter().await;
+
         let handshake = async {
             // `peek` really waits for the first byte. A check for readability would not, because a
             // new socket counts as readable until the first read.
@@ -137,12 +138,14 @@ impl Handshakes {
                 peeked = tcp.peek(&mut first) => { peeked?; }
                 () = self.evicted(running.silence_allowed()) => return Err(overtaken()),
             }
+
             tokio::select! {
                 biased;
                 accepted = accept(tls, tcp, first[0]) => accepted,
                 () = self.evicted(EVICTION_DELAY) => Err(overtaken()),
             }
         };
+
         timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))

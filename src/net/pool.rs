@@ -15,7 +15,7 @@
 //!
 //! ```text
 //! 10.0.0.1 has 300 connections, each with a watch      none is idle
-//! 10.0.0.2 has 210 connections without a call          the one that has been idle for longest is closed
+//! 10.0.0.2 has 210 connections without a call          the longest idle one is closed
 //! 2 connections have not sent their first request      they stay
 //! ```
 //!
@@ -108,11 +108,13 @@ impl SlotPool {
             }
             slots.take_victim(source)?.close();
         }
+
         let id = slots.next_id;
         let closing = Arc::<CloseSignal>::default();
         slots.next_id += 1;
         slots.open += 1;
         slots.evictable.insert(id, closing.clone());
+
         Some(Slot {
             pool: self.clone(),
             id,
@@ -232,10 +234,7 @@ impl CloseSignal {
     /// Returns `Ready` once the connection must close. Only one task can wait for this.
     pub fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
         self.task.register(cx.waker());
-        match self.is_closed() {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        }
+        if self.is_closed() { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 

@@ -100,6 +100,7 @@ pub(super) async fn serve_tunnels(
             Response::new(String::new())
         }))
     });
+
     server::conn::http2::Builder::new(TokioExecutor::new())
         .initial_stream_window_size(TUNNEL_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -38,9 +38,11 @@ impl Unauthenticated {
     pub fn add_request(&mut self, id: u64) {
         let Some(connection) = self.0.get_mut(&id) else { return };
         connection.requests += 1;
+
         let requests: usize = self.0.values().map(|connection| connection.requests).sum();
         if requests > UNAUTHENTICATED_REQUESTS_MAX
-            && let Some((&id, busiest)) = self.0.iter().max_by_key(|(_, it)| it.requests)
+            && let Some((&id, busiest)) =
+                self.0.iter().max_by_key(|(_, connection)| connection.requests)
         {
             busiest.closing.close();
             self.remove(id);

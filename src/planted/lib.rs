@@ -66,12 +66,14 @@ bugs! {
                                                    directory";
     ReplacedWhileHealthy = "replaced-while-healthy": "a voter that responds again still counts as \
                                                       gone";
-    SecondReplacementEarly = "second-replacement-early": "a voter is replaced while another one is down";
+    SecondReplacementEarly = "second-replacement-early":
+        "a voter is replaced while another one is down";
     PriorityIgnored = "priority-ignored": "the queue ignores priorities";
     TurnsIgnored = "turns-ignored": "an owner keeps its turn after a grant";
     ReservationIgnored = "reservation-ignored": "later requests take reserved resources";
     UnboundedReservations = "unbounded-reservations": "reservations can keep the whole fleet idle";
-    CancelledRequestReturns = "cancelled-request-returns": "a late copy queues a cancelled request again";
+    CancelledRequestReturns = "cancelled-request-returns":
+        "a late copy queues a cancelled request again";
     QuotaForgetsHoldings = "quota-forgets-holdings": "a quota ignores what its owner holds";
     NeedlessVictims = "needless-victims": "more allocations are preempted than needed";
     VictimsPlaceIsLent = "victims-place-is-lent": "the place of a victim goes to a preemptible \
@@ -79,7 +81,8 @@ bugs! {
     EndsEarly = "ends-early": "a time limit also counts time from before its grant";
     BacklogAbandoned = "backlog-abandoned": "the leader does not serve the queue beyond the budget \
                                              of an entry";
-    UncollectedGrantLingers = "uncollected-grant-lingers": "a grant that nobody has collected waits for evidence";
+    UncollectedGrantLingers = "uncollected-grant-lingers":
+        "a grant that nobody has collected waits for evidence";
     StartNotRecorded = "start-not-recorded": "the start of a submitted job is not stored";
     DependsOnProcess = "depends-on-process": "a stored reason contains the process id";
 }

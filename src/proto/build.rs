@@ -25,10 +25,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(PROTOS, [DIRECTORY])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+
     let (peer, api) =
         descriptors.file.into_iter().partition(|file| file.package() == "portwarden.peer.v1");
     let config = || tonic_prost_build::configure().btree_map(".");
     config().bytes(".").compile_fds(FileDescriptorSet { file: peer })?;
+
     // Nodes serve the API for clients through their own list of methods, so it needs no generated
     // server.
     let mut config = config().build_server(false);

@@ -31,9 +31,10 @@ impl Allocation {
 
     /// Formats a port of the allocation as `host:port`. An IPv6 address gets brackets.
     pub fn endpoint(&self, port: &Port) -> String {
-        match self.address.contains(':') {
-            true => format!("[{}]:{}", self.address, port.number),
-            false => format!("{}:{}", self.address, port.number),
+        if self.address.contains(':') {
+            format!("[{}]:{}", self.address, port.number)
+        } else {
+            format!("{}:{}", self.address, port.number)
         }
     }
 }

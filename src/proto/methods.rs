@@ -98,17 +98,20 @@ macro_rules! methods {
 }
 
 methods! {
-    ALLOCATE: Idempotent, Normal, Scheduler, "Allocator/Allocate", AllocateRequest => AllocateResponse;
+    ALLOCATE: Idempotent, Normal, Scheduler, "Allocator/Allocate",
+        AllocateRequest => AllocateResponse;
     CONFIRM: Fenced, Urgent, Scheduler, "Allocator/Confirm", ConfirmRequest => ConfirmResponse;
     ATTACH: Fenced, Urgent, Scheduler, "Allocator/Attach", AttachRequest => AttachResponse;
     // A refused retry proves nothing: the first attempt may itself have replaced the token.
-    TAKE_OVER: Idempotent, Urgent, Scheduler, "Allocator/TakeOver", TakeOverRequest => TakeOverResponse;
+    TAKE_OVER: Idempotent, Urgent, Scheduler, "Allocator/TakeOver",
+        TakeOverRequest => TakeOverResponse;
     COLLECT: Fenced, Urgent, Scheduler, "Allocator/Collect", CollectRequest => AttachResponse;
     RELEASE: Fenced, Urgent, Scheduler, "Allocator/Release", ReleaseRequest => ReleaseResponse;
     STOP: Fenced, Urgent, Scheduler, "Allocator/Stop", StopRequest => StopResponse;
     // A refused retry proves nothing: the first attempt may have let a request start, which
     // replaces its ticket.
-    UPDATE: Idempotent, Urgent, Scheduler, "Allocator/Update", UpdateAllocationRequest => UpdateAllocationResponse;
+    UPDATE: Idempotent, Urgent, Scheduler, "Allocator/Update",
+        UpdateAllocationRequest => UpdateAllocationResponse;
     UNLIST: Fenced, Urgent, Scheduler, "Allocator/Unlist", StopRequest => StopResponse;
     SET_LOOPBACK_PORTS: Fenced, Urgent, Scheduler, "Allocator/SetLoopbackPorts",
         SetLoopbackPortsRequest => SetLoopbackPortsResponse;
@@ -132,14 +135,17 @@ methods! {
     HISTORY_LIST: Read, Normal, Reader, "History/List", ListHistoryRequest => ListHistoryResponse;
     HISTORY_SUM: Read, Normal, Reader, "History/Sum", SumHistoryRequest => SumHistoryResponse;
 
-    WORKER_REGISTER: Idempotent, Normal, Agent, "Workers/Register", RegisterRequest => WorkerResponse;
+    WORKER_REGISTER: Idempotent, Normal, Agent, "Workers/Register",
+        RegisterRequest => WorkerResponse;
     WORKER_UPDATE: Idempotent, Normal, Agent, "Workers/Update", UpdateRequest => WorkerResponse;
-    WORKER_SET_PHASE: Idempotent, Normal, Operator, "Workers/SetPhase", SetPhaseRequest => WorkerResponse;
+    WORKER_SET_PHASE: Idempotent, Normal, Operator, "Workers/SetPhase",
+        SetPhaseRequest => WorkerResponse;
     WORKER_VERIFY: Idempotent, Normal, Operator, "Workers/Verify", VerifyRequest => WorkerResponse;
     WORKER_REMOVE: Idempotent, Normal, Operator, "Workers/Remove", RemoveRequest => RemoveResponse;
     WORKER_GET: Read, Normal, Reader, "Workers/Get", GetWorkerRequest => WorkerResponse;
     WORKER_LIST: Read, Normal, Reader, "Workers/List", ListWorkersRequest => ListWorkersResponse;
-    WORKER_LIST_USAGE: Read, Normal, Reader, "Workers/ListUsage", ListUsageRequest => ListUsageResponse;
+    WORKER_LIST_USAGE: Read, Normal, Reader, "Workers/ListUsage",
+        ListUsageRequest => ListUsageResponse;
     WORKER_QUARANTINE: Idempotent, Normal, Operator, "Workers/Quarantine",
         QuarantineRequest => WorkerResponse;
     WORKER_LIFT_QUARANTINE: Idempotent, Normal, Operator, "Workers/LiftQuarantine",
@@ -150,14 +156,16 @@ methods! {
 
     LEASE_GRANT: Expiring, Normal, Scheduler, "Leases/Grant", GrantRequest => GrantResponse;
     // A renewal changes only the timers of the leader.
-    LEASE_KEEP_ALIVE: Read, Urgent, Scheduler, "Leases/KeepAlive", KeepAliveRequest => KeepAliveResponse;
+    LEASE_KEEP_ALIVE: Read, Urgent, Scheduler, "Leases/KeepAlive",
+        KeepAliveRequest => KeepAliveResponse;
     LEASE_REVOKE: Fenced, Urgent, Scheduler, "Leases/Revoke", RevokeRequest => RevokeResponse;
     LEASE_GET: Read, Normal, Reader, "Leases/Get", GetLeaseRequest => GetLeaseResponse;
     LEASE_LIST: Read, Normal, Reader, "Leases/List", ListLeasesRequest => ListLeasesResponse;
 
     STATUS: Read, Normal, Reader, "Cluster/Status", StatusRequest => StatusResponse;
     MEMBERS: Read, Normal, Reader, "Cluster/ListMembers", ListMembersRequest => ListMembersResponse;
-    MEMBER_ADD: Idempotent, Normal, Admin, "Cluster/AddMember", AddMemberRequest => ListMembersResponse;
+    MEMBER_ADD: Idempotent, Normal, Admin, "Cluster/AddMember",
+        AddMemberRequest => ListMembersResponse;
     MEMBER_PROMOTE: Idempotent, Normal, Admin, "Cluster/PromoteMember",
         MemberRequest => ListMembersResponse;
     MEMBER_REMOVE: Idempotent, Normal, Admin, "Cluster/RemoveMember",
@@ -178,10 +186,12 @@ methods! {
     REVOKE_CERTIFICATES: Idempotent, Urgent, Admin, "Cluster/RevokeCertificates",
         RevokeCertificatesRequest => RevokeCertificatesResponse;
 
-    TOKEN_CREATE: Idempotent, Normal, Admin, "Tokens/Create", CreateTokenRequest => CreateTokenResponse;
+    TOKEN_CREATE: Idempotent, Normal, Admin, "Tokens/Create",
+        CreateTokenRequest => CreateTokenResponse;
     TOKEN_BOOTSTRAP: Idempotent, Normal, Bootstrap, "Tokens/Bootstrap",
         BootstrapTokenRequest => CreateTokenResponse;
-    TOKEN_REVOKE: Idempotent, Urgent, Admin, "Tokens/Revoke", RevokeTokenRequest => RevokeTokenResponse;
+    TOKEN_REVOKE: Idempotent, Urgent, Admin, "Tokens/Revoke",
+        RevokeTokenRequest => RevokeTokenResponse;
     TOKEN_LIST: Read, Normal, Admin, "Tokens/List", ListTokensRequest => ListTokensResponse;
 }
 

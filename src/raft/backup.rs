@@ -110,6 +110,8 @@ pub fn restore(
         let path = path.to_path_buf();
         move |source| RestoreError::Io { path, what, source }
     };
+
+    // The directory must be missing or empty, because the rename below replaces it.
     match fs::read_dir(dir) {
         Ok(mut found) => match found.next() {
             Some(_) => return Err(RestoreError::NotEmpty(dir.to_path_buf())),
@@ -121,15 +123,18 @@ pub fn restore(
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(io(dir, "cannot read the directory")(error)),
     }
+
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
     let parent = parent.unwrap_or(Path::new("."));
     fs::create_dir_all(parent).map_err(io(parent, "cannot create the directory"))?;
+
     // Fill a temporary directory, and rename it once it is complete.
     let private = fs::Permissions::from_mode(0o700);
     let temporary =
         tempfile::Builder::new().prefix(".restore-").permissions(private).tempdir_in(parent);
     let temporary = temporary.map_err(io(parent, "cannot create a temporary directory"))?;
     let cluster = fill(state, temporary.path(), id, members)?;
+
     fs::rename(temporary.path(), dir).map_err(io(dir, "cannot rename the temporary directory"))?;
     let _ = temporary.keep(); // it was renamed, so there is nothing to delete
     fs::File::open(parent)
@@ -159,6 +164,7 @@ pub async fn restore_into(
     let id = data.node_id();
     let cluster = uuid::Uuid::new_v4().to_string();
     data.set_cluster_id(&cluster)?;
+
     let record = |(member, peer): (&NodeId, &String)| {
         let incarnation = if *member == id { data.incarnation() } else { "" };
         let record = Member {
@@ -173,6 +179,7 @@ pub async fn restore_into(
         };
         (*member, record)
     };
+
     let at = Position { term: 1, node: id, index: 1 };
     let head = SnapshotHead {
         last: Some(at),
@@ -186,6 +193,7 @@ pub async fn restore_into(
         state.remember_member(*member, &record.incarnation);
     }
     data.snapshots()?.write(&head, &state)?;
+
     let log = data.log()?;
     log.purge(at);
     // The first leader will have a later term. This returns once everything is on the disk.

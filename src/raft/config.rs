@@ -31,6 +31,7 @@ pub fn raft_config(snapshot_every_entries: u64) -> Result<Arc<Config>, String> {
     if snapshot_every_entries == 0 {
         return Err("snapshot_every_entries must be at least 1".into());
     }
+
     let config = Config {
         cluster_name: "portwarden".into(),
         heartbeat_interval: HEARTBEAT_MS,

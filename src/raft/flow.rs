@@ -159,6 +159,8 @@ pub(super) fn paced(
     let in_flight =
         Arc::new(Mutex::new(InFlight { requests: Some(requests.boxed()), ..InFlight::default() }));
     let flow = Flow(in_flight.clone());
+
+    // A request without entries is held for `COMMIT_DELAY`, and any later request replaces it.
     let mut held: Option<Request> = None;
     let mut held_for = Box::pin(sleep(COMMIT_DELAY));
     let mut pause = Box::pin(sleep(PIPELINE_DELAY));
@@ -190,6 +192,7 @@ pub(super) fn paced(
                 }
             }
         };
+
         match next.or_else(|| held.take_if(|_| held_for.as_mut().poll(cx).is_ready())) {
             Some(request) => {
                 guard(&in_flight).send(&request);

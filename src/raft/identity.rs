@@ -556,9 +556,20 @@ impl Identities {
         let Some(header) = header else {
             return refuse(RefusalKind::Incomplete, "the header is missing".into());
         };
-        let Header { cluster, from, to, from_incarnation, to_incarnation, from_session, peer } =
+
+        Self::check_fields(header, strict)?;
+        self.check_destination(header, strict)?;
+        if planted::is(Bug::WipedNodeVotes) {
+            return Ok(());
+        }
+        self.check_own_incarnation(header)?;
+        self.check_sender(header, strict)
+    }
+
+    /// Checks that no text of a header is too long, and that a member has filled in its identity.
+    fn check_fields(header: &Header, strict: Strictness) -> Result<(), Refusal> {
+        let Header { cluster, from, to: _, from_incarnation, to_incarnation, from_session, peer } =
             header;
-        let me = self.local.node_id;
         let texts = [cluster, from_incarnation, to_incarnation, from_session, peer];
         if texts.iter().any(|text| text.len() > HEADER_TEXT_MAX_BYTES) {
             let why = format!(
@@ -567,6 +578,7 @@ impl Identities {
             );
             return refuse(RefusalKind::Incomplete, why);
         }
+
         if strict == Strictness::Member {
             let named = [
                 ("cluster", cluster),
@@ -581,10 +593,18 @@ impl Identities {
                 return refuse(RefusalKind::Incomplete, "the header has no sender".into());
             }
         }
+        Ok(())
+    }
+
+    /// Checks that a call is for this node id and this cluster.
+    fn check_destination(&self, header: &Header, strict: Strictness) -> Result<(), Refusal> {
+        let Header { cluster, from, to, .. } = header;
+        let me = self.local.node_id;
         if *to != me && !(*to == 0 && strict == Strictness::Probe) {
             let why = format!("this is node {me}, and the call from node {from} is for node {to}");
             return refuse(RefusalKind::Receiver, why);
         }
+
         if let Some(held) = self.cluster()
             && !cluster.is_empty()
             && held != *cluster
@@ -594,9 +614,13 @@ impl Identities {
             );
             return refuse(RefusalKind::Cluster, why);
         }
-        if planted::is(Bug::WipedNodeVotes) {
-            return Ok(());
-        }
+        Ok(())
+    }
+
+    /// Checks that the sender does not expect another data directory on this node.
+    fn check_own_incarnation(&self, header: &Header) -> Result<(), Refusal> {
+        let Header { from, to_incarnation, .. } = header;
+        let me = self.local.node_id;
         let mine = &self.local.incarnation;
         if !to_incarnation.is_empty() && to_incarnation != mine {
             let replacement_steps = replacement_steps(me);
@@ -606,6 +630,14 @@ impl Identities {
             );
             return refuse(RefusalKind::ReceiverIncarnation, why);
         }
+        Ok(())
+    }
+
+    /// Checks that the sender was not removed, has its recorded data directory, and is another
+    /// node.
+    fn check_sender(&self, header: &Header, strict: Strictness) -> Result<(), Refusal> {
+        let Header { from, from_incarnation, .. } = header;
+        let me = self.local.node_id;
         if self.was_removed(*from) {
             let why = format!(
                 "node {from} was removed from the cluster{}, and its id is never used again: a \
@@ -614,6 +646,7 @@ impl Identities {
             );
             return refuse(RefusalKind::SenderRemoved, why);
         }
+
         if let Some(held) = self.incarnation(*from)
             && !from_incarnation.is_empty()
             && held != *from_incarnation
@@ -625,6 +658,7 @@ impl Identities {
             );
             return refuse(RefusalKind::SenderIncarnation, why);
         }
+
         if strict == Strictness::Member && *from == me {
             let why = format!("node {me} received a call in its own name");
             return refuse(RefusalKind::Receiver, why);
@@ -645,6 +679,7 @@ fn is_bound(members: &Membership, id: NodeId, certificate: &str) -> Result<bool,
     if expected.is_empty() {
         return Ok(false);
     }
+
     let mut others = members.nodes().filter(|(_, member)| member.certificate == certificate);
     if let Some((owner, _)) = others.next() {
         let why = format!(
@@ -654,6 +689,7 @@ fn is_bound(members: &Membership, id: NodeId, certificate: &str) -> Result<bool,
         );
         return refuse(RefusalKind::SenderCertificate, why);
     }
+
     let why = format!(
         "node {id} has the certificate {expected}, and calls with the certificate {certificate}: \
          start it with a certificate that has the old name (portwarden certs node {expected} HOST)"
@@ -664,10 +700,10 @@ fn is_bound(members: &Membership, id: NodeId, certificate: &str) -> Result<bool,
 /// Checks the term of another node. `own` is the term of this node.
 fn check_term(term: u64, own: u64) -> Result<(), Malformed> {
     let max = if own == 0 { FIRST_TERM_MAX } else { own.saturating_add(TERM_JUMP_MAX) };
-    match term > max {
-        true => Err(format!("the vote has term {term}, and the limit at term {own} is {max}")),
-        false => Ok(()),
+    if term > max {
+        return Err(format!("the vote has term {term}, and the limit at term {own} is {max}"));
     }
+    Ok(())
 }
 
 /// The permission to probe a member.

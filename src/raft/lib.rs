@@ -5,7 +5,7 @@
 //! members:
 //!
 //! ```text
-//! Raft::client_write ─► LogStore ─┬─► PeerNetwork ═══ gRPC ═══► PeerRoutes ─► LogStore of a follower
+//! Raft::client_write ─► LogStore ─┬─► PeerNetwork ═ gRPC ═► PeerRoutes ─► LogStore of a follower
 //!                                 └─► StateMachine ─► TableView, ApplyObserver, responses
 //! ```
 //!

@@ -391,6 +391,7 @@ impl PeerNetwork {
         loop {
             let demand = guard(&self.demands).current();
             let Some(demand) = demand else { return };
+
             let others = self.identities.other_members();
             let asked = others.iter().map(|(id, peer_addr)| {
                 self.probe(*id, peer_addr, Default::default(), DEMAND_PROBE_TIMEOUT)
@@ -399,6 +400,7 @@ impl PeerNetwork {
             if answers.iter().any(Result::is_ok) {
                 contradicted_at = Instant::now();
             }
+
             if contradicted_at.elapsed() >= CONTRADICTION_TIMEOUT {
                 let why =
                     "a member demands that this node shuts down, and no other member responds";
@@ -534,9 +536,10 @@ mod tests {
             assert!(latest().is_some_and(|(member, why)| member == 3 && why.contains("silent")));
             fails("refused");
             assert!(latest().is_some_and(|(_, why)| why.contains("refused")));
-            match accepts {
-                true => network.append_accepted(3),
-                false => network.note_led(2),
+            if accepts {
+                network.append_accepted(3);
+            } else {
+                network.note_led(2);
             }
             assert_eq!(latest(), None);
         }

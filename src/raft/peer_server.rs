@@ -178,10 +178,10 @@ fn read_vote(
     vote: Option<proto::Vote>,
 ) -> Result<Vote, Malformed> {
     let vote = network.identities.read_vote(vote)?;
-    match vote.leader_id.node_id == from {
-        true => Ok(vote),
-        false => Err(format!("node {from} has sent a vote for node {}", vote.leader_id.node_id)),
+    if vote.leader_id.node_id != from {
+        return Err(format!("node {from} has sent a vote for node {}", vote.leader_id.node_id));
     }
+    Ok(vote)
 }
 
 #[tonic::async_trait]
@@ -191,6 +191,7 @@ impl Peer for PeerService {
         let message = request.into_inner();
         admit_voter(&self.network, certificate.as_ref(), message.header.as_ref()).await?;
         let raft = self.raft()?;
+
         let candidate = sender(message.header.as_ref());
         let vote = read_vote(&self.network, candidate, message.vote).map_err(malformed)?;
         if vote.committed {
@@ -198,6 +199,7 @@ impl Peer for PeerService {
                 "{vote} is the vote of a leader, and not of a candidate"
             )));
         }
+
         let last_log = read_log_id(message.last_log).map_err(malformed)?;
         let mut request = VoteRequest::new(vote, last_log);
         if message.leadership_transfer {
@@ -205,14 +207,13 @@ impl Peer for PeerService {
             // lease of any leader. That is safe, because no read relies on a lease.
             request.leadership_transfer_from = Some(raft.metrics().borrow_watched().vote);
         }
+
         if message.pre_vote {
             // The candidate may have noticed a dead leader that this node has no stream from.
             self.network.suspect_leader();
         }
-        let answer = match message.pre_vote {
-            true => raft.pre_vote(request).await,
-            false => raft.vote(request).await,
-        };
+        let answer =
+            if message.pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
         let answer = answer.map_err(stopped)?;
         Ok(Response::new(proto::VoteResponse {
             vote: Some(wire_vote(&answer.vote)),
@@ -238,6 +239,7 @@ impl Peer for PeerService {
         let first_messages = self.first_messages.clone();
         let certificate = self.certificate_of(&request)?;
         let mut messages = request.into_inner();
+
         let answers = stream::once(async move {
             let permit =
                 first_messages.acquire(certificate.as_ref().map(|shown| shown.name.clone())).await;
@@ -246,6 +248,8 @@ impl Peer for PeerService {
             let Some(first) = first else { return Ok(stream::empty().boxed()) };
             admit_voter(&network, certificate.as_ref(), first.header.as_ref()).await?;
             let leader = sender(first.header.as_ref());
+
+            // Record whether the leader has closed the stream, or the stream has broken.
             let ended_normally = Arc::<AtomicBool>::default();
             let (led, ended) = (network.clone(), ended_normally.clone());
             let stream = LeaderStream { network: network.clone(), ended_normally };
@@ -255,6 +259,7 @@ impl Peer for PeerService {
             });
             let messages = stream::once(ready(Ok(first))).chain(messages).chain(end);
             let messages = messages.inspect_ok(move |_| led.note_led(leader));
+
             let votes = network.clone();
             let read = move |mut message: proto::AppendRequest| {
                 let vote = read_vote(&votes, leader, message.vote.take())?;
@@ -272,6 +277,7 @@ impl Peer for PeerService {
             let requests = requests.take_until(raft_stopped(raft.clone()));
             // A former leader could otherwise claim a later term on a stream that it has kept open.
             let requests = requests.take_until(wait_for_removal(network.clone(), leader));
+
             let mut incarnation = network.identities.local.incarnation.clone();
             let answers = heartbeats::respond(raft, log, requests).await.map(move |answer| {
                 let _held = &stream;
@@ -279,6 +285,7 @@ impl Peer for PeerService {
             });
             Ok::<_, Status>(answers.boxed())
         });
+
         Ok(Response::new(answers.try_flatten().take_until(end).boxed()))
     }
 
@@ -294,6 +301,7 @@ impl Peer for PeerService {
         };
         admit_voter(&self.network, certificate.as_ref(), head.header.as_ref()).await?;
         let raft = self.raft()?;
+
         let leader = sender(head.header.as_ref());
         let vote = read_vote(&self.network, leader, head.vote).map_err(malformed)?;
         let announced =
@@ -313,6 +321,7 @@ impl Peer for PeerService {
             head.header.as_ref(),
             Strictness::Member,
         )?;
+
         let answer = raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         let answer = answer.map_err(stopped)?;
         Ok(Response::new(proto::SnapshotResponse { vote: Some(wire_vote(&answer.vote)) }))
@@ -326,6 +335,7 @@ impl Peer for PeerService {
         let message = request.into_inner();
         admit_voter(&self.network, certificate.as_ref(), message.header.as_ref()).await?;
         let raft = self.raft()?;
+
         let leader = sender(message.header.as_ref());
         // Raft refuses the request if this node follows another leader.
         let from = read_vote(&self.network, leader, message.from_leader).map_err(malformed)?;
@@ -334,6 +344,7 @@ impl Peer for PeerService {
                 "{from} is the vote of a candidate, and not of a leader"
             )));
         }
+
         let last_log = read_log_id(message.last_log).map_err(malformed)?;
         let request = TransferLeaderRequest::new(from, message.to_node, last_log);
         let refusal = match raft.handle_transfer_leader(request).await.map_err(stopped)? {
@@ -356,6 +367,7 @@ impl Peer for PeerService {
         let header = message.header.as_ref();
         let strict = if message.removed { Strictness::Member } else { Strictness::Probe };
         let is_sender = check_header(network, certificate.as_ref(), header, strict)?;
+
         if let Some(header) = header.filter(|_| is_sender && message.removed) {
             let why = "this node was removed from the cluster";
             network.note_demand(ShutdownDemand::Removed, header.from, why);
@@ -363,12 +375,14 @@ impl Peer for PeerService {
         if is_sender {
             network.links().record_call_from(sender(header));
         }
+
         let session = network.identities.local.session.clone();
         let (voter_certificate, voter_fingerprint) =
             network.identities.voter_certificate(message.voter);
         let (voter_peer, voter_peer_at) = network.identities.voter_address(message.voter);
         let last_acknowledged = network.acknowledged(sender(message.header.as_ref()));
         let last_acknowledged = last_acknowledged.as_ref().map(wire_log_id);
+
         let state = self.hooks.probe(message).await;
         let answer = proto::ProbeResponse {
             session,

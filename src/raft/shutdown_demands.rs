@@ -65,16 +65,21 @@ impl ShutdownDemands {
         if !voters.contains(&by) {
             return Reaction::Wait;
         }
+
         // If there are demands already, this node is still asking.
         let is_first = self.0.is_empty();
         self.0.insert((demand, by), Instant::now());
+
         let counts = |id: &&NodeId| {
             self.0.get(&(demand, **id)).is_some_and(|made_at| made_at.elapsed() < DEMAND_TTL)
         };
-        match voters.iter().filter(counts).count() * 2 > voters.len() {
-            true => Reaction::End,
-            false if is_first => Reaction::Ask,
-            false => Reaction::Wait,
+        let has_majority = voters.iter().filter(counts).count() * 2 > voters.len();
+        if has_majority {
+            Reaction::End
+        } else if is_first {
+            Reaction::Ask
+        } else {
+            Reaction::Wait
         }
     }
 

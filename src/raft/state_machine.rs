@@ -199,6 +199,7 @@ impl StateMachine {
                 Err(error) => return Err(error),
             }
         }
+
         let (changed, changes) = watch::channel(());
         let current = Arc::new(RwLock::new(Current { table, shared: OnceLock::new() }));
         let view = TableView { current, changed: changes };
@@ -231,9 +232,11 @@ impl StateMachine {
         if let EntryPayload::Normal(batch) = payload {
             check_feature_level(batch)?;
         }
+
         let mut current = self.view.change();
         let Table { applied, membership, state } = &mut current.table;
         if let Some(new) = payload.get_membership() {
+            // The first membership sets the feature level of a new cluster.
             if membership.nodes().next().is_none()
                 && let Some(level) = new.nodes().map(|(_, member)| member.begins_at_level).max()
             {
@@ -246,6 +249,7 @@ impl StateMachine {
                 }
                 state.feature_level = level;
             }
+
             for (id, member) in new.nodes() {
                 state.remember_member(*id, &member.incarnation);
                 state.remember_certificate(*id, &member.certificate);
@@ -253,6 +257,7 @@ impl StateMachine {
             *membership = StoredMembership::new(Some(at), new);
         }
         *applied = Some(at);
+
         let EntryPayload::Normal(batch) = payload else { return Ok(BatchReply::default()) };
         let leader = Leader { term: at.leader_id.term, node: at.leader_id.node_id };
         let mut origin = Origin { leader, at: batch.at(), caller: None };
@@ -266,6 +271,8 @@ impl StateMachine {
             if let Command::Checkpoint(checkpoint) = command {
                 self.observer.checkpoint((at.index, number), checkpoint, state);
             }
+
+            // The command may allow waiting requests to be granted. These grants have no caller.
             origin.caller = None;
             while let Some((applied, events)) = budget.dispatch(state, &origin) {
                 self.observer.applied(&origin, &Command::Dispatch, &applied, &events);
@@ -332,6 +339,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             last_membership: self.table.membership.clone(),
         };
         self.observer.before_snapshot().await;
+
         let began = Instant::now();
         loop {
             let head = convert::head(&meta);
@@ -379,6 +387,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let began = Instant::now();
         let mut worked = Duration::ZERO;
         let mut answers = Vec::new();
+
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             // The task can move to another thread between two entries, so the time is taken for
@@ -391,8 +400,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             worked += processor_time().saturating_sub(before);
         }
+
         histogram!("portwarden_apply_seconds").record(began.elapsed().as_secs_f64());
         histogram!("portwarden_apply_processor_seconds").record(worked.as_secs_f64());
+
         self.published();
         for (responder, reply) in answers {
             responder.send(reply);
@@ -413,6 +424,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if convert::head(meta) != *snapshot.head() {
             return Err(io::Error::other("the snapshot file does not match its announced head"));
         }
+
         let snapshots = self.snapshots.clone();
         // Load the snapshot before it replaces the others, so that a damaged one does no harm.
         let installed = spawn_blocking(move || {
@@ -421,10 +433,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Ok::<_, StoreError>(table)
         });
         let table = installed.await.map_err(io::Error::other)??;
+
         let old = std::mem::replace(&mut self.view.change().table, table);
         drop(BackgroundDrop::from(old));
         let index = meta.last_log_id.map_or(0, |at| at.index);
         tracing::info!(index, "installed a snapshot from the leader");
+
         // Observers come first, so that a waiting reader is checked against the certificates of the
         // new table.
         self.observer.installed(&self.view.current().table.state);

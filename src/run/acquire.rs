@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!      wait_for_offer                          collect
-//! Idle -------------> Waiting -----> Offered --------> Collecting -----> a Grant, in which the program may start
-//!  ^                     |              |                  |
+//! Idle -------------> Waiting -----> Offered --------> Collecting -----> a Grant, in which
+//!  ^                     |              |                  |             the program may start
 //!  +---------------------+--- abandon --+------------------+
 //! ```
 //!
@@ -150,6 +150,7 @@ impl Acquirer {
                 Ok(offer) => return Ok(offer),
                 Err(refused) => refused,
             };
+
             // If the outcome is unknown, the allocation may still exist. The next attempt then
             // finds it under its name.
             self.abandon().await;
@@ -181,6 +182,7 @@ impl Acquirer {
         if !offer.is_hold() {
             self.stage = Stage::Collecting(offer.clone().into());
         }
+
         loop {
             let error = match self.try_collect(offer, has_container).await {
                 Ok(Some(grant)) => return Ok(grant),
@@ -219,6 +221,7 @@ impl Acquirer {
             Stage::Offered(offers) => (offers, None),
             Stage::Collecting(offer) => (vec![*offer], self.lease.as_ref().map(Holding::id)),
         };
+
         for offer in &offers {
             match find_again(client, offer).await {
                 Ok(Some(found)) if Some(found.lease) == own_lease => {
@@ -249,6 +252,7 @@ impl Acquirer {
         let wait_lease = lease.map(|lease| self.lease.insert(lease).id());
         self.has_agent = has_agent?;
         let wait_lease = wait_lease?;
+
         let (holder, lease) = match self.launch {
             Launch::Here | Launch::Anywhere => (self.machine.runner()?.into(), wait_lease),
             Launch::Never => (v1::Holder::HOLD, 0),
@@ -260,6 +264,7 @@ impl Acquirer {
             lease,
             ..self.spec.claim.clone()
         });
+
         let granted = match self.spec.wait {
             Some(Duration::ZERO) => self.client.submit(request).await?.allocations,
             _ => self.wait_in_queue(v1::AllocateRequest { wait_lease, ..request }).await?,
@@ -279,6 +284,7 @@ impl Acquirer {
         let Stage::Waiting(waiter) = &mut self.stage else {
             unreachable!("the stage was just set")
         };
+
         // The first place is always shown.
         let mut has_waited = false;
         let show = report_places(|text| {
@@ -286,10 +292,12 @@ impl Acquirer {
             info!(target: SUMMARY_TARGET, "{text}");
         });
         let granted = waiter.granted_before(deadline, show).await;
+
         // Without a limit for the whole wait, the time in the queue does not count for the retries.
         if has_waited && deadline.is_none() {
             self.began = Instant::now();
         }
+
         match granted {
             Err(WaitError::Removed(_)) if self.has_grant_expired(lease).await => {
                 Err(RunError::GrantLost("it was not collected in time".into()))
@@ -328,11 +336,12 @@ impl Acquirer {
             Some(lease) => lease,
             none => none.insert(keeper.grant(spec.lease_ttl).await?),
         };
+
         let requested_at = keeper.now();
         let held = if offer.is_hold() {
             let ended = || RunError::GrantLost(format!("the hold {} has ended", offer.name));
             let found =
-                reuse::find_hold(client, &spec.claim).await?.filter(|it| it.uid == offer.uid);
+                reuse::find_hold(client, &spec.claim).await?.filter(|hold| hold.uid == offer.uid);
             let Some(held) = reuse::enter(client, machine, found.ok_or_else(ended)?).await? else {
                 return Ok(None);
             };
@@ -342,9 +351,11 @@ impl Acquirer {
                 .collect(offer, lease.id(), v1::Runner { has_container, ..machine.runner()? })
                 .await?
         };
+
         if !wait_until_renewed(lease, keeper).await {
             return Err(RunError::GrantLost("its lease has ended".into()));
         }
+
         let keeper = keeper.clone();
         self.stage = Stage::Idle;
         Ok(self.lease.take().map(|lease| Grant {
@@ -391,6 +402,7 @@ impl Acquirer {
             RunError::Call(error @ ClientError::Refused(why)) => (error, why),
             _ => return AfterRefusal::GiveUp(refused),
         };
+
         let may_pass = match error.reason() {
             Some(Reason::UidExpired) => {
                 // The next attempt uses a new uid and this revision.
@@ -399,7 +411,8 @@ impl Acquirer {
             }
             Some(Reason::NameTaken) => return self.take_over_name(refused).await,
             Some(Reason::Capacity) => {
-                let holders = why.details.error_info().and_then(|it| it.metadata.get("holders"));
+                let holders =
+                    why.details.error_info().and_then(|info| info.metadata.get("holders"));
                 self.any_holder_may_end(holders.map_or("", String::as_str)).await
             }
             _ => why.is_for(Precondition::WorkerNotReady) && self.waits_for_agent().await,
@@ -436,6 +449,7 @@ impl Acquirer {
             Ok(None) => return AfterRefusal::Again,
             Err(_) => return AfterRefusal::Wait(refused),
         };
+
         let name = &held.name;
         if held.is_hold() && self.spec.nodes.is_some() {
             return AfterRefusal::GiveUp(RunError::Held(format!(
@@ -457,26 +471,9 @@ impl Acquirer {
                  {name}`"
             )));
         }
+
         match find_remains(held.clone(), &self.machine).await {
-            Predecessor::Nothing | Predecessor::Own => {
-                // The earlier `run` may have passed its offer on. Unlike a release, a cancellation
-                // respects that.
-                let released = match held.uncollected {
-                    true => client.cancel(&[(&held).into()]).await.map(drop),
-                    false => release_allocation(client, &held, None).await.map(drop),
-                };
-                match released {
-                    Ok(()) => {
-                        let token = held.token;
-                        info!(
-                            name,
-                            token, "released the allocation of an earlier run that has ended"
-                        );
-                        AfterRefusal::Again
-                    }
-                    Err(error) => AfterRefusal::Wait(error.into()),
-                }
-            }
+            Predecessor::Nothing | Predecessor::Own => self.release_predecessor(&held).await,
             Predecessor::Supervisor(pid) => AfterRefusal::GiveUp(RunError::Held(format!(
                 "{name} is held by another `portwarden run` on this host that is still running \
                  (process {pid})"
@@ -491,6 +488,24 @@ impl Acquirer {
             }
             Predecessor::Unknown => AfterRefusal::Wait(refused),
         }
+    }
+
+    /// Ends the allocation or the request of an earlier `run` whose processes have all ended.
+    async fn release_predecessor(&self, held: &v1::Allocation) -> AfterRefusal {
+        // The earlier `run` may have passed its offer on. Unlike a release, a cancellation
+        // respects that.
+        let released = if held.uncollected {
+            self.client.cancel(&[held.into()]).await.map(drop)
+        } else {
+            release_allocation(&self.client, held, None).await.map(drop)
+        };
+        if let Err(error) = released {
+            return AfterRefusal::Wait(error.into());
+        }
+
+        let v1::Allocation { name, token, .. } = held;
+        info!(name, token, "released the allocation of an earlier run that has ended");
+        AfterRefusal::Again
     }
 
     async fn find_any_namesake(&self) -> Result<Option<v1::Allocation>, ClientError> {

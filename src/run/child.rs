@@ -93,6 +93,7 @@ pub fn start(program: Program) -> io::Result<Child> {
     set_child_subreaper(Some(getpid()))?;
     let has_siblings = has_children();
     let has_terminal = processes::foreground_group().is_some();
+
     let mut command = Command::new(&program.path);
     for key in &program.unset {
         command.env_remove(key);
@@ -105,6 +106,7 @@ pub fn start(program: Program) -> io::Result<Child> {
         // SAFETY: between fork and exec, the closure only makes system calls.
         unsafe { command.pre_exec(move || entry.send()) };
     }
+
     let supervisor = getpid();
     let die_with_supervisor = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -113,11 +115,13 @@ pub fn start(program: Program) -> io::Result<Child> {
     };
     // SAFETY: between fork and exec, the closure only makes two system calls.
     let mut process = unsafe { command.pre_exec(die_with_supervisor) }.spawn()?;
+
     // The entry in /proc exists until the process has been reaped.
     let start_ticks = processes::start_ticks(process.id()).inspect_err(|_| {
         // The caller releases the allocation of a program that has not started.
         let _ = process.kill().and_then(|()| process.wait());
     })?;
+
     Ok(Child {
         pid: Pid::from_child(&process),
         handle: v1::Process { pid: process.id(), start_ticks },
@@ -261,12 +265,14 @@ impl Child {
             return self.resume();
         }
         self.is_suspending |= SUSPENDING.contains(&signal);
+
         let Sender::Process(sender) = sender else { return };
         // SIGCONT also reaches the processes of other users in the same session.
         let all = scan(|pid| *pid == sender || signal == Signal::CONT || may_signal(pid));
         if self.has_started(sender, &all) {
             return;
         }
+
         if TERMINATING.contains(&signal) || SUSPENDING.contains(&signal) || signal == Signal::CONT {
             self.signal_members(signal, &all);
         } else if !self.has_ended() {
@@ -289,16 +295,19 @@ impl Child {
         let all = scan(may_signal);
         // The caller can then tell whether the program had ended before this signal.
         self.reap();
+
         let recent = self.termination.filter(|(_, at)| self.has_ended() && at.elapsed() < grace);
         let Some((Received { signal, sender }, _)) = recent else {
             self.signal_members(Signal::TERM, &all);
             return self.members(&all).next().is_some();
         };
+
         let is_shutting_down = |process: &Process| {
             let was_reached = sender != Sender::Terminal || pid(process.group) == Some(getpgrp());
             was_reached && !processes::ignores(process.pid, signal)
         };
-        let others: Vec<_> = self.members(&all).filter(|p| !is_shutting_down(p)).collect();
+        let others: Vec<_> =
+            self.members(&all).filter(|process| !is_shutting_down(process)).collect();
         for signal in [Signal::TERM, Signal::CONT] {
             for process in others.iter() {
                 send(process, signal);
@@ -323,6 +332,7 @@ impl Child {
             members.into_iter().partition(|process| process.group == self.handle.pid);
         // If the scan has missed the program, its pid is still valid until it is reaped.
         let is_missed = !self.has_ended() && !all.lives(self.handle.pid);
+
         // A stopped process handles a signal only after it has continued.
         let wake = TERMINATING.contains(&signal).then_some(Signal::CONT);
         for signal in std::iter::once(signal).chain(wake) {

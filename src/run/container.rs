@@ -89,6 +89,7 @@ impl ContainerLookup {
                 _ => sleep(SHARE_PAUSE_MIN.max(started.elapsed())).await,
             }
         };
+
         let mut shared = Vec::new();
         let mut pause = SHARE_PAUSE_MIN;
         loop {
@@ -100,6 +101,7 @@ impl ContainerLookup {
                 shared = found;
                 pause = SHARE_PAUSE_MIN;
             }
+
             sleep(pause).await;
             pause = pause.mul_f32(1.01).min(CHECK_PAUSE_MAX);
         }
@@ -129,10 +131,14 @@ impl ContainerLookup {
 ///   directories below can belong to subordinate ids, or to root.
 fn is_genuine(cgroup: &Path, container: &Handle) -> bool {
     let has = |prefix, id| cgroup.to_string_lossy().contains(&format!("/{prefix}{id}"));
-    if matches!(container, Handle::Container(id) if !CGROUP_PREFIXES.iter().any(|it| has(it, id))) {
+    if let Handle::Container(id) = container
+        && !CGROUP_PREFIXES.iter().any(|prefix| has(prefix, id))
+    {
         return false;
     }
-    let owners = cgroup.ancestors().skip(1).map(|dir| fs::metadata(dir).map(|it| it.uid()));
+
+    let owners =
+        cgroup.ancestors().skip(1).map(|dir| fs::metadata(dir).map(|metadata| metadata.uid()));
     let top = owners.filter(|owner| !matches!(owner, Ok(0))).last();
     top.is_none_or(|owner| owner.is_ok_and(|uid| uid == geteuid().as_raw()))
 }
@@ -160,7 +166,7 @@ fn inspect(engine: &OsStr, name: &str) -> io::Result<Option<Handle>> {
 fn inspected(output: &str) -> io::Result<Option<Handle>> {
     let found = output.lines().find_map(container);
     let is_answer =
-        found.is_some() || NOT_FOUND.iter().any(|it| output.to_lowercase().contains(it));
+        found.is_some() || NOT_FOUND.iter().any(|phrase| output.to_lowercase().contains(phrase));
     if is_answer { Ok(found) } else { Err(io::Error::other(format!("{:?}", output.trim()))) }
 }
 
@@ -211,6 +217,7 @@ impl Running {
         let private = fs::Permissions::from_mode(0o700);
         let create = || tempfile::Builder::new().permissions(private).tempdir().map(Arc::new);
         let dir = how.is_some().then(create).transpose()?;
+
         let program = program(dir.as_ref().map(|dir| dir.path().join(CIDFILE)).as_deref());
         let engine = engine(&program.path);
         Ok(Running {
@@ -412,7 +419,8 @@ mod tests {
     #[test]
     fn name_that_only_ends_with_the_id_is_an_imitation() {
         let names = ["/ab12", "/docker-ab12.scope", "/jupyter-docker-ab12.service"];
-        let genuine = names.map(|it| is_genuine(Path::new(it), &Handle::Container("ab12".into())));
+        let genuine =
+            names.map(|name| is_genuine(Path::new(name), &Handle::Container("ab12".into())));
         assert_eq!(genuine, [true, true, false]);
     }
 }

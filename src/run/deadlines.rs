@@ -121,6 +121,7 @@ impl Deadlines {
                 time = due => time,
                 _ = changes.changed() => continue,
             };
+
             warned_of = Some(time);
             let left = self.remaining().unwrap_or_default().as_secs_f64().ceil() as u64;
             let [time, left] = [time.as_secs(), left].map(|seconds| Millis(seconds * 1000));
@@ -139,15 +140,19 @@ impl Deadlines {
             if let Some((grace, since)) = grace {
                 return sleep_until(since + grace * percent / 100).await;
             }
+
             sleep(LOOKUP_INTERVAL).await;
             let Ok(Some(found)) = find_again(&client, &held).await else { continue };
             self.observe(&found);
+
             // An enforcing agent applies the grace to every request to end.
             if found.request_to_end().is_some_and(|stop| stop.grace_ms == 0)
                 && matches!(is_enforced(&found.worker), Ok(true))
                 && let Ok(grace_of) = client.graces(limits::GRACE_DEFAULT_MS).await
             {
-                self.0.send_modify(|it| it.grace = Some((grace_of(&found.owner), Instant::now())));
+                self.0.send_modify(|state| {
+                    state.grace = Some((grace_of(&found.owner), Instant::now()))
+                });
             }
         }
     }

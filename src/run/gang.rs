@@ -79,16 +79,20 @@ impl Membership {
         };
         let command: Vec<_> =
             job.command.iter().map(|word| program::replace(word, value)).collect();
+
         let held = v1::Allocation { ports: self.ports.clone(), ..held.clone() };
         let mut program = program::program(&command, &held, cidfile, job.all_gpus_visible, indexes);
         for (key, value) in values {
             // torchrun reads PET_X in place of its flag --x.
             program.env.extend([(format!("PET_{key}"), value.clone()), (key.into(), value)]);
         }
+
         // By default, gloo announces the address of the host name, which is 127.0.1.1 on Debian and
         // Ubuntu.
-        if std::env::var_os(GLOO_INTERFACE).is_none() {
-            program.env.extend(interface_of(&held.address).map(|it| (GLOO_INTERFACE.into(), it)));
+        if std::env::var_os(GLOO_INTERFACE).is_none()
+            && let Some(interface) = interface_of(&held.address)
+        {
+            program.env.push((GLOO_INTERFACE.into(), interface));
         }
         program
     }
@@ -108,11 +112,11 @@ impl Membership {
 
 /// The network interface with this address. An address behind NAT has none.
 fn interface_of(address: &str) -> Option<String> {
-    let own: Vec<_> = (address, 0).to_socket_addrs().ok()?.map(|it| it.ip()).collect();
+    let own: Vec<_> = (address, 0).to_socket_addrs().ok()?.map(|socket| socket.ip()).collect();
     let found = nix::ifaddrs::getifaddrs().ok()?.find(|interface| {
         interface.address.is_some_and(|address| {
-            let v4 = address.as_sockaddr_in().map(|it| IpAddr::from(it.ip()));
-            let v6 = address.as_sockaddr_in6().map(|it| IpAddr::from(it.ip()));
+            let v4 = address.as_sockaddr_in().map(|socket| IpAddr::from(socket.ip()));
+            let v6 = address.as_sockaddr_in6().map(|socket| IpAddr::from(socket.ip()));
             v4.or(v6).is_some_and(|ip| own.contains(&ip))
         })
     });

@@ -54,6 +54,7 @@ pub async fn choose(
     if held.gpus.iter().all(|gpu| gpu.uuid.is_empty()) {
         return Indexes::Everywhere; // there are no UUIDs to use
     }
+
     let look = spawn_blocking(|| Driver::of_all_gpus().look().map_err(|error| error.to_string()));
     let (look, record) = tokio::join!(look, client.worker_get(&held.worker, None));
     let why = match (look.unwrap_or_else(|error| Err(error.to_string())), record) {
@@ -69,6 +70,7 @@ pub async fn choose(
                 );
                 return Indexes::Nowhere;
             }
+
             let indexes = compare(&spec.gpus, &look, highest, is_contained);
             info!(?indexes, "compared the GPUs of the driver with those of the worker");
             return indexes;
@@ -76,6 +78,7 @@ pub async fn choose(
         (Err(why), _) => why,
         (_, Err(error)) => error.to_string(),
     };
+
     warn!("the program gets its GPUs by UUID, because their indexes cannot be checked: {why}");
     Indexes::Nowhere
 }

@@ -148,7 +148,9 @@ pub async fn variables_of_hold(client: &Client, held: &v1::Allocation) -> Vec<(S
 pub async fn hold(client: &Client, mut spec: GrantSpec) -> Result<v1::Allocation, RunError> {
     // The caller may have a token in place of a Unix account, and a hold has no process that shows
     // its user.
-    if matches!(&spec.claim.placement, Some(v1::claim::Placement::Worker(it)) if is_enforced(it)?) {
+    if let Some(v1::claim::Placement::Worker(worker)) = &spec.claim.placement
+        && is_enforced(worker)?
+    {
         let uid = rustix::process::getuid().as_raw();
         spec.claim.labels.entry(USER_LABEL.into()).or_insert(uid.to_string());
     }
@@ -208,11 +210,13 @@ pub async fn run_in(
         ?on_lease_lost,
         "allocated ports and GPUs"
     );
+
     let has_watched_gpus = has_agent && !held.gpus.is_empty();
     let gpu_warnings = gpu_warnings::warn_of_trouble(client.clone(), held.clone());
     // The processes of a container do not descend from this one.
     let has_memory = held.memory_bytes > 0 && job.contained.is_none();
     let memory = memory::watch(held.memory_bytes);
+
     let mut tenure = Tenure::new(client, grant, on_lease_lost);
     let mut supervisor = Supervisor::new(host(), job, signals, &tenure);
     let warning = tenure.deadlines.clone().warn_before_end(tenure.held.name.clone());
@@ -222,6 +226,7 @@ pub async fn run_in(
         never = gpu_warnings, if has_watched_gpus => match never {},
         never = memory, if has_memory => match never {},
     };
+
     let Supervisor { processes_left, exit_code, .. } = supervisor;
     if signals.last_termination().is_none() && !matches!(ended, Err(RunError::Preempted(_))) {
         on_finish();
@@ -230,6 +235,7 @@ pub async fn run_in(
         warn!("cannot end all processes of the program; its allocation is not released");
         return ended;
     }
+
     let is_stopped = ended.as_ref().is_err_and(RunError::is_stop)
         || signals.last_termination().is_some_and(|received| received.signal == Signal::TERM);
     // After a signal, a user or a shutdown waits for this process. Without its lease, the
@@ -243,6 +249,7 @@ pub async fn run_in(
         }
         return ended;
     }
+
     let last_reason = deliver(tenure.release(exit_code), signals).await.flatten();
     match (ended, last_reason) {
         // Another mark, such as that of `portwarden stop`, has replaced the preemption while the

@@ -85,6 +85,7 @@ fn compare_identities(
              reclaim an allocation that was made before that"
         )));
     }
+
     if !there.is_same_namespace(here) {
         let place = if there.is_same_machine(here) {
             "in another network namespace"

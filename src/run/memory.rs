@@ -32,6 +32,7 @@ pub async fn watch(reserved_bytes: u64) -> Infallible {
                 continue;
             }
         };
+
         was_above = used_bytes > reserved_bytes;
         if was_above && !std::mem::replace(&mut has_warned, true) {
             warn!(

@@ -64,12 +64,14 @@ impl Monitor {
         if let Some(reason) = stop_reason(&self.held, &self.held) {
             return reason;
         }
+
         let mut watch = self.watch_after(self.held.version);
         loop {
             let watched = timeout(interval, self.follow(&mut watch)).await;
             if let Ok(Ok(reason)) = watched {
                 return reason;
             }
+
             let revision = loop {
                 match self.look_up().await {
                     Ok(Some(revision)) => break revision,
@@ -77,6 +79,7 @@ impl Monitor {
                     Err(reason) => return reason,
                 }
             };
+
             if let Ok(Err(error)) = watched {
                 debug!(%error, "cannot watch the allocation");
                 sleep(RETRY_DELAY).await;
@@ -148,6 +151,7 @@ impl Monitor {
         let time_ms =
             self.deadlines.remaining().map_or(0, |left| ms(left).max(limits::SPAN_MIN_MS));
         let request = v1::AllocateRequest { claims, preemptible, time_ms, ..Default::default() };
+
         let mut result = self.client.submit(request.clone()).await;
         // The quota in the backup may allow less time. Without a time, the allocation gets that
         // maximum.
@@ -164,6 +168,8 @@ impl Monitor {
             }
             Err(error) => error,
         };
+
+        // The refusal may name the allocations that now hold the name, a port or a GPU.
         let holders = match (&error, error.reason()) {
             (ClientError::Refused(why), Some(Reason::UidExpired)) => {
                 let now = Revision(why.uid_expired_at().unwrap_or(0));
@@ -184,6 +190,7 @@ impl Monitor {
                 return Err(RunError::Gone(format!("{error}, and {name} is running")));
             }
         }
+
         self.adoption_failure.warn(&format!(
             "the cluster has lost the allocation; the program continues, and cannot claim it again \
              yet: {error}"
@@ -194,7 +201,8 @@ impl Monitor {
     /// The handle for an adoption. The processes of a container or a cgroup do not descend from
     /// this one.
     fn handle(&self) -> std::io::Result<v1::Liveness> {
-        let is_contained = |it: &v1::Liveness| !matches!(it.handle, Some(Handle::Process(_)));
+        let is_contained =
+            |liveness: &v1::Liveness| !matches!(liveness.handle, Some(Handle::Process(_)));
         self.held.liveness.clone().filter(is_contained).map_or_else(own_handle, Ok)
     }
 
@@ -271,17 +279,26 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
         let count = Some(v1::port_request::Ports::Contiguous(block.len() as u32));
         ports.push(v1::PortRequest { name, range, first, ports: count });
     }
-    let gpus = held.gpus.first().map(|gpu| match gpu.exclusive {
-        true => v1::GpuRequest {
-            indexes: held.gpus.iter().map(|gpu| gpu.index).collect(),
-            share: Some(v1::gpu_request::Share::Exclusive(true)),
-            ..Default::default()
-        },
-        false => v1::GpuRequest {
-            memory_by_index: held.gpus.iter().map(|gpu| (gpu.index, gpu.memory_bytes)).collect(),
-            ..Default::default()
-        },
+
+    let gpus = held.gpus.first().map(|gpu| {
+        if gpu.exclusive {
+            v1::GpuRequest {
+                indexes: held.gpus.iter().map(|gpu| gpu.index).collect(),
+                share: Some(v1::gpu_request::Share::Exclusive(true)),
+                ..Default::default()
+            }
+        } else {
+            v1::GpuRequest {
+                memory_by_index: held
+                    .gpus
+                    .iter()
+                    .map(|gpu| (gpu.index, gpu.memory_bytes))
+                    .collect(),
+                ..Default::default()
+            }
+        }
     });
+
     v1::Claim {
         name: held.name.clone(),
         uid: held.uid.clone(),

@@ -41,9 +41,10 @@ impl Conflict {
     pub fn into_attempt<T>(self) -> StartAttempt<T> {
         let Conflict { port, why, is_tolerable } = self;
         info!(port, why, "port is in use; trying the next one");
-        match is_tolerable {
-            true => StartAttempt::PrefersOther { port: port.into(), why },
-            false => StartAttempt::InUse { port: port.into(), why },
+        if is_tolerable {
+            StartAttempt::PrefersOther { port: port.into(), why }
+        } else {
+            StartAttempt::InUse { port: port.into(), why }
         }
     }
 }
@@ -66,6 +67,7 @@ pub fn probe_ports(ports: &[u16]) -> Probed {
     if ports.is_empty() {
         return Probed::default();
     }
+
     let mut probed = Probed::default();
     for (port, probe) in probe_each(ports) {
         match probe {
@@ -187,6 +189,7 @@ async fn prepare(
         if probed.in_use.is_some() {
             return Ok(probed);
         }
+
         // A port is reported only once. If the allocation still has it, the range has no better
         // one. A hold keeps its ports, so that a restarted service has the same address.
         let may_replace = replaced.len() < job.retries as usize && !held.is_hold();
@@ -197,6 +200,8 @@ async fn prepare(
                 return Ok(probed);
             }
         }
+
+        // Only a port that cannot be bound even with SO_REUSEADDR delays the start.
         let Some((&port, _)) = probed.closing.iter().find(|(_, reusable)| !**reusable) else {
             return Ok(probed);
         };
@@ -225,6 +230,7 @@ async fn has_replacement(
     if claim.ports.iter().any(|request| request.ports == Some(Ports::Specific(number))) {
         return false;
     }
+
     // Several requests can be without a name. Then the dry run covers all of them.
     let replacements = claim.ports.iter().filter(|request| request.name == port.name);
     let replacements = replacements.filter_map(|request| match request.ports? {
@@ -240,9 +246,10 @@ async fn has_replacement(
         ports: replacements.collect(),
         ..v1::Claim::default()
     };
+
     // Unlike the dry run, a replacement needs neither a free name nor more quota.
-    let dry_run = client.failing_fast().allocate_dry_run(vec![trial]).await;
-    dry_run
-        .err()
-        .is_none_or(|error| error.reason() == Some(Reason::NameTaken) || error.is_over_quota())
+    match client.failing_fast().allocate_dry_run(vec![trial]).await {
+        Ok(_) => true,
+        Err(error) => error.reason() == Some(Reason::NameTaken) || error.is_over_quota(),
+    }
 }

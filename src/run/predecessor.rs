@@ -10,8 +10,8 @@ use std::io;
 use portwarden_host::Driver;
 use portwarden_host::gpus::Gpus as _;
 use portwarden_host::{
-    Host, SampleRequest, describe_process, is_instance, local_process, own_runner, read_starts,
-    sees_other_users,
+    Host, SampleRequest, Seen, describe_process, is_instance, local_process, own_runner,
+    read_starts, sees_other_users,
 };
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
@@ -42,11 +42,13 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
         None if held.is_hold() => None,
         None => return Ok(Predecessor::Unknown),
     };
+
     let liveness = held.liveness.iter().filter(|liveness| liveness.boot_id == this.boot_id);
     let handle = liveness.filter_map(|liveness| liveness.handle.clone());
     let handles: Vec<_> = supervisor.map(Handle::Process).into_iter().chain(handle).collect();
     let ports = held.port_numbers().into_iter().map(|port| port..=port).collect();
     let mut seen = host.look(&SampleRequest { ports, handles: handles.clone() })?;
+
     if let Some(named) = supervisor
         && seen.processes.select([&named.pid]).any(|process| process.is(&named) && !process.dead)
     {
@@ -58,20 +60,17 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     if held.uncollected {
         return Ok(Predecessor::Nothing);
     }
+
     // All descendants of the program inherit its environment, including those that left its process
     // group.
-    if let Some((pid, _)) = seen.read_instances(0).iter().find(|(_, it)| is_instance(it, held)) {
+    if let Some((pid, _)) =
+        seen.read_instances(0).iter().find(|(_, instance)| is_instance(instance, held))
+    {
         return Ok(Predecessor::Remains(describe_process(*pid)));
     }
+
     if !held.gpus.is_empty() {
-        // The driver is slow to load, so `host` does not read it.
-        seen.gpus = Driver::of_all_gpus().look().map_err(io::Error::other)?;
-        // A single failed query does not show that a GPU is lost, and its processes with it.
-        if let Some(look) = &mut seen.gpus {
-            look.pending.extend(look.failed.keys());
-        }
-        read_starts(&mut seen.processes, |_| true);
-        seen.read_gpu_programs();
+        read_gpus(&mut seen)?;
     }
     if let Some(pid) = seen.orphan_on_gpus(held) {
         return Ok(Predecessor::Remains(describe_process(pid)));
@@ -79,6 +78,8 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     if seen.may_miss_orphan(held) || seen.may_miss_instance(held) {
         return Err(io::Error::other("a GPU or a process of the allocation has not responded"));
     }
+
+    // The supervisor's handle comes first, and was checked above.
     for (handle, alive) in handles.iter().zip(&seen.alive).skip(supervisor.iter().len()) {
         match (alive, handle) {
             (Some(false), _) => {}
@@ -96,6 +97,7 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
             (Some(true), handle) => return Ok(Predecessor::Remains(handle.to_string())),
         }
     }
+
     let user = seen.sockets.first().map(|(socket, pids)| {
         let by = pids.first().map(|pid| describe_process(*pid));
         let by = by.unwrap_or_else(|| "an unknown process".into());
@@ -103,9 +105,24 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     });
     // A container survives its `run`, and only a handle can show that it has ended. It may still be
     // loading a model.
-    let may_have_container = runner.is_none_or(|it| it.has_container) && held.liveness.is_none();
+    let may_have_container =
+        runner.is_none_or(|runner| runner.has_container) && held.liveness.is_none();
     let unseen = if may_have_container { Predecessor::Unknown } else { Predecessor::Nothing };
     Ok(user.map_or(unseen, Predecessor::Remains))
+}
+
+/// Adds the GPUs and their programs to a sample. The driver is slow to load, so the [`Host`] of
+/// `run` does not read it.
+fn read_gpus(seen: &mut Seen) -> io::Result<()> {
+    seen.gpus = Driver::of_all_gpus().look().map_err(io::Error::other)?;
+    // A single failed query does not show that a GPU is lost, and its processes with it.
+    if let Some(look) = &mut seen.gpus {
+        look.pending.extend(look.failed.keys());
+    }
+
+    read_starts(&mut seen.processes, |_| true);
+    seen.read_gpu_programs();
+    Ok(())
 }
 
 #[cfg(test)]
@@ -129,7 +146,8 @@ mod tests {
         };
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = u32::from(listener.local_addr().unwrap().port());
-        let process = this.process.map(|it| v1::Process { start_ticks: it.start_ticks - 1, ..it });
+        let process =
+            this.process.map(|own| v1::Process { start_ticks: own.start_ticks - 1, ..own });
         let ended = v1::Runner { process, ..this.clone() };
         assert_eq!(left(&this, 1), Predecessor::Own);
         assert_eq!(left(&ended, 1), Predecessor::Nothing);

@@ -59,7 +59,7 @@ enum Placeholder<'a> {
 /// GPUs that are not requested, or if two port names map to the same environment variable.
 pub fn check(command: &[OsString], claim: &v1::Claim) -> Result<(), String> {
     let ports = &claim.ports;
-    let named = || ports.iter().map(|p| &p.name).filter(|name| !name.is_empty());
+    let named = || ports.iter().map(|port| &port.name).filter(|name| !name.is_empty());
     for name in named() {
         let rival = |other: &&String| *other != name && variable(other) == variable(name);
         if let Some(other) = named().find(rival) {
@@ -70,19 +70,22 @@ pub fn check(command: &[OsString], claim: &v1::Claim) -> Result<(), String> {
             ));
         }
     }
+
     let is_requested = |placeholder| match placeholder {
         Placeholder::First | Placeholder::All => !ports.is_empty(),
         Placeholder::Gpus => claim.gpus.is_some(),
         Placeholder::Address | Placeholder::Cidfile => true,
-        Placeholder::Named(name) => ports.iter().any(|p| p.name.as_bytes() == name),
+        Placeholder::Named(name) => ports.iter().any(|port| port.name.as_bytes() == name),
     };
-    match command.iter().find(|it| !placeholders(it).map(|(_, it)| it).all(is_requested)) {
-        None => Ok(()),
-        Some(argument) => Err(format!(
-            "argument {argument:?} uses a port or GPU that is not requested; add it with --port, \
-             --ports or --gpus"
-        )),
+    for argument in command {
+        if !placeholders(argument).map(|(_, placeholder)| placeholder).all(is_requested) {
+            return Err(format!(
+                "argument {argument:?} uses a port or GPU that is not requested; add it with \
+                 --port, --ports or --gpus"
+            ));
+        }
     }
+    Ok(())
 }
 
 /// Checks that a program can be started, so that a mistyped name fails before the wait in the
@@ -123,7 +126,8 @@ pub fn exit_code_of(error: &io::Error) -> u8 {
 
 /// Whether the command has a `{cidfile}` placeholder.
 pub fn names_cidfile(command: &[OsString]) -> bool {
-    command.iter().flat_map(|it| placeholders(it)).any(|(_, it)| it == Placeholder::Cidfile)
+    let mut all = command.iter().flat_map(|argument| placeholders(argument));
+    all.any(|(_, placeholder)| placeholder == Placeholder::Cidfile)
 }
 
 /// Builds the program from a command, which must not be empty, and the allocation. With
@@ -135,17 +139,21 @@ pub fn program(
     all_gpus_visible: bool,
     indexes: Indexes,
 ) -> Program {
-    let number =
-        |port: Option<&v1::Port>| port.map(|it| it.number.to_string()).unwrap_or_default().into();
+    let number = |port: Option<&v1::Port>| {
+        port.map(|port| port.number.to_string()).unwrap_or_default().into()
+    };
     let by_index = matches!(indexes, Indexes::InPlaceholder | Indexes::Everywhere);
     let value = |placeholder: Placeholder<'_>| match placeholder {
         Placeholder::First => number(held.ports.first()),
-        Placeholder::Named(name) => number(held.ports.iter().find(|it| it.name.as_bytes() == name)),
+        Placeholder::Named(name) => {
+            number(held.ports.iter().find(|port| port.name.as_bytes() == name))
+        }
         Placeholder::All => all_ports(held).into(),
         Placeholder::Gpus => gpu_ids(&Vec::from_iter(&held.gpus), by_index).join(",").into(),
         Placeholder::Address => OsString::from(&held.address),
         Placeholder::Cidfile => cidfile.map(OsString::from).unwrap_or_default(),
     };
+
     let mut words = command.iter().map(|argument| fill(argument, value));
     Program {
         path: words.next().unwrap_or_default(),
@@ -173,9 +181,10 @@ pub fn inherited_port_variables() -> Vec<OsString> {
 
 /// The variables in which this process has inherited the number of threads of another grant.
 fn inherited_threads() -> Vec<OsString> {
-    match env::var_os(THREADS_VARIABLE) == env::var_os(DEFAULT_THREADS_VARIABLE) {
-        true => vec![THREADS_VARIABLE.into(), DEFAULT_THREADS_VARIABLE.into()],
-        false => Vec::new(),
+    if env::var_os(THREADS_VARIABLE) == env::var_os(DEFAULT_THREADS_VARIABLE) {
+        vec![THREADS_VARIABLE.into(), DEFAULT_THREADS_VARIABLE.into()]
+    } else {
+        Vec::new()
     }
 }
 
@@ -248,6 +257,7 @@ pub fn environment(
 ) -> Vec<(String, String)> {
     let mut env = Vec::new();
     let mut set = |key: &str, value: String| env.push((key.to_string(), value));
+
     if let Some(first) = held.ports.first() {
         set("PORT", first.number.to_string());
         set("PORTS", all_ports(held));
@@ -256,6 +266,7 @@ pub fn environment(
     for port in held.ports.iter().rev().filter(|port| !port.name.is_empty()) {
         set(&format!("PORT_{}", variable(&port.name)), port.number.to_string());
     }
+
     let (amd, nvidia): (Vec<_>, Vec<_>) = held.gpus.iter().partition(|gpu| gpu.vendor == AMD);
     if !nvidia.is_empty() {
         let visible = match indexes {
@@ -271,6 +282,7 @@ pub fn environment(
         // An empty value would mean all GPUs to some container runtimes.
         set("NVIDIA_VISIBLE_DEVICES", "void".into());
     }
+
     let may_have_others = all_gpus_visible || nvidia.iter().any(|gpu| gpu.vendor.is_empty());
     if !amd.is_empty() || !may_have_others {
         let shown = gpu_ids(&amd, false);
@@ -280,10 +292,12 @@ pub fn environment(
         set("HIP_VISIBLE_DEVICES", (0..shown.len()).join(","));
         set("AMD_VISIBLE_DEVICES", amd_container_ids(&shown));
     }
+
     if let Some(threads) = threads(held) {
         set(THREADS_VARIABLE, threads.to_string());
         set(DEFAULT_THREADS_VARIABLE, threads.to_string());
     }
+
     set(NAME_VARIABLE, held.name.clone());
     set(TOKEN_VARIABLE, held.token.to_string());
     set("PORTWARDEN_WORKER", held.worker.clone());

@@ -87,12 +87,17 @@ impl ReadinessCheck {
         if child.is_contained() && matches!(seen.alive.get(1), None | Some(Some(false))) {
             return Ok(Stage::Waiting);
         }
+
         let hides_sockets = child.hides_sockets(&seen.processes);
-        let stage = self.stage(&seen, |pids| match pids.is_empty() {
-            true => hides_sockets,
-            false => pids.iter().any(|pid| child.has_started(*pid, &seen.processes)),
+        let stage = self.stage(&seen, |pids| {
+            if pids.is_empty() {
+                hides_sockets
+            } else {
+                pids.iter().any(|pid| child.has_started(*pid, &seen.processes))
+            }
         });
         let is_repeated = std::mem::replace(&mut self.previous, stage) == stage;
+
         Ok(match stage {
             // A container engine opens a published port before the listener can be traced to the
             // container. So it is not reported as a conflict; if the port really is taken, the
@@ -134,10 +139,10 @@ impl ReadinessCheck {
         let look = move || {
             // Scanning the processes is expensive, so first check whether there are any sockets.
             let seen = host.look(&SampleRequest { ports: ports.clone(), handles: vec![] })?;
-            match seen.sockets.is_empty() && handles.len() == 1 {
-                true => Ok(seen),
-                false => host.look(&SampleRequest { ports, handles }),
+            if seen.sockets.is_empty() && handles.len() == 1 {
+                return Ok(seen);
             }
+            host.look(&SampleRequest { ports, handles })
         };
         spawn_blocking(look).await.map_err(io::Error::other)?
     }
@@ -156,12 +161,14 @@ impl ReadinessCheck {
             self.warn_of_unused_at = Some(Instant::now() + UNUSED_WARNING_DELAY);
         }
         self.used.extend(&listening);
+
         for (socket, pids) in others.iter().filter(|(socket, _)| !self.used.contains(&socket.port))
         {
             if let Some(pid) = pids.iter().find(|pid| seen.processes.lives(**pid)) {
                 return Stage::Foreign { port: socket.port, pid: *pid };
             }
         }
+
         let is_ready = match self.ready {
             _ if self.is_needless() => true,
             Ready::Any => self.ports.iter().any(|port| listening.contains(port)),

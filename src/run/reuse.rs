@@ -15,6 +15,7 @@
 use std::sync::Arc;
 
 use portwarden_client::Client;
+use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::v1::gpu_request::Share;
 use portwarden_proto::v1::port_request::Ports;
 use portwarden_proto::{PRIVATE_LABEL, v1};
@@ -40,8 +41,9 @@ pub async fn find_hold(
     let Some(held) = client.list(request).await?.items.into_iter().find(is_wanted) else {
         return Ok(None);
     };
+
     let is_elsewhere =
-        matches!(&claim.placement, Some(v1::claim::Placement::Worker(it)) if *it != held.worker);
+        matches!(&claim.placement, Some(Placement::Worker(worker)) if *worker != held.worker);
     if is_elsewhere
         || !has_ports(&held.ports, &claim.ports)
         || !has_gpus(&held.gpus, claim.gpus.as_ref())
@@ -55,11 +57,12 @@ pub async fn find_hold(
             summary(&held)
         )));
     }
-    if claim.labels.get(PRIVATE_LABEL).is_some_and(|it| it == "true") && !held.is_private() {
+    if claim.labels.get(PRIVATE_LABEL).is_some_and(|value| value == "true") && !held.is_private() {
         return Err(RunError::Held(format!(
             "{name} is a hold that is not private; create it with --label {PRIVATE_LABEL}=true"
         )));
     }
+
     Ok(Some(held))
 }
 
@@ -71,6 +74,7 @@ fn has_ports(mut held: &[v1::Port], requests: &[v1::PortRequest]) -> bool {
             _ => 1,
         };
         let Some(ports) = held.split_off(..count) else { return false };
+
         (0..).zip(ports).all(|(offset, port)| {
             let number = match request.ports {
                 Some(Ports::Specific(number)) => number,
@@ -83,6 +87,7 @@ fn has_ports(mut held: &[v1::Port], requests: &[v1::PortRequest]) -> bool {
                 && (request.range.is_empty() || request.range == port.range)
         })
     };
+
     requests.iter().all(&mut take) && held.is_empty()
 }
 
@@ -126,6 +131,7 @@ pub async fn enter(
 ) -> Result<Option<v1::Allocation>, RunError> {
     let v1::Runner { process, boot_id, .. } = machine.runner()?;
     let own = Some(v1::Liveness { boot_id, handle: process.map(v1::liveness::Handle::Process) });
+
     // The handle is this process if the outcome of an earlier attempt was unknown.
     let is_vacant = held.liveness.is_none()
         || held.liveness == own
@@ -134,6 +140,7 @@ pub async fn enter(
     if held.lease != 0 || held.phase() == v1::Phase::Reserved || !is_vacant {
         return Ok(None);
     }
+
     let v1::Allocation { name, token, version, .. } = held;
     let request = v1::ConfirmRequest { name, token, version, liveness: own, lease: 0 };
     match client.confirm_with(request).await {

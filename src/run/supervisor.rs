@@ -95,6 +95,7 @@ impl<'a> Supervisor<'a> {
     pub async fn supervise(&mut self, tenure: &mut Tenure) -> Result<u8, RunError> {
         let (client, held) = (tenure.client.clone(), tenure.held.clone());
         self.variables.extend(torchrun_timeout(&client, &held, self.job.stop_grace).await);
+
         let ports_in_use = |with_closing| ports::list_in_use(&client, &held, with_closing);
         // The ports of a gang were settled before its start.
         let retries = if tenure.gang.is_some() { 0 } else { self.job.retries };
@@ -104,6 +105,7 @@ impl<'a> Supervisor<'a> {
                 Ok(code) => return Ok(StartAttempt::Started(code)),
                 Err(conflict) => conflict,
             };
+
             self.replaced.push(conflict.port);
             // A tolerable port may stay, and so does the cluster's deadline for the confirmation
             // then.
@@ -141,9 +143,11 @@ impl<'a> Supervisor<'a> {
         if let Some(conflict) = probed.in_use {
             return Ok(Err(conflict));
         }
-        let mut child = match is_enforced {
-            true => self.start_as_job(tenure, indexes).await?,
-            false => self.start(tenure, indexes, None)?,
+
+        let mut child = if is_enforced {
+            self.start_as_job(tenure, indexes).await?
+        } else {
+            self.start(tenure, indexes, None)?
         };
         let mut readiness =
             ReadinessCheck::new(self.host.clone(), self.job.ready, &tenure.awaited());
@@ -155,32 +159,9 @@ impl<'a> Supervisor<'a> {
             Ok(None) => self.keep_running(&mut child, tenure).await.map(Outcome::Exited),
             Err(error) => Err(error),
         };
-        if let Some(status) = child.process.unexpected_death() {
-            warn!("the program was killed: {status}");
-        }
-        if let Some(gang) =
-            tenure.gang.as_ref().filter(|_| !matches!(outcome, Ok(Outcome::Exited(0))))
-        {
-            // The programs of the other ranks may fail once this one has ended, and must not count
-            // as the first failure.
-            gang.report_failure(tenure.deadlines.grace()).await;
-        }
-        self.end_all(&mut child, tenure, was_ready).await;
-        self.exit_code = child.process.exit_code();
-        let outcome = match (outcome, self.exit_code) {
-            // The program has finished between the stop mark and its signal, so it must not be
-            // requeued.
-            (Err(error), Some(code)) if error.is_stop() && !child.was_terminated => {
-                Ok(Outcome::Exited(code))
-            }
-            (outcome, _) => outcome,
-        };
-        if self.processes_left {
-            // The remaining processes run as another user, as below `sudo`, or wait for a device.
-            // The oldest becomes the handle, so the allocation stays after `run` has exited.
-            let oldest = child.process.oldest_process();
-            replace_handle(&child, tenure, oldest, HANDLE_TIMEOUT).await;
-        }
+
+        let outcome = self.finish(&mut child, tenure, outcome, was_ready).await;
+
         let may_restart = !self.processes_left && self.signals.last_termination().is_none();
         let conflict = match outcome? {
             Outcome::PortTaken(conflict) => conflict,
@@ -200,6 +181,44 @@ impl<'a> Supervisor<'a> {
         };
         self.restart_reason = Some(format!("port {} is in use: {}", conflict.port, conflict.why));
         Ok(Err(conflict))
+    }
+
+    /// Ends all processes of an attempt, records the exit code, and returns the final outcome.
+    async fn finish(
+        &mut self,
+        child: &mut Running,
+        tenure: &mut Tenure,
+        outcome: Result<Outcome, RunError>,
+        was_ready: bool,
+    ) -> Result<Outcome, RunError> {
+        if let Some(status) = child.process.unexpected_death() {
+            warn!("the program was killed: {status}");
+        }
+        if let Some(gang) = &tenure.gang
+            && !matches!(outcome, Ok(Outcome::Exited(0)))
+        {
+            // The programs of the other ranks may fail once this one has ended, and must not count
+            // as the first failure.
+            gang.report_failure(tenure.deadlines.grace()).await;
+        }
+
+        self.end_all(child, tenure, was_ready).await;
+        self.exit_code = child.process.exit_code();
+        if self.processes_left {
+            // The remaining processes run as another user, as below `sudo`, or wait for a device.
+            // The oldest becomes the handle, so the allocation stays after `run` has exited.
+            let oldest = child.process.oldest_process();
+            replace_handle(child, tenure, oldest, HANDLE_TIMEOUT).await;
+        }
+
+        match (outcome, self.exit_code) {
+            // The program has finished between the stop mark and its signal, so it must not be
+            // requeued.
+            (Err(error), Some(code)) if error.is_stop() && !child.was_terminated => {
+                Ok(Outcome::Exited(code))
+            }
+            (outcome, _) => outcome,
+        }
     }
 
     /// Starts the program in a cgroup that the enforcing agent creates for it.
@@ -245,6 +264,7 @@ impl<'a> Supervisor<'a> {
         if tenure.is_ending() {
             return Err(RunError::LeaseEnds);
         }
+
         if let Some(reason) = self.restart_reason.take() {
             warn!("starting the program again, because {reason}");
         }
@@ -256,6 +276,7 @@ impl<'a> Supervisor<'a> {
             info!(target: SUMMARY_TARGET, "{advice}");
         }
         info!(program = program::display(command), "starting the program");
+
         let make = |cidfile: Option<&Path>| {
             let mut program = match &tenure.gang {
                 Some(gang) => gang.program(self.job, &tenure.held, cidfile, indexes),
@@ -289,6 +310,7 @@ impl<'a> Supervisor<'a> {
                 wait_until_healthy(&address, port, path).await;
             }
         });
+
         let mut deadline = Instant::now() + self.job.start_timeout;
         let mut lost = pin!(tenure.wait_until_lost());
         let mut check_failure = RepeatedWarning::default();
@@ -314,7 +336,10 @@ impl<'a> Supervisor<'a> {
                         return Ok(Some(Outcome::PortTaken(conflict)));
                     }
                     Ok(Stage::Waiting) => {}
-                    Err(error) => check_failure.warn(&format!("cannot check whether the program is ready: {error}")),
+                    Err(error) => {
+                        let why = format!("cannot check whether the program is ready: {error}");
+                        check_failure.warn(&why);
+                    }
                 },
                 () = sleep_until(deadline) => return Err(self.timed_out(&tenure.held, listens)),
             }
@@ -348,6 +373,7 @@ impl<'a> Supervisor<'a> {
             .inspect_err(|why| warn!("{why}; the agent can only watch the ports of the program"))
             .ok();
         tenure.held.liveness.clone_from(&liveness);
+
         let lost = loop {
             let lost = tenure.wait_until_lost();
             let event = tokio::select! {
@@ -363,6 +389,7 @@ impl<'a> Supervisor<'a> {
                 ChildEvent::Suspended => self.suspend(child, tenure).await?,
             }
         };
+
         if lost.is_stop() && !self.job.stop_delay.is_zero() {
             let delay = self.job.stop_delay;
             info!(target: SUMMARY_TARGET, "{lost}; delaying SIGTERM by {delay:?}");
@@ -422,6 +449,7 @@ impl<'a> Supervisor<'a> {
             self.resume(child);
             return Ok(());
         }
+
         warn!(
             "a suspended job does not renew its lease; unless it continues within {} s, it loses \
              its allocation and is killed",
@@ -429,6 +457,7 @@ impl<'a> Supervisor<'a> {
         );
         let _frozen = child.process.freeze()?;
         child.process.stop_supervisor(signal);
+
         let checked = tenure.check_after_suspension().await;
         match checked {
             // Another program may already have the ports and GPUs.
@@ -462,6 +491,7 @@ impl<'a> Supervisor<'a> {
         if have_ended {
             return;
         }
+
         warn!("killing the remaining processes of the program");
         let deadline = Instant::now() + KILL_TIMEOUT;
         let mut interval = KILL_INTERVAL;
@@ -491,15 +521,18 @@ impl<'a> Supervisor<'a> {
         if had_ended && self.wait_until_all_ended(child, tenure, ORPHAN_DELAY).await {
             return true;
         }
+
         let stop_timeout = self.job.stop_grace.unwrap_or(tenure.deadlines.default_stop_timeout());
         if child.terminate(stop_timeout) && had_ended {
             warn!("the program has ended; stopping its orphaned child processes");
         }
+
         let kill_at = Instant::now() + stop_timeout;
         let grace = || kill_at.saturating_duration_since(Instant::now());
         if self.wait_until_all_ended(child, tenure, ORPHAN_DELAY.min(grace())).await {
             return true;
         }
+
         if was_ready {
             let at_most = HANDLE_TIMEOUT.min(grace()).min(tenure.time_until_kill());
             replace_handle(child, tenure, own_process().ok(), at_most).await;
@@ -550,7 +583,7 @@ async fn replace_handle(
     at_most: Duration,
 ) {
     let process = process.filter(|_| !child.is_contained());
-    if let Some(liveness) = process.and_then(|it| liveness_of(Handle::Process(it)).ok()) {
+    if let Some(liveness) = process.and_then(|process| liveness_of(Handle::Process(process)).ok()) {
         let result = timeout(at_most, tenure.confirm(Some(liveness))).await;
         info!(?process, ?result, "tried to replace the handle of the allocation");
     }

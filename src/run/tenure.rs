@@ -221,11 +221,13 @@ impl Tenure {
             if remaining.is_zero() {
                 return Err(RunError::LeaseEnds);
             }
+
             let error = match timeout(remaining, self.try_confirm(liveness.clone())).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error,
                 Err(_) => continue,
             };
+
             match error.code() {
                 Some(Code::FailedPrecondition | Code::NotFound) => {
                     self.refresh().await?;
@@ -279,6 +281,7 @@ impl Tenure {
             self.wait_until_ending().await;
             return RunError::LeaseEnds;
         }
+
         loop {
             tokio::select! {
                 status = self.lease.changed() => match status {
@@ -294,6 +297,7 @@ impl Tenure {
                 },
                 () = self.restored.notified() => {}
             }
+
             if let Err(lost) = self.confirm(liveness.clone()).await {
                 return lost;
             }
@@ -340,7 +344,9 @@ impl Tenure {
         let client = &self.client;
         let lease = self.lease.id();
         // `held` is outdated if the end of the program has interrupted a confirmation.
-        if let Some(found) = find_again(client, &self.held).await?.filter(|it| it.lease == lease) {
+        if let Some(found) = find_again(client, &self.held).await?
+            && found.lease == lease
+        {
             client.attach(&found.name, found.token, found.version, 0).await?;
         }
         revoke(client, lease).await;
@@ -373,6 +379,7 @@ impl Tenure {
                 find_again(client, held).await.ok().flatten()
             }
         };
+
         revoke(client, lease.id()).await;
         last.and_then(|last| stop_reason(&last, &last))
     }
@@ -402,6 +409,7 @@ pub async fn release_allocation(
             exit_code: exit_code.filter(|_| !may_run).map(i32::from),
         })
     };
+
     let mut released = release(held.token).await;
     if let Err(refused) = &released
         && refused.code() == Some(Code::FailedPrecondition)

@@ -35,9 +35,10 @@ pub fn spawn_blocking<T: Send + 'static>(
 /// Starts boxed work. All work has the same type here, so the compiler generates the code of the
 /// runtime only once.
 fn spawn_boxed(work: Box<dyn FnOnce() + Send>) -> JoinHandle<()> {
-    match blocking_threads_disabled() {
-        true => tokio::spawn(async move { work() }),
-        false => tokio::task::spawn_blocking(work),
+    if blocking_threads_disabled() {
+        tokio::spawn(async move { work() })
+    } else {
+        tokio::task::spawn_blocking(work)
     }
 }
 

@@ -14,9 +14,11 @@ pub fn write_file(file: &Path, text: &str, mode: u32, replace: bool) -> io::Resu
     let mut temp = tempfile::Builder::new().permissions(permissions).tempfile_in(dir)?;
     temp.write_all(text.as_bytes())?;
     temp.as_file().sync_all()?;
-    match replace {
-        true => temp.persist(file)?,
-        false => temp.persist_noclobber(file)?,
-    };
+
+    if replace {
+        temp.persist(file)?;
+    } else {
+        temp.persist_noclobber(file)?;
+    }
     Ok(())
 }

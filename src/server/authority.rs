@@ -115,6 +115,7 @@ impl Node {
         if let Some((name, request)) = find_recorded(state.certificates(), machine, request) {
             return self.certify(name, &request).await;
         }
+
         let token = self.token_caller(token).filter(|caller| caller.role == Role::Join);
         let token = token.ok_or(CertifyError::NoToken)?;
         if self.inner.certificates.lacks_records(state) {
@@ -124,9 +125,11 @@ impl Node {
         if worker.is_none() && self.membership_view().members().len() >= MEMBERS_MAX {
             return Err(NotChanged::TooMany.into());
         }
+
         let name = unique_name(machine.as_str());
         let request = MachineRequest { worker, ..request.clone() };
         let certificates = self.certify(&name, &request).await?;
+
         if state.certificates().has_records() {
             let [node, client] = request.fingerprints(&name)?;
             let record = CertificateRecord {
@@ -145,7 +148,13 @@ impl Node {
             )
             .await?;
         }
-        warn!(name, host = request.host, token = %token.name, "issued the certificates of a new machine");
+
+        warn!(
+            name,
+            host = request.host,
+            token = %token.name,
+            "issued the certificates of a new machine"
+        );
         Ok(certificates)
     }
 
@@ -166,10 +175,12 @@ impl Node {
                 CertifyError::Refused(_) => Status::invalid_argument(error.to_string()),
                 _ => Status::unavailable(error.to_string()),
             })?;
-        let ca_key = match is_voter {
-            true => fs::read_to_string(self.ca_dir().join("ca.key"))
-                .map_err(|error| Status::unavailable(format!("cannot read the key: {error}")))?,
-            false => String::new(),
+
+        let ca_key = if is_voter {
+            fs::read_to_string(self.ca_dir().join("ca.key"))
+                .map_err(|error| Status::unavailable(format!("cannot read the key: {error}")))?
+        } else {
+            String::new()
         };
         Ok(peer::CertifyResponse { ca, node, admin, ca_key })
     }
@@ -182,6 +193,7 @@ impl Node {
     ) -> Result<Certified, String> {
         let membership = self.inner.metrics().membership_config;
         let membership = membership.membership();
+
         let mut reasons = Vec::new();
         for id in membership.voter_ids().filter(|id| *id != self.id()) {
             let Some(member) = membership.get_node(&id) else { continue };
@@ -200,10 +212,11 @@ impl Node {
                 Err(why) => reasons.push(why),
             }
         }
-        Err(match reasons.is_empty() {
-            true => "there is no other voter".into(),
-            false => reasons.join("; "),
-        })
+
+        if reasons.is_empty() {
+            return Err("there is no other voter".into());
+        }
+        Err(reasons.join("; "))
     }
 
     /// Returns whether this node is a voter, as far as it knows.

@@ -77,6 +77,7 @@ impl Node {
         let Ok(permit) = self.inner.readers.backups.clone().try_acquire_owned() else {
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
         };
+
         let table = self.table();
         let written = table.clone();
         let source = self.history().clone();
@@ -89,6 +90,7 @@ impl Node {
             let batches = history.into_iter().flat_map(|last| source.batches(last));
             raft::write_backup(&written, batches, &mut writer).and_then(|()| writer.flush())
         });
+
         // A write error must reach the reader. A stream that simply ended would look like a
         // complete backup.
         tokio::spawn(async move {
@@ -144,6 +146,7 @@ pub(super) async fn run(node: Node, plan: BackupPlan) {
     let id = node.id().to_string();
     let mut every = ticks(plan.every);
     let mut last: Option<Revision> = None;
+
     while node.runs() {
         every.tick().await;
         let table: Arc<Table> = node.table();
@@ -159,12 +162,14 @@ pub(super) async fn run(node: Node, plan: BackupPlan) {
         if last == Some(revision) {
             continue;
         }
+
         let BackupPlan { dir, keep, .. } = plan.clone();
         let written = spawn_blocking(move || {
             let path = write_one(&dir, &table, &cluster)?;
             retain(&dir, &cluster, keep)?;
             Ok::<_, io::Error>(path)
         });
+
         let result = match written.await.map_err(io::Error::other).flatten() {
             Ok(path) => {
                 info!(path = %path.display(), %revision, "wrote a backup");

@@ -54,11 +54,32 @@ pub(super) async fn create_cluster(
     local_incarnation: &str,
     proposal: Option<&Proposal>,
 ) -> Result<(), BootstrapError> {
+    let (mut members, level) =
+        wait_for_members(config, network, cluster_id, local_incarnation, proposal).await?;
+    check_certificates(&members)?;
+    for member in members.values_mut() {
+        member.begins_at_level = level;
+    }
+
+    raft.initialize(members).await.map_err(|e| BootstrapError::Raft(e.to_string()))?;
+    info!(cluster_id, "the cluster has begun");
+    Ok(())
+}
+
+/// Probes the listed nodes until all are ready. Returns their records, and the highest feature
+/// level that all of them support.
+async fn wait_for_members(
+    config: &NodeConfig,
+    network: &PeerNetwork,
+    cluster_id: &str,
+    local_incarnation: &str,
+    proposal: Option<&Proposal>,
+) -> Result<(BTreeMap<NodeId, Member>, u32), BootstrapError> {
     let ours = &config.entry.initial_cluster();
     let mut members = BTreeMap::new();
     let mut round: u32 = 0;
-    // The highest feature level that all members support.
     let mut level = FEATURE_LEVEL;
+
     loop {
         let mut missing = Vec::new();
         for (id, addr) in ours {
@@ -69,6 +90,7 @@ pub(super) async fn create_cluster(
                     continue;
                 }
             };
+
             let new = |client: &str, incarnation: &str| Member {
                 cluster_id: cluster_id.into(),
                 peer: addr.clone(),
@@ -82,6 +104,7 @@ pub(super) async fn create_cluster(
                 members.insert(*id, new(&config.advertise, local_incarnation));
                 continue;
             }
+
             let request = peer::ProbeRequest { members: listed(ours), ..Default::default() };
             match network.probe(*id, addr, request, PROBE_TIMEOUT).await {
                 Ok(answer) if answer.incarnation.is_empty() => {
@@ -99,21 +122,15 @@ pub(super) async fn create_cluster(
             }
         }
         if missing.is_empty() {
-            break;
+            return Ok((members, level));
         }
+
         if round.is_multiple_of(ROUNDS_PER_REPORT) {
             info!(waiting_for = missing.join("; "), "the cluster begins when all nodes are up");
         }
         round += 1;
         sleep(PROBE_INTERVAL).await;
     }
-    check_certificates(&members)?;
-    for member in members.values_mut() {
-        member.begins_at_level = level;
-    }
-    raft.initialize(members).await.map_err(|e| BootstrapError::Raft(e.to_string()))?;
-    info!(cluster_id, "the cluster has begun");
-    Ok(())
 }
 
 /// Fails if two nodes have the same certificate. Each of them could then act as the other one.
@@ -163,10 +180,12 @@ pub(super) async fn wait_for_leader(
         });
         let waiting: Vec<_> =
             futures::future::join_all(asked).await.into_iter().flatten().collect();
+
         if round.is_multiple_of(ASKS_PER_REPORT) {
-            let waiting_for = match waiting.is_empty() {
-                true => "the first message of the leader".to_string(),
-                false => waiting.join("; "),
+            let waiting_for = if waiting.is_empty() {
+                "the first message of the leader".to_string()
+            } else {
+                waiting.join("; ")
             };
             let begins = ours.keys().next();
             warn!(
@@ -201,9 +220,11 @@ fn check(
             cluster: answer.cluster.clone(),
         });
     }
+
     if answer.feature_level_max < FEATURE_LEVEL_MIN {
         return Err(BootstrapError::TooOld { peer, known: answer.feature_level_max });
     }
+
     if answer.members != listed(ours) {
         return Err(BootstrapError::ListsDiffer {
             peer,
@@ -259,6 +280,7 @@ pub(super) async fn join(
             }
             Err(JoinError::NotNow(why)) => why,
         };
+
         if round.is_multiple_of(ASKS_PER_REPORT) {
             warn!(at = peer, why, "cannot join yet; trying again");
         }
@@ -283,6 +305,7 @@ pub(super) async fn try_to_join(
             feature_level_max: FEATURE_LEVEL,
         };
         let answer = network.join(&asked, request, JOIN_TIMEOUT).await?;
+
         if answer.leader_peer.is_empty() {
             return Ok(Joined { id: answer.id, leader_peer: asked });
         }
@@ -291,6 +314,7 @@ pub(super) async fn try_to_join(
         }
         asked = answer.leader_peer;
     }
+
     Err(JoinError::NotNow(format!("{asked} was named as the leader, and does not lead")))
 }
 

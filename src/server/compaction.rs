@@ -34,6 +34,7 @@ pub(super) async fn run(node: Node, log: LogStore) {
     let every_bytes = config.upkeep.snapshot_every_bytes;
     let index = |metrics: &Metrics| metrics.snapshot.map(|at| at.index);
     let mut every = ticks(CHECK_INTERVAL);
+
     let at_start = node.inner.metrics();
     let mut newest = index(&at_start);
     let mut before = None;
@@ -42,11 +43,14 @@ pub(super) async fn run(node: Node, log: LogStore) {
     // Whether this node has already written its first, shortened span. Starts again after a
     // restart, and when a peer sends a snapshot.
     let mut staggered = false;
+
     while node.runs() {
         every.tick().await;
         let metrics = node.inner.metrics();
         let appended = log.appended_bytes();
         let now = index(&metrics);
+
+        // A new snapshot exists, so older log entries can be purged.
         if now != newest {
             if let Some(goes) = if requested { newest } else { before } {
                 let _ = raft.trigger().purge_log(goes).await; // fails if Raft has ended
@@ -55,6 +59,7 @@ pub(super) async fn run(node: Node, log: LogStore) {
             if let Some(left) = before {
                 network.send_snapshot_before(left);
             }
+
             before = newest;
             // Entries that arrived while the snapshot was being written count towards the next one.
             if !requested {
@@ -64,6 +69,8 @@ pub(super) async fn run(node: Node, log: LogStore) {
             newest = now;
             requested = false;
         }
+
+        // Request the next snapshot once the log has grown by a span of bytes or of entries.
         let shortening = |every| if staggered { 0 } else { shortening(node.id(), &metrics, every) };
         let span = every_bytes - shortening(every_bytes);
         let entries = shortening(every_entries);

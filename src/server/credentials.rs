@@ -141,10 +141,8 @@ impl Credentials {
 
     /// Whether the machine needs new certificates for this address.
     pub fn are_due(&self, host: &str) -> bool {
-        let (files, host) = match self.is_worker() {
-            true => (self.of_client(), None),
-            false => (self.of_node(), Some(host)),
-        };
+        let (files, host) =
+            if self.is_worker() { (self.of_client(), None) } else { (self.of_node(), Some(host)) };
         !is_valid_during(&files.cert, host, now()..now() + RENEW_BEFORE)
     }
 
@@ -172,9 +170,11 @@ impl Credentials {
         if !self.has_ca_key() || !self.are_due(host) {
             return Ok(());
         }
-        let name = match self.has_certificates() {
-            true => ServerTls::load(self.of_node())?.name().to_string(),
-            false => unique_name(machine),
+
+        let name = if self.has_certificates() {
+            ServerTls::load(self.of_node())?.name().to_string()
+        } else {
+            unique_name(machine)
         };
         let ca = CertificateAuthority::load(&self.ca)?;
         self.store(&ca.certify_machine(&name, &self.request(host)?, now())?)

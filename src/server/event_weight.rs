@@ -44,10 +44,11 @@ impl Weigher {
             // version keeps is known now, so this event counts it.
             (Event::Worker(worker), _) => {
                 let previous = guard(&self.0).replace(worker);
-                WORKER_VERSION_BYTES + previous.map_or(0, |it| it.unshared_bytes(worker))
+                WORKER_VERSION_BYTES
+                    + previous.map_or(0, |previous| previous.unshared_bytes(worker))
             }
             (Event::WorkerRemoved(name), _) => {
-                let last = guard(&self.0).by_name.remove(name).and_then(|it| it.upgrade());
+                let last = guard(&self.0).by_name.remove(name).and_then(|last| last.upgrade());
                 last.map_or(0, |worker| worker.data_bytes())
             }
             _ => 0,

@@ -4,8 +4,10 @@
 //! the read arrived:
 //!
 //! ```text
-//! reads A and B arrive    the follower has applied entry 40, and requests a read index from the leader
-//! read C arrives          C waits for the next round, because the leader may have chosen the index already
+//! reads A and B arrive    the follower has applied entry 40, and requests a read index from the
+//!                         leader
+//! read C arrives          C waits for the next round, because the leader may have chosen the index
+//!                         already
 //! the leader responds     a quorum has confirmed its leadership, and the index is 42
 //! entry 42 is applied     A and B get the table, and the round for C begins
 //! ```

@@ -51,6 +51,7 @@ impl Node {
         if self.predecessors().is_none() {
             return Err(ForwardError::NotSent("this node has not received its table yet".into()));
         }
+
         fail_point!("forward-before-send", |_| Err(ForwardError::NotSent("a failpoint".into())));
         let certificate = certificate.map(Into::into);
         let request =
@@ -61,6 +62,7 @@ impl Node {
             Ok(answer) => answer?,
             Err(_) => return Err(ForwardError::Broken("the deadline passed".into())),
         };
+
         fail_point!("forward-answer-lost", |_| Err(ForwardError::Broken("a failpoint".into())));
         match answer.result {
             Some(peer::forward_response::Result::Response(bytes)) => Ok(Ok(bytes)),
@@ -184,6 +186,7 @@ impl PeerHooks for Hooks {
         let deadline =
             arrived + Duration::from_millis(request.remaining_ms).min(FORWARDED_CALL_TIMEOUT);
         let peer::ForwardRequest { method, request_id, caller, certificate, .. } = &request;
+
         tokio::task::yield_now().await;
         let running = self.abandoned.begin(identify(request.header.as_ref(), request.call));
         let result = match self.calls.get() {
@@ -201,6 +204,7 @@ impl PeerHooks for Hooks {
             },
             None => Err(tonic::Status::unavailable("this node is starting")),
         };
+
         use peer::forward_response::Result as Answer;
         let result = match result {
             Ok(response) => Answer::Response(response),

@@ -77,6 +77,7 @@ pub(super) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, Star
     let address = &node.inner.config.advertise_peer;
     let Some(old) = earlier_address(node, probed).await else { return Ok(Settled::Known) };
     check_directory(node, probed)?;
+
     if node.membership_view().is_only_voter() {
         let other = probe_at(node, id, &old).await;
         if other.is_some_and(|other| other.session != node.inner.data.session()) {
@@ -85,6 +86,7 @@ pub(super) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, Star
         }
         return Ok(Settled::RecordsItself);
     }
+
     info!(from = old, to = address, "this node has moved, and the other voters must record that");
     if planted::is(Bug::MovedNodeVotesEarly) {
         let node = node.clone();
@@ -137,6 +139,7 @@ fn check_directory(node: &Node, probed: &Probed) -> Result<(), StartError> {
     if planted::is(Bug::MoveOfOutdatedCopy) {
         return Ok(());
     }
+
     let end = node.inner.data.log()?.bounds().1.map(|at| (at.term, at.index));
     for (voter, answer) in probed {
         let Some(seen) = answer.as_ref().and_then(|answer| answer.last_acknowledged) else {
@@ -162,10 +165,12 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
     // silence of the voters would look like a committed move.
     let has_old_record = node.membership_view().member(node.id()).is_ok_and(|own| own.peer == old);
     let mut logged_at: Option<Instant> = None;
+
     loop {
         // Voters that did not respond before may have seen an entry that this node lacks.
         let probed = node.probe_others(PROBE_TIMEOUT).await;
         check_directory(node, &probed)?;
+
         let is_committed = has_old_record && earlier_address(node, &probed).await.is_none();
         let recorded = if is_committed { Ok(()) } else { ask_to_record(node).await };
         let why = match recorded {
@@ -181,6 +186,7 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
             }
             Err(JoinError::NotNow(why)) => why,
         };
+
         if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             logged_at = Some(Instant::now());
             warn!(
@@ -267,6 +273,7 @@ impl Node {
         if old.is_some_and(|old| old.session != session) {
             return Err(Status::failed_precondition(still_runs(id, from)));
         }
+
         // The entry cuts off the original even if it is never committed, and the cluster may need
         // that one for its majority.
         let membership_view = self.membership_view();
@@ -274,6 +281,7 @@ impl Node {
         if membership_view.live(&others) * 2 <= membership_view.voters().len() {
             return Err(Status::unavailable("too few of the other voters are live"));
         }
+
         match new.filter(|new| new.session == session) {
             None => Err(Status::unavailable(format!("node {id} does not respond at {to}"))),
             // The node then checks its directory again, and exits with the details.
@@ -310,10 +318,12 @@ impl Node {
         if probe_at(self, id, &moved.peer).await.is_none_or(|new| self.is_outdated(id, &new)) {
             return Err(NotChanged::UnderWay);
         }
+
         info!(id, to = moved.peer, "a member has moved");
         let network = &self.inner.network;
         let to = (membership_view.leader_id(), moved.peer.clone());
         let before = network.relocate(id, Some(to));
+
         let change = ChangeMembers::SetNodes([(id, moved)].into());
         let changed = self.change(membership_view, change, deadline).await;
         if !matches!(changed, Ok(()) | Err(NotChanged::Call(CallError::Unknown(_)))) {

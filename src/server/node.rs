@@ -272,6 +272,7 @@ impl Node {
         if let Err(error) = self.wait_for_feature_level(deadline).await {
             return commands.iter().map(|_| Err(error.clone())).collect();
         }
+
         let mut admitted = Vec::with_capacity(commands.len());
         // The answer for each command that is refused without a proposal.
         let mut refused = Vec::with_capacity(commands.len());
@@ -284,10 +285,12 @@ impl Node {
             }
             refused.push(answer);
         }
+
         let proposed = self.inner.proposer.propose_all(admitted, caller, deadline).await;
         if proposed.iter().any(Result::is_ok) {
             self.set_recovered();
         }
+
         let mut proposed = proposed.into_iter();
         let mut next = || proposed.next().expect("as many answers as commands");
         refused.into_iter().map(|answer| answer.unwrap_or_else(&mut next)).collect()
@@ -297,14 +300,15 @@ impl Node {
     /// leader.
     fn admit(&self, commands: &[Command]) -> Vec<Result<(), CallError>> {
         let Some(why) = self.refuses_growth() else { return vec![Ok(()); commands.len()] };
+
         let state = &self.table().state;
-        let admit = |command| match disk_space::grows(command, state) {
-            true => {
-                metrics::counter!("portwarden_proposals_refused_total", "reason" => "low_space")
-                    .increment(1);
-                Err(CallError::LowSpace { why: why.clone(), retry_after: disk_space::RETRY_AFTER })
+        let admit = |command| {
+            if !disk_space::grows(command, state) {
+                return Ok(());
             }
-            false => Ok(()),
+            metrics::counter!("portwarden_proposals_refused_total", "reason" => "low_space")
+                .increment(1);
+            Err(CallError::LowSpace { why: why.clone(), retry_after: disk_space::RETRY_AFTER })
         };
         commands.iter().map(admit).collect()
     }
@@ -369,6 +373,7 @@ impl Node {
             Some(id) if id == self.id() => return self.read(deadline).await,
             Some(_) => {}
         }
+
         let view = self.inner.follower_reads.read(deadline).await.map_err(|error| match error {
             CallError::Expired => {
                 CallError::NotReady("the leader did not confirm the read within the timeout".into())
@@ -396,10 +401,12 @@ impl Node {
         if !self.has_recovered() {
             return Err(CallError::NotReady("this node is still recovering its table".into()));
         }
+
         let table = self.inner.view.table();
         if table.state.revision >= min_revision {
             return Ok(table);
         }
+
         let Ok(_room) = self.inner.readers.stale.try_acquire() else {
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
         };
@@ -417,10 +424,10 @@ impl Node {
     /// Returns the specs of these workers from this node's own copy. Waits while an entry is being
     /// applied.
     pub fn specs_of(&self, workers: &BTreeSet<&WorkerName>) -> Specs {
-        match workers.is_empty() {
-            true => Specs::new(),
-            false => self.inner.view.with_table(|table| table.state.specs_of(workers)),
+        if workers.is_empty() {
+            return Specs::new();
         }
+        self.inner.view.with_table(|table| table.state.specs_of(workers))
     }
 
     /// Reads this node's own table without a copy. `apply` waits meanwhile, so `read` must be
@@ -444,6 +451,7 @@ impl Node {
     /// leader is known.
     pub async fn route(&self, deadline: Deadline) -> Result<Option<NodeId>, CallError> {
         self.check_member()?;
+
         let mut metrics = self.inner.raft.metrics();
         loop {
             let leader = {
@@ -457,6 +465,7 @@ impl Node {
                     leader => leader,
                 }
             };
+
             match leader {
                 Some(id) if id == self.id() => return Ok(None),
                 Some(id) => return Ok(Some(id)),
@@ -509,16 +518,17 @@ impl Node {
 
     /// Fails if this node has been removed from the cluster.
     pub fn check_member(&self) -> Result<(), CallError> {
-        match *self.inner.network.removed().borrow() {
-            true => Err(CallError::NotReady(self.why_removed())),
-            false => Ok(()),
+        if *self.inner.network.removed().borrow() {
+            return Err(CallError::NotReady(self.why_removed()));
         }
+        Ok(())
     }
 
     fn why_no_leader(&self) -> String {
-        match self.inner.is_bootstrapped() {
-            true => "no leader is known: check that a majority of the nodes is running".into(),
-            false => "the cluster has not begun: waiting for all nodes of --initial-cluster".into(),
+        if self.inner.is_bootstrapped() {
+            "no leader is known: check that a majority of the nodes is running".into()
+        } else {
+            "the cluster has not begun: waiting for all nodes of --initial-cluster".into()
         }
     }
 

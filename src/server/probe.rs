@@ -73,6 +73,7 @@ impl Node {
         let room = self.inner.health.space.own();
         let refused = self.refuses_growth();
         let metrics = self.inner.metrics();
+
         peer::ProbeResponse {
             pristine: self.inner.recovery.pristine && !self.inner.is_bootstrapped(),
             members: super::bootstrap::listed(&self.inner.config.entry.initial_cluster()),

@@ -174,6 +174,7 @@ impl Proposer {
         let groups = grouped(commands).into_iter().map(|(places, commands)| async move {
             (places, self.propose_group(commands, caller.cloned(), deadline).await)
         });
+
         for (places, result) in join_all(groups).await {
             match result {
                 Ok(BatchReply { applied, specs }) => {
@@ -181,9 +182,14 @@ impl Proposer {
                         answers[at] = Some(Ok(Written { applied, specs: specs.clone() }));
                     }
                 }
-                Err(error) => places.iter().for_each(|&at| answers[at] = Some(Err(error.clone()))),
+                Err(error) => {
+                    for at in places {
+                        answers[at] = Some(Err(error.clone()));
+                    }
+                }
             }
         }
+
         let lost = || Err(CallError::Unknown("the command got no answer".into()));
         answers.into_iter().map(|answer| answer.unwrap_or_else(lost)).collect()
     }
@@ -206,10 +212,12 @@ impl Proposer {
             self.urgent_refused.fetch_or(urgent, Ordering::Relaxed);
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
         };
+
         for (count, kind) in commands.iter().map(Command::kind).dedup_with_count() {
             metrics::counter!("portwarden_proposals_total", "command" => kind)
                 .increment(count as u64);
         }
+
         let state = Arc::new(AtomicU8::new(QUEUED));
         let (answer, answered) = oneshot::channel();
         let queued = Instant::now();
@@ -223,11 +231,14 @@ impl Proposer {
             answer,
             _permits: permits,
         };
+
         let stopping = || CallError::NotReady("the node is stopping".into());
         lane.queue.send(group).map_err(|_| stopping())?;
         if waiting([&self.urgent.room, &self.normal.room]) >= ENTRY_COMMANDS_MAX {
             self.entry_full.notify_one();
         }
+
+        // Without a result, the outcome is only certain if the group is still in the queue.
         match timeout_at(deadline, answered).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) if leave_queue(&state, ABANDONED) => Err(stopping()),
@@ -246,6 +257,7 @@ fn grouped(commands: Vec<Command>) -> Vec<(Vec<usize>, Vec<Command>)> {
     let mut groups: Vec<(Vec<usize>, Vec<Command>)> = Vec::new();
     // For each lane: the group that is being filled, and its weight in bytes.
     let mut open: [Option<(usize, usize)>; 2] = [None; 2];
+
     for (place, command) in commands.into_iter().enumerate() {
         let weight = weight_bytes(&command);
         let open = &mut open[usize::from(is_urgent(&command))];
@@ -261,6 +273,7 @@ fn grouped(commands: Vec<Command>) -> Vec<(Vec<usize>, Vec<Command>)> {
                 (groups.len() - 1, 0)
             }
         };
+
         *open = Some((at, filled + weight));
         groups[at].0.push(place);
         groups[at].1.push(command);
@@ -440,11 +453,14 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
             // Several clients are active: let those that are ready to run add their commands first.
             tokio::task::yield_now().await;
         }
+
         let mut entry = Entry::default();
         entry.add(first);
         while let Some(group) = lanes.try_next(&entry) {
             entry.add(group);
         }
+
+        // With no other entry in flight, wait for the commands that `batch_delay` expects.
         let alone = in_flight.count() == 1;
         if alone && let Some((commands, until)) = batch_delay.expected() {
             let all = already_waiting + commands;
@@ -457,6 +473,7 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
         if entry.commands.is_empty() {
             continue;
         }
+
         several_callers = entry.groups.len() > 1;
         metrics::histogram!("portwarden_entry_commands").record(entry.commands.len() as f64);
         let raft = raft.clone();
@@ -541,12 +558,14 @@ impl Entry {
         let started = Instant::now();
         let Entry { commands, callers, groups, .. } = self;
         let count = commands.len();
+
         fail_point!("propose");
         // Simulates a crash of this task: no caller gets a result.
         fail_point!("propose-before-append", |_| ());
         let result = raft.client_write(Batch::with_callers(entry_time(), commands, callers)).await;
         fail_point!("propose-after-append", |_| ());
         metrics::histogram!("portwarden_proposal_seconds").record(started.elapsed().as_secs_f64());
+
         match result {
             Ok(response) if response.data.applied.len() == count => {
                 let BatchReply { applied, specs } = response.data;

@@ -50,10 +50,10 @@ impl Reads {
     /// Returns a copy of the table that contains every change that was acknowledged before this
     /// call.
     pub async fn read(&self, deadline: Instant) -> Result<Arc<Table>, CallError> {
-        match self.waiting.capacity() > URGENT_READERS_MAX {
-            true => self.read_urgently(deadline).await,
-            false => Err(OVERLOADED),
+        if self.waiting.capacity() <= URGENT_READERS_MAX {
+            return Err(OVERLOADED);
         }
+        self.read_urgently(deadline).await
     }
 
     /// Like [`Reads::read`], but may also use the slots that are reserved for urgent reads.

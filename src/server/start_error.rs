@@ -19,15 +19,17 @@ pub enum StartError {
     #[error(transparent)]
     OtherCluster(#[from] ClusterMismatch),
     #[error(
-        "node {id} started over a copy of its data directory that is outdated: the log in {} ends at entry {last}, \
-         but the leader, node {leader}, has received the acknowledgement of entry {acknowledged}; put the newest \
-         data directory back, or remove member {id} (portwarden member remove {id}) and start over an empty data \
-         directory with --join and a new id", .path.display()
+        "node {id} started over a copy of its data directory that is outdated: the log in {} ends \
+         at entry {last}, but the leader, node {leader}, has received the acknowledgement of entry \
+         {acknowledged}; put the newest data directory back, or remove member {id} (portwarden \
+         member remove {id}) and start over an empty data directory with --join and a new id",
+        .path.display()
     )]
     OutdatedData { id: NodeId, path: PathBuf, leader: NodeId, acknowledged: u64, last: u64 },
     #[error(
-        "{} belongs to a node that has agreed to begin cluster {cluster}, and must not begin or join another one: \
-         start it with the same --join and --expect as before", .path.display()
+        "{} belongs to a node that has agreed to begin cluster {cluster}, and must not begin or \
+         join another one: start it with the same --join and --expect as before",
+        .path.display()
     )]
     Agreed { path: PathBuf, cluster: String },
     #[error("node {id} cannot join: {why}")]
@@ -37,9 +39,10 @@ pub enum StartError {
     #[error("node {id} is refused by its peers: {why}")]
     Refused { id: NodeId, why: String },
     #[error(
-        "{} was node {id} of cluster {cluster}, and its log is gone: a node that \
-         lost its data is a new node; remove member {id} from the cluster (portwarden member remove \
-         {id}), and start over an empty data directory with --join and a new id", .path.display()
+        "{} was node {id} of cluster {cluster}, and its log is gone: a node that lost its data is \
+         a new node; remove member {id} from the cluster (portwarden member remove {id}), and \
+         start over an empty data directory with --join and a new id",
+        .path.display()
     )]
     LogLost { id: NodeId, cluster: String, path: PathBuf },
 }

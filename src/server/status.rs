@@ -42,73 +42,35 @@ impl Node {
             .nodes()
             .map(|(id, member)| async move { (*id, member, self.ask(*id, member, timeout).await) });
         let answers = join_all(asked).await;
-        let furthest = answers.iter().flat_map(|a| &a.2).map(|a| a.last_log).max().unwrap_or(0);
+
         let term = answers.iter().flat_map(|a| &a.2).map(|a| a.term).max().unwrap_or(0);
-        // A deposed leader may still consider itself the leader. The one with the highest term
-        // counts.
-        let leader = answers
-            .iter()
-            .filter_map(|(id, _, answer)| answer.as_ref().map(|a| (a, *id)))
-            .filter(|(answer, _)| answer.state == "leader")
-            .max_by_key(|(answer, _)| answer.term)
-            .map(|(_, id)| id);
+        let leader = find_leader(&answers);
         let own = own_problems(leader, &answers);
-        let of_leader = answers.iter().find(|(id, ..)| leader == Some(*id));
-        let replaced_in =
-            of_leader.and_then(|(.., answer)| Some(answer.as_ref()?.replaced_in_ms.clone()));
-        let replaced_in = replaced_in.unwrap_or_default();
+
         let mut notes = notes(self.inner.tls.get().is_some(), &answers);
         if voters.len() == 2 {
             notes.push(TWO_VOTERS.into());
         }
         notes.extend(self.inner.avoided.notes(&table.state, wall_clock()));
+
         let view = self.membership_view();
         let followed = view.metrics.current_leader.filter(|_| view.has_leader());
-        let members: Vec<_> = answers
-            .into_iter()
-            .map(|(id, member, answer)| {
-                let applied = answer.as_ref().map_or(0, |a| a.applied);
-                v1::Member {
-                    state: match answer.as_ref().map(|a| a.state.as_str()) {
-                        None => "unreachable",
-                        Some("leader") if leader == Some(id) => "leader",
-                        Some("candidate") => "candidate",
-                        Some(_) => "follower",
-                    }
-                    .into(),
-                    // A node that was restarted may have a new client address that is not in the
-                    // membership yet.
-                    endpoint: match &answer {
-                        Some(answer) if !answer.client_endpoint.is_empty() => {
-                            answer.client_endpoint.clone()
-                        }
-                        _ => member.client.clone(),
-                    },
-                    applied,
-                    lag: furthest.saturating_sub(applied),
-                    version: answer.map(|a| a.version).unwrap_or_default(),
-                    replaced_in_ms: replaced_in.get(&id).copied(),
-                    ..member_message(&table.state, id, member, voters.contains(&id))
-                }
-            })
-            .collect();
+        let members = member_messages(&table.state, &answers, leader, &voters);
         let stats = self.table_stats().await;
         let of_table = self.table_problems(stats.problems());
+        let problems = [
+            problems(leader, followed, &members, membership.membership().get_joint_config()),
+            self.membership_problems(&members),
+            own,
+            self.inner.throttle.problems(),
+            of_table.clone(),
+        ];
+
         v1::StatusResponse {
             cluster_id: self.inner.cluster.get().unwrap_or_default().to_string(),
             leader: leader.unwrap_or(0),
             revision: table.state.revision.0,
-            problems: [
-                problems(leader, followed, &members, membership.membership().get_joint_config()),
-                self.membership_problems(&members),
-                own,
-                self.inner.throttle.problems(),
-                of_table.clone(),
-            ]
-            .concat()
-            .into_iter()
-            .unique()
-            .collect(),
+            problems: problems.into_iter().flatten().unique().collect(),
             table_problems: of_table,
             notes,
             members,
@@ -167,6 +129,7 @@ impl Node {
                  set-feature-level {FEATURE_LEVEL}`"
             ));
         }
+
         if let Some(example) = table.state.lingering().next() {
             let name = example.name();
             let worker = &example.worker;
@@ -179,6 +142,7 @@ impl Node {
                 ),
             });
         }
+
         problems.extend(queue_problems(&table.state));
         problems.extend(table.state.full_accounts().take(ACCOUNTS_NAMED_MAX));
         problems
@@ -234,29 +198,80 @@ fn sizing_message(state: &State) -> Option<v1::Sizing> {
 /// The response of each member, if there is one.
 type Answers<'a> = [(NodeId, &'a Member, Option<peer::ProbeResponse>)];
 
+/// Returns the leader with the highest term. A deposed leader may still consider itself the leader.
+fn find_leader(answers: &Answers<'_>) -> Option<NodeId> {
+    answers
+        .iter()
+        .filter_map(|(id, _, answer)| answer.as_ref().map(|a| (a, *id)))
+        .filter(|(answer, _)| answer.state == "leader")
+        .max_by_key(|(answer, _)| answer.term)
+        .map(|(_, id)| id)
+}
+
+/// Describes each member by its record and its response to the probe.
+fn member_messages(
+    state: &State,
+    answers: &Answers<'_>,
+    leader: Option<NodeId>,
+    voters: &[NodeId],
+) -> Vec<v1::Member> {
+    let furthest = answers.iter().flat_map(|a| &a.2).map(|a| a.last_log).max().unwrap_or(0);
+    let of_leader = answers.iter().find(|(id, ..)| leader == Some(*id));
+    let of_leader = of_leader.and_then(|(.., answer)| answer.as_ref());
+
+    let mut members = Vec::new();
+    for &(id, member, ref answer) in answers {
+        let applied = answer.as_ref().map_or(0, |a| a.applied);
+        members.push(v1::Member {
+            state: match answer.as_ref().map(|a| a.state.as_str()) {
+                None => "unreachable",
+                Some("leader") if leader == Some(id) => "leader",
+                Some("candidate") => "candidate",
+                Some(_) => "follower",
+            }
+            .into(),
+            // A node that was restarted may have a new client address that is not in the
+            // membership yet.
+            endpoint: match answer {
+                Some(answer) if !answer.client_endpoint.is_empty() => {
+                    answer.client_endpoint.clone()
+                }
+                _ => member.client.clone(),
+            },
+            applied,
+            lag: furthest.saturating_sub(applied),
+            version: answer.as_ref().map(|a| a.version.clone()).unwrap_or_default(),
+            replaced_in_ms: of_leader.and_then(|leader| leader.replaced_in_ms.get(&id).copied()),
+            ..member_message(state, id, member, voters.contains(&id))
+        });
+    }
+    members
+}
+
 /// Describes missing TLS, certificates that expire soon, an upgrade that is not complete, clocks
 /// that differ, and histories that are incomplete.
 fn notes(has_tls: bool, answers: &Answers<'_>) -> Vec<String> {
     let now_ms = wall_clock().0;
-    let expiring = answers.iter().filter_map(|(id, _, answer)| {
-        expiry_note(*id, answer.as_ref()?.certificate_expires_at_ms, now_ms)
-    });
-    let no_tls = "the nodes do not use TLS: everybody who reaches them can change the cluster";
-    let versions =
-        answers.iter().filter_map(|(.., answer)| Some(answer.as_ref()?.version.as_str()));
+    let answered = || answers.iter().filter_map(|(id, _, answer)| Some((*id, answer.as_ref()?)));
+    let mut notes = Vec::new();
+
+    if !has_tls {
+        let no_tls = "the nodes do not use TLS: everybody who reaches them can change the cluster";
+        notes.push(no_tls.into());
+    }
+    for (id, answer) in answered() {
+        notes.extend(expiry_note(id, answer.certificate_expires_at_ms, now_ms));
+    }
+
+    let versions = answered().map(|(_, answer)| answer.version.as_str());
     let versions: BTreeSet<_> = versions.filter(|version| !version.is_empty()).collect();
-    let versions = (versions.len() > 1)
-        .then(|| format!("members run different versions: {}", versions.iter().join(", ")));
-    let no_tls = (!has_tls).then(|| no_tls.into());
-    let histories =
-        answers.iter().filter_map(|(id, _, answer)| history_note(*id, answer.as_ref()?));
-    no_tls
-        .into_iter()
-        .chain(expiring)
-        .chain(versions)
-        .chain(clock_note(answers))
-        .chain(histories)
-        .collect()
+    if versions.len() > 1 {
+        notes.push(format!("members run different versions: {}", versions.iter().join(", ")));
+    }
+
+    notes.extend(clock_note(answers));
+    notes.extend(answered().filter_map(|(id, answer)| history_note(id, answer)));
+    notes
 }
 
 fn history_note(id: NodeId, state: &peer::ProbeResponse) -> Option<String> {
@@ -302,6 +317,7 @@ fn own_problems(leader: Option<NodeId>, answers: &Answers<'_>) -> Vec<String> {
     let mut problems: Vec<_> = recovering
         .map(|(id, ..)| format!("member {id} is still recovering its table after a restart"))
         .collect();
+
     let low = answered().filter(|(.., answer)| answer.low_space).map(|(id, member, answer)| {
         let peer = &member.peer;
         let free = answer.free_bytes;
@@ -311,6 +327,7 @@ fn own_problems(leader: Option<NodeId>, answers: &Answers<'_>) -> Vec<String> {
     });
     problems.extend(low);
     problems.extend(answered().flat_map(|(.., answer)| answer.local_problems.iter().cloned()));
+
     if let Some((.., answer)) = answered().find(|(id, ..)| leader == Some(*id)) {
         let why = &answer.growth_refused;
         if !why.is_empty() {
@@ -338,6 +355,7 @@ fn problems(
     let of_config =
         |voters: &BTreeSet<NodeId>| (voters.iter().filter(is_live).count(), voters.len());
     let lacking = configs.iter().map(of_config).find(|(live, voters)| live * 2 <= *voters);
+
     if members.is_empty() {
         problems
             .push("the cluster has not begun: waiting for all nodes of --initial-cluster".into());
@@ -355,17 +373,15 @@ fn problems(
             None => "no leader: an election is in progress".into(),
         });
     }
+
     for member in members {
         let id = member.id;
         let endpoint = &member.peer_endpoint;
         if member.state == "unreachable" {
-            let hint = match member.spare {
-                true => {
-                    format!(
-                        "; if it is permanently gone, remove it (portwarden member remove {id})"
-                    )
-                }
-                false => String::new(),
+            let hint = if member.spare {
+                format!("; if it is permanently gone, remove it (portwarden member remove {id})")
+            } else {
+                String::new()
             };
             problems.push(format!("member {id} at {endpoint} is unreachable{hint}"));
         } else if member.lag > LAG_PROBLEM_ENTRIES {

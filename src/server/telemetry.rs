@@ -40,6 +40,17 @@ pub const QUEUE_WAIT_SECONDS: &str = "portwarden_queue_wait_seconds";
 /// Registers all metrics with their units and descriptions. Call it once per process, after the
 /// recorder is set.
 pub fn describe() {
+    describe_counters();
+    describe_histograms();
+    describe_gauges();
+
+    let version = env!("CARGO_PKG_VERSION");
+    let level = FEATURE_LEVEL.to_string();
+    gauge!("portwarden_build_info", "version" => version, "feature_level" => level).set(1.0);
+    start_series_at_zero();
+}
+
+fn describe_counters() {
     for (name, text) in [
         ("portwarden_proposals_total", "Commands accepted for proposal, by command"),
         ("portwarden_proposals_refused_total", "Commands refused before proposal, by reason"),
@@ -75,6 +86,9 @@ pub fn describe() {
     ] {
         describe_counter!(name, text);
     }
+}
+
+fn describe_histograms() {
     for (name, text) in [
         ("portwarden_entry_commands", "Commands in one log entry"),
         ("portwarden_read_round_readers", "Reads served by one read round"),
@@ -82,6 +96,7 @@ pub fn describe() {
         describe_histogram!(name, Unit::Count, text);
         let _registered = histogram!(name);
     }
+
     for (name, text) in [
         ("portwarden_queue_seconds", "Time from the arrival of a command until it joins an entry"),
         (QUEUE_WAIT_SECONDS, "Time that granted requests have waited for ports and GPUs"),
@@ -100,6 +115,9 @@ pub fn describe() {
         describe_histogram!(name, Unit::Seconds, text);
         let _registered = histogram!(name);
     }
+}
+
+fn describe_gauges() {
     for (name, text) in [
         (
             "portwarden_build_info",
@@ -173,9 +191,10 @@ pub fn describe() {
     ] {
         describe_gauge!(name, text);
     }
-    let version = env!("CARGO_PKG_VERSION");
-    let level = FEATURE_LEVEL.to_string();
-    gauge!("portwarden_build_info", "version" => version, "feature_level" => level).set(1.0);
+}
+
+/// Sets each known series to 0, so that it is exported before its first event.
+fn start_series_at_zero() {
     let start_at_zero = |name: &'static str, label: &'static str, values: &[&'static str]| {
         for value in values.iter() {
             counter!(name, label => *value).absolute(0);
@@ -190,6 +209,7 @@ pub fn describe() {
     start_at_zero("portwarden_backups_total", "result", &["ok", "failed"]);
     start_at_zero("portwarden_keepalives_total", "result", &["renewed", "denied", "gone"]);
     start_at_zero("portwarden_releases_total", "reason", &["holder", "forced", "reclaimed"]);
+
     for &kind in Command::KINDS {
         counter!("portwarden_proposals_total", "command" => kind).absolute(0);
         counter!("portwarden_commands_applied_total", "command" => kind, "outcome" => "ok")
@@ -199,6 +219,7 @@ pub fn describe() {
         counter!("portwarden_reclaims_total", "cause" => cause.name()).absolute(0);
         counter!("portwarden_lingering_total", "cause" => cause.name()).absolute(0);
     }
+
     counter!("portwarden_replicas_differ_total").absolute(0);
     counter!("portwarden_snapshots_installed_total").absolute(0);
     counter!("portwarden_quarantines_total").absolute(0);
@@ -207,6 +228,7 @@ pub fn describe() {
     counter!("portwarden_overdue_total").absolute(0);
     counter!("portwarden_watchers_cut_off_total").absolute(0);
     counter!("portwarden_history_errors_total").absolute(0);
+
     gauge!("portwarden_history_bytes").set(0.0);
     gauge!("portwarden_watchers").set(0.0);
     for kind in Kind::ALL {
@@ -290,6 +312,7 @@ impl Tally {
             Err(_) => "conflict",
         };
         self.count(Counted::Applied { command: command.kind(), outcome });
+
         match command {
             Command::Quarantine { .. } if !events.is_empty() => self.count(Counted::Quarantined),
             Command::SetWorkerPhase { phase: WorkerPhase::Lost, .. } if !events.is_empty() => {
@@ -297,6 +320,7 @@ impl Tally {
             }
             _ => {}
         }
+
         for event in events.iter() {
             self.event(at, event);
         }
@@ -325,7 +349,10 @@ impl Tally {
                 histogram!(QUEUE_WAIT_SECONDS).record(waited);
             }
             Event::Stopping(allocation)
-                if allocation.stop.as_ref().is_some_and(|it| it.cause == StopCause::Preempted) =>
+                if allocation
+                    .stop
+                    .as_ref()
+                    .is_some_and(|stop| stop.cause == StopCause::Preempted) =>
             {
                 self.count(Counted::Preempted);
             }
@@ -399,6 +426,7 @@ pub(super) async fn report(node: Node) {
     let backups = node.inner.config.backups.as_ref();
     let backup_seconds = backups.map_or(0.0, |plan| plan.every.as_secs_f64());
     gauge!("portwarden_backup_every_seconds", "node" => id.clone()).set(backup_seconds);
+
     let mut every = ticks(REPORT_INTERVAL);
     let mut lags = Lags::default();
     let mut shown = BTreeSet::from([node.id()]);
@@ -408,6 +436,7 @@ pub(super) async fn report(node: Node) {
         if raft.running_state.is_err() {
             return;
         }
+
         let table = node.table();
         let oldest = oldest_request(&table.state);
         let applied = raft.last_applied.map_or(0, |id| id.index());
@@ -426,11 +455,13 @@ pub(super) async fn report(node: Node) {
         ] {
             gauge!(name, "node" => id.clone()).set(value as f64);
         }
+
         for phase in [Phase::Reserved, Phase::Bound, Phase::Lingering] {
             let count = table.state.phase_count(phase) as f64;
             let labels = [("node", id.clone()), ("phase", phase.name().to_string())];
             gauge!("portwarden_allocations", &labels).set(count);
         }
+
         for (kind, count, most) in [
             ("workers", table.state.worker_count(), WORKERS_MAX),
             ("allocations", table.state.allocation_count(), ALLOCATIONS_MAX),

@@ -67,6 +67,7 @@ impl Throttle {
         let debt = |buckets: &Mutex<BTreeMap<Arc<str>, TokenBucket>>| {
             Some(guard(buckets).get_mut(name)?.take(0)).filter(|debt| !debt.is_zero())
         };
+
         let allocates = matches!(command, Command::Allocate { .. } | Command::Submit { .. });
         // The other commands count, but this limit does not refuse them: running programs need them
         // to keep or release their grants.
@@ -78,6 +79,7 @@ impl Throttle {
                     | Command::Update { .. }
                     | Command::ReportConflict { .. }
             );
+
         let (why, remaining) = if allocates && let Some(debt) = debt(&self.buckets) {
             let share_mib = self.share_bytes? >> 20;
             (format!("{name} has reached its limit of {share_mib} MiB of history a day"), debt)
@@ -85,6 +87,7 @@ impl Throttle {
             let debt = debt(&self.event_buckets).filter(|_| is_repeatable)?;
             (format!("{name} is slowed to {ACCOUNT_EVENTS_PER_SECOND_MAX} events a second"), debt)
         };
+
         self.notify(why.clone());
         Some(CallError::Throttled { why, remaining })
     }
@@ -111,6 +114,7 @@ impl ApplyObserver for Throttle {
                 .or_insert_with(|| TokenBucket::new(burst, BURST_INTERVAL))
                 .take(self.weigher.weigh(events) + quarantines);
         }
+
         for event in events {
             if let Event::Released { allocation, .. } = event
                 && let Some(account) = &allocation.granted_by

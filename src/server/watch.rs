@@ -249,6 +249,7 @@ impl Hub {
         if state.watchers.len() >= WATCHERS_MAX {
             return Err(SubscribeError::TooMany);
         }
+
         let (queue, arriving) = mpsc::unbounded_channel();
         let waiting = Arc::<Waiting>::default();
         let id = state.next_id;
@@ -262,6 +263,8 @@ impl Hub {
             }
         }
         state.watchers.insert(id, Watcher { worker, queue, waiting: waiting.clone() });
+
+        // The watcher first receives the retained batches that reach revision `from`.
         let first = state.retained.binary_search_by(|batch| match batch.last() {
             Some(last) if last.revision >= from => Ordering::Greater,
             _ => Ordering::Less,
@@ -278,7 +281,8 @@ impl Hub {
     /// Returns once every event up to `revision` is in the queues of the watchers.
     pub async fn reached(&self, revision: Revision) {
         let mut reached = self.0.reached.subscribe();
-        let _ = reached.wait_for(|at| *at >= revision).await; // cannot fail: this hub owns the sender
+        // This cannot fail, because this hub owns the sender.
+        let _ = reached.wait_for(|at| *at >= revision).await;
     }
 
     pub fn watchers(&self) -> usize {
@@ -289,7 +293,8 @@ impl Hub {
     /// returned for this revision.
     pub fn prove(&self, revision: Revision) {
         for watcher in self.state().watchers.values() {
-            let _ = watcher.queue.send(Ok(WatchMessage::Proven(revision))); // fails if the watcher has left
+            // This fails if the watcher has left.
+            let _ = watcher.queue.send(Ok(WatchMessage::Proven(revision)));
         }
     }
 
@@ -329,6 +334,7 @@ impl WatchState {
         if groups.is_empty() {
             return;
         }
+
         let mut by_worker = BTreeMap::<&WorkerName, Vec<Group>>::new();
         for group in groups.iter().filter(|_| !self.by_worker.is_empty()) {
             let workers: BTreeSet<_> = group.events().iter().filter_map(worker_of).collect();
@@ -336,6 +342,7 @@ impl WatchState {
                 by_worker.entry(worker).or_default().push(group.clone());
             }
         }
+
         let mut slow = Vec::new();
         for (worker, groups) in by_worker {
             slow.extend(self.queue_batch(&self.by_worker[worker], Arc::new(groups)));
@@ -345,6 +352,7 @@ impl WatchState {
         for id in slow {
             self.end(id, WatchEnd::Slow);
         }
+
         self.retained_events += events_of(&batch);
         self.retained.push_back(batch);
         while self.retained_events > RETAINED_MAX_EVENTS
@@ -433,9 +441,11 @@ impl ApplyObserver for Hub {
         due.append(pending);
         let too_many = *due_events > DUE_MAX_EVENTS;
         drop(unsent);
-        match too_many {
-            true => self.send_events(&mut self.state()),
-            false => self.0.due.notify_one(),
+
+        if too_many {
+            self.send_events(&mut self.state());
+        } else {
+            self.0.due.notify_one();
         }
     }
 

@@ -15,6 +15,10 @@ use super::StoreError;
 pub const BOOTSTRAP_SECRET: &str = "bootstrap-secret";
 
 /// Returns the secret in a data directory: 64 hexadecimal digits. Creates it if there is none.
+///
+/// # Errors
+///
+/// [`StoreError::Io`] if the file cannot be read or written.
 pub fn bootstrap_secret(dir: &Path) -> Result<String, StoreError> {
     let path = dir.join(BOOTSTRAP_SECRET);
     let read = || std::fs::read_to_string(&path).map(|text| text.trim().to_string());
@@ -26,6 +30,7 @@ pub fn bootstrap_secret(dir: &Path) -> Result<String, StoreError> {
         // A crash may have left an empty file.
         Ok(_) | Err(_) => {}
     }
+
     let secret: String = (0..2).map(|_| uuid::Uuid::new_v4().simple().to_string()).collect();
     let write = || {
         let mut options = OpenOptions::new();

@@ -139,7 +139,7 @@ pub(super) fn read_entries(
     mut chunks: impl Iterator<Item = sled::Result<(sled::IVec, sled::IVec)>>,
 ) -> impl Iterator<Item = Result<LogRecord, StoreError>> {
     let mut expected = first;
-    let mut one = move || -> Result<Option<LogRecord>, StoreError> {
+    let mut next_entry = move || -> Result<Option<LogRecord>, StoreError> {
         let mut open: Option<PartialEntry> = None;
         for pair in chunks.by_ref() {
             let (key, value) = pair.map_err(StoreError::sled(path, "cannot be read"))?;
@@ -154,6 +154,7 @@ pub(super) fn read_entries(
                 );
                 return Err(StoreError::damaged(path, what));
             }
+
             match &mut open {
                 None => open = Some(PartialEntry::begin(path, index, &value)?),
                 Some(partial) => {
@@ -168,6 +169,7 @@ pub(super) fn read_entries(
                 return Ok(Some(record));
             }
         }
+
         match open {
             None => Ok(None),
             Some(PartialEntry { at, next, .. }) => {
@@ -176,12 +178,13 @@ pub(super) fn read_entries(
             }
         }
     };
+
     let mut failed = false;
     std::iter::from_fn(move || {
         if failed {
             return None;
         }
-        let result = one().transpose();
+        let result = next_entry().transpose();
         failed = matches!(result, Some(Err(_)));
         result
     })
@@ -200,6 +203,7 @@ pub(super) fn read_disk(
     if range.is_empty() {
         return Ok((records, 0, true));
     }
+
     let bounds = (key(range.start, 0), key(range.end, 0));
     let found = disk.range((Bound::Included(bounds.0), Bound::Excluded(bounds.1)));
     for record in read_entries(path, range.start, found) {
@@ -210,6 +214,7 @@ pub(super) fn read_disk(
         bytes += record.payload.len();
         records.push(record);
     }
+
     let missing = range.start + records.len() as u64;
     if missing < range.end {
         return Err(StoreError::damaged(path, format!("entry {missing} is missing")));

@@ -86,8 +86,14 @@ impl DataDir {
         IdentityFile::parse(&file, &text).ok()?.cluster_id
     }
 
-    /// Fails if the directory has another format version, or the data of a replaced cluster. It
-    /// changes no file. Opening the directory reports all other errors.
+    /// Checks that this build may use the directory, and changes no file.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::Replaced`] if it has the data of a replaced cluster.
+    /// - [`StoreError::Version`] or [`StoreError::VersionTooOld`] if it has another format version.
+    ///
+    /// Opening the directory reports all other errors.
     pub fn check_format(path: &Path) -> Result<(), StoreError> {
         if path.join(REPLACED_IDENTITY).exists() {
             return Err(StoreError::Replaced { path: path.into() });
@@ -106,12 +112,14 @@ impl DataDir {
     /// `node_id` is 0 if the caller does not know the id. The directory then keeps the id that it
     /// has, and a new directory has none. The next call with an id sets it permanently.
     ///
-    /// Errors:
+    /// # Errors
     ///
-    /// - Another process uses the directory.
-    /// - It belongs to another node.
-    /// - Its identity file is damaged, or has another format version.
-    /// - It contains a log or snapshots but no identity file.
+    /// - [`StoreError::Locked`] if another process uses the directory.
+    /// - [`StoreError::WrongNode`] if it belongs to another node.
+    /// - [`StoreError::Damaged`] if its identity file or its proposal is damaged, or if it contains
+    ///   a log, snapshots or a proposal but no identity file.
+    /// - [`StoreError::Io`] if a file operation fails.
+    /// - The errors of [`DataDir::check_format`].
     pub fn open(path: &Path, node_id: u64) -> Result<DataDir, StoreError> {
         DataDir::open_under(path, node_id, take_lock)
     }
@@ -124,29 +132,29 @@ impl DataDir {
     ) -> Result<DataDir, StoreError> {
         // Taking the lock already writes to the directory.
         DataDir::check_format(path)?;
+
         create_private(path).map_err(StoreError::io(path, "cannot be created"))?;
         let absolute = path.canonicalize().map_err(StoreError::io(path, "cannot be found"))?;
         sync_dir(absolute.parent().unwrap_or(&absolute))?;
         let lock = Arc::new(DirLock::new(lock(&path.join(LOCK))?));
+
         let mut identity = read_or_create_identity(path, node_id)?;
         if let Some(cluster_id) = &identity.cluster_id
             && succession::complete(path, cluster_id)?
         {
             identity = read_or_create_identity(path, node_id)?;
         }
-        let identity = match identity.node_id {
-            0 if node_id != 0 => {
-                let identity = IdentityFile { node_id, ..identity };
-                identity.write(path)?;
-                identity
-            }
-            _ => identity,
-        };
+
+        if identity.node_id == 0 && node_id != 0 {
+            identity.node_id = node_id;
+            identity.write(path)?;
+        }
         if node_id != 0 && identity.node_id != node_id {
             let path = path.to_path_buf();
             let held = identity.node_id;
             return Err(StoreError::WrongNode { path, held, given: node_id });
         }
+
         Ok(DataDir {
             path: path.to_path_buf(),
             proposal: Mutex::new(Proposal::read(path)?),
@@ -165,6 +173,10 @@ impl DataDir {
     /// Opens a directory like [`DataDir::open`], but for a simulation. The log is stored on `disk`.
     /// The directory is not locked, because leftovers of a killed simulated process would keep the
     /// lock.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`DataDir::open`], except [`StoreError::Locked`].
     #[cfg(any(test, feature = "testing"))]
     pub fn simulated(
         path: &Path,
@@ -177,6 +189,12 @@ impl DataDir {
     }
 
     /// Returns the id of the node that the directory belongs to.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::Io`] if the identity file is missing or cannot be read.
+    /// - [`StoreError::Damaged`] if it is malformed.
+    /// - [`StoreError::Version`] or [`StoreError::VersionTooOld`] if it has another format version.
     pub fn owner(path: &Path) -> Result<u64, StoreError> {
         let file = path.join(IDENTITY);
         let text = fs::read_to_string(&file).map_err(StoreError::io(&file, "cannot be read"))?;
@@ -232,7 +250,13 @@ impl DataDir {
     }
 
     /// Stores the id of the cluster, and returns once it is durable. Setting the same id again
-    /// succeeds; another id is an error.
+    /// succeeds.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::WrongCluster`] if the directory already has another id.
+    /// - [`StoreError::Misuse`] if `id` is empty or contains white space.
+    /// - [`StoreError::Io`] if the identity file cannot be written.
     pub fn set_cluster_id(&self, id: &str) -> Result<(), StoreError> {
         let mut identity = guard(&self.identity);
         match &identity.cluster_id {
@@ -260,8 +284,12 @@ impl DataDir {
         guard(&self.proposal).clone()
     }
 
-    /// Stores a proposal, and returns once it is durable. A node accepts at most one proposal:
-    /// another one is an error.
+    /// Stores a proposal, and returns once it is durable. A node accepts at most one proposal.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::WrongCluster`] if the node has accepted another proposal, and
+    /// [`StoreError::Io`] if the file cannot be written.
     pub fn accept_proposal(&self, proposal: &Proposal) -> Result<(), StoreError> {
         let mut held = guard(&self.proposal);
         match &*held {
@@ -281,11 +309,20 @@ impl DataDir {
 
     /// Returns whether the directory has no log entry, no vote and no snapshot. The node has then
     /// made no promise to any other node.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`DataDir::log`] and [`DataDir::snapshots`].
     pub fn is_pristine(&self) -> Result<bool, StoreError> {
         Ok(self.log()?.is_pristine() && self.snapshots()?.newest().is_none())
     }
 
     /// Opens the log. The first call reads and checks all of it.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`LogStore::open`], and [`StoreError::Gap`] if the snapshots are open and
+    /// entries are missing between the newest good one and the log.
     pub fn log(&self) -> Result<LogStore, StoreError> {
         let mut opened = guard(&self.opened);
         if let Some(log) = &opened.log {
@@ -303,6 +340,11 @@ impl DataDir {
     }
 
     /// Opens the snapshots. The first call checks them and renames damaged ones.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`SnapshotStore::open`], and [`StoreError::Gap`] if the log is open and
+    /// entries are missing between the newest good snapshot and the log.
     pub fn snapshots(&self) -> Result<SnapshotStore, StoreError> {
         let mut opened = guard(&self.opened);
         if let Some(snapshots) = &opened.snapshots {
@@ -341,10 +383,12 @@ fn take_lock(path: &Path) -> Result<File, StoreError> {
             return Err(StoreError::io(path, "cannot be locked")(error));
         }
     }
+
     // Free the reserve before the first write, but only after the directory is locked.
     if let Some(dir) = path.parent() {
         super::space::free_reserve_if_full(dir)?;
     }
+
     let write = |file: &mut File| {
         file.set_len(0)?;
         file.rewind()?;
@@ -400,6 +444,7 @@ impl IdentityFile {
         if found != FORMAT {
             return Err(StoreError::other_format(file, "the data directory", found));
         }
+
         let mut field = |name: &str| {
             let value = lines.next().and_then(|line| line.strip_prefix(name)?.strip_prefix(' '));
             value.filter(|v| !v.is_empty()).map(String::from)
@@ -409,6 +454,7 @@ impl IdentityFile {
             incarnation: field("incarnation").ok_or_else(damaged)?,
             cluster_id: field("cluster"),
         };
+
         // Accept only files that this program would write in exactly the same way.
         if identity.text() != text {
             return Err(damaged());

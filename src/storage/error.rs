@@ -18,20 +18,48 @@ const START_ANEW: &str = "to start anew, move the old data directory of every ma
 pub enum StoreError {
     #[error("{}: {what}: {source}", .path.display())]
     Io { path: PathBuf, what: &'static str, source: io::Error },
-    #[error("{} is in use by process {holder}; stop that process, or start this node with another --data-dir", .path.display())]
+    #[error(
+        "{} is in use by process {holder}; stop that process, or start this node with another \
+         --data-dir",
+        .path.display()
+    )]
     Locked { path: PathBuf, holder: String },
-    #[error("{} is the data directory of node {held}, not of node {given}; start it with --id {held}, or start node {given} with another --data-dir", .path.display())]
+    #[error(
+        "{} is the data directory of node {held}, not of node {given}; start it with --id {held}, \
+         or start node {given} with another --data-dir",
+        .path.display()
+    )]
     WrongNode { path: PathBuf, held: u64, given: u64 },
-    #[error("{} belongs to cluster {held} and not to {given}; a data directory cannot change its cluster: start this node on an empty data directory with a new id", .path.display())]
+    #[error(
+        "{} belongs to cluster {held} and not to {given}; a data directory cannot change its \
+         cluster: start this node on an empty data directory with a new id",
+        .path.display()
+    )]
     WrongCluster { path: PathBuf, held: String, given: String },
-    #[error("{} has the data of a cluster that `portwarden recover` has replaced, and must not run beside its successor; start the recovered data directory instead", .path.display())]
+    #[error(
+        "{} has the data of a cluster that `portwarden recover` has replaced, and must not run \
+         beside its successor; start the recovered data directory instead",
+        .path.display()
+    )]
     Replaced { path: PathBuf },
     /// The file has content that this program cannot have written in this place.
-    #[error("{}: {what}; this node must not continue under its id: remove it from the cluster and let it join on an empty data directory with a new id", .path.display())]
+    #[error(
+        "{}: {what}; this node must not continue under its id: remove it from the cluster and let \
+         it join on an empty data directory with a new id",
+        .path.display()
+    )]
     Damaged { path: PathBuf, what: String },
-    #[error("{}: {what} has format version {found}, this build reads {supported}; start the build that wrote it, or a newer one", .path.display())]
+    #[error(
+        "{}: {what} has format version {found}, this build reads {supported}; start the build that \
+         wrote it, or a newer one",
+        .path.display()
+    )]
     Version { path: PathBuf, what: &'static str, found: u32, supported: u32 },
-    #[error("{}: {what} has format version {found}, this build reads only {}, and has changed nothing; {START_ANEW}", .path.display(), codec::VERSION)]
+    #[error(
+        "{}: {what} has format version {found}, this build reads only {}, and has changed nothing; \
+         {START_ANEW}",
+        .path.display(), codec::VERSION
+    )]
     VersionTooOld { path: PathBuf, what: &'static str, found: u32 },
     #[error(
         "the cluster has feature level {found}, this build supports up to {known}; start the build \

@@ -97,7 +97,19 @@ impl HighWaterMark {
     /// Opens or creates the file. Also returns its content, which the log must not fall short of.
     pub fn open(path: &Path) -> Result<(HighWaterMark, LogEnd), StoreError> {
         let file = open_or_create(path).map_err(StoreError::io(path, "cannot be opened"))?;
-        // Allocate both slots at once, so that later writes change no metadata.
+        HighWaterMark::allocate_slots(path, &file)?;
+        let (sequence, marked) = HighWaterMark::read_newest_slot(path, &file)?.unwrap_or_default();
+
+        // A killed process may have left unsynced content. Sync it now, because the other slot is
+        // written next.
+        file.sync_data().map_err(StoreError::io(path, "cannot be synced"))?;
+        let mark = HighWaterMark { file, written: marked, sequence: sequence + 1, unsynced: None };
+        Ok((mark, marked))
+    }
+
+    /// Allocates both slots of a new file at once, so that later writes change no metadata. Checks
+    /// the size of an existing file.
+    fn allocate_slots(path: &Path, file: &File) -> Result<(), StoreError> {
         let size = file.metadata().map_err(StoreError::io(path, "cannot be read"))?.len();
         // If a crash interrupted the creation of the file, it is short and contains only zeros.
         let is_new = size < 2 * SLOT_BYTES && {
@@ -106,6 +118,7 @@ impl HighWaterMark {
             read.map_err(StoreError::io(path, "cannot be read"))?;
             made.iter().all(|byte| *byte == 0)
         };
+
         if is_new {
             let fill = || {
                 file.write_all_at(&[0; 2 * SLOT_BYTES as usize], 0)?;
@@ -119,6 +132,12 @@ impl HighWaterMark {
             let what = format!("it has {size} bytes instead of {}", 2 * SLOT_BYTES);
             return Err(StoreError::damaged(path, what));
         }
+        Ok(())
+    }
+
+    /// Returns the sequence number and the content of the newest valid slot, or `None` if both
+    /// slots are empty.
+    fn read_newest_slot(path: &Path, file: &File) -> Result<Option<(u64, LogEnd)>, StoreError> {
         let mut newest: Option<(u64, LogEnd)> = None;
         let mut damaged = 0;
         for slot in 0..2 {
@@ -137,15 +156,11 @@ impl HighWaterMark {
                 None => damaged += 1,
             }
         }
+
         if damaged == 2 || (damaged == 1 && newest.is_none()) {
             return Err(StoreError::damaged(path, "neither slot is valid"));
         }
-        let (sequence, marked) = newest.unwrap_or_default();
-        // A killed process may have left unsynced content. Sync it now, because the other slot is
-        // written next.
-        file.sync_data().map_err(StoreError::io(path, "cannot be synced"))?;
-        let mark = HighWaterMark { file, written: marked, sequence: sequence + 1, unsynced: None };
-        Ok((mark, marked))
+        Ok(newest)
     }
 
     /// Records that this state of the log is durable. If only the process is killed, the record
@@ -206,6 +221,7 @@ fn encode(sequence: u64, marked: &LogEnd) -> Record {
         None => (0, 0, 0),
         Some(Ballot { term, node, committed }) => (1 + u8::from(committed), term, node),
     };
+
     let mut bytes = Vec::with_capacity(RECORD_BYTES);
     bytes.extend(MAGIC);
     bytes.push(VERSION);
@@ -217,6 +233,7 @@ fn encode(sequence: u64, marked: &LogEnd) -> Record {
         bytes.extend(number.to_be_bytes());
     }
     bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
+
     let mut record = [0; RECORD_BYTES];
     record.copy_from_slice(&bytes);
     record
@@ -232,9 +249,11 @@ fn decode(bytes: &Record) -> Option<(u64, LogEnd)> {
         *rest = tail;
         Some(u64::from_be_bytes(*head))
     };
+
     let (sequence, next) = (number(&mut rest)?, number(&mut rest)?);
     let (term, node) = (number(&mut rest)?, number(&mut rest)?);
     let last = next.checked_sub(1).map(|index| Position { term, node, index });
+
     let (vote, tail) = rest.split_first()?;
     rest = tail;
     let (term, node) = (number(&mut rest)?, number(&mut rest)?);
@@ -242,6 +261,7 @@ fn decode(bytes: &Record) -> Option<(u64, LogEnd)> {
         0 => None,
         committed => Some(Ballot { term, node, committed: *committed == 2 }),
     };
+
     sound.then_some((sequence, LogEnd { last, vote }))
 }
 

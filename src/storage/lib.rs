@@ -38,6 +38,7 @@
 //! All functions block on the disk, except the `async` ones. Only this layer may use operating
 //! system threads, file times and randomness that the async runtime does not control.
 
+#![warn(clippy::missing_errors_doc)]
 #![expect(
     clippy::disallowed_types,
     clippy::disallowed_methods,

@@ -209,7 +209,12 @@ impl LogStore {
     /// Opens a log that has no snapshots beside it. The log may then begin at any index, and purges
     /// are not limited.
     ///
-    /// Errors: the disk fails, or the log is damaged.
+    /// # Errors
+    ///
+    /// - [`StoreError::Io`] if a file operation fails, or a thread cannot be started.
+    /// - [`StoreError::Damaged`] if the log is damaged, or has lost a durable entry or vote.
+    /// - [`StoreError::Version`] or [`StoreError::VersionTooOld`] if it has another format version.
+    /// - [`StoreError::NotDurable`] if this binary was linked so that flushes are not durable.
     pub fn open(path: &Path) -> Result<LogStore, StoreError> {
         let coverage = Arc::new(Coverage::new(path.to_path_buf()));
         fs::create_dir_all(path).map_err(StoreError::io(path, "cannot be created"))?;
@@ -234,6 +239,7 @@ impl LogStore {
         standalone: bool,
     ) -> Result<LogStore, StoreError> {
         sync::verify()?;
+
         let disk = catch_panics(path, || {
             create_database(path)?;
             let db = open_sled(path)?;
@@ -244,17 +250,20 @@ impl LogStore {
             let sled = Arc::new(Sled { db, entries, meta });
             JournaledDisk::open(path, sled, move |error| failed(&log_path, &error))
         })?;
+
         let (mark, marked) = HighWaterMark::open(&path.join("mark"))?;
         let disk = Arc::new(disk);
         let state = catch_panics(path, || scan(path, &*disk, standalone, &marked))?;
         coverage.log_opened(state.index().purged)?;
         sync_all_files(path)?;
+
         let writer = Writer::new(path, disk.clone(), Some(mark), state.clone(), lock);
         let (queue, ops) = mpsc::channel();
         let thread = std::thread::Builder::new()
             .name("log-writer".into())
             .spawn(move || writer.run(&ops))
             .map_err(StoreError::io(path, "cannot start the thread that writes the log"))?;
+
         let queue = Some(Queue::Thread(queue));
         let writer = Some(thread);
         let path = path.to_path_buf();
@@ -321,6 +330,11 @@ impl LogStore {
     /// Returns the entries of `range` that the log contains, in order and as of a single moment. It
     /// stops before `max_bytes` of payloads are exceeded, but returns at least one entry if there
     /// is any. Entries that are no longer in memory are read from the disk.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the disk cannot be read, and [`StoreError::Damaged`] if an entry on it
+    /// is missing or damaged. [`StoreError::Version`] if an entry has another format version.
     pub fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogRecord>, StoreError> {
         loop {
             let (epoch, on_disk, mut newest) = {
@@ -335,6 +349,7 @@ impl LogStore {
                 let tail_from = newest.first().map_or(end, |record| record.at.index);
                 (index.epoch, first..tail_from, newest)
             };
+
             let path = &self.shared.path;
             let disk = &*self.shared.disk;
             let read = catch_panics(path, || read_disk(path, disk, on_disk, max_bytes));
@@ -343,6 +358,8 @@ impl LogStore {
             if self.index().epoch != epoch {
                 continue;
             }
+
+            // The entries in memory follow those from the disk, as far as `max_bytes` allows.
             let (mut records, bytes, complete) = read?;
             let mut left = max_bytes.saturating_sub(bytes);
             if complete {
@@ -362,14 +379,18 @@ impl LogStore {
     /// Appends entries. Readers see them when this function returns; `done` is called once they are
     /// durable.
     ///
-    /// Errors: the entries do not continue the log, or one is larger than [`ENTRY_MAX_BYTES`]. The
-    /// log is unchanged then.
+    /// # Errors
+    ///
+    /// [`StoreError::Misuse`] if the entries do not continue the log, or one is larger than
+    /// [`ENTRY_MAX_BYTES`]. The log is unchanged then.
     pub fn append(&self, records: Vec<LogRecord>, done: Done) -> Result<(), StoreError> {
         let mut index = self.index();
         let first_index = match (index.last, records.first()) {
             (None, Some(first)) if self.shared.standalone => first.at.index,
             _ => index.first_index,
         };
+
+        // Check all entries before the index changes.
         let mut last = index.last;
         for record in &records {
             let next = last.map_or(first_index, |last| last.index + 1);
@@ -387,10 +408,12 @@ impl LogStore {
             }
             last = Some(record.at);
         }
+
         index.first_index = first_index;
         index.last = last;
         index.appended_bytes += records.iter().map(|r| r.payload.len() as u64).sum::<u64>();
         let append = index.tail.push(&records);
+
         // The writer needs only the encoded payload.
         let records =
             records.into_iter().map(|record| LogRecord { batch: None, ..record }).collect();
@@ -483,6 +506,7 @@ impl LogStore {
         if index.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
         }
+
         index.epoch += 1;
         index.purged = Some(upto);
         index.first_index = upto.index + 1;
@@ -490,6 +514,7 @@ impl LogStore {
             index.last = Some(upto);
         }
         index.tail.purge(upto.index);
+
         self.shared.coverage.log_purged(upto);
         self.send(&mut index, Op::Purge(upto));
     }
@@ -651,6 +676,7 @@ impl Writer {
             let durable = LogEnd { last: index.last, vote: index.vote };
             (durable, index.purged.map(|at| at.index))
         };
+
         Writer {
             path: path.to_path_buf(),
             disk,
@@ -773,9 +799,11 @@ impl Writer {
         if round.appended.is_empty() && round.changed.is_empty() && !round.replaced {
             return; // no caller waits: the next flush includes the changes
         }
+
         let began = Instant::now();
         self.or_exit(self.disk.flush());
         histogram!("portwarden_log_flush_seconds").record(began.elapsed().as_secs_f64());
+
         self.durable = round.log_end;
         let committed = *self.state.committed();
         {
@@ -783,6 +811,7 @@ impl Writer {
             index.pending_since.drain(..round.appended.len() + round.changed.len());
             index.tail.record_flush(round.append, round.bytes, committed);
         }
+
         self.state.flushed.notify_waiters();
         for done in round.appended {
             done();
@@ -790,6 +819,7 @@ impl Writer {
         for done in round.changed {
             let _ = done.send(()); // the caller may have been cancelled
         }
+
         let durable = self.durable;
         self.update_mark(|mark| mark.note(durable));
     }
@@ -893,11 +923,13 @@ fn scan(
     for pair in disk.values().chain(disk.range(purged_before)) {
         pair.map_err(StoreError::sled(path, "cannot be read"))?;
     }
+
     if standalone && purged.is_none() {
         let first = disk.range((Bound::Unbounded, Bound::Unbounded)).next().transpose();
         let first = first.map_err(StoreError::sled(path, "cannot be read"))?;
         first_index = first.and_then(|(key, _)| parse_key(&key)).map_or(0, |(index, _)| index);
     }
+
     let mut last = purged;
     let mut appended_bytes = 0;
     let entries = disk.range((Bound::Included(key(first_index, 0)), Bound::Unbounded));
@@ -915,6 +947,7 @@ fn scan(
     }
     marked.check_end(path, last)?;
     marked.check_vote(path, vote)?;
+
     let index = Index { purged, first_index, last, vote, appended_bytes, ..Index::default() };
     let (index, committed) = (index.into(), committed.into());
     Ok(Arc::new(LogState { index, committed, flushed: Notify::new() }))

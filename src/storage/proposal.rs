@@ -87,12 +87,13 @@ impl Proposal {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(StoreError::io(&file, "cannot be read")(error)),
         };
+
         let members = text.lines().skip(2).filter_map(|line| line.split_once(' '));
         let proposal = Proposal::new(members.map(|(peer, inc)| (peer.into(), inc.into())));
-        match proposal.text() == text {
-            true => Ok(Some(proposal)),
-            false => Err(StoreError::damaged(&file, "it is not a proposal for a cluster")),
+        if proposal.text() != text {
+            return Err(StoreError::damaged(&file, "it is not a proposal for a cluster"));
         }
+        Ok(Some(proposal))
     }
 }
 

@@ -82,6 +82,11 @@ impl SnapshotFile {
     }
 
     /// Calls `each` with each block of the history.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`SnapshotFile::check`]. The first error of `each` ends the reading, and is
+    /// returned as [`StoreError::Io`].
     pub fn read_history(
         &self,
         mut each: impl FnMut(&[u8]) -> io::Result<()>,
@@ -101,11 +106,23 @@ impl SnapshotFile {
 
     /// Reads at `offset` into the buffer and returns the number of bytes read, which is 0 at the
     /// end of the file.
+    ///
+    /// # Errors
+    ///
+    /// The error of the operating system if the file cannot be read.
     pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         self.0.file.read_at(buffer, offset)
     }
 
     /// Loads the table. Checks all checksums and all invariants of the table.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::Io`] if the file cannot be read.
+    /// - [`StoreError::Damaged`] if a block is damaged, or the table violates an invariant.
+    /// - [`StoreError::Version`] or [`StoreError::VersionTooOld`] for another format version.
+    /// - [`StoreError::FeatureLevel`] or [`StoreError::FeatureLevelTooOld`] if this build does not
+    ///   support the feature level of the table.
     pub fn load(&self) -> Result<State, StoreError> {
         if let Some(state) = guard(&self.0.verified).take() {
             return Ok(state);
@@ -120,6 +137,10 @@ impl SnapshotFile {
 
     /// Loads and checks the table like [`SnapshotFile::load`], and keeps it for the next call of
     /// `load`.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`SnapshotFile::load`].
     pub fn verify(&self) -> Result<(), StoreError> {
         let state = self.load()?;
         *guard(&self.0.verified) = Some(state);
@@ -127,6 +148,12 @@ impl SnapshotFile {
     }
 
     /// Checks the checksums of all blocks, but does not decode the table.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::Io`] if the file cannot be read.
+    /// - [`StoreError::Damaged`] if it is truncated or malformed, or a checksum is wrong.
+    /// - [`StoreError::Version`] if it has another format version.
     pub fn check(&self) -> Result<(), StoreError> {
         self.blocks(|_, _| Ok(()))
     }
@@ -140,6 +167,12 @@ impl SnapshotFile {
     }
 
     /// Opens a single snapshot file, such as a backup, for reading.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::Io`] if the file cannot be opened or read.
+    /// - [`StoreError::Damaged`] if it is truncated or malformed, or a checksum is wrong.
+    /// - [`StoreError::Version`] or [`StoreError::VersionTooOld`] if it has another format version.
     pub fn read(path: &Path) -> Result<SnapshotFile, StoreError> {
         SnapshotFile::open(path, None)
     }
@@ -148,6 +181,7 @@ impl SnapshotFile {
     fn open(path: &Path, temp: Option<TempPath>) -> Result<SnapshotFile, StoreError> {
         let file = File::open(path).map_err(StoreError::io(path, "cannot be opened"))?;
         let length_bytes = file.metadata().map_err(StoreError::io(path, "cannot be read"))?.len();
+
         let (mut head, mut history_bytes) = (None, 0);
         read_blocks(path, &file, |kind, data| {
             match kind {
@@ -158,6 +192,7 @@ impl SnapshotFile {
             Ok(())
         })?;
         let head = head.ok_or_else(|| StoreError::damaged(path, "its head is missing"))?;
+
         let path = path.to_path_buf();
         let temp = Mutex::new(temp);
         let verified = Mutex::default();
@@ -203,6 +238,7 @@ fn read_blocks(
         }
         result => result.map_err(StoreError::io(path, "cannot be read")),
     };
+
     let mut start = [0; 8];
     read(&mut start)?;
     if start[..6] != *MAGIC {
@@ -212,6 +248,7 @@ fn read_blocks(
     if version != VERSION {
         return Err(StoreError::version(path, "the snapshot", version, VERSION));
     }
+
     let mut data = Vec::new();
     let mut count: u64 = 0;
     loop {
@@ -223,11 +260,13 @@ fn read_blocks(
         if length > BLOCK_MAX_BYTES {
             return fail(&format!("block {count} exceeds the limit of {BLOCK_MAX_BYTES} bytes"));
         }
+
         data.resize(length as usize, 0);
         read(&mut data)?;
         if checksum(kind, &data) != sum {
             return fail(&format!("block {count} has a wrong checksum"));
         }
+
         match kind {
             HEAD if count == 0 => each(kind, &data)?,
             RECORDS | HISTORY if count > 0 => each(kind, &data)?,
@@ -236,6 +275,7 @@ fn read_blocks(
         }
         count += 1;
     }
+
     match from.read(&mut [0]) {
         Ok(0) => Ok(()),
         Ok(_) => fail("something follows its end"),
@@ -293,11 +333,19 @@ impl Write for EarlyWriteback<'_> {
 }
 
 /// Writes a complete snapshot to `out`.
+///
+/// # Errors
+///
+/// Fails if `out` fails, or a block exceeds the size limit. The output is then incomplete.
 pub fn write_snapshot(out: &mut impl Write, head: &SnapshotHead, state: &State) -> io::Result<()> {
     write_snapshot_with(out, head, state, std::iter::empty())
 }
 
 /// Like [`write_snapshot`], with blocks of the history after the table.
+///
+/// # Errors
+///
+/// The errors of [`write_snapshot`], and the first error of `history`.
 pub fn write_snapshot_with(
     out: &mut impl Write,
     head: &SnapshotHead,
@@ -336,6 +384,12 @@ struct Shared {
 
 impl SnapshotStore {
     /// Opens a directory of snapshots that is used without a log.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if a file operation fails, and [`StoreError::Version`] or
+    /// [`StoreError::VersionTooOld`] if a snapshot has another format version. A damaged snapshot
+    /// is not an error: it is renamed and skipped.
     pub fn open(dir: &Path) -> Result<SnapshotStore, StoreError> {
         fs::create_dir_all(dir).map_err(StoreError::io(dir, "cannot be created"))?;
         let lock = File::open(dir).map_err(StoreError::io(dir, "cannot be opened"))?;
@@ -352,6 +406,7 @@ impl SnapshotStore {
     ) -> Result<SnapshotStore, StoreError> {
         fs::create_dir_all(dir).map_err(StoreError::io(dir, "cannot be created"))?;
         sync_dir(dir.parent().unwrap_or(dir))?;
+
         let mut paths = Vec::new();
         let list = fs::read_dir(dir).map_err(StoreError::io(dir, "cannot be read"))?;
         for item in list {
@@ -365,6 +420,7 @@ impl SnapshotStore {
                 _ => {}
             }
         }
+
         paths.sort();
         let mut files = Vec::new();
         for path in paths.iter().rev() {
@@ -374,6 +430,7 @@ impl SnapshotStore {
                 Err(error) => return Err(error),
             }
         }
+
         let shared = Shared { dir: dir.to_path_buf(), coverage, files: files.into(), _lock: lock };
         let store = SnapshotStore { shared: Arc::new(shared) };
         store.update_coverage(&store.files(), false)?;
@@ -391,8 +448,12 @@ impl SnapshotStore {
     }
 
     /// Removes a snapshot from use. This is for files whose blocks are intact, but whose table
-    /// violates an invariant. Fails if entries are missing between the next older snapshot and the
-    /// log.
+    /// violates an invariant.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the file cannot be renamed, and [`StoreError::Gap`] if entries are
+    /// missing between the newest remaining snapshot and the log.
     pub fn set_aside(&self, file: &SnapshotFile, why: &StoreError) -> Result<(), StoreError> {
         let mut files = self.files();
         files.retain(|kept| kept.0.path != file.0.path);
@@ -401,6 +462,12 @@ impl SnapshotStore {
     }
 
     /// Writes a new snapshot, and deletes all but the newest two.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::Io`] if the file cannot be written, or an old one cannot be deleted.
+    /// - [`StoreError::Gap`] if entries are missing between the newest snapshot and the log.
+    /// - The errors of [`SnapshotFile::read`], because the new file is read back.
     pub fn write(&self, head: &SnapshotHead, state: &State) -> Result<SnapshotFile, StoreError> {
         let dir = &self.shared.dir;
         let temp = self.temp()?;
@@ -411,10 +478,12 @@ impl SnapshotStore {
             out.into_inner().map_err(|e| e.into_error())?.file.sync_all()
         };
         fill().map_err(StoreError::io(temp.path(), "cannot be written"))?;
+
         let path = dir.join(name(head));
         temp.persist(&path).map_err(|e| StoreError::io(&path, "cannot be created")(e.error))?;
         sync_dir(dir)?;
         let file = SnapshotFile::open(&path, None)?;
+
         let mut files = self.files();
         files.retain(|kept| kept.0.path != path);
         files.push(file.clone());
@@ -427,12 +496,22 @@ impl SnapshotStore {
     }
 
     /// Starts to receive a snapshot from a peer.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the temporary file cannot be created.
     pub fn receive(&self) -> Result<Incoming, StoreError> {
         Ok(Incoming { temp: self.temp()?, crc: crc32fast::Hasher::new(), length_bytes: 0 })
     }
 
     /// Makes a received snapshot the only one of this store. If its file is in another directory,
     /// it is copied.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::Io`] if the file cannot be stored, or an old one cannot be deleted.
+    /// - [`StoreError::Gap`] if entries are missing between this snapshot and the log.
+    /// - The errors of [`SnapshotFile::read`], because the stored file is read back.
     pub fn install(&self, received: &SnapshotFile) -> Result<SnapshotFile, StoreError> {
         let dir = &self.shared.dir;
         let path = dir.join(name(received.head()));
@@ -448,9 +527,11 @@ impl SnapshotStore {
                 copy.into_temp_path()
             }
         };
+
         temp.persist(&path).map_err(|e| StoreError::io(&path, "cannot be created")(e.error))?;
         sync_dir(dir)?;
         let file = SnapshotFile::open(&path, None)?;
+
         let mut files = self.files();
         let gone: Vec<_> = files.drain(..).filter(|kept| kept.0.path != path).collect();
         files.push(file.clone());
@@ -487,6 +568,10 @@ pub struct Incoming {
 
 impl Incoming {
     /// Appends received data.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the temporary file cannot be written.
     pub fn write(&mut self, data: &[u8]) -> Result<(), StoreError> {
         self.crc.update(data);
         self.length_bytes += data.len() as u64;
@@ -495,6 +580,12 @@ impl Incoming {
     }
 
     /// Completes the transfer. Checks the length, the checksum of the whole file, and all blocks.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::Misuse`] if the received data does not match `length_bytes` or `crc32`.
+    /// - [`StoreError::Io`] if the file cannot be synced.
+    /// - The errors of [`SnapshotFile::read`].
     pub fn finish(self, length_bytes: u64, crc32: u32) -> Result<SnapshotFile, StoreError> {
         let path = self.temp.path().to_path_buf();
         if self.length_bytes != length_bytes || self.crc.finalize() != crc32 {

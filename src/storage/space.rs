@@ -23,6 +23,10 @@ use super::files::sync_dir;
 const FILE: &str = "reserve";
 
 /// Returns the free bytes on the file system of `dir` that an unprivileged process can use.
+///
+/// # Errors
+///
+/// [`StoreError::Io`] if `statvfs` fails, for example because `dir` does not exist.
 pub fn free_bytes(dir: &Path) -> Result<u64, StoreError> {
     let stat = statvfs(dir)
         .map_err(|error| StoreError::io(dir, "cannot determine the free space")(error.into()))?;
@@ -44,15 +48,29 @@ impl Reserve {
 
     /// Deletes or creates the reserve if necessary, and returns the free bytes afterwards.
     /// `low_bytes` is the low watermark. Blocks on the disk.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the free space cannot be determined, or the reserve cannot be deleted
+    /// or created.
     pub fn tend(&self, low_bytes: u64) -> Result<u64, StoreError> {
         let free = free_bytes(&self.dir)?;
         let held = reserve_bytes(&self.dir);
         if held > 0 && free < held {
             delete_reserve(&self.dir)?;
-            tracing::warn!(dir = %self.dir.display(), free, held, "the disk is full: deleted the disk reserve");
+            tracing::warn!(
+                dir = %self.dir.display(),
+                free,
+                held,
+                "the disk is full: deleted the disk reserve"
+            );
         } else if held != self.bytes && free + held >= low_bytes + self.bytes {
             self.create()?;
-            tracing::info!(dir = %self.dir.display(), bytes = self.bytes, "created the disk reserve");
+            tracing::info!(
+                dir = %self.dir.display(),
+                bytes = self.bytes,
+                "created the disk reserve"
+            );
         } else {
             return Ok(free);
         }

@@ -39,6 +39,7 @@ pub(super) fn complete(data_dir: &Path, cluster_id: &str) -> Result<bool, StoreE
         remove_emptied(&successor);
         return Ok(false);
     }
+
     let replaced = replaced_dir(data_dir, cluster_id);
     let keep_identity = || {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&replaced)?;
@@ -46,6 +47,7 @@ pub(super) fn complete(data_dir: &Path, cluster_id: &str) -> Result<bool, StoreE
         File::open(replaced.join(REPLACED_IDENTITY))?.sync_all()
     };
     keep_identity().map_err(StoreError::io(&replaced, "cannot be written"))?;
+
     for name in [proposal::FILE, BOOTSTRAP_SECRET] {
         move_if_present(name, data_dir, &replaced)?;
     }
@@ -55,6 +57,8 @@ pub(super) fn complete(data_dir: &Path, cluster_id: &str) -> Result<bool, StoreE
             move_if_present(name, &successor, data_dir)?;
         }
     }
+
+    // The identity moves last, so the next start resumes a replacement that a crash interrupted.
     move_if_present(IDENTITY, &successor, data_dir)?;
     remove_emptied(&successor);
     Ok(true)

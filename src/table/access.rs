@@ -41,9 +41,10 @@ impl AccessToken {
         let is_join_token = self.principal.role == Role::Reader
             && self.principal.name.starts_with(JOIN_TOKENS)
             && self.expires_at.is_some();
-        match is_join_token {
-            true => Arc::new(Principal { role: Role::Join, ..(*self.principal).clone() }),
-            false => self.principal.clone(),
+        if is_join_token {
+            Arc::new(Principal { role: Role::Join, ..(*self.principal).clone() })
+        } else {
+            self.principal.clone()
         }
     }
 }
@@ -89,7 +90,11 @@ impl AccessTokens {
         self.bootstrapped
     }
 
-    /// Restores the tokens of a snapshot. Fails if a name or a hash is there twice.
+    /// Restores the tokens of a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a name or a hash occurs twice.
     pub fn restore(
         bootstrapped: bool,
         tokens: impl IntoIterator<Item = AccessToken>,

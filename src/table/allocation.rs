@@ -168,9 +168,10 @@ impl Allocation {
 
     /// The time for which this version of the allocation may stay `Reserved`.
     pub fn reserved_for(&self) -> Millis {
-        match self.uncollected {
-            true => self.confirm_within.min(Millis(COLLECT_MAX_MS)),
-            false => self.confirm_within,
+        if self.uncollected {
+            self.confirm_within.min(Millis(COLLECT_MAX_MS))
+        } else {
+            self.confirm_within
         }
     }
 
@@ -345,6 +346,10 @@ impl fmt::Display for Liveness {
 }
 
 impl Liveness {
+    /// # Errors
+    ///
+    /// Fails if the boot ID is empty, too long or has control characters, or if the PID, cgroup
+    /// path or container ID of the handle is malformed.
     pub fn validate(&self) -> Result<(), Invalid> {
         check_text("liveness.boot_id", &self.boot_id, ADDRESS_MAX_BYTES)?;
         if self.boot_id.is_empty() {
@@ -364,22 +369,21 @@ impl Handle {
             Handle::Process { .. } => Ok(()),
             Handle::Cgroup(path) => {
                 check_text("liveness.cgroup", path, CGROUP_MAX_BYTES)?;
-                match path.is_empty() || path.split('/').any(|part| part == "..") {
-                    true => Err(Invalid::new("liveness.cgroup", path, "a path without \"..\"")),
-                    false => Ok(()),
+                if path.is_empty() || path.split('/').any(|part| part == "..") {
+                    return Err(Invalid::new("liveness.cgroup", path, "a path without \"..\""));
                 }
+                Ok(())
             }
             Handle::Container(id) => {
                 let span = CONTAINER_ID_MIN_BYTES..=CONTAINER_ID_MAX_BYTES;
                 let is_digit = |c: char| matches!(c, '0'..='9' | 'a'..='f');
-                match span.contains(&id.len()) && id.chars().all(is_digit) {
-                    true => Ok(()),
-                    false => {
-                        let (low, high) = span.into_inner();
-                        let limit = format!("{low} to {high} hexadecimal digits in lower case");
-                        Err(Invalid::new("liveness.container", id, limit))
-                    }
+                if span.contains(&id.len()) && id.chars().all(is_digit) {
+                    return Ok(());
                 }
+
+                let (low, high) = span.into_inner();
+                let limit = format!("{low} to {high} hexadecimal digits in lower case");
+                Err(Invalid::new("liveness.container", id, limit))
             }
         }
     }

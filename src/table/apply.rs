@@ -80,6 +80,7 @@ impl EntryBudget {
         command: &Command,
     ) -> (Applied, Events) {
         state.refresh_free_index_if_due();
+
         let revision = Revision(state.revision.0 + 1);
         let caller = origin.caller.as_deref();
         let Properties { under, target, growth, .. } = command.properties();
@@ -95,6 +96,7 @@ impl EntryBudget {
             dispatch_work_max: self.left_for_queue().max(1),
             budget: Budget::default(),
         };
+
         let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
         let outcome = match under {
             Some(proposed) if proposed != origin.leader => {
@@ -112,9 +114,11 @@ impl EntryBudget {
                 command.run(&mut change)
             }),
         };
+
         change.schedule_for_events();
         let Change { events, work, .. } = change;
         self.charge(origin, command, work);
+
         debug_assert!(outcome.is_ok() || events.is_empty(), "a refusal changes nothing");
         if !events.is_empty() {
             state.revision.0 += 1;

@@ -47,9 +47,15 @@ enum Key {
 }
 
 impl StateBuilder {
-    /// Adds the next record. After an error, the builder must be discarded.
+    /// Adds the next record.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the record is repeated, out of order or not announced by the header, or if its
+    /// content is invalid or conflicts with earlier records. The builder must then be discarded.
     pub fn add(&mut self, record: Record) -> Result<(), String> {
         self.advance_to(&record)?;
+
         let state = &mut self.state;
         match record {
             Record::Header(header) => self.set_header(header),
@@ -90,7 +96,12 @@ impl StateBuilder {
         Ok(())
     }
 
-    /// Builds the indexes, and returns the state if it is complete and all invariants hold.
+    /// Builds the indexes, and returns the state.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the header or a record is missing, if the queue cannot be restored, or if an
+    /// invariant does not hold.
     pub fn finish(mut self) -> Result<State, String> {
         if self.last.is_none() {
             return Err("the header is missing".into());
@@ -98,11 +109,13 @@ impl StateBuilder {
         if self.missing > 0 {
             return Err(format!("{} records are missing", self.missing));
         }
+
         let State { workers, indexes, .. } = &mut self.state;
         for worker in workers.values() {
             indexes.replace(None, Some(worker));
         }
         self.state.restore_queue(&self.queue)?;
+
         check_invariants(&self.state)?;
         Ok(self.state)
     }
@@ -120,6 +133,7 @@ impl StateBuilder {
             Record::Certificates { .. } => Key::Certificates,
             Record::Queue(_) => Key::Queue(self.queue.len()),
         };
+
         if self.last.as_ref().is_some_and(|last| key <= *last) {
             return Err(format!("the record {key:?} is repeated or out of order"));
         }
@@ -129,6 +143,7 @@ impl StateBuilder {
             }
             self.missing -= 1;
         }
+
         self.last = Some(key);
         Ok(())
     }
@@ -146,6 +161,7 @@ impl StateBuilder {
             operator_labels,
             record_count,
         } = header;
+
         self.missing = record_count;
         self.state = State {
             feature_level,
@@ -179,14 +195,17 @@ fn restore_worker(record: WorkerRecord) -> Result<Worker, String> {
         version,
         booted,
     } = record;
+
     spec.validate().map_err(|invalid| invalid.to_string())?;
     if pools.len() != spec.ranges.len() {
         return Err(format!("it has {} pools for {} ranges", pools.len(), spec.ranges.len()));
     }
+
     let mut restored = Vec::with_capacity(pools.len());
     for (pool, range) in pools.into_iter().zip(&spec.ranges) {
         restored.push(Pool::restore(new_pool(range, &spec), pool)?);
     }
+
     Ok(Worker {
         phase,
         phase_before,

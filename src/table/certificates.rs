@@ -75,9 +75,10 @@ impl Certificates {
 
     /// Returns whether the cluster accepts any certificate with this name.
     pub fn accepts_name(&self, name: &str) -> bool {
-        match self.has_records() {
-            true => self.records.contains_key(name),
-            false => !self.revoked.contains(name),
+        if self.has_records() {
+            self.records.contains_key(name)
+        } else {
+            !self.revoked.contains(name)
         }
     }
 
@@ -112,7 +113,11 @@ impl Certificates {
         self.records.len() + self.revoked.len()
     }
 
-    /// Restores the certificates of a snapshot. Fails if a name is empty, or is there twice.
+    /// Restores the certificates of a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a name is empty, or occurs twice in one of the lists.
     pub fn restore(
         records: Vec<CertificateRecord>,
         revoked: Vec<Arc<str>>,
@@ -120,15 +125,17 @@ impl Certificates {
         if records.iter().map(|record| &record.name).chain(&revoked).any(|name| name.is_empty()) {
             return Err("a certificate has no name".into());
         }
+
         let count = records.len() + revoked.len();
         let mut restored = Certificates { revoked: revoked.into(), ..Certificates::default() };
         for record in records {
             restored.put(record);
         }
-        match restored.len() == count {
-            true => Ok(restored),
-            false => Err("a certificate is recorded twice".into()),
+
+        if restored.len() != count {
+            return Err("a certificate is recorded twice".into());
         }
+        Ok(restored)
     }
 
     /// Returns the certificates of a cluster that is restored from a backup. Any record may have

@@ -267,6 +267,11 @@ impl Claim {
     }
 
     /// Checks all limits that the field types do not enforce themselves.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first field that is outside its limits or conflicts with another field. A claim
+    /// that requests no resources is invalid too.
     pub fn validate(&self) -> Result<(), Invalid> {
         if let Some(slot) = &self.slot
             && !self.name.as_str().starts_with(slot.as_str())
@@ -274,6 +279,7 @@ impl Claim {
             return Err(Invalid::new("slot", slot, format!("a prefix of the name {}", self.name)));
         }
         check_count("labels", self.labels.len(), LABELS_MAX)?;
+
         check_count("exclude", self.exclusions.len(), EXCLUSIONS_MAX)?;
         for gpus in self.exclusions.values() {
             check_count("exclude.gpus", gpus.len(), GPUS_PER_WORKER_MAX)?;
@@ -281,7 +287,34 @@ impl Claim {
                 return Err(Invalid::new("exclude.gpus", index, format!("0 to {GPU_INDEX_MAX}")));
             }
         }
+
+        self.validate_ports()?;
+        if let Some(gpus) = &self.gpus {
+            Self::validate_gpus(gpus)?;
+        }
+        check_count("cpus", self.cpus as usize, CPUS_MAX)?;
+        check_count("memory_bytes", self.memory_bytes as usize, MEMORY_MAX_BYTES)?;
+        if let Some(span) = self.confirm_within {
+            Millis::span("confirm_within", span.0)?;
+        }
+        if self.is_only_counted() && self.counted().next().is_none() {
+            let limit = "at least one, unless GPUs, CPUs or memory are requested";
+            return Err(Invalid::new("ports", 0, limit));
+        }
+
+        check_text("program", self.program.as_deref().unwrap_or_default(), PROGRAM_MAX_BYTES)?;
+        if let Holder::Run(requester) = &self.holder {
+            requester.validate().map_err(|e| e.within("holder.run"))?;
+        }
+        if let Some(handle) = &self.adopt {
+            self.validate_adoption(handle)?;
+        }
+        Ok(())
+    }
+
+    fn validate_ports(&self) -> Result<(), Invalid> {
         check_count("ports", self.ports.len(), PORT_REQUESTS_MAX)?;
+
         let mut total: u32 = 0;
         let mut specific = BTreeSet::new();
         let mut named = BTreeSet::new();
@@ -296,6 +329,7 @@ impl Claim {
                 return Err(Invalid::new(format!("ports[{i}].{field}"), count, limit));
             }
             total += count;
+
             if let Ports::Specific(first, count) = request.ports {
                 if first.run_of(count).count() < count as usize {
                     let limit = format!("at most {}", 65_536 - count);
@@ -306,6 +340,7 @@ impl Claim {
                     return Err(Invalid::new(format!("ports[{i}].specific"), port, limit));
                 }
             }
+
             if let Some(name) = &request.name
                 && self.ports.len() > 1
                 && !named.insert(name)
@@ -314,46 +349,38 @@ impl Claim {
                 return Err(Invalid::new(format!("ports[{i}].name"), name, limit));
             }
         }
+
         if total > PORTS_PER_CLAIM_MAX {
             let limit = format!("at most {PORTS_PER_CLAIM_MAX} ports in all");
             return Err(Invalid::new("ports", total, limit));
         }
-        if let Some(gpus) = &self.gpus {
-            gpus.filter.validate()?;
-            let count = gpus.which.count();
-            if count == 0 || count > GPUS_PER_CLAIM_MAX {
-                let limit = format!("1 to {GPUS_PER_CLAIM_MAX}");
-                return Err(Invalid::new("gpus.count", count, limit));
-            }
-            if let GpuChoice::Indexes(indexes) = &gpus.which
-                && let Some(index) = indexes.keys().find(|i| **i > GPU_INDEX_MAX)
+        Ok(())
+    }
+
+    fn validate_gpus(gpus: &GpuRequest) -> Result<(), Invalid> {
+        gpus.filter.validate()?;
+
+        let count = gpus.which.count();
+        if count == 0 || count > GPUS_PER_CLAIM_MAX {
+            let limit = format!("1 to {GPUS_PER_CLAIM_MAX}");
+            return Err(Invalid::new("gpus.count", count, limit));
+        }
+        if let GpuChoice::Indexes(indexes) = &gpus.which
+            && let Some(index) = indexes.keys().find(|i| **i > GPU_INDEX_MAX)
+        {
+            let limit = format!("0 to {GPU_INDEX_MAX}");
+            return Err(Invalid::new("gpus.indexes", index, limit));
+        }
+
+        for share in gpus.which.shares() {
+            if let GpuShare::MemoryBytes(bytes) = share
+                && (bytes == 0 || bytes > GPU_MEMORY_MAX_BYTES)
             {
-                let limit = format!("0 to {GPU_INDEX_MAX}");
-                return Err(Invalid::new("gpus.indexes", index, limit));
-            }
-            for share in gpus.which.shares() {
-                if let GpuShare::MemoryBytes(bytes) = share
-                    && (bytes == 0 || bytes > GPU_MEMORY_MAX_BYTES)
-                {
-                    let limit = format!("1 to {GPU_MEMORY_MAX_BYTES} bytes (16 TiB)");
-                    return Err(Invalid::new("gpus.memory_bytes", bytes, limit));
-                }
+                let limit = format!("1 to {GPU_MEMORY_MAX_BYTES} bytes (16 TiB)");
+                return Err(Invalid::new("gpus.memory_bytes", bytes, limit));
             }
         }
-        check_count("cpus", self.cpus as usize, CPUS_MAX)?;
-        check_count("memory_bytes", self.memory_bytes as usize, MEMORY_MAX_BYTES)?;
-        if let Some(span) = self.confirm_within {
-            Millis::span("confirm_within", span.0)?;
-        }
-        if self.is_only_counted() && self.counted().next().is_none() {
-            let limit = "at least one, unless GPUs, CPUs or memory are requested";
-            return Err(Invalid::new("ports", 0, limit));
-        }
-        check_text("program", self.program.as_deref().unwrap_or_default(), PROGRAM_MAX_BYTES)?;
-        if let Holder::Run(requester) = &self.holder {
-            requester.validate().map_err(|e| e.within("holder.run"))?;
-        }
-        self.adopt.as_deref().map_or(Ok(()), |handle| self.validate_adoption(handle))
+        Ok(())
     }
 
     /// Checks that the claim names its worker, ports and GPUs. Its instance already runs, so the

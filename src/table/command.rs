@@ -403,6 +403,7 @@ impl Command {
         use Growth::{Grows, Steady};
         use Lane::{Normal, Urgent};
         use Target::{Claims, Cluster, Instance, Lease, Uids, Worker};
+
         let (lane, growth, items, under, target) = match self {
             Command::RegisterWorker { name, spec } => {
                 let items = spec.ranges.len()
@@ -437,6 +438,7 @@ impl Command {
                     .iter()
                     .map(|c| 8 + c.ports.len() + c.labels.len() + handle(c) + holder(c) + models(c))
                     .sum();
+
                 let wait = match self {
                     Command::Submit { terms, .. } => terms.wait,
                     _ => None,
@@ -506,6 +508,7 @@ impl Command {
                 (Urgent, Steady, 2 * idle.len(), Some(*under), Cluster)
             }
         };
+
         let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
         // All commands exist at the lowest level. A command that a later release adds must get its
         // own level here.
@@ -525,6 +528,10 @@ impl Command {
     /// Checks all limits that the field types do not enforce themselves. The server validates a
     /// command before it proposes it. [`apply()`](super::apply()) validates it again, so that a bad
     /// log entry cannot corrupt the table.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first field that is outside its limits or conflicts with another field.
     pub fn validate(&self) -> Result<(), Invalid> {
         match self {
             Command::RegisterWorker { spec, .. } => spec.validate(),
@@ -602,8 +609,12 @@ impl Command {
         }
     }
 
-    /// Refuses the command if it needs a higher feature level than `held`. Every level has the
-    /// command that raises it.
+    /// Checks that the command exists at the feature level `held`. Every level has the command that
+    /// raises it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::NeedsFeatureLevel`] if the command needs a higher level.
     pub fn check_level(&self, held: u32) -> Result<(), Refusal> {
         if matches!(self, Command::SetFeatureLevel { .. }) {
             return Ok(());

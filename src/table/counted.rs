@@ -141,9 +141,10 @@ impl Worker {
     /// Adds the memory of GPUs to an amount, if it is unified. A whole GPU is larger than the host
     /// memory that the worker offers, and takes all of it.
     fn with_unified(&self, kind: Counted, amount: u64, gpu_bytes: impl Fn() -> u64) -> u64 {
-        match self.spec.shares_with_gpus(kind) {
-            true => amount + gpu_bytes().min(self.spec.total(kind).saturating_sub(amount)),
-            false => amount,
+        if self.spec.shares_with_gpus(kind) {
+            amount + gpu_bytes().min(self.spec.total(kind).saturating_sub(amount))
+        } else {
+            amount
         }
     }
 
@@ -162,8 +163,9 @@ impl Worker {
             }
             _ => 0,
         };
+
         let is_share =
-            claim.gpus.as_ref().is_some_and(|it| it.which.largest_share_bytes().is_some());
+            claim.gpus.as_ref().is_some_and(|gpus| gpus.which.largest_share_bytes().is_some());
         if is_share && self.spec.shares_with_gpus(kind) {
             return claim.amount(kind) + gpu_bytes();
         }

@@ -60,9 +60,12 @@ impl State {
         if request.filter.models.is_empty() && self.demand.by_model.is_empty() {
             return;
         }
+
         let amount = self.amount_of(on, held);
         let Demand { by_model, granted } = &mut self.demand;
         let models = || self.indexes.gpu_models.iter().take(GPU_KINDS_MAX);
+
+        // The models that the request names share the amount in proportion to their GPUs.
         let named: Vec<_> = models().filter(|(model, _)| request.filter.names(model)).collect();
         let named_gpus: u64 = named.iter().map(|(_, gpus)| **gpus).sum();
         for (model, gpus) in named {
@@ -71,6 +74,8 @@ impl State {
                 *demand = AMOUNT_MAX.min(*demand + amount * gpus / named_gpus);
             }
         }
+
+        // Old demand decays with the GPUs that are granted, and not with time.
         *granted += amount;
         let all_gpus: u64 = models().map(|(_, gpus)| gpus).sum();
         if *granted >= all_gpus.max(DEMAND_HALF_LIFE_MIN_GPUS) * GPU {

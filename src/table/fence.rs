@@ -8,7 +8,8 @@
 //! ```text
 //! allocate job, uid u1 (the retry)       granted
 //! release job                            freed; the fence stores the pair (job, u1)
-//! allocate job, uid u1 (the first copy)  refused: no client waits for this grant, so nobody would release it
+//! allocate job, uid u1 (the first copy)  refused: no client waits for this grant, so nobody would
+//!                                        release it
 //! allocate job, uid u2 (a new start)     granted
 //! ```
 //!
@@ -53,6 +54,11 @@ pub struct Fence {
 
 impl Fence {
     /// Rebuilds a fence from the records of a snapshot. `ended` must start with the oldest pair.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the pairs are out of order, if one occurs twice, or if there are more than
+    /// [`ENDED_UIDS_MAX`].
     pub fn restore(
         evicted: Revision,
         ended: impl IntoIterator<Item = (Revision, Fingerprint)>,

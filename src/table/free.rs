@@ -64,9 +64,13 @@ impl Free {
         if worker.phase != WorkerPhase::Ready {
             return Free::default();
         }
-        let free = |gpu: &Gpu| match worker.offers(gpu) {
-            true => FreeGpu { bytes: gpu.free_bytes(), is_idle: gpu.is_idle() },
-            false => FreeGpu::default(),
+
+        let free = |gpu: &Gpu| {
+            if worker.offers(gpu) {
+                FreeGpu { bytes: gpu.free_bytes(), is_idle: gpu.is_idle() }
+            } else {
+                FreeGpu::default()
+            }
         };
         let counted = Counted::ALL.map(|kind| {
             let total = worker.spec.total(kind);
@@ -93,20 +97,18 @@ impl Free {
     pub fn entries(&self, spec: &WorkerSpec) -> Entries {
         let mut entries = self.entries_without_gpus();
         let Some(most_bytes) = self.gpus.iter().map(|gpu| gpu.bytes).max() else { return entries };
+
         let idle = self.gpus.iter().filter(|gpu| gpu.is_idle).count() as u64;
         entries
             .extend([(Resource::GpuBytes, most_bytes.into()), (Resource::IdleGpus, idle.into())]);
+
         let worker_bytes = self.gpus.iter().map(|gpu| gpu.bytes).sum();
         for (gpu, kind) in self.gpus.iter().zip(spec.gpu_kinds()) {
-            if !entries
-                .iter()
-                .any(|(other, _)| matches!(other, Resource::Installed(k) if *k == kind))
-            {
-                entries.push((
-                    Resource::Installed(kind.clone()),
-                    FreeAmount::from(self.gpus.len() as u64),
-                ));
+            let installed = Resource::Installed(kind.clone());
+            if !entries.iter().any(|(other, _)| *other == installed) {
+                entries.push((installed, FreeAmount::from(self.gpus.len() as u64)));
             }
+
             if gpu.is_idle {
                 let resource = Resource::Idle(kind);
                 match entries.iter_mut().find(|(other, _)| *other == resource) {

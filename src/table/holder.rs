@@ -30,7 +30,8 @@ impl Holder {
             Holder::Scheduler | Holder::Hold => 0,
             Holder::Run(requester) => requester.boot_id.len(),
             Holder::Job(job) => {
-                job.submission.as_str().len() + job.array.as_ref().map_or(0, |it| it.as_str().len())
+                job.submission.as_str().len()
+                    + job.array.as_ref().map_or(0, |array| array.as_str().len())
             }
         }
     }
@@ -48,6 +49,9 @@ pub struct Runner {
 }
 
 impl Runner {
+    /// # Errors
+    ///
+    /// Fails if the PID is 0, or if the boot ID is too long or has control characters.
     pub fn validate(&self) -> Result<(), Invalid> {
         if self.pid == 0 {
             return Err(Invalid::new("process.pid", 0, "1 or more"));

@@ -22,6 +22,7 @@ impl Worker {
                 return Err(format!("port {} cannot be held", port.number));
             }
         }
+
         for held in gpus {
             match self.gpus.iter_mut().find(|g| g.index == held.index) {
                 Some(gpu) if gpu.can_keep(held.share()) && !gpu.holders.contains_key(name) => {
@@ -30,10 +31,12 @@ impl Worker {
                 _ => return Err(format!("GPU {} cannot be held", held.index)),
             }
         }
+
         self.held.add(claim);
         if let Some(excess) = self.held.describe_excess(&self.spec) {
             return Err(format!("its worker has {excess}"));
         }
+
         self.allocations.insert(name.clone(), ());
         Ok(())
     }

@@ -23,7 +23,11 @@ use super::state::{Indexes, State, advertised_sites, namespace_key, scopes, site
 use super::worker::HeldAmounts;
 use super::worker::{GpuShare, Worker, WorkerPhase};
 
-/// Checks all invariants. The error describes the first violation.
+/// Checks all invariants.
+///
+/// # Errors
+///
+/// Returns a description of the first violation.
 pub fn check_invariants(state: &State) -> Result<(), String> {
     let level = state.feature_level;
     if !(FEATURE_LEVEL_MIN..=FEATURE_LEVEL).contains(&level) {
@@ -34,6 +38,7 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
     if state.revision.0 > COUNTER_MAX {
         return Err(format!("revision {} is too high", state.revision));
     }
+
     for (name, worker) in &state.workers {
         check_worker(state, name, worker)?;
     }
@@ -46,6 +51,7 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
     for (name, record) in &state.tombstones {
         check_tombstone(state, name, record)?;
     }
+
     if state.tombstones.len() > TOMBSTONES_MAX {
         return Err("there are too many tombstones".into());
     }
@@ -58,6 +64,7 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
     if !state.demand.is_valid() {
         return Err("the demand for GPU models is invalid".into());
     }
+
     check_queue(state)?;
     check_indexes(state)?;
     check_sites(state)
@@ -87,6 +94,7 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
     {
         return fail("its revisions are out of order".into());
     }
+
     let is_unavailable = matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified);
     if !is_unavailable && worker.phase != worker.phase_before {
         return fail("it is neither lost nor unverified, but its earlier phase differs".into());
@@ -97,128 +105,160 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
     if worker.has_agent() != (worker.booted.0 > 0) {
         return fail("it has an agent without a boot revision, or the reverse".into());
     }
+
     worker.spec.validate().map_err(|e| format!("worker {name}: {e}"))?;
     if worker.pools.len() != worker.spec.ranges.len() || worker.gpus.len() != worker.spec.gpus.len()
     {
         return fail("the number of its pools or GPUs differs from its spec".into());
     }
-    let mut port_holders = BTreeSet::new();
+
+    check_pools(state, worker).or_else(fail)?;
+    check_past_ports(worker).or_else(fail)?;
+    check_gpus(worker).or_else(fail)?;
+    check_holders(state, worker).or_else(fail)
+}
+
+fn check_pools(state: &State, worker: &Worker) -> Result<(), String> {
     for (pool, range) in worker.pools.iter().zip(&worker.spec.ranges) {
-        pool.check().map_err(|what| format!("worker {name}: {what}"))?;
+        pool.check()?;
         if pool.quarantines().any(|(_, quarantine)| quarantine.since > worker.version) {
-            return fail("a quarantine is newer than the worker".into());
+            return Err("a quarantine is newer than the worker".into());
         }
         if let Some((number, _)) = pool.closing().find(|(_, since)| *since > state.revision) {
-            return fail(format!("port {number} was released after the table's revision"));
+            return Err(format!("port {number} was released after the table's revision"));
         }
         if pool.closing_count() > 0 && !worker.has_agent() {
-            return fail("it has closing ports, but no agent".into());
+            return Err("it has closing ports, but no agent".into());
         }
+
         let bounds = (range.first.get(), range.last.get());
         if pool.name != range.name || (pool.first(), pool.last()) != bounds {
-            return fail(format!("range {} differs from its spec", range.name));
+            return Err(format!("range {} differs from its spec", range.name));
         }
         let bounds = range.first..=range.last;
         let mut reserved = worker.spec.reserved.range(bounds.clone());
         if reserved.any(|port| pool.taken(port.get()) != Some(PortUnavailable::Reserved))
             || pool.reserved_count() as usize != worker.spec.reserved.range(bounds).count()
         {
-            return fail(format!("range {}: its reserved ports differ from the spec", range.name));
-        }
-        for (number, holder) in pool.holders() {
-            port_holders.insert((number, holder.clone()));
+            return Err(format!("range {}: its reserved ports differ from the spec", range.name));
         }
     }
+    Ok(())
+}
+
+fn check_past_ports(worker: &Worker) -> Result<(), String> {
     for (number, past) in &worker.past {
         if worker
             .pool_of(*number)
             .is_some_and(|pool| pool.taken(*number) != Some(PortUnavailable::Reserved))
         {
-            return fail(format!("port {number} is managed, but has a state from before"));
+            return Err(format!("port {number} is managed, but has a state from before"));
         }
+
         let since = match past {
             PastPortState::Freed => Revision(0),
             PastPortState::Closing(since) => *since,
             PastPortState::Quarantined(quarantine) => quarantine.since,
         };
         if since > worker.version {
-            return fail(format!("the past state of port {number} is newer than the worker"));
+            return Err(format!("the past state of port {number} is newer than the worker"));
         }
     }
+    Ok(())
+}
+
+fn check_gpus(worker: &Worker) -> Result<(), String> {
     for (index, quarantine) in worker.gpu_quarantines() {
         if quarantine.since > worker.version {
-            return fail(format!("the quarantine of GPU {index} is newer than the worker"));
+            return Err(format!("the quarantine of GPU {index} is newer than the worker"));
         }
         let is_there = worker.gpus.iter().any(|gpu| gpu.index == index);
         if !is_there && (quarantine.source != Source::Operator || index > GPU_INDEX_MAX) {
-            return fail(format!("GPU {index} is quarantined, but does not exist"));
+            return Err(format!("GPU {index} is quarantined, but does not exist"));
         }
     }
+
     for index in &worker.foreign_use {
         if worker.gpus.iter().all(|g| g.index != *index) {
-            return fail(format!("GPU {index} cannot have a mark of foreign use"));
+            return Err(format!("GPU {index} cannot have a mark of foreign use"));
         }
     }
-    let mut gpu_holders = BTreeSet::new();
+
     for (gpu, spec) in worker.gpus.iter().zip(&worker.spec.gpus) {
         let sizes = (spec.memory_bytes, worker.spec.capacity_bytes(spec), spec.resident_bytes);
         if gpu.index != spec.index
             || (gpu.memory_bytes, gpu.capacity_bytes, gpu.resident_bytes) != sizes
         {
-            return fail(format!("GPU {} differs from its spec", gpu.index));
+            return Err(format!("GPU {} differs from its spec", gpu.index));
         }
+
         let sum: u128 = gpu.holders().map(|(_, share)| u128::from(gpu.taken_bytes(share))).sum();
         if sum != u128::from(gpu.held_bytes) || sum > u128::from(gpu.capacity_bytes) {
-            return fail(format!(
+            return Err(format!(
                 "GPU {}: {sum} bytes are held, but the count is {} and {} can be granted",
                 gpu.index, gpu.held_bytes, gpu.capacity_bytes
             ));
         }
         let exclusive = gpu.holders().any(|(_, share)| share == GpuShare::Exclusive);
         if exclusive && gpu.holders().count() > 1 {
-            return fail(format!("GPU {} has an exclusive holder and another one", gpu.index));
+            return Err(format!("GPU {} has an exclusive holder and another one", gpu.index));
         }
-        gpu_holders.extend(gpu.holders().map(|(holder, share)| {
-            (gpu.index, holder.clone(), gpu.granted_bytes(share), share == GpuShare::Exclusive)
-        }));
     }
-    // The allocations and the worker must agree on who holds each port and GPU.
+    Ok(())
+}
+
+/// Checks that the allocations and the worker agree on who holds each resource.
+fn check_holders(state: &State, worker: &Worker) -> Result<(), String> {
     let mut ports = BTreeSet::new();
     let mut gpus = BTreeSet::new();
     let mut amounts = HeldAmounts::default();
     for holder in worker.allocations.keys() {
         let Some(held) = state.allocations.get(holder) else {
-            return fail(format!("lists {holder}, which does not exist"));
+            return Err(format!("lists {holder}, which does not exist"));
         };
-        if held.worker != *name {
-            return fail(format!("lists {holder}, which is on {}", held.worker));
+        if held.worker != worker.name {
+            return Err(format!("lists {holder}, which is on {}", held.worker));
         }
+
         amounts.add(&held.claim);
         for port in &held.ports {
             let in_range = worker.pool_of(port.number).is_some_and(|p| p.name == port.range);
             if !in_range || !ports.insert((port.number, holder.clone())) {
-                return fail(format!("{holder}: port {} is repeated or out of range", port.number));
+                return Err(format!("{holder}: port {} is repeated or out of range", port.number));
             }
         }
         for gpu in &held.gpus {
             let spec = worker.spec.gpus.iter().find(|s| s.index == gpu.index);
             if spec.is_none_or(|s| s.uuid != gpu.uuid) {
-                return fail(format!("{holder}: GPU {} is missing or was replaced", gpu.index));
+                return Err(format!("{holder}: GPU {} is missing or was replaced", gpu.index));
             }
             gpus.insert((gpu.index, holder.clone(), gpu.memory_bytes, gpu.exclusive));
         }
     }
+
     if amounts != worker.held {
-        return fail(format!("the claims have {amounts:?}, but the count is {:?}", worker.held));
+        return Err(format!("the claims have {amounts:?}, but the count is {:?}", worker.held));
     }
     if let Some(excess) = amounts.describe_excess(&worker.spec) {
-        return fail(format!("it has {excess}"));
+        return Err(format!("it has {excess}"));
+    }
+
+    let mut port_holders = BTreeSet::new();
+    for pool in &worker.pools {
+        port_holders.extend(pool.holders().map(|(number, holder)| (number, holder.clone())));
     }
     if ports != port_holders {
-        return fail("its ports and its allocations name different holders".into());
+        return Err("its ports and its allocations name different holders".into());
+    }
+
+    let mut gpu_holders = BTreeSet::new();
+    for gpu in &worker.gpus {
+        gpu_holders.extend(gpu.holders().map(|(holder, share)| {
+            (gpu.index, holder.clone(), gpu.granted_bytes(share), share == GpuShare::Exclusive)
+        }));
     }
     if gpus != gpu_holders {
-        return fail("its GPUs and its allocations name different holders".into());
+        return Err("its GPUs and its allocations name different holders".into());
     }
     Ok(())
 }
@@ -228,6 +268,7 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if name != held.name() {
         return fail("its key differs from its name");
     }
+
     let Some(worker) = state.workers.get(&held.worker) else {
         return fail("its worker does not exist");
     };
@@ -240,6 +281,7 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if held.occupied_slot().is_some_and(|slot| state.indexes.occupants.get(slot) != Some(name)) {
         return fail("another allocation occupies its slot");
     }
+
     let granted = Revision(held.first_token.0);
     let revisions = [granted, Revision(held.token.0), held.version, state.revision];
     if granted <= worker.created || !revisions.is_sorted() {
@@ -249,30 +291,19 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if held.granted_clock > state.clock.now || starts > Some(state.clock.short_until) {
         return fail("its times are ahead of the clock");
     }
-    let follows = match &held.last_change {
-        None => held.version == granted,
-        Some(LastChange { kind: ChangeKind::Lingered { .. }, .. })
-            if held.phase != Phase::Lingering =>
-        {
-            false
-        }
-        Some(LastChange { from, .. }) => granted <= *from && *from < held.version,
-    };
-    if !follows {
+
+    if !last_change_matches_version(held) {
         return fail("its last change does not match its version");
     }
+
     held.claim.validate().map_err(|e| format!("allocation {name}: {e}"))?;
     Millis::span("confirm_within", held.confirm_within.0)
         .map_err(|e| format!("allocation {name}: {e}"))?;
     if !matches_claim(held) {
         return fail("it does not hold what its claim requests");
     }
-    let phase_agrees = match held.phase {
-        Phase::Reserved => !held.confirmed && held.reason.is_none(),
-        Phase::Bound => held.confirmed && held.reason.is_none(),
-        Phase::Lingering => held.reason.is_some() && held.lease.is_none() && worker.has_agent(),
-    };
-    if !phase_agrees {
+
+    if !is_phase_consistent(held, worker) {
         return fail("its phase does not match its confirmation, lease and reason");
     }
     if held.is_released() && held.phase != Phase::Lingering {
@@ -281,10 +312,12 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if held.overdue && held.request_to_end().is_none() && held.phase != Phase::Lingering {
         return fail("it is overdue, but neither lingers nor was asked to end");
     }
+
     let mut ports = held.ports.iter();
     if !held.loopback_ports.iter().all(|number| ports.any(|port| port.number == *number)) {
         return fail("its loopback ports are not among its ports, or are in another order");
     }
+
     let is_preempted = held.stop.as_ref().is_some_and(|stop| stop.cause == StopCause::Preempted);
     if held.preemptible.map_or(is_preempted, |gang| gang > granted) {
         return fail(
@@ -295,11 +328,13 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if has_team && !held.owner.is_team() {
         return fail("its owner is neither its caller nor a team");
     }
+
     if held.replaced.len() > held.swaps as usize * held.ports.len()
         || held.replaced.iter().any(|old| usize::from(old.position) >= held.ports.len())
     {
         return fail("its replaced ports do not match its ports and its number of swaps");
     }
+
     if let Some(liveness) = &held.liveness {
         liveness.validate().map_err(|e| format!("allocation {name}: {e}"))?;
         if !held.confirmed {
@@ -314,6 +349,27 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
         return fail("it exists, but has a tombstone");
     }
     Ok(())
+}
+
+fn last_change_matches_version(held: &Allocation) -> bool {
+    let granted = Revision(held.first_token.0);
+    match &held.last_change {
+        None => held.version == granted,
+        Some(LastChange { kind: ChangeKind::Lingered { .. }, .. })
+            if held.phase != Phase::Lingering =>
+        {
+            false
+        }
+        Some(LastChange { from, .. }) => granted <= *from && *from < held.version,
+    }
+}
+
+fn is_phase_consistent(held: &Allocation, worker: &Worker) -> bool {
+    match held.phase {
+        Phase::Reserved => !held.confirmed && held.reason.is_none(),
+        Phase::Bound => held.confirmed && held.reason.is_none(),
+        Phase::Lingering => held.reason.is_some() && held.lease.is_none() && worker.has_agent(),
+    }
 }
 
 fn check_lease(state: &State, id: LeaseId, lease: &Lease) -> Result<(), String> {
@@ -350,6 +406,7 @@ fn matches_claim(held: &Allocation) -> bool {
         let count = request.ports.count() as usize;
         let Some((given, rest)) = ports.split_at_checked(count) else { return false };
         ports = rest;
+
         let in_place = given.iter().all(|p| {
             usize::from(p.request) == i
                 && request.range.as_ref().is_none_or(|range| *range == p.range)
@@ -367,6 +424,7 @@ fn matches_claim(held: &Allocation) -> bool {
             return false;
         }
     }
+
     let has_share = |gpu: &HeldGpu, share: &GpuShare| match share {
         GpuShare::Exclusive => gpu.exclusive,
         GpuShare::MemoryBytes(bytes) => !gpu.exclusive && gpu.memory_bytes == *bytes,
@@ -381,6 +439,7 @@ fn matches_claim(held: &Allocation) -> bool {
             .zip(shares)
             .all(|(gpu, (index, share))| gpu.index == *index && has_share(gpu, share)),
     };
+
     ports.is_empty() && gpus_are_as_requested && held.swaps <= SWAPS_MAX
 }
 
@@ -389,6 +448,7 @@ fn matches_claim(held: &Allocation) -> bool {
 fn check_indexes(state: &State) -> Result<(), String> {
     let mut state = state.clone();
     state.refresh_free_index();
+
     let mut by_free: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     let mut gpu_owner = BTreeMap::new();
     let (mut gpu_kinds, mut gpu_models) = (OrdMap::new(), OrdMap::new());
@@ -407,10 +467,12 @@ fn check_indexes(state: &State) -> Result<(), String> {
                     .insert((amount, name.clone()));
             }
         }
+
         for kind in worker.spec.gpu_kinds() {
             *gpu_models.entry(kind.model.clone()).or_default() += 1;
             *gpu_kinds.entry(kind).or_default() += 1;
         }
+
         for uuid in uuids(&worker.spec) {
             if gpu_owner.insert(uuid.clone(), name.clone()).is_some() {
                 return Err(format!("GPU {uuid} belongs to worker {name} and to another one"));
@@ -423,6 +485,7 @@ fn check_indexes(state: &State) -> Result<(), String> {
             namespaces.insert(namespace_key(identity, name));
         }
     }
+
     let mut of_allocations = Indexes::default();
     for held in state.allocations.values() {
         of_allocations.replace_allocation(None, Some(held));
@@ -430,6 +493,7 @@ fn check_indexes(state: &State) -> Result<(), String> {
     for lease in state.leases.values() {
         of_allocations.count_lease(lease, true);
     }
+
     let rebuilt = Indexes {
         tombstones_by_age: state.tombstones.iter().map(|(n, d)| (d.revision, n.clone())).collect(),
         by_free: by_free.into_iter().map(|(k, set)| (k, OrdSet::from_iter(set))).collect(),
@@ -442,6 +506,7 @@ fn check_indexes(state: &State) -> Result<(), String> {
         not_ready,
         ..of_allocations
     };
+
     if rebuilt != state.indexes {
         return Err("the indexes do not match the maps".into());
     }

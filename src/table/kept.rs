@@ -8,7 +8,8 @@
 //!
 //! ```text
 //! release a                        the port is closing, and kept for `a`
-//! allocate a                       refused: the last instance may still listen, so the client retries
+//! allocate a                       refused: the last instance may still listen, so the client
+//!                                  retries
 //! lift (the agent saw it closed)   the port is still kept
 //! allocate b                       refused: the port is kept for `a`
 //! allocate a                       granted

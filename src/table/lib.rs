@@ -64,6 +64,7 @@
 
 // The `clippy.toml` of this crate lists the disallowed types and methods, with the reason for each.
 #![deny(clippy::disallowed_types, clippy::disallowed_methods, clippy::float_arithmetic)]
+#![warn(clippy::missing_errors_doc)]
 
 mod access;
 mod accounts;

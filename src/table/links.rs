@@ -82,6 +82,11 @@ stored_as!(GpuLinks, |links| Vec::from_iter(links.iter()), |pairs: Vec<_>| GpuLi
 
 impl GpuLinks {
     /// Checks the pairs. A pair that is given several times gets the nearest of its links.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a pair has the same index twice or an index above [`GPU_INDEX_MAX`], or if more
+    /// than [`GPU_LINKS_MAX`] pairs are nearer than [`Link::Sys`].
     pub fn new(pairs: impl IntoIterator<Item = (u32, u32, Link)>) -> Result<GpuLinks, Invalid> {
         let mut links = BTreeMap::new();
         for (a, b, link) in pairs {
@@ -92,6 +97,7 @@ impl GpuLinks {
             let nearest = links.entry((a.min(b), a.max(b))).or_default();
             *nearest = link.max(*nearest);
         }
+
         links.retain(|_, link| *link != Link::Sys);
         check_count("gpu_links", links.len(), GPU_LINKS_MAX)?;
         Ok(GpuLinks(Arc::new(links)))

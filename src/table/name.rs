@@ -45,7 +45,11 @@ impl Invalid {
     }
 }
 
-/// Checks that a text has at most `max_bytes` bytes and no control characters.
+/// Checks a free-form text.
+///
+/// # Errors
+///
+/// Fails if the text has more than `max_bytes` bytes, or a control character.
 pub fn check_text(field: &str, value: &str, max_bytes: usize) -> Result<(), Invalid> {
     if value.len() > max_bytes {
         return Err(Invalid::new(field, value, format!("at most {max_bytes} bytes")));
@@ -60,12 +64,16 @@ pub fn check_text(field: &str, value: &str, max_bytes: usize) -> Result<(), Inva
     Ok(())
 }
 
-/// Checks that a list has at most `max` entries.
+/// Checks an amount or the length of a list.
+///
+/// # Errors
+///
+/// Fails if `count` is above `max`.
 pub fn check_count(field: &str, count: usize, max: usize) -> Result<(), Invalid> {
-    match count > max {
-        true => Err(Invalid::new(field, count, format!("at most {max}"))),
-        false => Ok(()),
+    if count > max {
+        return Err(Invalid::new(field, count, format!("at most {max}")));
     }
+    Ok(())
 }
 
 /// Checks that a name has letters, digits and the characters in `inner`, and starts and ends with a
@@ -85,6 +93,7 @@ fn check_name(
     if fits && (well_formed || (may_be_empty && value.is_empty())) {
         return Ok(());
     }
+
     let low = if may_be_empty { 0 } else { 1 };
     Err(Invalid::new(
         field,
@@ -106,7 +115,12 @@ macro_rules! name_type {
         stored_as!($name, |name| name.as_str(), |text: &str| $name::parse(text));
 
         impl $name {
-            /// Parses a name. The error contains the field, the value and the limit.
+            /// Parses a name.
+            ///
+            /// # Errors
+            ///
+            /// Fails if the name has a length or a character that this type does not allow, or if
+            /// its first or last character is not a letter or digit.
             pub fn parse(value: &str) -> Result<Self, Invalid> {
                 check_name($field, value, $max, $inner, $empty)?;
                 Ok($name(value.into()))
@@ -254,6 +268,10 @@ pub struct Millis(pub u64);
 
 impl Millis {
     /// Checks a time span that a client sent. The limits are the same for all of them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the span is shorter than 1 s or longer than 24 h.
     pub fn span(field: &str, ms: u64) -> Result<Self, Invalid> {
         if (SPAN_MIN_MS..=SPAN_MAX_MS).contains(&ms) {
             return Ok(Millis(ms));
@@ -275,6 +293,9 @@ debug_as_number!(Port);
 stored_as!(Port, |port| port.0, |number: u16| Port::new("port", number.into()));
 
 impl Port {
+    /// # Errors
+    ///
+    /// Fails if the number is 0 or above 65535.
     pub fn new(field: &str, number: u64) -> Result<Self, Invalid> {
         match u16::try_from(number) {
             Ok(number) if number != 0 => Ok(Port(number)),

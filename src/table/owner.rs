@@ -20,6 +20,9 @@ impl Owner {
     /// All callers without an identity.
     pub const ANONYMOUS: Owner = Owner(SmolStr::new_inline("@anonymous"));
 
+    /// # Errors
+    ///
+    /// Fails if the text, without the prefix of a team, is not a valid name of a [`Principal`].
     pub fn parse(text: &str) -> Result<Owner, Invalid> {
         let name = text.strip_prefix(TEAM).unwrap_or(text);
         match Principal::new(name, Role::Reader, Scope::default()) {

@@ -157,12 +157,15 @@ pub(super) fn place(
         }
         Placement::Select { selector, .. } => selector,
     };
+
     let names = candidates::in_order(state, claim, selector, budget);
     let mut names = portwarden_planted::in_hash_order(names);
     let mut search = WorkerSearch { taken, ..WorkerSearch::new(state, claim, selector) };
     let Some(mut best) = search.next_match(&mut names, budget) else {
         return Err(search.refusal(budget));
     };
+
+    // If the first match has flaws, one of the next few workers may be better.
     search.workers_left = search.workers_left.min(PLACEMENT_LOOKAHEAD_MAX);
     while best.flaws() != Flaws::default()
         && budget.is_ample()
@@ -249,6 +252,7 @@ impl<'a> WorkerSearch<'a> {
                 self.ended_by = Some(limit);
                 break;
             }
+
             self.seen.insert(name);
             self.workers_left -= 1;
             match self.examine(self.state.worker(name)?, budget) {
@@ -278,10 +282,12 @@ impl<'a> WorkerSearch<'a> {
     /// they are counted here first.
     fn refusal(mut self, budget: &mut Budget) -> Refusal {
         let (state, ended_by) = (self.state, self.ended_by);
+
         let (candidates, mut all) = candidates::all(state, self.selector);
         while self.next_match(&mut all, budget).is_some() {}
         let has_filter = self.claim.gpus.as_ref().is_some_and(|gpus| gpus.filter.names_kinds());
         let names_models = has_filter || self.lacks.contains_key(&LackKind::GpuModel);
+
         let mut reasons: Vec<_> = self.lacks.into_iter().collect();
         reasons.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
         // For a missing model, the message lists the GPUs of the whole cluster instead.
@@ -289,6 +295,7 @@ impl<'a> WorkerSearch<'a> {
         let example = reasons.iter().find_map(|(kind, _)| self.examples.remove(kind));
         let example =
             example.map(|(worker, lack)| Shortage::OnWorker { worker: worker.clone(), lack });
+
         let shortage = Shortage::OnSelection {
             looked_at: self.seen.len() as u64,
             candidates,
@@ -311,10 +318,12 @@ fn fits<'a>(worker: &'a Worker, claim: &'a Claim, budget: &mut Budget) -> Result
     if claim.excludes_worker(worker) {
         return Err(Lack::Excluded);
     }
+
     let counted = match worker.check_counted(claim) {
         Err(lack) if claim.gpus.is_none() => return Err(lack),
         counted => counted,
     };
+
     let ports = if claim.ports.is_empty() {
         Ok(PortFit::None)
     } else if let Some((at, count)) = counted_ports(worker, claim) {
@@ -328,6 +337,7 @@ fn fits<'a>(worker: &'a Worker, claim: &'a Claim, budget: &mut Budget) -> Result
         Err(lack) if !lack.is_temporary() => return Err(lack),
         ports => ports,
     };
+
     // If GPUs are missing too, that is a more useful message than a lack of CPUs or memory, or a
     // transient one of ports.
     let gpus = gpus::offer(worker, claim, budget)?.map(Box::new);

@@ -134,6 +134,7 @@ impl Pool {
     ) -> Self {
         let (first, last) = (first.get(), last.get());
         assert!(first <= last, "range {name}: {first} is above {last}");
+
         let managed = u32::from(last - first) + 1;
         let words = managed.div_ceil(64);
         let free = |word| match managed % 64 {
@@ -153,6 +154,7 @@ impl Pool {
             cursor: u32::from(first),
             next_freed: 1,
         };
+
         for port in reserved {
             if pool.is_free(port.get()) {
                 pool.put(port.get(), Slot::Reserved);
@@ -228,23 +230,27 @@ impl Pool {
     pub(super) fn restore(unused: Pool, record: PoolRecord) -> Result<Pool, String> {
         let PoolRecord { cursor, next_freed, freed, quarantines, closing, kept } = record;
         let mut pool = Pool { cursor, next_freed, ..unused };
+
         for (number, quarantine) in quarantines {
             if !pool.is_unused(number) {
                 return Err(format!("range {}: port {number} cannot be quarantined", pool.name));
             }
             pool.quarantine(number, quarantine);
         }
+
         for (number, since) in closing {
             if !pool.is_unused(number) {
                 return Err(format!("range {}: port {number} cannot be closing", pool.name));
             }
             pool.mark_closing(number, since);
         }
+
         for (number, kept) in kept {
             if !pool.keep(number, Arc::new(kept)) {
                 return Err(format!("range {}: port {number} cannot be kept", pool.name));
             }
         }
+
         let mut before = 0;
         for (at, number) in freed {
             if !pool.is_unused(number) || !(before + 1..next_freed).contains(&at) {
@@ -578,6 +584,7 @@ impl Pool {
                 (0..length / count).map(move |i| first + (i * count) as u16)
             })
             .take(CONTIGUOUS_WINDOWS_MAX);
+
         let mut best: Option<(u64, u16)> = None;
         for first in windows {
             let youngest = (first..=first + (count - 1) as u16)
@@ -605,6 +612,7 @@ impl Pool {
             let offset = n - u32::from(self.first);
             ((offset / 64) as usize, offset % 64)
         };
+
         // Finds the next port from `at` on that is free, or not free. It skips whole words, of
         // which a range has at most 1024.
         let seek = move |mut at: u32, free: bool| -> u32 {
@@ -618,6 +626,7 @@ impl Pool {
             }
             end
         };
+
         std::iter::from_fn(move || {
             let start = seek(next, true);
             if start >= end {
@@ -631,6 +640,7 @@ impl Pool {
     /// Checks the invariants of the pool. The error describes the first violation.
     pub(super) fn check(&self) -> Result<(), String> {
         let fail = |what: String| Err(format!("range {}: {what}", self.name));
+
         let mut counted = Pool { held: 0, reserved: 0, closing: 0, ..self.clone() };
         let mut quarantined = 0;
         for (number, slot) in self.slots.iter() {
@@ -648,10 +658,12 @@ impl Pool {
                 }
             }
         }
+
         if quarantined != self.quarantined.len() {
             return fail("a port has a reason for a quarantine, but is not quarantined".into());
         }
         self.slots.check().or_else(fail)?;
+
         let counts = |pool: &Pool| [pool.held, pool.reserved, pool.closing];
         if counts(&counted) != counts(self) {
             return fail(format!(
@@ -660,6 +672,7 @@ impl Pool {
                 counts(self)
             ));
         }
+
         for number in (self.first..=self.last).filter(|number| self.slots.get(*number).is_none()) {
             if !self.is_free(number) {
                 return fail(format!("port {number} was never used, but is not free"));
@@ -668,6 +681,7 @@ impl Pool {
                 return fail(format!("port {number} was never used, but is below the cursor"));
             }
         }
+
         if !(u32::from(self.first)..=u32::from(self.last) + 1).contains(&self.cursor) {
             return fail(format!("the cursor {} is outside the range", self.cursor));
         }

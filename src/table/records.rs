@@ -126,6 +126,7 @@ impl State {
             // This field is derived.
             indexes: _,
         } = self;
+
         let later_count = self.records_after_allocations().count();
         let header = Header {
             feature_level: *feature_level,
@@ -142,6 +143,7 @@ impl State {
             operator_labels: operator_labels.iter().cloned().collect(),
             record_count: (leases.len() + workers.len() + allocations.len() + later_count) as u64,
         };
+
         once(Record::Header(header))
             .chain(leases.values().map(|lease| Record::Lease(lease.record())))
             .chain(workers.values().map(|worker| Record::Worker(worker.record())))
@@ -194,6 +196,7 @@ impl Worker {
             held: _,
             allocations: _,
         } = self;
+
         WorkerRecord {
             name: name.clone(),
             spec: spec.clone(),

@@ -33,7 +33,10 @@ pub enum Refusal {
     NotProven { name: InstanceName, what: String },
     #[error("the command was proposed by {proposed}, and the leader is {leader} now")]
     Deposed { proposed: Leader, leader: Leader },
-    #[error("{name} is already allocated on worker {}; the request has another {difference}", .holder.worker)]
+    #[error(
+        "{name} is already allocated on worker {}; the request has another {difference}",
+        .holder.worker
+    )]
     NameTaken { name: InstanceName, holder: Arc<Allocation>, difference: &'static str },
     #[error("{name} is already waiting in the queue; the request has another {difference}")]
     NameWaits { name: InstanceName, request: Arc<Request>, difference: &'static str },
@@ -64,7 +67,10 @@ pub enum Refusal {
     PortNotHeld { name: InstanceName, port: Port },
     #[error("worker {worker} is {} and takes no new allocations", .phase.name())]
     WorkerNotReady { worker: WorkerName, phase: WorkerPhase },
-    #[error("worker {worker} still holds {}, for example {example}", number_of(*.count, "allocation"))]
+    #[error(
+        "worker {worker} still holds {}, for example {example}",
+        number_of(*.count, "allocation")
+    )]
     WorkerInUse { worker: WorkerName, count: u64, example: InstanceName },
     #[error("worker {worker} cannot be changed: {what}")]
     WouldLose { worker: WorkerName, what: String },
@@ -82,7 +88,10 @@ pub enum Refusal {
     AddressTaken { address: String, range: RangeSpec, rival: Site },
     #[error("port {port} of worker {worker} is {}", describe_taken(.taken))]
     PortNotFree { worker: WorkerName, port: Port, taken: PortUnavailable },
-    #[error("cannot place {name}{}: {shortage}", if .shortage.is_temporary() { " yet" } else { "" })]
+    #[error(
+        "cannot place {name}{}: {shortage}",
+        if .shortage.is_temporary() { " yet" } else { "" }
+    )]
     NothingFits { name: InstanceName, shortage: Shortage },
     #[error("cannot place {name}, even if all workers were idle: {shortage}")]
     NeverFits { name: InstanceName, shortage: Shortage },

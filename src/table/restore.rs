@@ -74,16 +74,15 @@ impl State {
     pub fn restored(&self, now: Millis) -> State {
         let mut state = self.clone();
         let from_clock = now.0.saturating_mul(REVISIONS_PER_MS).min(COUNTER_MAX / 2);
-        let revision = match from_clock >= self.revision.0 + CLOCK_MARGIN {
-            true => Revision(from_clock),
+        let revision = if from_clock >= self.revision.0 + CLOCK_MARGIN {
+            Revision(from_clock)
+        } else {
             // The clock is added here too, so that a second restore of the same backup gets another
             // revision.
-            false => Revision(self.revision.0 + RESTORE_GAP + from_clock % RESTORE_GAP),
+            Revision(self.revision.0 + RESTORE_GAP + from_clock % RESTORE_GAP)
         };
-        let revision = match planted::is(Bug::RestoreReusesTokens) {
-            true => self.revision,
-            false => revision,
-        };
+        let revision = if planted::is(Bug::RestoreReusesTokens) { self.revision } else { revision };
+
         state.revision = revision;
         state.queue = Default::default();
         state.predecessors = Default::default();
@@ -91,11 +90,13 @@ impl State {
         state.access_tokens = Default::default();
         state.certificates = self.certificates.without_records();
         state.fence.refuse_before(revision);
+
         for worker in self.workers.values() {
             let worker = Worker::clone(worker);
             let phase = WorkerPhase::Unverified;
             state.put_worker(Worker { phase, version: revision, ..worker });
         }
+
         for held in self.allocations.values() {
             state.put_allocation(Allocation {
                 token: Token(revision.0),

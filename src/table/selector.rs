@@ -121,6 +121,9 @@ impl Selector {
         })
     }
 
+    /// # Errors
+    ///
+    /// Fails if there are more than [`SELECTOR_TERMS_MAX`] terms.
     pub fn new(terms: Vec<Term>) -> Result<Self, Invalid> {
         if terms.len() > SELECTOR_TERMS_MAX {
             let limit = format!("at most {SELECTOR_TERMS_MAX} terms");
@@ -133,7 +136,12 @@ impl Selector {
         &self.terms
     }
 
-    /// Parses the text form. Errors have the field `selector`.
+    /// Parses the text form.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text is too long or malformed, has too many terms or values, or has an invalid
+    /// key or value. The field of the error starts with `selector`.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
         let invalid = |limit: String| Invalid::new("selector", text, limit);
         if text.len() > SELECTOR_MAX_BYTES {
@@ -142,6 +150,7 @@ impl Selector {
         if text.trim().is_empty() {
             return Ok(Selector::default());
         }
+
         let raw = terms.parse(text).map_err(|e| {
             invalid(format!(
                 "like `k=v,k!=v,k in (a,b),k notin (a,b),k,!k` (stopped at byte {})",
@@ -151,6 +160,7 @@ impl Selector {
         if raw.len() > SELECTOR_TERMS_MAX {
             return Err(invalid(format!("at most {SELECTOR_TERMS_MAX} terms")));
         }
+
         let terms = raw
             .into_iter()
             .map(RawTerm::check)
@@ -200,6 +210,7 @@ impl RawTerm<'_> {
                 format!("at most {SELECTOR_VALUES_MAX} values"),
             ));
         }
+
         let values = self.values.into_iter().map(LabelValue::parse).collect::<Result<_, _>>()?;
         if let (WORKER_KEY, Operator::NotIn) = (self.key, self.operator) {
             return Ok(Term::NotWorker(values));

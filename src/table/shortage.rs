@@ -148,8 +148,13 @@ pub enum Lack {
     },
     #[error("has no GPU {0}")]
     NoGpu(u32),
-    #[error("has {} of {} free on GPU {index}; {} requested{}",
-        rounded_size(*.free_bytes), rounded_size(*.memory_bytes), rounded_size(*.wanted_bytes), in_use_by(.holders))]
+    #[error(
+        "has {} of {} free on GPU {index}; {} requested{}",
+        rounded_size(*.free_bytes),
+        rounded_size(*.memory_bytes),
+        rounded_size(*.wanted_bytes),
+        in_use_by(.holders)
+    )]
     GpuMemory {
         index: u32,
         wanted_bytes: u64,
@@ -167,7 +172,9 @@ pub enum Lack {
         "{}{}{}",
         describe_gpus(*.wanted, *.fitting, *.total, *.wanted_bytes, *.most_free_bytes, .holders),
         describe_quarantined(*.quarantined),
-        .has.as_ref().map_or_else(String::new, |has| format!("; the request accepts only some of its {has}"))
+        .has.as_ref().map_or_else(String::new, |has| {
+            format!("; the request accepts only some of its {has}")
+        })
     )]
     Gpus {
         wanted: u32,
@@ -182,7 +189,10 @@ pub enum Lack {
         /// Some of the allocations that hold the GPUs.
         holders: Vec<InstanceName>,
     },
-    #[error("has {} that the request accepts; {wanted} requested; it has {has}", number_of(u64::from(*.suitable), "GPU"))]
+    #[error(
+        "has {} that the request accepts; {wanted} requested; it has {has}",
+        number_of(u64::from(*.suitable), "GPU")
+    )]
     GpuModel { wanted: u32, suitable: u32, has: Inventory },
     #[error("cannot grant GPU {index}, which is of another model or size; it has {has}")]
     GpuUnsuitable { index: u32, has: Inventory },
@@ -403,6 +413,7 @@ fn describe_gpus(
             rounded_size(most_free_bytes)
         ),
     };
+
     match total {
         0 => "has no GPUs".into(),
         _ if total < wanted => format!("has {gpus}; {wanted} requested"),
@@ -466,10 +477,12 @@ fn describe_selection(
         }
         _ => format!("{looked_at} workers were tried"),
     };
+
     let reasons = reasons.iter().map(|(kind, n)| format!("{} on {n}", kind.text())).join(", ");
     if !reasons.is_empty() {
         text = format!("{text}: {reasons}");
     }
+
     match not_ready {
         0 => text,
         1 => format!("{text}; 1 worker of the cluster is not ready"),

@@ -24,6 +24,10 @@ impl Sizing {
     /// The default of `replace_after`.
     pub const REPLACE_AFTER: Millis = Millis(600_000);
 
+    /// # Errors
+    ///
+    /// Fails if `voters` is even or above [`VOTERS_MAX`], or if `replace_after` is neither 0 nor
+    /// 1 s to 24 h.
     pub fn validate(&self) -> Result<(), Invalid> {
         let Sizing { voters, replace_after } = *self;
         if voters.is_multiple_of(2) || voters > VOTERS_MAX {

@@ -224,9 +224,11 @@ impl Slots {
             last_position = links.position;
             next = links.next;
         }
+
         if next.is_some() || self.newest != previous {
             return Err("the queue of freed ports is longer than its length, or has no end".into());
         }
+
         let queued = self.iter().filter(|(_, slot)| matches!(slot, Slot::Freed(_))).count();
         if queued != self.freed as usize {
             return Err(format!("{queued} ports are free again, {} are in the queue", self.freed));

@@ -209,6 +209,7 @@ impl PartialEq for State {
             clock,
             indexes: _,
         } = self;
+
         *feature_level == other.feature_level
             && *revision == other.revision
             && *workers == other.workers
@@ -582,9 +583,10 @@ impl State {
 
 /// Adds or subtracts one. A key without a count is absent.
 pub(super) fn count<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K, is_added: bool) {
-    match is_added {
-        true => *counts.entry(key.clone()).or_default() += 1,
-        false => count_down(counts, key),
+    if is_added {
+        *counts.entry(key.clone()).or_default() += 1;
+    } else {
+        count_down(counts, key);
     }
 }
 
@@ -608,28 +610,29 @@ impl Indexes {
         {
             self.occupants.insert(slot.clone(), new.name().clone());
         }
+
         let Some(held) = new.or(old) else { return };
-        let update = |set: &mut OrdSet<InstanceName>, belongs: fn(&Allocation) -> bool| match (
-            old.is_some_and(belongs),
-            new.is_some_and(belongs),
-        ) {
-            (false, true) => {
+        let update = |set: &mut OrdSet<InstanceName>, belongs: fn(&Allocation) -> bool| {
+            let was_member = old.is_some_and(belongs);
+            let is_member = new.is_some_and(belongs);
+            if is_member && !was_member {
                 set.insert(held.name().clone());
-            }
-            (true, false) => {
+            } else if was_member && !is_member {
                 set.remove(held.name());
             }
-            _ => {}
         };
         update(&mut self.reserved, |held| held.phase == Phase::Reserved);
         update(&mut self.lingering, |held| held.phase == Phase::Lingering);
         update(&mut self.leaving, Allocation::is_leaving);
         update(&mut self.overdue, |held| held.overdue && held.phase != Phase::Lingering);
+
         if let Some(end) = old.and_then(Allocation::pending_end) {
             self.ends.remove(&(end, held.name().clone()));
         }
-        self.ends
-            .extend(new.and_then(Allocation::pending_end).map(|end| (end, held.name().clone())));
+        if let Some(end) = new.and_then(Allocation::pending_end) {
+            self.ends.insert((end, held.name().clone()));
+        }
+
         // The owner and the amounts of an allocation never change.
         if old.is_some() && new.is_some() {
             return;
@@ -637,6 +640,7 @@ impl Indexes {
         self.count_compute(held, new.is_some());
         let amounts = Cap::of_claims(std::slice::from_ref(&held.claim));
         self.accounts.count(held.granted_by.as_ref(), &amounts, new.is_some());
+
         match (held.preemptible, new) {
             (Some(gang), Some(_)) => {
                 self.preemptible.insert((gang, held.name().clone()));
@@ -648,6 +652,7 @@ impl Indexes {
             }
             (None, _) => {}
         }
+
         let usages =
             if held.preemptible.is_some() { &mut self.preemptible_usage } else { &mut self.usage };
         let usage = usages.entry(held.owner.clone()).or_default();
@@ -684,12 +689,15 @@ impl Indexes {
         if let Some(old) = old.filter(is_unready) {
             self.not_ready.remove(&old.name);
         }
-        self.not_ready.extend(new.filter(is_unready).map(|new| new.name.clone()));
+        if let Some(new) = new.filter(is_unready) {
+            self.not_ready.insert(new.name.clone());
+        }
 
         self.replace_free(old, new);
         if same_spec(old, new) {
             return;
         }
+
         if let Some(old) = old {
             for uuid in uuids(&old.spec) {
                 self.gpu_owner.remove(uuid);
@@ -708,6 +716,7 @@ impl Indexes {
                 self.advertised.remove(&site);
             }
         }
+
         if let Some(new) = new {
             for uuid in uuids(&new.spec) {
                 self.gpu_owner.insert(uuid.clone(), new.name.clone());
@@ -771,6 +780,7 @@ impl Indexes {
         };
         let (before, after) = (entries(&old), entries(&new));
         let stays = |entry: &&_| is_same_spec && before.contains(entry) && after.contains(entry);
+
         if let Some((worker, _)) = old {
             for (resource, amount) in before.iter().filter(|entry| !stays(entry)) {
                 for scope in scopes(worker) {
@@ -778,6 +788,7 @@ impl Indexes {
                 }
             }
         }
+
         if let Some((worker, _)) = new {
             for (resource, amount) in after.iter().filter(|entry| !stays(entry)) {
                 for scope in scopes(worker) {

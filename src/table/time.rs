@@ -6,7 +6,8 @@
 //! it ends at 112 s.
 //!
 //! ```text
-//! Tick from 100 s, 40 s elapsed   101 s   most of these 40 s passed before the grant, so only 1 s counts
+//! Tick from 100 s, 40 s elapsed   101 s   most of these 40 s passed before the grant, so only 1 s
+//!                                         counts
 //! Tick from 101 s,  1 s elapsed   102 s
 //! Tick from 101 s,  2 s elapsed   102 s   a retry changes nothing
 //! Tick from 102 s, 10 s elapsed   112 s   train is asked to end
@@ -142,11 +143,13 @@ impl Change<'_> {
         if let Some(request) = self.state.request(name).cloned() {
             return self.update_request(name, &request, token, time, priority);
         }
+
         let held = self.allocation_with_token(name, token)?;
         check_not_released(&held)?;
         self.check_new_priority(&held.owner, priority)?;
         let gpu_time = time.filter(|_| !held.gpus.is_empty() && !self.is_by_operator());
         self.check_max_time(&held.owner, held.granted_by.as_deref(), gpu_time)?;
+
         let limit = match (time, held.limit) {
             (Some(time), old) if old.is_none_or(|old| old.time != time) => {
                 Some(self.new_limit(&held, time)?)
@@ -154,6 +157,7 @@ impl Change<'_> {
             (_, old) => old,
         };
         let priority = priority.unwrap_or(held.priority);
+
         if (limit, priority) == (held.limit, held.priority) {
             return Ok(Outcome::Updated(held));
         }

@@ -115,12 +115,17 @@ pub struct GpuSpec {
 
 impl WorkerSpec {
     /// Checks the limits, and that names, ranges and GPUs do not conflict with each other.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first field that is outside its limits or conflicts with another field.
     pub fn validate(&self) -> Result<(), Invalid> {
         if self.address.is_empty() {
             return Err(Invalid::new("address", "", "a host name or IP address"));
         }
         check_text("address", &self.address, ADDRESS_MAX_BYTES)?;
         check_text("advertise_address", &self.advertise_address, ADDRESS_MAX_BYTES)?;
+
         check_count("cpus", self.cpus as usize, CPUS_MAX)?;
         check_count("memory_bytes", self.memory_bytes as usize, MEMORY_MAX_BYTES)?;
         if !matches!(self.gpu_overcommit_percent, 0 | 100..=GPU_OVERCOMMIT_MAX_PERCENT) {
@@ -128,16 +133,25 @@ impl WorkerSpec {
             let field = "gpu_overcommit_percent";
             return Err(Invalid::new(field, self.gpu_overcommit_percent, limit));
         }
+
         check_count("labels", self.labels.len(), LABELS_MAX)?;
         check_count("ranges", self.ranges.len(), RANGES_MAX)?;
         check_count("reserved", self.reserved.len(), RESERVED_PORTS_MAX)?;
         check_count("gpus", self.gpus.len(), GPUS_PER_WORKER_MAX)?;
+
+        self.validate_ranges()?;
+        self.validate_gpus()?;
+        self.validate_identity()
+    }
+
+    fn validate_ranges(&self) -> Result<(), Invalid> {
         for (i, range) in self.ranges.iter().enumerate() {
             let field = format!("ranges[{i}]");
             let shown = format!("{}={}-{}", range.name, range.first, range.last);
             if range.first > range.last {
                 return Err(Invalid::new(field, shown, "rising: first ≤ last"));
             }
+
             for other in &self.ranges[..i] {
                 if other.name == range.name {
                     return Err(Invalid::new(
@@ -155,6 +169,10 @@ impl WorkerSpec {
                 }
             }
         }
+        Ok(())
+    }
+
+    fn validate_gpus(&self) -> Result<(), Invalid> {
         let mut uuids = BTreeSet::new();
         let mut indexes = BTreeSet::new();
         for (i, gpu) in self.gpus.iter().enumerate() {
@@ -169,12 +187,14 @@ impl WorkerSpec {
             if !indexes.insert(gpu.index) {
                 return Err(Invalid::new(field("index"), gpu.index, "unique on its worker"));
             }
+
             check_text(&field("uuid"), &gpu.uuid, GPU_TEXT_MAX_BYTES)?;
             check_text(&field("model"), &gpu.model, GPU_TEXT_MAX_BYTES)?;
             check_text(&field("vendor"), &gpu.vendor, GPU_VENDOR_MAX_BYTES)?;
             if !gpu.uuid.is_empty() && !uuids.insert(&gpu.uuid) {
                 return Err(Invalid::new(field("uuid"), &gpu.uuid, "unique in the cluster"));
             }
+
             for (name, bytes) in
                 [("memory_bytes", gpu.memory_bytes), ("resident_bytes", gpu.resident_bytes)]
             {
@@ -184,6 +204,10 @@ impl WorkerSpec {
                 }
             }
         }
+        Ok(())
+    }
+
+    fn validate_identity(&self) -> Result<(), Invalid> {
         if let Some(WorkerIdentity { machine_id, boot_id, .. }) = &self.identity {
             for (field, id) in [("identity.machine_id", machine_id), ("identity.boot_id", boot_id)]
             {
@@ -237,6 +261,10 @@ pub struct WorkerPatch {
 impl WorkerPatch {
     /// Checks the fields that are set, as if the worker had nothing else. The whole spec is checked
     /// when the patch is applied.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of [`WorkerSpec::validate`] for the first invalid field.
     pub fn validate(&self) -> Result<(), Invalid> {
         let blank = WorkerSpec { address: "unset".into(), ..WorkerSpec::default() };
         self.onto(&blank).validate()
@@ -473,6 +501,8 @@ impl Worker {
                 gpu
             })
             .collect();
+
+        // A GPU that is replaced or removed loses its marks, except an operator's quarantine.
         let uuid = |spec: &WorkerSpec, index| {
             spec.gpus.iter().find(|gpu| gpu.index == index).map(|gpu| gpu.uuid.clone())
         };
@@ -488,6 +518,7 @@ impl Worker {
             .collect();
         let foreign_use =
             self.foreign_use.iter().copied().filter(|index| is_same(*index)).collect();
+
         let booted = match (&self.spec.identity, &spec.identity) {
             (_, None) => Revision(0),
             // The earlier boots are unknown, because the worker had no agent.
@@ -495,6 +526,7 @@ impl Worker {
             (Some(old), Some(new)) if old.boot_id == new.boot_id => self.booted,
             (Some(_), Some(_)) => revision,
         };
+
         let spec = Arc::new(spec);
         Worker {
             spec,
@@ -562,6 +594,7 @@ impl Worker {
                 }
             }
         }
+
         if let (Some(old), Some(new), Some((holder, ()))) =
             (&self.spec.identity, &spec.identity, self.allocations.get_min())
             && !old.is_same_machine(new)
@@ -571,9 +604,11 @@ impl Worker {
                 old.machine_id
             ));
         }
+
         if let Some(excess) = self.held.describe_excess(spec) {
             return Some(format!("it would have {excess}"));
         }
+
         for (gpu, old) in self.gpus.iter().zip(&self.spec.gpus) {
             let Some((holder, _)) = gpu.holders().next() else { continue };
             let new = spec.gpus.iter().find(|g| g.index == gpu.index);

@@ -122,6 +122,7 @@ pub fn channel_to(
     let mut tcp = HttpConnector::new_with_resolver(service_fn(resolver));
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(endpoint.get_connect_timeout());
+
     let limit = endpoint.get_connect_timeout().unwrap_or(Duration::MAX);
     let tls = tls.cloned();
     let connector = service_fn(move |uri: Uri| {
@@ -132,6 +133,7 @@ pub fn channel_to(
             let attempt = tcp.oneshot(to.clone()).await.map(TokioIo::into_inner);
             let authority = to.authority().map_or("", |authority| authority.as_str());
             let tcp = or_from_privileged_port(attempt, authority).await?;
+
             let socket = match tls {
                 Some(tls) => match timeout(limit, secure(&tls, &host, tcp)).await {
                     Ok(secured) => secured?,
@@ -142,6 +144,7 @@ pub fn channel_to(
             Ok::<_, Box<dyn Error + Send + Sync>>(TokioIo::new(Coalesced::new(socket)))
         }
     });
+
     // tonic's own timeout has no error that shows that there was no connection. So the connector
     // has the timeout.
     endpoint.clone().connect_timeout(Duration::MAX).connect_with_connector_lazy(connector)
@@ -184,10 +187,10 @@ async fn connect_unix(path: PathBuf) -> io::Result<UnixStream> {
 /// the first call would fail with an unknown outcome.
 async fn secure(tls: &ClientTls, host: &str, tcp: TcpStream) -> io::Result<Socket> {
     let mut stream = tls.connect(host, tcp).await?;
-    match stream.fill_buf().await?.is_empty() {
-        true => Err(io::ErrorKind::UnexpectedEof.into()),
-        false => Ok(Socket::Right(Box::new(stream.into()))),
+    if stream.fill_buf().await?.is_empty() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
     }
+    Ok(Socket::Right(Box::new(stream.into())))
 }
 
 #[cfg(test)]

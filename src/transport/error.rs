@@ -56,6 +56,7 @@ fn describe_tls_mismatch(cause: &(dyn Error + 'static)) -> Option<String> {
     if cause.to_string() == NOT_HTTP2 {
         return Some(NODE_HAS_TLS.into());
     }
+
     let error = cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref::<rustls::Error>()?;
     match error {
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {

@@ -44,6 +44,7 @@ fn with_cache(
     let Some((host, Ok(port))) = parts.map(|(host, port)| (host, port.parse())) else {
         return found;
     };
+
     let file = dir.join(host);
     let saved = fs::read_to_string(&file).unwrap_or_default();
     match found {
@@ -72,7 +73,7 @@ mod tests {
     #[test]
     fn failed_lookup_returns_the_last_addresses_of_its_host() {
         let dir = tempfile::tempdir().unwrap();
-        let parse = |all: &[&str]| all.iter().map(|it| it.parse().unwrap()).collect::<Vec<_>>();
+        let parse = |all: &[&str]| all.iter().map(|text| text.parse().unwrap()).collect::<Vec<_>>();
         let fail = |endpoint| with_cache(dir.path(), endpoint, Err(io::ErrorKind::Other.into()));
         for found in [&["10.0.0.1:1"][..], &["10.0.0.2:1", "[fd00::2]:1"]] {
             with_cache(dir.path(), "node:1", Ok(parse(found))).unwrap();

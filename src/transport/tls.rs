@@ -124,14 +124,15 @@ impl ClientTls {
         let connector = self.connector.current();
         let stream =
             connector.with_alpn(vec![protocol.to_vec()]).connect(server_name(host)?, io).await?;
+
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        match self.accepts.as_ref().is_none_or(|accepts| shown.is_some_and(|shown| accepts(shown)))
+        if let Some(accepts) = &self.accepts
+            && !shown.is_some_and(|shown| accepts(shown))
         {
-            true => Ok(stream),
-            false => {
-                Err(io::Error::other("the cluster has not recorded the certificate of this server"))
-            }
+            let why = "the cluster has not recorded the certificate of this server";
+            return Err(io::Error::other(why));
         }
+        Ok(stream)
     }
 }
 

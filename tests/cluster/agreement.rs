@@ -68,7 +68,8 @@ fn replica_with_bug_exits(choose: impl Fn(usize) -> usize) {
     for i in 0..8 {
         let args = ["allocate", &format!("i{i}"), "--worker", "w", "--ports", "1"];
         let ran = cluster.cli(&[&args[..], &["--timeout", "20s"]].concat());
-        assert!(matches!(ran.code(), 0 | 6), "{}", ran.stderr()); // exit status 6: the leader has just exited
+        // Exit status 6 means that the leader has just exited.
+        assert!(matches!(ran.code(), 0 | 6), "{}", ran.stderr());
     }
     assert_eq!(cluster.ended(differing), Some(portwarden_server::DISAGREES_EXIT));
     let log_text = cluster.log(differing);

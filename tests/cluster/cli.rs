@@ -63,11 +63,13 @@ fn allocation() -> Value {
         }],
         "token": "number", "version": "number", "phase": "string", "lease": "number?",
         "labels": "map", "reason": "string?", "liveness": "string?", "granted_at_ms": "number",
-        "owner": "string?", "granted_by": "string?", "changed_at_ms": "number", "changed_by": "string?",
+        "owner": "string?", "granted_by": "string?",
+        "changed_at_ms": "number", "changed_by": "string?",
         "program": "string?", "stop": "object?", "preemptible": "bool",
         "priority": "number", "time_ms": "number?", "remaining_ms": "number?", "notice": "string?",
         "slot": "string?", "worker_lost": "bool",
-        "confirm_within_ms": "number", "swaps": "number", "cpus": "number", "memory_bytes": "number",
+        "confirm_within_ms": "number", "swaps": "number", "cpus": "number",
+        "memory_bytes": "number",
     })
 }
 
@@ -77,7 +79,8 @@ fn worker() -> Value {
         "name": "string", "address": "string", "phase": "string", "phase_before": "string?",
         "labels": "map", "advertise_address": "string?", "gpu_overcommit_percent": "number",
         "gpu_links": [{"a": "number", "b": "number", "link": "string"}],
-        "memory_bytes": "number", "memory_held_bytes": "number", "cpus": "number", "cpus_held": "number",
+        "memory_bytes": "number", "memory_held_bytes": "number",
+        "cpus": "number", "cpus_held": "number",
         "ranges": [{
             "name": "string", "first": "number", "last": "number", "managed": "number",
             "free": "number", "held": "number", "reserved": "number",
@@ -174,7 +177,8 @@ fn json_output_has_the_documented_shapes() {
         (
             "release b --force --reason test",
             json!({
-                "released": "bool", "allocation": allocation(), "revision": "number", "lingering": "bool",
+                "released": "bool", "allocation": allocation(),
+                "revision": "number", "lingering": "bool",
             }),
         ),
         (
@@ -372,11 +376,12 @@ fn serve_prefers_flags_to_environment_to_config_file() {
     {
         let mut command = Command::new(BINARY);
         command.arg("serve");
-        match env {
+        if env {
             // The path of the file comes from its environment variable too.
-            true => command.env("PORTWARDEN_CONFIG", &config).env("PORTWARDEN_LISTEN", &by_env),
-            false => command.args(["--config", &config]),
-        };
+            command.env("PORTWARDEN_CONFIG", &config).env("PORTWARDEN_LISTEN", &by_env);
+        } else {
+            command.args(["--config", &config]);
+        }
         if flag {
             command.args(["--listen", &by_flag]);
         }

@@ -41,9 +41,10 @@ async fn call_method(channel: &Channel, token: Option<&str>, method: MethodInfo)
     grpc.ready().await.expect("a connection");
     let is_stream = [methods::WATCH.info, methods::SNAPSHOT.info].contains(&method);
     let codec = ProstCodec::<(), ()>::default();
-    let answer: Result<(), Status> = match is_stream {
-        true => grpc.server_streaming(request, path, codec).await.map(drop),
-        false => grpc.unary(request, path, codec).await.map(drop),
+    let answer: Result<(), Status> = if is_stream {
+        grpc.server_streaming(request, path, codec).await.map(drop)
+    } else {
+        grpc.unary(request, path, codec).await.map(drop)
     };
     answer.err().map_or(Code::Ok, |status| status.code())
 }

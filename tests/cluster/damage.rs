@@ -149,9 +149,10 @@ fn copy(from: &Path, to: &Path) {
     for item in fs::read_dir(from).expect("a directory") {
         let item = item.expect("an entry").path();
         let target = to.join(item.file_name().expect("a name"));
-        match item.is_dir() {
-            true => copy(&item, &target),
-            false => fs::copy(&item, &target).map(drop).expect("a copy"),
+        if item.is_dir() {
+            copy(&item, &target);
+        } else {
+            fs::copy(&item, &target).expect("a copy");
         }
     }
 }
@@ -162,9 +163,10 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for item in fs::read_dir(dir).expect("a directory") {
         let item = item.expect("an entry").path();
-        match item.is_dir() {
-            true => files.extend(self::files(&item)),
-            false => files.push(item),
+        if item.is_dir() {
+            files.extend(self::files(&item));
+        } else {
+            files.push(item);
         }
     }
     files.retain(|file| file.extension().is_none_or(|e| e != "damaged"));

@@ -39,7 +39,7 @@ pub struct RootCgroup(TempDir);
 impl RootCgroup {
     pub fn new() -> RootCgroup {
         let mounts = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
-        let mount = mounts.iter().find(|it| it.join("cgroup.controllers").exists());
+        let mount = mounts.iter().find(|mount| mount.join("cgroup.controllers").exists());
         RootCgroup(TempDir::with_prefix_in("portwarden-test", mount.expect("cgroup v2")).unwrap())
     }
 
@@ -91,7 +91,7 @@ impl Machine {
 
     /// Waits for an output. A command fails if the rules change between two of its attempts.
     pub fn wait_for(&self, user: &str, line: &str, expected: &str) {
-        let is_expected = |it: CliOutput| it.code() == 0 && it.stdout().trim() == expected;
+        let is_expected = |ran: CliOutput| ran.code() == 0 && ran.stdout().trim() == expected;
         wait_for(line, || is_expected(self.try_sh(user, line)).then_some(()));
     }
 
@@ -172,7 +172,7 @@ fn each_account_has_exactly_its_grants_also_through_a_restart() {
         let probe = format!("{wrapper} {PROBE}");
         assert_eq!(job.sh(&probe), "gpu2 20001");
         let outside =
-            ["alice", "bob", "carol", "exporter", "root"].map(|it| machine.sh(it, &probe));
+            ["alice", "bob", "carol", "exporter", "root"].map(|user| machine.sh(user, &probe));
         assert_eq!(outside, ["20001", "gpu3 20002", "", "gpu1 gpu2 gpu3", EVERYTHING]);
     };
     check("setsid --wait unshare --user");
@@ -493,8 +493,8 @@ fn grace_of_the_operator_limits_every_stop() {
     let daemon = suspended.detach();
     suspended.run.signal("STOP");
     delayed.sh("trap 'echo saved; exit' TERM; echo; sleep 600 & wait");
-    let _stops =
-        ["alice", "bob"].map(|it| machine.spawn("root", &format!("portwarden stop {it}/{it}")));
+    let _stops = ["alice", "bob"]
+        .map(|user| machine.spawn("root", &format!("portwarden stop {user}/{user}")));
     machine.sh("carol", "portwarden run --gpus 3 --wait 60s -- true");
     assert!(!is_running(daemon));
     assert!(delayed.run.stdout().contains("saved"), "SIGTERM must precede the kill");

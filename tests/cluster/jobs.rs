@@ -147,7 +147,8 @@ impl Machine {
         number: usize,
         cgroup: Option<&RootCgroup>,
     ) -> Spawned {
-        let mut command = cgroup.map_or_else(|| Command::new("env"), |it| in_cgroup(it.path()));
+        let mut command =
+            cgroup.map_or_else(|| Command::new("env"), |cgroup| in_cgroup(cgroup.path()));
         command.args(["ip", "netns", "exec", &host.namespace.0, "unshare"]);
         match cgroup {
             Some(_) => command.arg("--cgroup"),
@@ -192,8 +193,10 @@ impl Machine {
     }
 
     fn command(&self, user: &str, line: &str) -> Command {
-        let mut command =
-            self.cgroup.as_ref().map_or_else(|| Command::new("env"), |it| in_cgroup(it.path()));
+        let mut command = self
+            .cgroup
+            .as_ref()
+            .map_or_else(|| Command::new("env"), |cgroup| in_cgroup(cgroup.path()));
         command.arg("nsenter").args(self.cgroup.as_ref().map(|_| "--cgroup"));
         command.env_clear().env("PATH", "/run/bin:/usr/sbin:/usr/bin:/sbin:/bin");
         command.env("HOME", format!("/home/{user}"));
@@ -360,8 +363,10 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_
         on_first.map(|job| (text(&job["name"]), "interrupted".to_string())).collect();
     assert_eq!(expected.len(), 2);
 
-    let leader =
-        machines.iter_mut().find(|it| leader.contains(&format!(".{}:", it.number))).unwrap();
+    let leader = machines
+        .iter_mut()
+        .find(|machine| leader.contains(&format!(".{}:", machine.number)))
+        .unwrap();
     leader.sh("root", "kill -9 $(cat /tmp/root)").ok();
     leader.up.take().unwrap().ended();
     leader.start_up("");
@@ -375,8 +380,9 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_
         Spawned::start(&other.host.files, "the filler".into(), other.command("root", FILL));
     other.wait_until_full();
     other.sh("root", "touch ../alice/go ../bob/go").ok();
-    let listing =
-        |flags: &str| Some(other.cli("root", &format!("list {flags}"))).filter(|it| it.code() == 0);
+    let listing = |flags: &str| {
+        Some(other.cli("root", &format!("list {flags}"))).filter(|ran| ran.code() == 0)
+    };
     wait_for("a grant for nobody", || listing("--phase RESERVED -o json")?.ok().get(0).cloned());
     for worker in ["w2", "w3"] {
         let is_free =
@@ -401,7 +407,7 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_
     assert_eq!(ended.iter().map(|job| text(&job["worker"])).collect::<BTreeSet<_>>().len(), 3);
     for (user, starts) in USERS.into_iter().zip(starts(other)) {
         itertools::assert_equal(
-            starts.iter().map(|it| it.parse::<u64>().unwrap()).sorted(),
+            starts.iter().map(|index| index.parse::<u64>().unwrap()).sorted(),
             1..=count,
         );
         let logs = other.cli(user, "logs sweep").stdout();
@@ -449,8 +455,8 @@ fn jobs_and_their_names_belong_to_their_user() {
     alice("jobs sweep eval --retry=stopped,failed").ok();
     machine.wait_for_states("sweep eval", &["succeeded"; 5].join(" "));
 
-    alice(
-        "submit again --requeue --gpus 1 -- sh -c '[ -e pid ] && exit 7; echo $PPID >pid; sleep 300'").ok();
+    let script = "[ -e pid ] && exit 7; echo $PPID >pid; sleep 300";
+    alice(&format!("submit again --requeue --gpus 1 -- sh -c '{script}'")).ok();
     let run = wait_for("the first start", || machine.lines("alice", "pid").pop());
     machine.sh("alice", &format!("kill -HUP {run}")).ok();
     machine.wait_for_states("again", "failed");

@@ -29,9 +29,12 @@ fn copy_data(cluster: &Cluster, at: usize) -> PathBuf {
 fn on_copy(cluster: &Cluster, at: usize, copy: &Path) -> Command {
     let original = cluster.data_dir(at).display().to_string();
     let (old, new) = (cluster.nodes[at].peer(), new_address(cluster, at));
-    let args = cluster.serve_args(at).into_iter().map(|arg| match arg == original {
-        true => copy.display().to_string(),
-        false => arg.replace(&old, &new).replace(":7601", ":7611").replace(":7801", ":7811"),
+    let args = cluster.serve_args(at).into_iter().map(|arg| {
+        if arg == original {
+            copy.display().to_string()
+        } else {
+            arg.replace(&old, &new).replace(":7601", ":7611").replace(":7801", ":7811")
+        }
     });
     let mut command = Command::new(BINARY);
     command.args(args).stdin(Stdio::null());

@@ -187,10 +187,8 @@ fn each_failure_reports_the_right_outcome() {
         for (at, (point, action, over_follower, expected, done, proposed)) in
             rows.into_iter().enumerate()
         {
-            let mut client = match over_follower {
-                true => nodes.follower().await,
-                false => nodes.leader().await,
-            };
+            let mut client =
+                if over_follower { nodes.follower().await } else { nodes.leader().await };
             let name = format!("row{at}");
             let proposals = nodes.count_proposals();
             fail::cfg(point, action).unwrap();

@@ -144,9 +144,10 @@ fn loopback_port_of_run_is_published_only_under_a_loopback_address() {
             .ok();
         let _run = run_python(&cluster, "a --ports 1", &ON_LOOPBACK);
         wait_until_bound(&cluster, "a");
-        match is_published {
-            true => assert_eq!(cli(&cluster, "resolve a").stdout(), format!("127.0.0.1:{first}\n")),
-            false => cli(&cluster, "resolve a").refused(3, "not only on loopback"),
+        if is_published {
+            assert_eq!(cli(&cluster, "resolve a").stdout(), format!("127.0.0.1:{first}\n"));
+        } else {
+            cli(&cluster, "resolve a").refused(3, "not only on loopback");
         }
     }
 }

@@ -356,7 +356,7 @@ fn engine_kills_a_container_within_the_grace() {
     let mut run = Spawned::start(&cluster, "run".into(), command);
     let expected = format!("kill {}\n", cgroup.id);
     wait_for("the call of the engine", || {
-        fs::read_to_string(&calls).ok().filter(|it| *it == expected)
+        fs::read_to_string(&calls).ok().filter(|text| *text == expected)
     });
     container.assert_running();
     container.kill();

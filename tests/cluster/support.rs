@@ -302,7 +302,9 @@ impl Cluster {
         let claims: Vec<_> = (0..64)
             .map(|i| {
                 let (name, ports) = (format!("{prefix}-{i}"), serde_json::json!([{ "count": 1 }]));
-                serde_json::json!({"name": name, "worker": worker, "ports": ports, "labels": labels})
+                serde_json::json!({
+                    "name": name, "worker": worker, "ports": ports, "labels": labels,
+                })
             })
             .collect();
         let file = self.dir().join("gang.json");

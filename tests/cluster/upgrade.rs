@@ -99,7 +99,7 @@ fn raise_feature_level(cluster: &mut Cluster, load: &Load) {
     cluster.cli(&["release", "first", "--token", &token]).ok();
     assert_eq!(second.ended(), 0, "{}", second.stderr());
     let ended = cluster.cli(&["history", "--worker", "small", "-o", "json", "--timeout", "60s"]);
-    assert!(ended.ok().as_array().expect("a list").iter().any(|it| it["name"] == "first"));
+    assert!(ended.ok().as_array().expect("a list").iter().any(|record| record["name"] == "first"));
     cluster.cli(&["worker", "remove", "small", "--force", "--yes"]).ok();
     wait_until_compared(cluster);
 }
@@ -290,11 +290,13 @@ fn assert_refused(cluster: &mut Cluster, at: usize, old: &Path) {
 const PEER: &str = "node-1:7701";
 /// The commands that fill the table. The lease gets the id 2, which is the revision of the table.
 const FILL: &str = "\
-worker register w --address 10.0.0.7 --advertise gpu1.example --range service=40000-40099 --range ray=41000-41999 \
-  --reserve 40005 --memory 64GiB --gpu-overcommit 150 --gpu memory=24GiB,model=RTX4090,uuid=GPU-1 --label zone=a
+worker register w --address 10.0.0.7 --advertise gpu1.example --range service=40000-40099 \
+    --range ray=41000-41999 --reserve 40005 --memory 64GiB --gpu-overcommit 150 \
+    --gpu memory=24GiB,model=RTX4090,uuid=GPU-1 --label zone=a
 lease grant --ttl 24h
 allocate leased --worker w --ports 2 --lease 2 --bound
-allocate reserved --selector zone=a --port http=40010 --contiguous rpc=4 --memory 4GiB --confirm-within 24h
+allocate reserved --selector zone=a --port http=40010 --contiguous rpc=4 --memory 4GiB \
+    --confirm-within 24h
 allocate shared --worker w --range ray --ports 1 --gpus 1 --gpu-memory 8GiB --label team=ml --bound
 allocate moved --worker w --ports 1 --confirm-within 24h --uid first-try
 report-conflict moved --token 6 --port 40002

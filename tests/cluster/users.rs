@@ -36,7 +36,8 @@ exec sleep 3600
 /// Imitates systemd. Alice can replace the program, whoever has built it, so `up --install` copies
 /// it.
 const SYSTEMD: &str = "mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl &&
-    mount -t tmpfs -o mode=755 tmpfs /usr/local && mkdir -m 755 /usr/local/bin && chown alice /run/bin";
+    mount -t tmpfs -o mode=755 tmpfs /usr/local && mkdir -m 755 /usr/local/bin &&
+    chown alice /run/bin";
 
 pub struct Machine {
     pub host: Host,
@@ -415,7 +416,10 @@ fn service_never_runs_a_program_that_a_user_can_replace() {
 fn installed_unit_has_the_flags_and_the_variables_and_reads_the_file() {
     let machine = Machine::new(Host::new(), 2001);
     machine.sh("root", SYSTEMD).ok();
-    let prepare = r#"printf '%s\n' 'data-dir = "data"' 'worker = "w1"' 'confirm-within = "1h"' >/var/up.toml"#;
+    let prepare = concat!(
+        r#"printf '%s\n' 'data-dir = "data"' 'worker = "w1"' 'confirm-within = "1h"'"#,
+        " >/var/up.toml"
+    );
     machine.sh("root", prepare).ok();
     let install = "cd /var && PORTWARDEN_QUARANTINE=1m portwarden up --install --config up.toml \
                    --low-space 0";

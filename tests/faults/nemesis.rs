@@ -241,9 +241,12 @@ fn power_cut(rig: &mut Rig, rng: &mut StdRng, all: bool) -> Option<(String, End)
     let nodes = nodes.into_iter().choose_multiple(rng, count);
     // All nodes must be dead before the first disk loses its writes.
     nodes.iter().for_each(|at| rig.kill(*at, None));
-    let cut = |rig: &mut Rig, at: usize| match all {
-        true => rig.nodes[at].disk.cut(Cut::ForgetsAll),
-        false => rig.nodes[at].disk.cut(Cut::ForgetsSome(rng)),
+    let cut = |rig: &mut Rig, at: usize| {
+        if all {
+            rig.nodes[at].disk.cut(Cut::ForgetsAll)
+        } else {
+            rig.nodes[at].disk.cut(Cut::ForgetsSome(rng))
+        }
     };
     (!nodes.is_empty()).then(|| kill(rig, nodes, cut))
 }

@@ -216,9 +216,10 @@ impl Run {
         let endpoints = self.rig.endpoints();
         let sample = move || leaders::record(recorder, admin.connect(&endpoints));
         let sampler = HostThread::start(self.rig.net.host("sampler")?, stopped, sample);
-        let finished = match self.plan.recover {
-            true => recovery::run(&mut self.rig, &self.plan, &self.admin).await,
-            false => self.run_workloads().await,
+        let finished = if self.plan.recover {
+            recovery::run(&mut self.rig, &self.plan, &self.admin).await
+        } else {
+            self.run_workloads().await
         };
         stop.send_replace(true);
         join(vec![sampler]).await;
@@ -285,9 +286,10 @@ impl Run {
 
     /// The names of all workers of this run.
     fn workers(&self) -> Vec<String> {
-        match self.plan.real {
-            true => real::names(),
-            false => workload::workers().into_iter().map(|worker| worker.name).collect(),
+        if self.plan.real {
+            real::names()
+        } else {
+            workload::workers().into_iter().map(|worker| worker.name).collect()
         }
     }
 
@@ -585,7 +587,8 @@ async fn run_crashing_client(
         let credentials = &credentials[(me + crash) as usize % credentials.len()];
         let (process, channels) = (me + 1000 * crash, credentials.connect(&endpoints));
         let actor = Actor::new(recorder.clone(), process, channels, rng, credentials);
-        let _ = tokio::time::timeout(lives, workload.run(actor, 1)).await; // the timeout is the crash
+        // The timeout is the crash.
+        let _ = tokio::time::timeout(lives, workload.run(actor, 1)).await;
     }
 }
 

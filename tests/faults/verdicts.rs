@@ -23,15 +23,15 @@ impl<'a> Verdicts<'a> {
     }
 
     pub fn overall(&self) -> Verdict {
-        match self.rules.violations.is_empty() {
-            true => self.linearizability(),
-            false => Verdict::Invalid,
-        }
+        if self.rules.violations.is_empty() { self.linearizability() } else { Verdict::Invalid }
     }
 
     /// The invalid partitions, beginning with the earliest anomaly.
     pub fn anomalies(&self) -> Vec<(&Partition<'a>, &Anomaly<'a>)> {
-        let all = self.partitions.iter().filter_map(|it| Some((it, it.anomaly.as_ref()?)));
+        let all = self
+            .partitions
+            .iter()
+            .filter_map(|partition| Some((partition, partition.anomaly.as_ref()?)));
         all.sorted_by_key(|(_, anomaly)| anomaly.operation.returned).collect()
     }
 

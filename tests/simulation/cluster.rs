@@ -209,9 +209,10 @@ impl NodeSlot {
         self.state = NodeState::Down;
         self.health.ended_at = world.now();
         self.node.take();
-        match silent {
-            true => world.power_off(self.host),
-            false => world.kill(self.host),
+        if silent {
+            world.power_off(self.host);
+        } else {
+            world.kill(self.host);
         }
         self.disk.crash(kept);
     }
@@ -397,9 +398,10 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
         let copy = to.join(entry.file_name());
-        match entry.file_type()?.is_dir() {
-            true => copy_files(&entry.path(), &copy)?,
-            false => drop(std::fs::copy(entry.path(), copy)?),
+        if entry.file_type()?.is_dir() {
+            copy_files(&entry.path(), &copy)?;
+        } else {
+            std::fs::copy(entry.path(), copy)?;
         }
     }
     Ok(())

@@ -224,9 +224,10 @@ fn cargo_test(test_args: &[&str], bug: &str) -> Result<String, String> {
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("cargo cannot start: {error}"))?;
-    match ran.stdout.is_empty() {
-        true => Err(format!("no test has started: {}", String::from_utf8_lossy(&ran.stderr))),
-        false => Ok(String::from_utf8_lossy(&ran.stdout).into()),
+    if ran.stdout.is_empty() {
+        Err(format!("no test has started: {}", String::from_utf8_lossy(&ran.stderr)))
+    } else {
+        Ok(String::from_utf8_lossy(&ran.stdout).into())
     }
 }
 

@@ -115,7 +115,7 @@ impl Sim {
         lab.run_until(self, "all jobs have ended", |lab, sim| {
             // The files are not read in each step.
             sim.now().subsec_millis() == 0
-                && lab.store.active(|_, _| true).is_ok_and(|it| it.is_empty())
+                && lab.store.active(|_, _| true).is_ok_and(|active| active.is_empty())
         })
     }
 }
@@ -176,7 +176,7 @@ impl Lab {
         }
         self.has_faults = false;
         self.run_until(sim, "the planned faults are over", |lab, _| {
-            lab.slots.iter().all(|it| it.fault.is_none())
+            lab.slots.iter().all(|slot| slot.fault.is_none())
         })
     }
 

@@ -109,9 +109,10 @@ fn main() -> ExitCode {
 fn without_simulation() -> ExitCode {
     let Ok(arguments) = std::env::var(HUNT_ARGUMENTS) else { return run_tests() };
     let arguments = std::iter::once("scripts/planted").chain(arguments.split_whitespace());
-    match hunt::hunt(&hunt::HuntArgs::parse_from(arguments)) {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::FAILURE,
+    if hunt::hunt(&hunt::HuntArgs::parse_from(arguments)) {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
     }
 }
 

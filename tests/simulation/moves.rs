@@ -109,9 +109,10 @@ impl Sim {
         self.cluster.start_copy(&mut self.world, copy);
         self.run_for(REFUSES_FOR)?;
         self.cluster.stop_copies(&mut self.world);
-        match self.cluster.nodes[at].host == host {
-            true => Ok(()),
-            false => Err(format!("moves: a copy has replaced node {id} {when}")),
+        if self.cluster.nodes[at].host == host {
+            Ok(())
+        } else {
+            Err(format!("moves: a copy has replaced node {id} {when}"))
         }
     }
 

@@ -32,7 +32,8 @@ pub struct Args {
     #[arg(long, default_value_t = 1)]
     pub seeds: u64,
     /// Duration of the faults in each run, in simulated seconds
-    #[arg(long, default_value_t = plan::SECONDS, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = plan::SECONDS)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
     /// Number of seeds to run in parallel [default: one for each processor]
     #[arg(long)]

@@ -1,7 +1,7 @@
-//! [`Sim`]: the complete state of a run. It contains the simulated world, the cluster, workers and clients,
-//! the history, and what the invariants have seen so far. [`Sim::step`] advances everything by one
-//! millisecond. The phases of a run and the faults are further methods of this type, in their own
-//! files.
+//! [`Sim`] is the complete state of a run. It contains the simulated world, the cluster, workers
+//! and clients, the history, and what the invariants have seen so far. [`Sim::step`] advances
+//! everything by one millisecond. The phases of a run and the faults are further methods of this
+//! type, in their own files.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -216,12 +216,13 @@ impl Kernel {
         let machine = self.machine();
         let own = (reclaimed.name.clone(), reclaimed.first_token);
         let runs = |p: &Running| p.confirmed && p.of.as_ref() == Some(&own);
-        match machine.worker == reclaimed.worker && machine.processes.values().any(runs) {
-            true => Err(format!(
+        if machine.worker == reclaimed.worker && machine.processes.values().any(runs) {
+            Err(format!(
                 "freed while running: {} (token {}) of {} on ports {:?}",
                 own.0, own.1, machine.worker, reclaimed.ports
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -428,9 +429,10 @@ impl Supervisor {
     pub async fn work(mut self) {
         loop {
             self.rounds += 1;
-            match self.has_agent && self.rng.random_bool(0.1) {
-                true => self.adopted_instance().await,
-                false => self.instance().await,
+            if self.has_agent && self.rng.random_bool(0.1) {
+                self.adopted_instance().await
+            } else {
+                self.instance().await
             }
             self.pause(50, 600).await;
         }
@@ -592,9 +594,10 @@ impl Supervisor {
 
     /// Confirms the instance, sometimes with a liveness handle. True if the table accepted it.
     async fn confirm(&mut self, held: &v1::Allocation, pid: u32, lease: u64, tries: u32) -> bool {
-        let liveness = match self.has_agent && self.rng.random_bool(0.7) {
-            true => self.kernel.liveness(pid),
-            false => None,
+        let liveness = if self.has_agent && self.rng.random_bool(0.7) {
+            self.kernel.liveness(pid)
+        } else {
+            None
         };
         let (name, token) = (held.name.clone(), held.token);
         let confirm = v1::ConfirmRequest { name, token, version: 0, lease, liveness };

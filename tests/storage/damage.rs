@@ -135,10 +135,12 @@ fn damaged_log_is_recovered_or_rejected() {
         // Damage each file once, and then mostly the main file of sled.
         let all = files(&path);
         let db = all.iter().position(|file| file.ends_with("db")).unwrap();
-        let at = match round < count {
-            true => round as usize,
-            false if rng.random_ratio(2, 3) => db,
-            false => rng.random_range(0..all.len()),
+        let at = if round < count {
+            round as usize
+        } else if rng.random_ratio(2, 3) {
+            db
+        } else {
+            rng.random_range(0..all.len())
         };
         let what = damage(&all[at], &mut rng);
         // Open it twice: the first attempt must not make the damage invisible to the second one.

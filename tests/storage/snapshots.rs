@@ -89,7 +89,10 @@ fn snapshot_restores_the_table() {
     for &cause in
         Cause::ALL.iter().filter(|cause| !matches!(cause, Cause::NamespaceEnded | Cause::Released))
     {
-        let left = |d: &Tombstone| matches!(d.why, ReleaseReason::Reclaimed { cause: c, .. } if c == cause);
+        let left = |tombstone: &Tombstone| match tombstone.why {
+            ReleaseReason::Reclaimed { cause: found, .. } => found == cause,
+            _ => false,
+        };
         assert!(state.tombstones().any(|(_, tombstone)| left(tombstone)), "{cause:?}");
     }
     assert!(state.allocations_after(None).any(|a| a.swaps > 0 && a.last_change.is_some()));

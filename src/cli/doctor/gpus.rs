@@ -16,8 +16,10 @@ pub fn check(seen: &Seen) -> io::Result<Vec<Check>> {
     if let Some(error) = &seen.gpu_error {
         return Ok(vec![Check::new("driver", Verdict::Failed, error.to_string())]);
     }
+
     let look = seen.gpus.clone().unwrap_or_default();
     let mut checks = vec![driver(&look, nvidia_cards()?)];
+
     // A broken GPU prevents ordinary work only if no other one is left.
     let has_usable = look.gpus.iter().any(|gpu| gpu.fault.is_none());
     let broken = if has_usable { Verdict::Warning } else { Verdict::Failed };
@@ -34,6 +36,7 @@ pub fn check(seen: &Seen) -> io::Result<Vec<Check>> {
     );
     let without_slices = look.answers.iter().filter(|(_, gpu)| gpu.lacks_slices());
     gpus.extend(without_slices.map(|(index, _)| (*index, broken, NO_SLICES.into())));
+
     gpus.sort_by_key(|(index, ..)| *index);
     checks.extend(
         gpus.into_iter()
@@ -65,9 +68,12 @@ fn driver(look: &Look, cards: usize) -> Check {
         None if *look != Look::default() => (Verdict::Ok, "amdgpu".into()),
         None => (
             Verdict::Warning,
-            "no driver of NVIDIA or AMD is loaded, so this machine offers no GPUs; install one if it has any".into(),
+            "no driver of NVIDIA or AMD is loaded, so this machine offers no GPUs; install one if \
+             it has any"
+                .into(),
         ),
     };
+
     Check::new("driver", verdict, text)
 }
 
@@ -81,8 +87,11 @@ fn describe(gpu: &GpuSeen, seen: &Seen) -> (u32, Verdict, String) {
     if let resident_bytes @ 1.. = users.resident_bytes() {
         text += &format!("; a desktop uses {}", bytes(resident_bytes));
     }
+
     let limit = if gpu.hides_processes {
-        "the driver cannot list its processes, so end each hold with `portwarden release NAME --force`".into()
+        "the driver cannot list its processes, so end each hold with `portwarden release NAME \
+         --force`"
+            .into()
     } else if !users.strangers.is_empty() {
         format!(
             "it has processes that are no part of a desktop ({}); unless they have a grant, end or \
@@ -90,7 +99,9 @@ fn describe(gpu: &GpuSeen, seen: &Seen) -> (u32, Verdict, String) {
             users.strangers.len()
         )
     } else if gpu.devices.as_ref().is_none_or(|devices| devices.drives_display) {
-        "it drives a display or its device nodes are unknown, so --enforce leaves it open to everybody".into()
+        "it drives a display or its device nodes are unknown, so --enforce leaves it open to \
+         everybody"
+            .into()
     } else {
         return (gpu.index, Verdict::Ok, text);
     };
@@ -107,10 +118,12 @@ fn device_nodes(look: &Look) -> Option<Check> {
     if look.gpus.iter().any(|gpu| gpu.vendor == AMD) {
         nodes.push("/dev/kfd".into());
     }
+
     let denied = |node: &String| {
         Some((node.clone(), access(node, Access::READ_OK | Access::WRITE_OK).err()?))
     };
     let worst = nodes.iter().filter_map(denied).min_by_key(|(_, errno)| *errno != Errno::ACCESS);
+
     let (verdict, text) = match worst {
         None if nodes.is_empty() => return None,
         None => (Verdict::Ok, "you can open them".into()),

@@ -44,6 +44,7 @@ pub(super) fn wide(overview: &Overview, now_ms: u64) -> String {
         .column(Fixed, "HOLDERS", |gpu| users(gpu, now_ms).join("; "))
         .column(Fixed, "NOTES", notes)
         .render(Format::Wide);
+
     match overview.waiting.as_slice() {
         [] => gpus,
         waiting => {
@@ -87,9 +88,11 @@ fn gpu_lines(gpus: &[Gpu], now_ms: u64, columns: usize) -> Vec<String> {
     if gpus.is_empty() {
         return vec![NO_GPUS.into()];
     }
+
     let header = ["GPU", "MODEL", "MEMORY", "USED", "GRANTED", "UTIL"].map(String::from);
     let model_columns = MODEL_COLUMNS + columns.saturating_sub(80) / 3;
     let rows = gpus.iter().map(|gpu| cells(gpu, model_columns)).collect_vec();
+
     let widths: [usize; 6] = std::array::from_fn(|at| {
         rows.iter().chain([&header]).map(|row| measure_text_width(&row[at])).max().unwrap_or(0)
     });
@@ -100,6 +103,7 @@ fn gpu_lines(gpus: &[Gpu], now_ms: u64, columns: usize) -> Vec<String> {
             .map(|((cell, width), side)| pad_str(cell, width, side, None).into_owned() + "  ")
             .collect()
     };
+
     let mut lines = vec![style(padded(&header) + "HOLDERS").dim().to_string()];
     for (at, (gpu, row)) in gpus.iter().zip(&rows).enumerate() {
         if at == 0 || gpus[at - 1].worker != gpu.worker {
@@ -264,22 +268,29 @@ mod tests {
     fn overview(program: &str) -> Overview {
         let gpu = |index| json!({"index": index, "model": "NVIDIA A100", "memory_bytes": 80 * GIB});
         let held = |name, worker, index, gib: u64| {
-            json!({"name": name, "worker": worker, "granted_by": "unix:alice", "owner": "unix:alice",
-                "program": program,
-                "phase": v1::Phase::Bound as i32, "gpus": [{"index": index, "memory_bytes": gib * GIB}]})
+            json!({"name": name, "worker": worker, "granted_by": "unix:alice",
+                "owner": "unix:alice", "program": program, "phase": v1::Phase::Bound as i32,
+                "gpus": [{"index": index, "memory_bytes": gib * GIB}]})
         };
         let listings = json!([
             [
-                {"name": "gpu1", "phase": v1::WorkerPhase::Ready as i32, "spec": {"gpus": [gpu(0), gpu(1), gpu(2)]}},
+                {"name": "gpu1", "phase": v1::WorkerPhase::Ready as i32,
+                    "spec": {"gpus": [gpu(0), gpu(1), gpu(2)]}},
                 {"name": "gpu2", "phase": v1::WorkerPhase::Lost as i32, "spec": {"gpus": [gpu(0)]}},
             ],
-            [held("a", "gpu1", 0, 80), held("b", "gpu1", 1, 8), held("c", "gpu1", 1, 32), held("d", "gpu2", 0, 80)],
+            [
+                held("a", "gpu1", 0, 80), held("b", "gpu1", 1, 8), held("c", "gpu1", 1, 32),
+                held("d", "gpu2", 0, 80),
+            ],
             [
                 {"worker": "gpu1", "age_ms": 2000, "reserved_for": {"2": "e"}, "gpus": [
-                    {"index": 0, "used_bytes": 61 * GIB, "utilization_percent": 0, "idle": true, "idle_ms": 7_200_000},
-                    {"index": 1, "used_bytes": 24 * GIB, "utilization_percent": 97, "overused": true,
+                    {"index": 0, "used_bytes": 61 * GIB, "utilization_percent": 0,
+                        "idle": true, "idle_ms": 7_200_000},
+                    {"index": 1, "used_bytes": 24 * GIB, "utilization_percent": 97,
+                        "overused": true,
                         "holders": [{"name": "b", "used_bytes": 12 * GIB, "overused": true}],
-                        "foreign": [{"pid": 77, "used_bytes": 2 * GIB, "user": "unix:bob", "program": program}]},
+                        "foreign": [{"pid": 77, "used_bytes": 2 * GIB, "user": "unix:bob",
+                            "program": program}]},
                 ]},
                 {"worker": "gpu2", "unknown": "the agent has stopped reporting"},
             ],

@@ -72,10 +72,12 @@ impl Template {
                 }
                 _ => {}
             }
+
             let failure = result.err().map_or(String::new(), |error| format!("{error:#}"));
             if !failure.is_empty() && failure != reported {
                 output::note(&format!("{failure}; retrying"));
             }
+
             let pause = if failure.is_empty() { Duration::MAX } else { RETRY_DELAY };
             reported = failure;
             let _ = timeout(pause, current.changed()).await; // both outcomes lead to an update
@@ -151,7 +153,8 @@ mod tests {
         replace(&file, "first").unwrap();
         fs::set_permissions(&file, Permissions::from_mode(0o662)).unwrap();
         let _ = chown(&file, Some(1), Some(2)); // only root can
-        let access = || fs::metadata(&file).map(|it| (it.mode(), it.uid(), it.gid())).unwrap();
+        let access =
+            || fs::metadata(&file).map(|meta| (meta.mode(), meta.uid(), meta.gid())).unwrap();
         let before = access();
         replace(&file, "second").unwrap();
         assert_eq!(access(), before);

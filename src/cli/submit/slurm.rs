@@ -52,7 +52,7 @@ pub fn warn_of_slurm(command: &[OsString], script: Option<&Script>) {
     let line = command.iter().map(|word| word.to_string_lossy()).join(" ");
     let search_path = env::var_os("PATH").unwrap_or_default();
     let program =
-        env::split_paths(&search_path).map(|dir| dir.join(&command[0])).find(|it| it.is_file());
+        env::split_paths(&search_path).map(|dir| dir.join(&command[0])).find(|path| path.is_file());
     // The argument of `sh -c` can name a script too.
     let words = command.iter().map(Path::new).chain(line.split([' ', ';']).map(Path::new));
     let paths = program.as_deref().into_iter().chain(words);
@@ -60,11 +60,17 @@ pub fn warn_of_slurm(command: &[OsString], script: Option<&Script>) {
     let is_file =
         |path: &&Path| !path.starts_with("/dev") && !path.starts_with("/proc") && path.is_file();
     let files = paths.unique().filter(is_file).take(SEARCHED_FILES);
+
     let mut texts = vec![("the command".to_string(), line.clone())];
     match script {
-        Some(it) => texts.push(("the script".into(), String::from_utf8_lossy(&it.text).into())),
-        None => texts.extend(files.filter_map(|it| Some((it.display().to_string(), read(it)?)))),
+        Some(script) => {
+            texts.push(("the script".into(), String::from_utf8_lossy(&script.text).into()))
+        }
+        None => {
+            texts.extend(files.filter_map(|path| Some((path.display().to_string(), read(path)?))))
+        }
     }
+
     for (name, text) in texts {
         let advice = advice(&text);
         if !advice.is_empty() {
@@ -89,13 +95,14 @@ fn read(path: &Path) -> Option<String> {
 /// Returns one line for each option and variable of Slurm in a text.
 fn advice(text: &str) -> Vec<String> {
     let directives = text.lines().filter_map(|line| line.trim_start().strip_prefix("#SBATCH"));
-    let words = directives.flat_map(|line| line.split_whitespace().take_while(|it| *it != "#"));
+    let words = directives.flat_map(|line| line.split_whitespace().take_while(|word| *word != "#"));
     let options = words.filter(|word| word.starts_with('-')).filter_map(|word| {
         // The value of a short option can follow without a space, as in `-N2`.
         if word.starts_with("--") { word.split('=').next() } else { word.get(..2) }
     });
     let identifiers = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let variables = identifiers.filter(|word| word.starts_with("SLURM_"));
+
     let line = |found: &str| {
         let shown = format!("{}{found}", if found.starts_with('-') { "#SBATCH " } else { "$" });
         match EQUIVALENTS.iter().find(|(theirs, _)| theirs.split(' ').contains(&found)) {

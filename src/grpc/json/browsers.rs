@@ -48,13 +48,14 @@ impl WebAccess {
         if !has_tls {
             check_host(request, connection, &self.hosts)?;
         }
+
         let Some(origin) = request.headers().get(ORIGIN) else { return Ok(None) };
-        match self.origins.iter().any(|allowed| origin == allowed.as_str()) {
-            true => Ok(Some(origin.clone())),
-            false => Err(Status::permission_denied(format!(
+        if !self.origins.iter().any(|allowed| origin == allowed.as_str()) {
+            return Err(Status::permission_denied(format!(
                 "web pages of {origin:?} cannot use this node; `serve --allow-origin` allows them"
-            ))),
+            )));
         }
+        Ok(Some(origin.clone()))
     }
 }
 
@@ -74,19 +75,21 @@ pub fn check_host<B>(
     };
     let host = named.as_ref().map_or("", Authority::host);
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+
     // A node that listens on all addresses of its machine accepts each of them.
     let own = connection.and_then(|connection| connection.tcp.local_addr());
     let own = own.map(|own| own.ip().to_canonical());
     let is_own = host.eq_ignore_ascii_case("localhost")
         || address.is_some_and(|ip| ip.is_loopback() || Some(ip.to_canonical()) == own)
         || names.iter().any(|own| own.eq_ignore_ascii_case(host));
-    match is_own {
-        true => Ok(()),
-        false => Err(Status::permission_denied(format!(
+
+    if !is_own {
+        return Err(Status::permission_denied(format!(
             "the host {host:?} is not a name of this listener: use localhost or its address. A \
              node also accepts the name in --advertise, and with TLS every name in its certificate"
-        ))),
+        )));
     }
+    Ok(())
 }
 
 /// Answers the request with which a browser asks what a page may send.

@@ -55,6 +55,7 @@ pub fn error_json(status: &Status) -> Value {
         Code::Cancelled => "canceled".into(),
         code => code_name(code).to_lowercase(),
     };
+
     // A status without details, or with those of a proxy, has none here.
     let decoded = tonic_types::Status::decode(status.details()).unwrap_or_default();
     let details = decoded.details.iter().map(|detail| {
@@ -68,5 +69,6 @@ pub fn error_json(status: &Status) -> Value {
             "debug": messages::decode(kind, &detail.value, Defaults::Omitted),
         })
     });
+
     json!({ "code": code, "message": status.message(), "details": details.collect::<Vec<_>>() })
 }

@@ -46,6 +46,7 @@ pub async fn watch(
     let api = api.clone();
     let account = Account::current();
     let responses = watch::serve(&api, call, read_request(&request)?).await?;
+
     // The HTTP library stops polling a body whose client does not read. So the conversion needs a
     // task of its own, which cannot stall while it has a turn.
     let events = responses.then(move |response| {
@@ -63,11 +64,13 @@ pub async fn watch(
         tokio::spawn(task);
         converted
     });
-    let mut has_ended = false;
+
     // The stream ends at its first error. If it continued, the client would not notice that changes
     // are missing.
+    let mut has_ended = false;
     let events = events.take_while(move |events| ready(!replace(&mut has_ended, events.is_err())));
     let events = events.map(|events| Ok::<_, Infallible>(events.unwrap_or_else(end)));
+
     let headers = [(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache")];
     Ok((headers, axum::body::Body::from_stream(events)).into_response().map(Body::new))
 }

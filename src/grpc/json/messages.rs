@@ -101,8 +101,9 @@ pub(super) async fn convert<T: Send + 'static>(
     deadline: Deadline,
     conversion: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, CallError> {
-    match bytes <= UNCOUNTED_MAX_BYTES {
-        true => Ok(conversion()),
-        false => api.inner.builders.run(deadline, conversion).await,
+    if bytes <= UNCOUNTED_MAX_BYTES {
+        Ok(conversion())
+    } else {
+        api.inner.builders.run(deadline, conversion).await
     }
 }

@@ -73,6 +73,7 @@ pub(super) async fn respond<F: Future<Output = Result<http::Response<Body>, Stat
             return error_response::of(&status);
         }
     };
+
     let response = if origin.is_some() && request.method() == Method::OPTIONS {
         browsers::preflight()
     } else if let Some(refusal) = refuse(&request) {
@@ -127,6 +128,7 @@ fn refuse(request: &http::Request<Body>) -> Option<http::Response<Body>> {
     let is_get = [methods::WATCH.info.path, TARGETS_PATH].contains(&path);
     let is_unary = services::handler(path).is_some();
     let refused = |code, why: String| Some(error_response::with(code, &Status::unimplemented(why)));
+
     if !is_get && !is_unary {
         let example = methods::GET.info.path;
         let why = format!(
@@ -135,6 +137,7 @@ fn refuse(request: &http::Request<Body>) -> Option<http::Response<Body>> {
         );
         return refused(StatusCode::NOT_FOUND, why);
     }
+
     let needed = if is_get { "GET" } else { "POST" };
     if request.method().as_str() != needed {
         let why = format!("{path} needs the HTTP method {needed}");
@@ -142,16 +145,18 @@ fn refuse(request: &http::Request<Body>) -> Option<http::Response<Body>> {
         response.headers_mut().insert(ALLOW, HeaderValue::from_static(needed));
         return Some(response);
     }
+
     let headers = request.headers();
     if is_unary && !is_json(headers) {
         let why = format!("send the header Content-Type: {JSON}, or use gRPC over HTTP/2");
         return refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, why);
     }
-    let encoding = headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity");
-    encoding.and_then(|_| {
+
+    if headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
         let why = "send the body without compression, and without the header Content-Encoding";
-        refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, why.into())
-    })
+        return refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, why.into());
+    }
+    None
 }
 
 /// Replaces the timeout of the Connect protocol with that of gRPC, which the node reads.

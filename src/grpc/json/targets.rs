@@ -37,6 +37,7 @@ pub async fn targets<F: Future<Output = Result<Bytes, Status>>>(
     list: impl Fn(Bytes) -> F,
 ) -> Result<Response<Body>, Status> {
     let (mut request, port) = parse(uri)?;
+
     let mut targets = Targets::default();
     loop {
         let page = list(request.encode_to_vec().into()).await?;
@@ -50,6 +51,7 @@ pub async fn targets<F: Future<Output = Result<Bytes, Status>>>(
         });
         let (found, next) = converted.await.map_err(errors::call)??;
         targets.push(&found)?;
+
         if next.is_empty() {
             let body = format!("[{}]", targets.0);
             return Ok(([(CONTENT_TYPE, JSON)], body).into_response().map(Body::new));

@@ -71,6 +71,7 @@ impl Inquiries {
     ) -> Option<v1::Finding> {
         let (mut all, now) = (guard(&self.0), Instant::now());
         all.retain(|open| open.expires_at > now);
+
         let is_same = |open: &OpenInquiry| {
             (&open.worker, &open.caller, &open.inquiry) == (worker, caller, &inquiry)
         };
@@ -78,6 +79,7 @@ impl Inquiries {
             all[i].finding.as_ref()?;
             return all.remove(i).finding;
         }
+
         let of_caller = all.iter().filter(|open| open.caller == *caller).count();
         if all.len() < INQUIRIES_MAX && of_caller < CALLER_INQUIRIES_MAX {
             let worker = worker.clone();
@@ -92,16 +94,20 @@ impl Inquiries {
     pub fn exchange(&self, worker: &WorkerName, findings: &[v1::Finding]) -> Vec<v1::Inquiry> {
         let (mut all, now) = (guard(&self.0), Instant::now());
         all.retain(|open| open.expires_at > now);
-        let pending =
-            all.iter_mut().filter(|open| open.worker == *worker && open.finding.is_none());
-        let unanswered = pending.filter_map(|open| {
-            let found = findings.iter().find(|it| it.inquiry.as_ref() == Some(&open.inquiry));
-            open.finding = found.cloned();
-            found.is_none().then(|| open.inquiry.clone())
-        });
-        // The iterator stores the findings as it runs. `take` skips none of them, because the agent
-        // answers the oldest inquiries, which come first.
-        unanswered.take(FINDINGS_MAX).collect()
+
+        let mut unanswered = Vec::new();
+        for open in all.iter_mut().filter(|open| open.worker == *worker && open.finding.is_none()) {
+            match findings.iter().find(|finding| finding.inquiry.as_ref() == Some(&open.inquiry)) {
+                Some(finding) => open.finding = Some(finding.clone()),
+                None => unanswered.push(open.inquiry.clone()),
+            }
+            // This skips no finding, because the agent answers the oldest inquiries, which come
+            // first.
+            if unanswered.len() == FINDINGS_MAX {
+                break;
+            }
+        }
+        unanswered
     }
 }
 
@@ -137,6 +143,7 @@ impl Adoption {
         let Placement::Worker(worker) = &self.claim.placement else {
             unreachable!("the claim was validated");
         };
+
         let is_retry = match self.apply_to(&view, Claim::clone(&self.claim)) {
             // The table checks the quota itself, because a preemptible request may exceed it.
             Err(Refusal::OverQuota(_)) => false,
@@ -148,11 +155,15 @@ impl Adoption {
         if is_retry {
             return Ok(());
         }
+
+        // An adoption needs no evidence if the caller could get the same resources with an ordinary
+        // claim.
         let ordinary = Claim { adopt: None, ..Claim::clone(&self.claim) };
         let granted = self.apply_to(&view, ordinary.clone());
         if granted.is_ok() || !view.worker(worker).is_some_and(|worker| worker.has_agent()) {
             return granted.map(drop).map_err(errors::refusal);
         }
+
         let Some(finding) = inquiries.ask(worker, &self.caller.name, inquiry(&self.claim)) else {
             let why = format!("the agent of worker {worker} has not reported on the instance yet");
             return Err(errors::not_ready(&why));
@@ -161,10 +172,12 @@ impl Adoption {
             let (caller, name) = (&self.caller.name, &self.claim.name);
             return Err(Status::permission_denied(format!("{caller} cannot adopt {name}: {why}")));
         }
+
         let unused = without_used(ordinary, &finding);
         if unused.ports.is_empty() && unused.gpus.is_none() {
             return Ok(());
         }
+
         // After a restore, a worker is unverified and refuses ordinary claims, because unknown
         // processes may use its ports and GPUs. The finding rules that out for this claim, so the
         // copy of the table treats the worker as verified.

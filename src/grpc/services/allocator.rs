@@ -52,9 +52,10 @@ impl Claims {
     /// the leader's default for the confirm deadline.
     pub(crate) fn command(&self, confirm_within: Millis) -> Command {
         let Claims { claims, known, terms, .. } = self.clone();
-        match terms == Terms::default() {
-            true => Command::Allocate { claims, confirm_within, known },
-            false => Command::Submit { claims, confirm_within, known, terms },
+        if terms == Terms::default() {
+            Command::Allocate { claims, confirm_within, known }
+        } else {
+            Command::Submit { claims, confirm_within, known, terms }
         }
     }
 
@@ -486,9 +487,11 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
         Ok((allocations, repeated)) => (allocations, !repeated, String::new()),
         Err(refusal) => (Vec::new(), false, refusal.message().into()),
     };
+
     let revision = view.revision.0;
     let mut answer = v1::ExplainResponse { allocations, refusal, claims: Vec::new(), revision };
     let mut budget_bytes = EXPLAINED_MAX_BYTES.saturating_sub(answer.encoded_len());
+
     // Each claim is placed on this copy after it is explained, so the later claims of a gang see
     // its ports and GPUs as taken.
     let mut copy = view;
@@ -498,6 +501,7 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
         if Instant::now() >= simulation.context.deadline {
             break; // nobody waits for the response any more
         }
+
         let claim = &simulation.request.claims[i];
         let held = granted.allocation(&claim.name).filter(|_| is_new);
         let mut explanation = table::explain(&mut copy, claim, held.map(Arc::as_ref));
@@ -511,9 +515,11 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
             taken.extend(placed.placement.worker().cloned());
         }
         explained.insert(i, limited_explanation(&mut budget_bytes, claim, explanation));
+
         let request = Claims { claims: [Arc::new(placed)].into(), ..simulation.request };
         let _ = Simulation { request, ..simulation.clone() }.run(&mut copy);
     }
+
     answer.claims = explained.into_values().collect();
     answer
 }
@@ -544,6 +550,7 @@ fn limited_explanation(
 ) -> v1::ClaimExplanation {
     let table::Explanation { candidates, not_ready, workers, gpu_reasons } = explanation;
     *budget_bytes = budget_bytes.saturating_sub(gpu_reasons.iter().map(String::len).sum());
+
     let verdict = |(worker, fits): (WorkerName, Result<(), String>)| v1::WorkerVerdict {
         worker: worker.to_string(),
         fits: fits.is_ok(),
@@ -555,6 +562,7 @@ fn limited_explanation(
         left.is_some()
     };
     let workers = workers.into_iter().map(verdict).take_while(fits_budget).collect();
+
     v1::ClaimExplanation {
         name: claim.name.to_string(),
         candidates,
@@ -593,14 +601,18 @@ impl Simulation {
         let Outcome::Allocated { allocations, repeated } = outcome else {
             return Ok((Vec::new(), false));
         };
-        let shown = allocations.iter().map(|allocation| match repeated {
-            true => convert::allocation_for(&self.context.caller, allocation, copy),
-            false => v1::Allocation {
-                token: 0,
-                first_token: 0,
-                version: 0,
-                ..convert::allocation(allocation, copy)
-            },
+
+        let shown = allocations.iter().map(|allocation| {
+            if repeated {
+                convert::allocation_for(&self.context.caller, allocation, copy)
+            } else {
+                v1::Allocation {
+                    token: 0,
+                    first_token: 0,
+                    version: 0,
+                    ..convert::allocation(allocation, copy)
+                }
+            }
         });
         Ok((shown.collect(), repeated))
     }
@@ -656,12 +668,14 @@ impl Listing for List {
         let PageRequest { view, query, context, .. } = page;
         let filter = &query.filter;
         let after = query.after(InstanceName::parse)?;
+
         let caller = context.caller.principal().map(|caller| &caller.name);
         let shown = |allocation: &table::Allocation| {
             let owner_fits = !filter.mine || allocation.granted_by.as_ref() == caller;
             (owner_fits && filter.matches(allocation))
                 .then(|| convert::allocation_for(&context.caller, allocation, view))
         };
+
         let (allocations, next_page_token) = match &filter.claims.worker {
             Some(name) => {
                 let worker = view.worker(name);

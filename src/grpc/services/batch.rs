@@ -88,6 +88,7 @@ impl Method for Batch {
         let deadline = context.deadline;
         let caller = context.caller.principal();
         let within = node.confirm_within();
+
         let writes = commands.iter().filter_map(|command| command.write(within)).collect();
         let has_reads = commands.iter().any(ParsedCommand::is_read);
         let (applied, read) = future::join(node.propose_all(writes, caller, deadline), async {
@@ -103,6 +104,7 @@ impl Method for Batch {
         if let Some(error) = not_leader_error(&applied, read.as_ref()) {
             return Err(Failure::Call(error));
         }
+
         let mut applied = applied.into_iter();
         let mut bytes_of_account = 0;
         let result = |command: &ParsedCommand| {
@@ -124,6 +126,7 @@ impl Method for Batch {
                     Err(errors::not_ready("the table could not be read"))
                 }
             };
+
             let answer = answer.unwrap_or_else(|status| {
                 record_denial(Self::METHOD.info.path, &context.caller, None, &status);
                 error_answer(status)
@@ -133,6 +136,7 @@ impl Method for Batch {
             }
             v1::BatchResult { answer: Some(answer) }
         };
+
         let results = commands.iter().map(result).collect();
         Ok(Encoded::new(&v1::BatchResponse { results }))
     }
@@ -159,6 +163,7 @@ fn parse_command(message: Option<&CommandMessage>) -> Result<ParsedCommand, Stat
     fn write<W: Write>(request: &W::Request) -> Result<ParsedCommand, Status> {
         validated(W::command(request)?).map(ParsedCommand::Write)
     }
+
     let invalid = |field, value: &str, limit| errors::invalid(Invalid::new(field, value, limit));
     match message {
         Some(CommandMessage::Allocate(request)) if request.dry_run => {

@@ -66,21 +66,18 @@ impl Method for ListMembers {
     }
 
     async fn run(services: &Services, endpoints_only: &bool, context: &Context) -> Reply<Self> {
-        Ok(match endpoints_only {
-            true => {
-                let mut members = services.node().membership();
-                if let Some(caller) = context.caller.principal() {
-                    members.caller = caller.name.to_string();
-                }
-                Encoded::new(&members)
+        if *endpoints_only {
+            let mut members = services.node().membership();
+            if let Some(caller) = context.caller.principal() {
+                members.caller = caller.name.to_string();
             }
-            // The read confirms that this node still leads. A node that was removed or partitioned
-            // would return outdated members.
-            false => {
-                services.node().read(context.deadline).await?;
-                members(services.node().status(context.deadline).await)
-            }
-        })
+            return Ok(Encoded::new(&members));
+        }
+
+        // The read confirms that this node still leads. A node that was removed or partitioned
+        // would return outdated members.
+        services.node().read(context.deadline).await?;
+        Ok(members(services.node().status(context.deadline).await))
     }
 }
 
@@ -250,6 +247,7 @@ pub(crate) async fn start_backup(
     if history.is_some() {
         node.history().flush(revision, deadline).await.map_err(errors::call)?;
     }
+
     let (table, pieces) = node.backup(history).map_err(errors::call)?;
     let head = v1::SnapshotChunk {
         data: Vec::new(),
@@ -262,6 +260,8 @@ pub(crate) async fn start_backup(
         Err(error) => Err(errors::not_ready(&format!("the backup failed: {error}"))),
     });
     let chunks = stream::once(ready(Ok(head))).chain(pieces);
+
+    // `None` marks the end of the backup, so that the stream ends without waiting for `cut_off`.
     let all_chunks = chunks.map(Some).chain(stream::once(ready(None)));
     // Without this error, the client would take a backup that was cut off for a complete one.
     let cut_off = stream::once(api.clone().wait_for_stream_end(identity)).map(|why| Some(Err(why)));

@@ -198,6 +198,7 @@ fn parse_port_request(request: &v1::PortRequest) -> Result<PortRequest, Invalid>
     {
         return Err(Invalid::new("first", request.first, "0 without contiguous"));
     }
+
     let name = non_empty(&request.name);
     let range = non_empty(&request.range);
     Ok(PortRequest {
@@ -214,6 +215,7 @@ fn parse_gpus(gpus: &v1::GpuRequest) -> Result<GpuRequest, Invalid> {
         min_memory_bytes: gpus.min_memory_bytes,
         linked: gpus.linked,
     };
+
     if !gpus.memory_by_index.is_empty() {
         if gpus.count != 0 || !gpus.indexes.is_empty() || gpus.share.is_some() {
             let limit = "given without count, indexes, memory_bytes and exclusive";
@@ -223,6 +225,7 @@ fn parse_gpus(gpus: &v1::GpuRequest) -> Result<GpuRequest, Invalid> {
         let shares = shares.map(|(index, bytes)| (*index, GpuShare::MemoryBytes(*bytes)));
         return Ok(GpuRequest { which: GpuChoice::Indexes(shares.collect()), policy, filter });
     }
+
     let share = match gpus.share {
         Some(v1::gpu_request::Share::MemoryBytes(bytes)) => GpuShare::MemoryBytes(bytes),
         Some(v1::gpu_request::Share::Exclusive(true)) => GpuShare::Exclusive,
@@ -231,6 +234,7 @@ fn parse_gpus(gpus: &v1::GpuRequest) -> Result<GpuRequest, Invalid> {
         }
         None => return Err(Invalid::new("share", "", "memory_bytes or exclusive")),
     };
+
     let which = match (gpus.count, gpus.indexes.as_slice()) {
         (count, []) => GpuChoice::Count(count, share),
         (0, indexes) => match indexes.iter().duplicates().next() {
@@ -276,6 +280,7 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
     check_count("drift", request.drift.len(), REPORTED_DRIFT_MAX)?;
     let missing = || Invalid::new("identity", "", "given: it identifies the machine and its boot");
     check_text("run", &request.run, limits::UID_MAX_BYTES)?;
+
     let in_use = parse_each("ports", &request.ports, |port| {
         let v1::PortInUse { number, listening, pid } = *port;
         let number = Port::new("number", number.into())?.get();
@@ -299,6 +304,7 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         let first = texts.iter().take(REPORTED_PROBLEMS_MAX);
         first.map(|text| printable(text, UNKNOWN_MAX_BYTES)).collect()
     };
+
     Ok(Sample {
         worker: WorkerName::parse(&request.worker)?,
         identity: request.identity.as_ref().ok_or_else(missing)?.into(),
@@ -334,6 +340,7 @@ fn gpu_in_use(gpu: &v1::GpuInUse) -> Result<GpuUse, Invalid> {
     let holders = parse_each("holders", &gpu.holders, |holder| {
         Ok((InstanceName::parse(&holder.name)?, holder.used_bytes))
     })?;
+
     // A process chooses its own name. Its text is shortened and made printable, so that it cannot
     // make the report or the reason of a quarantine invalid.
     let foreign = gpu.foreign.iter().map(|process| v1::ForeignProcess {
@@ -341,6 +348,7 @@ fn gpu_in_use(gpu: &v1::GpuInUse) -> Result<GpuUse, Invalid> {
         program: printable(&process.program, FOREIGN_NAME_MAX_BYTES),
         ..*process
     });
+
     Ok(GpuUse {
         foreign: foreign.collect(),
         processes: gpu.processes,
@@ -443,6 +451,7 @@ pub fn worker_patch(
     if fields.is_empty() {
         return Err(errors::invalid(Invalid::new("fields", "", FIELDS)));
     }
+
     let mut patch = WorkerPatch::default();
     let within = |e: Invalid| errors::invalid(e.within("spec"));
     for (i, field) in fields.iter().enumerate() {
@@ -599,6 +608,7 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         range: port.range.as_str().into(),
         number: port.number.into(),
     });
+
     v1::Allocation {
         name: claim.name.as_str().into(),
         uid: claim.uid.as_str().into(),
@@ -713,6 +723,7 @@ fn spec(spec: &WorkerSpec) -> v1::WorkerSpec {
         unified_memory: gpu.unified_memory,
         resident_bytes: gpu.resident_bytes,
     };
+
     v1::WorkerSpec {
         address: spec.address.clone(),
         advertise_address: spec.advertise_address.clone(),
@@ -751,10 +762,12 @@ fn range_use(pool: &Pool, budget: &mut PortBudget) -> v1::RangeUse {
         })
         .collect();
     budget.quarantined -= quarantined.len();
+
     let closing: Vec<u32> =
         pool.closing().take(budget.closing).map(|(number, _)| number.into()).collect();
     budget.closing -= closing.len();
     let kept = closing.iter().copied().filter(|port| pool.is_seen_closed(*port as u16)).collect();
+
     v1::RangeUse {
         name: pool.name.to_string(),
         first: pool.first().into(),

@@ -44,7 +44,7 @@ impl Filter {
         let is_for = |name| match &claim.placement {
             Placement::Worker(named) => named == name,
             selection => {
-                self.selections && view.worker(name).is_some_and(|it| selection.accepts(it))
+                self.selections && view.worker(name).is_some_and(|worker| selection.accepts(worker))
             }
         };
         self.worker.as_ref().is_none_or(is_for) && self.matches_name_and_labels(claim)

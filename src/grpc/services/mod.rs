@@ -140,11 +140,13 @@ impl LocalCalls for Services {
             let request = decode(newest_revision, request)?;
             return Ok(self.api.serve_newest_revision(request, deadline).await?);
         }
+
         let unknown = || Status::unimplemented(format!("nodes do not forward {path}"));
         let call = self.api.parse(handler(path).ok_or_else(unknown)?, request, deadline).await?;
         let caller = caller.map_or(Caller::Unchecked, Caller::Known);
         let span = span(path, request_id, &caller, true);
         let context = Context { caller, certificate, deadline };
+
         let run_locally = || call.run(self, &context);
         Ok(match call.route() {
             Route::UpToDate | Route::PagesOn(_) => {

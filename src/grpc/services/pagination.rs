@@ -76,6 +76,7 @@ impl Views {
             }
             return String::new();
         };
+
         if guard(&self.0).keep(view, caller, context.caller.is_account()) {
             let cache = Arc::downgrade(&self.0);
             tokio::spawn(async move {
@@ -84,6 +85,7 @@ impl Views {
                 }
             });
         }
+
         format!("{node}.{}.{after}", view.revision)
     }
 
@@ -257,6 +259,7 @@ pub fn fill<T: Message>(
             page.after = last.as_ref().map(ToString::to_string);
             return page;
         }
+
         scanned += 1;
         last = Some(name);
         if let Some(item) = item {

@@ -65,6 +65,7 @@ pub(crate) fn message(request: &Request) -> v1::WaitingRequest {
     let claims = || request.claims.iter();
     let gpus = claims().filter_map(|claim| claim.gpus.as_ref()).map(|gpus| gpus.which.count());
     let ports = claims().flat_map(|claim| &claim.ports).map(|request| request.ports.count());
+
     v1::WaitingRequest {
         names: claims().map(|claim| claim.name.to_string()).collect(),
         uid: request.claims[0].uid.to_string(),
@@ -92,6 +93,7 @@ pub(crate) async fn hold_await(
 ) -> Result<Bytes, Status> {
     let api = &services.api;
     let node = services.node();
+
     let start = async {
         let request = decode(methods::AWAIT.info, message)?;
         let claims = Await::parse(&request)?;
@@ -99,6 +101,7 @@ pub(crate) async fn hold_await(
         Ok((claims, Duration::from_millis(request.wait_ms)))
     };
     let (claims, wait) = api.start_stream(methods::AWAIT.info, call, start).await?;
+
     let time = call.deadline - call.arrived;
     let until = call.arrived + wait.min(time - time / RESPONSE_TIME_DIVISOR);
     if let Some(request) = node.with_state(|state| find(state, &claims).cloned()) {
@@ -109,6 +112,7 @@ pub(crate) async fn hold_await(
             () = sleep_until(until) => {}
         }
     }
+
     api.check_valid(&call.identity)?;
     let caller = call.identity.caller.clone();
     let context = Context { caller, certificate: None, deadline: call.deadline };
@@ -172,6 +176,7 @@ fn state_of(view: &State, claims: &ClaimIds, context: &Context) -> v1::AwaitResp
         view.allocation(name).filter(|allocation| allocation.claim.uid == *uid)
     };
     let held: Vec<_> = claims.iter().filter_map(held).collect();
+
     let state = if let Some(request) = find(view, claims) {
         response.waiting = Some(message(request));
         RequestState::Waiting
@@ -265,15 +270,17 @@ impl Listing for List {
             request.map(|request| order.position(request)).ok_or(())
         };
         let skipped = query.after(position_of)?.unwrap_or(0);
+
         // The reason why a request waits can need a placement search. After half of the remaining
         // time, the page lists the other requests without their reasons.
         let explain_until = Instant::now() + (context.deadline - Instant::now()) / 2;
         let mut copy = view.clone();
         let caller = context.caller.principal();
         let mut shown = |request: &Arc<Request>| {
-            let shown = match Instant::now() < explain_until {
-                true => explained(&mut copy, request),
-                false => message(request),
+            let shown = if Instant::now() < explain_until {
+                explained(&mut copy, request)
+            } else {
+                message(request)
             };
             v1::WaitingRequest {
                 position: order.position(request) as u64,
@@ -282,6 +289,7 @@ impl Listing for List {
                 ..shown
             }
         };
+
         let requests = order.requests.iter().skip(skipped).map(|request| {
             (request.name().as_str(), matches(&query.filter, request, view).then(|| shown(request)))
         });

@@ -121,6 +121,7 @@ impl Listing for List {
     fn answer(page: PageRequest<Self::Filter>) -> Result<v1::ListQuotasResponse, Status> {
         let PageRequest { view, query, .. } = page;
         let only = owner_or_default(view, &query.filter).map_err(errors::invalid)?;
+
         let mut owners = BTreeMap::<&Owner, v1::OwnerQuota>::new();
         for owner in view.active_owners().chain(&only) {
             owners.entry(owner).or_default();
@@ -131,6 +132,7 @@ impl Listing for List {
         for (member, team) in view.teams() {
             owners.entry(team).or_default().members.push(member.to_string());
         }
+
         let after = query.after(Owner::parse)?;
         let is_wanted = |owner: &Owner| {
             only.as_ref().is_none_or(|only| only == owner) && after.as_ref() < Some(owner)
@@ -151,6 +153,7 @@ impl Listing for List {
             };
             (owner.as_str(), Some(row))
         });
+
         let (owners, next_page_token) = page.fill(shown);
         Ok(v1::ListQuotasResponse {
             owners,

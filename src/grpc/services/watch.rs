@@ -93,6 +93,7 @@ pub(crate) fn watch_event(
         reason: reason.into(),
         ..shown(kind)
     };
+
     match event {
         Event::Allocated(allocation) => of("allocated", allocation, String::new()),
         Event::Changed(allocation) => {
@@ -202,7 +203,8 @@ impl Watcher {
         // The subscription must not keep its events while the last message waits.
         drop(self);
         if let Some(status) = end {
-            let _ = timeout(SEND_TIMEOUT, out.send(Err(status))).await; // the client may have disconnected
+            // The client may have disconnected.
+            let _ = timeout(SEND_TIMEOUT, out.send(Err(status))).await;
         }
         metrics::gauge!("portwarden_watchers").decrement(1);
     }
@@ -255,13 +257,13 @@ impl Watcher {
                 let next = next_message(&filter, &caller, from, &batch.batch, &lookup, position);
                 (next.0.as_ref().map(encode), next.1)
             };
-            let (message, next) = match is_large {
-                false => make(),
-                true => {
-                    let deadline = Instant::now() + SEND_TIMEOUT;
-                    self.api.inner.builders.run(deadline, make).await.map_err(errors::call)?
-                }
+            let (message, next) = if is_large {
+                let deadline = Instant::now() + SEND_TIMEOUT;
+                self.api.inner.builders.run(deadline, make).await.map_err(errors::call)?
+            } else {
+                make()
             };
+
             self.sent = next.sent;
             position = next;
             if let Some(message) = message {
@@ -309,6 +311,7 @@ fn next_message(
     let message = |events, sent: Revision, partial| {
         Some(v1::WatchResponse { revision: sent.0, events, partial })
     };
+
     while let Some(group) = groups.get(at.group) {
         let is_needed = group.revision >= from;
         for event in group.events()[at.event..].iter().filter(|_| is_needed) {
@@ -323,6 +326,7 @@ fn next_message(
             }
             at.event += 1;
         }
+
         if is_needed {
             at.sent = at.sent.max(group.revision);
         }
@@ -332,10 +336,8 @@ fn next_message(
             return (message(events, at.sent, false), at);
         }
     }
-    match events.is_empty() {
-        true => (None, at),
-        false => (message(events, at.sent, false), at),
-    }
+
+    if events.is_empty() { (None, at) } else { (message(events, at.sent, false), at) }
 }
 
 /// Converts an event for a client. Only callers that can change an allocation see its fencing
@@ -373,6 +375,7 @@ async fn send_progress<F: Future<Output = Result<Revision, Status>>>(
         if hub.watchers() == 0 {
             continue;
         }
+
         let deadline = Instant::now() + PROOF_TIMEOUT;
         let proven = loop {
             match newest(deadline).await {
@@ -380,6 +383,7 @@ async fn send_progress<F: Future<Output = Result<Revision, Status>>>(
                 proven => break proven,
             }
         };
+
         match proven {
             Ok(revision) => hub.prove(revision),
             Err(error) => {
@@ -408,6 +412,7 @@ async fn start_watch(
 ) -> Result<mpsc::Receiver<Result<Bytes, Status>>, Status> {
     let mut filter = Filter::parse(&request.worker, &request.selector, &request.name_prefix)?;
     filter.ticks = request.ticks;
+
     let now = api.latest_revision(deadline).await?;
     let from = match request.from_revision {
         0 => Revision(now.0 + 1),
@@ -415,11 +420,13 @@ async fn start_watch(
         from if from > now.0 + 1 => return Err(errors::ahead(Revision(from), now)),
         from => Revision(from),
     };
+
     let subscription = api.node().hub().subscribe(from, filter.worker.clone());
     let subscription = subscription.map_err(|why| match why {
         SubscribeError::TooOld { oldest } => errors::compacted(oldest),
         SubscribeError::TooMany => errors::overloaded(RETRY_AFTER),
     })?;
+
     let (out, messages) = mpsc::channel(MESSAGES_AHEAD);
     let sent = Revision(from.0 - 1);
     let api = api.clone();
@@ -500,9 +507,10 @@ mod tests {
             let newest = |deadline| {
                 let (api, fails) = (api.clone(), failures.lock().unwrap().next().is_some());
                 async move {
-                    match fails {
-                        true => Err(errors::call(CallError::NotReady("no leader".into()))),
-                        false => api.latest_revision(deadline).await,
+                    if fails {
+                        Err(errors::call(CallError::NotReady("no leader".into())))
+                    } else {
+                        api.latest_revision(deadline).await
                     }
                 }
             };

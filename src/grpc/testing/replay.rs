@@ -48,7 +48,9 @@ macro_rules! calls {
 
             fn write_answer(&self, at: u64, outcome: Outcome, view: &State) -> Option<Response> {
                 match self {
-                    $(Request::$write(_) => <$method>::answer(at, outcome, view).map(Response::$write),)*
+                    $(Request::$write(_) => {
+                        <$method>::answer(at, outcome, view).map(Response::$write)
+                    })*
                     _ => None,
                 }
             }

@@ -209,6 +209,7 @@ impl Answers {
                 }
             }
         }
+
         if let Some([total, reserved, used]) = self.record_error(Query::TotalMib, memory(device)) {
             self.values.insert(Query::TotalMib, total >> 20);
             self.values.insert(Query::ReservedMib, reserved.div_ceil(1 << 20));

@@ -201,6 +201,7 @@ impl Gpus for Nvidia {
             state.gpus.clear();
             return Err(DriverError::Closed);
         }
+
         state.session.take_if(|session| session.is_over());
         if state.session.is_none() {
             state.session = self.open(state)?.map(Session::new);
@@ -209,11 +210,13 @@ impl Gpus for Nvidia {
             return Ok(None);
         };
         *was_open = true;
+
         gpus.retain(|index, _| *index < session.library.count);
         for index in 0..session.library.count {
             let library = session.library.clone();
             gpus.entry(index).or_default().start(move || library.read(index));
         }
+
         let mut look = collect(gpus, self.answer_timeout, self.hang_timeout);
         look.nvidia_version.clone_from(&session.library.version);
         look.links = session.links(&look, links);

@@ -48,6 +48,7 @@ pub fn read(
         ),
     };
     let call = newer.as_ref().or(older.as_ref()).map_err(|_| NvmlError::FunctionNotFound)?;
+
     let entry_words =
         if driver_version.is_some_and(has_wide_entries) { WIDE_ENTRY_WORDS } else { ENTRY_WORDS };
     let mut capacity = FIRST_CAPACITY;

@@ -50,13 +50,14 @@ pub fn interpret(answers: &Answers, index: u32) -> Result<Vec<GpuSeen>, String> 
 }
 
 fn fatal_error(answers: &Answers) -> Option<NvmlError> {
-    let errors = ESSENTIAL.into_iter().filter_map(|query| answers.error(query));
-    answers.error(Query::Identity).into_iter().chain(errors.filter(|it| !is_unsupported(it))).next()
+    let mut errors = ESSENTIAL.into_iter().filter_map(|query| answers.error(query));
+    answers.error(Query::Identity).or_else(|| errors.find(|error| !is_unsupported(error)))
 }
 
 fn fault(answers: &Answers, index: u32) -> Option<String> {
     let is_set = |query| answers.value(query).is_some_and(|value| value > 0);
     let reset = reset_remedy(Some(index));
+
     let verdict = match answers.value(Query::RecoveryAction).unwrap_or(NO_ACTION) {
         REBOOT => "the driver asks for a reboot of the machine".into(),
         DRAIN_PEER_TRAFFIC => {
@@ -75,7 +76,7 @@ fn fault(answers: &Answers, index: u32) -> Option<String> {
         NO_ACTION => {
             let mut errors = answers.errors.values().map(|code| NvmlError::from(*code));
             let error =
-                errors.find(|it| matches!(it, NvmlError::ResetRequired | NvmlError::GpuLost));
+                errors.find(|error| matches!(error, NvmlError::ResetRequired | NvmlError::GpuLost));
             describe_error(&error?, Some(index))
         }
         _ => describe_error(&NvmlError::ResetRequired, Some(index)),
@@ -106,8 +107,14 @@ fn usage(answers: &Answers) -> GpuSeen {
     let bytes = |query| answers.value(query).unwrap_or(0) << 20;
     let is_listed = |query| answers.error(query).is_none();
     let pids = |is_wanted: fn(&ListedProcess) -> bool| -> BTreeSet<u32> {
-        answers.processes.iter().filter(|(_, it)| is_wanted(it)).map(|(pid, _)| *pid).collect()
+        answers
+            .processes
+            .iter()
+            .filter(|(_, process)| is_wanted(process))
+            .map(|(pid, _)| *pid)
+            .collect()
     };
+
     GpuSeen {
         vendor: NVIDIA,
         uuid: answers.uuid.clone(),
@@ -115,12 +122,18 @@ fn usage(answers: &Answers) -> GpuSeen {
         memory_bytes: bytes(Query::TotalMib).saturating_sub(bytes(Query::ReservedMib)),
         used_bytes: bytes(Query::UsedMib),
         utilization_percent: answers.value(Query::UtilizationPercent).map(|percent| percent as u32),
-        processes: answers.processes.iter().map(|(pid, it)| (*pid, it.used_bytes)).collect(),
+        processes: answers
+            .processes
+            .iter()
+            .map(|(pid, process)| (*pid, process.used_bytes))
+            .collect(),
         // A GPU without a list of renderers, such as a MIG slice, cannot render.
         hides_processes: !is_listed(Query::ComputeProcesses),
         lists_mps_clients: is_listed(Query::MpsProcesses),
-        graphics: pids(|it| it.renders),
-        graphics_only: pids(|it| it.renders && !it.computes && !it.is_mps_client),
+        graphics: pids(|process| process.renders),
+        graphics_only: pids(|process| {
+            process.renders && !process.computes && !process.is_mps_client
+        }),
         ..GpuSeen::default()
     }
 }

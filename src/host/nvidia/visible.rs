@@ -37,10 +37,12 @@ impl Visible {
                 name.clone_from(uuid);
             }
         }
+
         let is_listed = |uuid: &String| self.names.iter().any(|name| uuid.starts_with(name));
         let hidden =
             gpus.iter().filter(|gpu| !gpu.slice_of.iter().chain([&gpu.uuid]).any(is_listed));
         let hidden: BTreeSet<_> = hidden.map(|gpu| gpu.uuid.clone()).collect();
+
         if !hidden.is_subset(&self.logged) {
             let offered = gpus.len() - hidden.len();
             let all = gpus.len();

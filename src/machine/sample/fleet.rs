@@ -86,16 +86,37 @@ pub const JOBS: [Job; 13] = [
     Job { app: "llama-70b", pool: "infer", gpus: 4, used_percent: 92, ..SERVICE },
     Job { app: "qwen", pool: "serve", share_gib: 14, copies: 5, used_percent: 92, ..SERVICE },
     Job { app: "embed", pool: "serve", share_gib: 10, copies: 3, used_percent: 45, ..SERVICE },
-    Job { user: "alice", app: "pretrain", program: "torchrun", gpus: 8, ports: 8, copies: 2, minutes: 220, ..JOB },
-    Job { user: "bob", app: "finetune", program: "accelerate", gpus: 2, ports: 2, copies: 4, minutes: 200, used_percent: 60, ..JOB },
-    Job { user: "carol", app: "eval", pool: "infer", copies: 4, minutes: 90, used_percent: 30, utilization_percent: 65, ..JOB },
-    Job { user: "dave", app: "notebook", program: "jupyter", pool: "research", used_percent: 20, utilization_percent: 0, ..JOB },
-    Job { user: "carol", app: "sweep", pool: "research", copies: 2, minutes: 150, preemptible: true, ..JOB },
+    Job {
+        user: "alice", app: "pretrain", program: "torchrun", gpus: 8, ports: 8, copies: 2,
+        minutes: 220, ..JOB
+    },
+    Job {
+        user: "bob", app: "finetune", program: "accelerate", gpus: 2, ports: 2, copies: 4,
+        minutes: 200, used_percent: 60, ..JOB
+    },
+    Job {
+        user: "carol", app: "eval", pool: "infer", copies: 4, minutes: 90, used_percent: 30,
+        utilization_percent: 65, ..JOB
+    },
+    Job {
+        user: "dave", app: "notebook", program: "jupyter", pool: "research",
+        used_percent: 20, utilization_percent: 0, ..JOB
+    },
+    Job {
+        user: "carol", app: "sweep", pool: "research", copies: 2, minutes: 150,
+        preemptible: true, ..JOB
+    },
     Job { user: "bob", app: "whisper", pool: "batch", gpus: 2, ..JOB },
-    Job { user: "dave", app: "diffusion", pool: "serve", share_gib: 13, copies: 2, used_percent: 113, ..JOB },
+    Job {
+        user: "dave", app: "diffusion", pool: "serve", share_gib: 13, copies: 2,
+        used_percent: 113, ..JOB
+    },
     Job { user: "alice", app: "render", program: "blender", pool: "desk", used_percent: 50, ..JOB },
     Job { user: "alice", app: "tensorboard", program: "tensorboard", pool: "web", gpus: 0, ..JOB },
-    Job { user: "bob", app: "tests", program: "pytest", pool: "web", gpus: 0, ports: 4, copies: 3, minutes: 1, ..JOB },
+    Job {
+        user: "bob", app: "tests", program: "pytest", pool: "web", gpus: 0, ports: 4,
+        copies: 3, minutes: 1, ..JOB
+    },
 ];
 
 impl Worker {
@@ -133,6 +154,7 @@ impl Worker {
         let ports = ports.chain(here(FOREIGN_PORT)).unique();
         let fault = |index| v1::GpuFault { index, reason: "the GPU has fallen off the bus".into() };
         let working = (0..self.gpus).filter(|index| Some(*index) != here(FAULTY_GPU));
+
         v1::ReportRequest {
             worker: self.name.into(),
             identity: Some(self.identity()),
@@ -155,6 +177,7 @@ fn gpu_usage(index: u32, allocations: &[&v1::Allocation], now_ms: u64) -> v1::Gp
     for held in allocations {
         let share = held.gpus.iter().find(|gpu| gpu.index == index);
         let (Some(share), Some(job)) = (share, Job::of(&held.name)) else { continue };
+
         let used_bytes = share.memory_bytes * job.used_percent / 100;
         usage.holders.push(v1::HolderUsage {
             name: held.name.clone(),
@@ -168,6 +191,7 @@ fn gpu_usage(index: u32, allocations: &[&v1::Allocation], now_ms: u64) -> v1::Gp
             usage.idle_ms = now_ms.saturating_sub(held.granted_at_ms);
         }
     }
+
     let noise = ((now_ms + 7 * u64::from(index)) % 11) as u32;
     usage.utilization_percent = Some(if utilization == 0 { 0 } else { utilization + noise });
     usage
@@ -201,10 +225,12 @@ impl Job {
             ports: Some(v1::port_request::Ports::Count(self.ports)),
             ..Default::default()
         };
+
         // Shared GPUs are spread over their workers, so that the sample has no empty ones.
         let policy = if self.share_gib == 0 { v1::Policy::Binpack } else { v1::Policy::Spread };
         let selection =
             v1::Selection { selector: format!("pool={}", self.pool), policy: policy.into() };
+
         v1::Claim {
             name: format!("{}-{number}", self.app),
             uid,

@@ -59,6 +59,7 @@ pub fn check_possible(options: &Options) -> anyhow::Result<()> {
         return Err(conflict("--install: systemd does not run on this host"));
     }
     needs_copy(&std::env::current_exe()?)?;
+
     let local = Path::new(LOCAL_UNITS).join(NAME);
     if !local.exists() {
         return Ok(());
@@ -67,6 +68,7 @@ pub fn check_possible(options: &Options) -> anyhow::Result<()> {
         fs::read_to_string(&local).with_context(|| format!("cannot read {}", local.display()))?;
     let installed =
         unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap_or_default();
+
     let given =
         format!("{} {}", command_line(Path::new(""), options)?, options.file_flags.join(" "));
     let dropped =
@@ -89,6 +91,7 @@ fn flag_names(command: &str) -> impl Iterator<Item = &str> {
 /// Writes the unit, and starts it.
 pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Installed> {
     machine.open(options.join_token_file.as_deref()).await?.close().await;
+
     let own = std::env::current_exe()?;
     let (program, copied_from) = if needs_copy(&own)? {
         let copy =
@@ -97,6 +100,19 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Install
     } else {
         (own, None)
     };
+    warn_of_replaceable_files(machine)?;
+
+    let is_enforced = options.enforcement.enforce.is_some();
+    write_unit(&command_line(&program, options)?, is_enforced)?;
+
+    systemctl(&["daemon-reload"]).await?;
+    systemctl(&["enable", "--now", NAME]).await?;
+    wait_for_rules(&machine.worker()).await?;
+    Ok(Installed { unit: NAME, is_enforced, program, copied_from })
+}
+
+/// Warns if a user other than root can replace the configuration or the data of the service.
+fn warn_of_replaceable_files(machine: &Machine) -> anyhow::Result<()> {
     if let Some(config) = &machine.settings.config
         && let Some(open) = open_to_users(&std::path::absolute(config)?)?
     {
@@ -106,6 +122,7 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Install
              to /etc/portwarden, and repeat this command with the copy"
         );
     }
+
     if let Some(open) = open_to_users(&std::path::absolute(&machine.data_dir)?)? {
         let open = open.display();
         warn!(
@@ -113,25 +130,26 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Install
              {open}; use a --data-dir that only root can change"
         );
     }
-    let command = command_line(&program, options)?;
+    Ok(())
+}
+
+/// Writes the unit that runs `command`, and the drop-in for `--enforce`.
+fn write_unit(command: &str, is_enforced: bool) -> anyhow::Result<()> {
     let local = Path::new(LOCAL_UNITS).join(NAME);
     // A copy would hide later versions of the package's unit.
     let is_packaged = command == PACKAGED_COMMAND && Path::new(PACKAGED_UNITS).join(NAME).exists();
     if !is_packaged || local.exists() {
         fs::create_dir_all(LOCAL_UNITS)?;
-        write_file(&local, &UNIT.replace(PACKAGED_COMMAND, &command), 0o644, true)
+        write_file(&local, &UNIT.replace(PACKAGED_COMMAND, command), 0o644, true)
             .with_context(|| format!("cannot write {}", local.display()))?;
     }
-    let is_enforced = options.enforcement.enforce.is_some();
+
     if is_enforced {
         let drop_ins = local.with_extension("service.d");
         fs::create_dir_all(&drop_ins)?;
         write_file(&drop_ins.join("enforce.conf"), include_str!("enforce.conf"), 0o644, true)?;
     }
-    systemctl(&["daemon-reload"]).await?;
-    systemctl(&["enable", "--now", NAME]).await?;
-    wait_for_rules(&machine.worker()).await?;
-    Ok(Installed { unit: NAME, is_enforced, program, copied_from })
+    Ok(())
 }
 
 /// Waits until the rules of `--enforce` are in force. The unit is ready earlier, because a boot
@@ -215,9 +233,10 @@ fn command_line(program: &Path, options: &Options) -> anyhow::Result<String> {
 
 /// Quotes a word of a command line as systemd.service(5) describes it.
 fn quote(word: &str) -> String {
-    match word.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.=".contains(c)) {
-        true => word.into(),
-        false => format!("{word:?}").replace('%', "%%").replace('$', "$$"),
+    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.=".contains(c)) {
+        word.into()
+    } else {
+        format!("{word:?}").replace('%', "%%").replace('$', "$$")
     }
 }
 

@@ -93,6 +93,7 @@ impl Machine {
         DataDir::check_format(&data_dir)?;
         check_not_replaced(&data_dir)?;
         check_dedicated(&data_dir)?;
+
         let stored = UpToml::load(&data_dir)?;
         let has_cluster = DataDir::has_cluster(&data_dir);
         let shown = data_dir.display();
@@ -103,12 +104,15 @@ impl Machine {
                  another --data-dir"
             )));
         }
+
+        // Flags override the stored values, but a member with valid certificates ignores `--join`.
         let credentials = Credentials::new(&data_dir);
         let has_expired = credentials.have_expired();
         let join =
             options.join.clone().filter(|_| !has_cluster || has_expired).or(stored.join.clone());
         let address = options.address.clone().or(stored.address.clone());
         let worker = options.worker.clone().or(stored.worker.clone());
+
         if join.is_none() && options.join_token_file.is_some() {
             return Err(usage("--join-token-file needs --join with a machine of the cluster"));
         }
@@ -127,6 +131,7 @@ impl Machine {
         if let Some(address) = &address {
             check_address(address)?;
         }
+
         let is_name_tentative = stored.is_name_tentative || stored.worker.is_none();
         if let Some(name) = &stored.worker
             && !is_name_tentative
@@ -137,6 +142,7 @@ impl Machine {
                  another name needs an empty data directory"
             )));
         }
+
         let has_joined = credentials.has_certificates() && stored.join == join;
         let needs_token = join.is_some() && (!has_joined || has_expired);
         let stored = UpToml { address, join, worker, is_name_tentative, ..stored };
@@ -145,17 +151,25 @@ impl Machine {
         machine.merge_settings()?;
         // Invalid settings must neither reach `up.toml` nor a unit of systemd.
         Plan::new(&machine.settings)?;
-        if let Some(file) =
-            options.join_token_file.as_deref().filter(|_| has_cluster || !needs_token)
-            && join::is_of_other_cluster(file, &machine.credentials.of_node().ca)
+
+        if let Some(file) = &options.join_token_file
+            && (has_cluster || !needs_token)
         {
-            let shown = machine.data_dir.display();
+            machine.check_same_cluster(file)?;
+        }
+        Ok(machine)
+    }
+
+    /// Fails if the join token is from another cluster than the certificates of this machine.
+    fn check_same_cluster(&self, token_file: &Path) -> anyhow::Result<()> {
+        if join::is_of_other_cluster(token_file, &self.credentials.of_node().ca) {
+            let shown = self.data_dir.display();
             return Err(conflict(format!(
                 "this machine belongs to another cluster than the one that has created the join \
                  token: to join that one, delete {shown}, or pass another --data-dir"
             )));
         }
-        Ok(machine)
+        Ok(())
     }
 
     /// Takes the ports and the backups from the settings if they have them, and otherwise from an
@@ -165,6 +179,7 @@ impl Machine {
         let host = self.host().to_string();
         let mut ports = self.ports();
         let Machine { data_dir, settings, stored, .. } = self;
+
         let listeners = [
             ("--listen", &mut settings.listen),
             ("--listen-peer", &mut settings.listen_peer),
@@ -186,11 +201,13 @@ impl Machine {
             *address = Some(own);
         }
         stored.ports = Some(ports).filter(|ports| *ports != PORTS);
+
         let backup_dir = settings.backup_dir.as_deref().map(std::path::absolute).transpose()?;
         stored.backup_dir = backup_dir.or(stored.backup_dir.take());
         stored.backup_every_ms = settings.backup_every.map(ms).or(stored.backup_every_ms);
         settings.backup_dir = stored.backup_dir.clone().or(Some(data_dir.join("backups")));
         settings.backup_every = stored.backup_every_ms.map(|ms| Duration::from_millis(ms.max(1)));
+
         settings.data_dir = Some(data_dir.clone());
         settings.voters.get_or_insert(VOTERS);
         Ok(())
@@ -203,6 +220,7 @@ impl Machine {
         if self.stored.join.is_some() || DataDir::has_cluster(&self.data_dir) {
             return Ok(());
         }
+
         let ClientConfig { socket, endpoints, key, .. } =
             ClientConfig::written_by_up(client_config).unwrap_or_default();
         let was_worker = socket.is_some() && key.is_none();
@@ -210,6 +228,7 @@ impl Machine {
         let Some(other) = endpoints.iter().find(|endpoint| host_of(endpoint) != self.host()) else {
             return Ok(());
         };
+
         let data = self.data_dir.display();
         let config = client_config.display();
         let other = join::machine_at(other);
@@ -254,16 +273,20 @@ impl Machine {
     /// joined its cluster.
     pub async fn start(&self, options: &Options) -> anyhow::Result<Option<Started>> {
         let data = self.open(options.join_token_file.as_deref()).await?;
+
         let flags = options.node_flags();
         let unused = flags.iter().filter(|flag| !flag.starts_with("--enforce")).collect_vec();
         if self.is_worker() && !unused.is_empty() {
-            warn!(flags = ?unused, "these settings have no effect, because this machine runs no \
-                                    node");
+            warn!(
+                flags = ?unused,
+                "these settings have no effect, because this machine runs no node"
+            );
         }
         // A full disk must not stop the machine.
         if let Err(error) = UpToml::update(&self.data_dir, |file| file.flags = flags) {
             warn!("cannot record the settings of this start: {error:#}");
         }
+
         if self.is_worker() {
             return Ok(Some(Started::Worker(data.into())));
         }
@@ -278,10 +301,12 @@ impl Machine {
     async fn plan(&self) -> anyhow::Result<Plan> {
         let mut plan = Plan::new(&self.settings)?;
         plan.tls = Some(NodeTls::load(self.credentials.of_node())?);
+
         let config = &mut plan.config;
         [config.advertise, config.advertise_peer, _] = self.addresses();
         config.machine = Some(self.worker());
         config.initial_sizing = Some(self.settings.sizing(1)?);
+
         let id = DataDir::owner(&self.data_dir).unwrap_or_default();
         (config.id, config.entry) = if DataDir::has_cluster(&self.data_dir) {
             (id, ClusterStart::Resume)
@@ -318,16 +343,19 @@ impl Machine {
         if !self.needs_token && (file.is_none() || DataDir::has_cluster(&self.data_dir)) {
             return Ok(None);
         }
+
         let file = file.ok_or_else(|| {
-            let why = match credentials.have_expired() {
-                true => "the certificate of this machine has expired, unless its clock is wrong",
-                false => "this machine has not joined its cluster yet",
+            let why = if credentials.have_expired() {
+                "the certificate of this machine has expired, unless its clock is wrong"
+            } else {
+                "this machine has not joined its cluster yet"
             };
             usage(format!(
                 "--join and --join-token-file are required, because {why}; `portwarden join-token \
                  create` on a machine of the cluster creates a token"
             ))
         })?;
+
         let request = credentials.request(self.host())?;
         match join::redeem(file, &join::endpoint(member), &self.worker(), request).await {
             Ok(issued) => {
@@ -472,6 +500,7 @@ fn check_address(host: &str) -> anyhow::Result<()> {
     let found = resolve_blocking(&HostPort::new(host, 0).to_string());
     let found = found.map_err(|e| bad(format!("has no address: {e}")))?;
     let ip = found.first().ok_or_else(|| bad("has no address".into()))?.ip();
+
     if ip.is_unspecified() {
         return Err(bad("must be the address at which other machines reach this one".into()));
     }
@@ -481,6 +510,7 @@ fn check_address(host: &str) -> anyhow::Result<()> {
              or correct /etc/hosts"
         )));
     }
+
     TcpListener::bind((ip, 0)).map(drop).or_else(|error| match error.kind() {
         // The kernel has accepted the address, but a user has bound all ephemeral ports.
         io::ErrorKind::AddrInUse => Ok(()),

@@ -205,6 +205,7 @@ impl Relay {
             Err(why) => return self.refuse(client, why).await,
         };
         let limited = (!is_admin).then_some(&*account);
+
         if let Some(own) = self.own_node() {
             let role = if is_admin { Role::Admin } else { Role::Scheduler };
             let user = Principal::new(&account.name, role, Scope::default());
@@ -214,9 +215,11 @@ impl Relay {
             let disqualified = self.wait_until(|| self.own_node().is_none());
             return self.relay(client, near, limited, disqualified).await;
         }
+
+        // Without a usable node on this machine, the connection goes through a tunnel.
         let mut current = self.tunnels.subscribe();
-        let connected =
-            current.wait_for(|tunnels| tunnels.as_ref().is_some_and(|it| !it.is_closed()));
+        let connected = current
+            .wait_for(|tunnels| tunnels.as_ref().is_some_and(|tunnels| !tunnels.is_closed()));
         let tunnels = timeout(CONNECT_TIMEOUT, connected).await??.clone().context("no node")?;
         let tunnel = tokio::select! {
             tunnel = tunnels.open(&account.name, is_admin) => tunnel?,
@@ -235,6 +238,7 @@ impl Relay {
     ) -> anyhow::Result<()> {
         let (from_client, to_client) = client.split();
         let (from_node, to_node) = split(node);
+
         // A node can close its side while the client still sends, and its last response must reach
         // the client.
         let requests = async {

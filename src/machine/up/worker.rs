@@ -39,6 +39,7 @@ pub async fn maintain(machine: &Machine, client: &Client) -> anyhow::Error {
             // The agent logs it if the cluster is unreachable.
             Err(_) => {}
         }
+
         sleep(CHECK_INTERVAL).await;
     }
 }

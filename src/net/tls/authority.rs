@@ -104,6 +104,7 @@ impl CertificateAuthority {
         if ServerName::try_from(request.host.as_str()).is_err() {
             return Err(SigningError::Host(request.host.clone()));
         }
+
         let sign = |(principal, key): Subject, hosts| {
             let signed = self.certify(&principal, hosts, &key, now, CERTIFICATE_LIFETIME);
             signed.map(|certificate| certificate.pem())
@@ -229,6 +230,7 @@ fn params(principal: &Principal, hosts: Vec<String>) -> Result<CertificateParams
         }
         _ => (hosts, vec![ExtendedKeyUsagePurpose::ClientAuth]),
     };
+
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, &*principal.name);
@@ -236,6 +238,7 @@ fn params(principal: &Principal, hosts: Vec<String>) -> Result<CertificateParams
     for uri in scope_uris(&principal.scope) {
         params.subject_alt_names.push(SanType::URI(uri.as_str().try_into()?));
     }
+
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = usages;
     params.use_authority_key_identifier_extension = true;

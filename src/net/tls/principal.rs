@@ -34,11 +34,13 @@ pub fn principal_of(certificate: &CertificateDer<'_>) -> Result<Principal, Princ
     let malformed = |error: &dyn std::fmt::Display| PrincipalError::Malformed(error.to_string());
     let (_, certificate) =
         parse_x509_certificate(certificate).map_err(|error| malformed(&error))?;
+
     let subject = certificate.subject();
     let names = subject.iter_common_name().filter_map(|name| name.as_str().ok());
     let roles = subject
         .iter_organization()
         .filter_map(|organization| organization.as_str().ok()?.strip_prefix(ROLE));
+
     let alternatives = certificate.subject_alternative_name().map_err(|error| malformed(&error))?;
     let alternatives = alternatives.into_iter().flat_map(|found| &found.value.general_names);
     let uris: Vec<&str> = alternatives
@@ -57,6 +59,7 @@ pub fn principal_of(certificate: &CertificateDer<'_>) -> Result<Principal, Princ
         names: scope(NAMES)?.unwrap_or_default().into(),
         worker: scope(WORKER)?.unwrap_or_default().into(),
     };
+
     let invalid = |(field, value, limit)| PrincipalError::Invalid { field, value, limit };
     let role = Role::from_name(role).ok_or_else(|| {
         let limit = format!("one of {}", Role::ALL.map(Role::name).iter().join(", "));

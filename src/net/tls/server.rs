@@ -132,6 +132,7 @@ fn acceptor(files: &TlsFiles) -> Result<Acceptor, TlsError> {
     let verifier =
         WebPkiClientVerifier::builder_with_provider(Arc::new(read_roots(ca)?), provider());
     let verifier = verifier.allow_unauthenticated().build().map_err(|error| invalid(ca, error))?;
+
     let own = read_own(cert, key)?;
     let shown = own.end_entity_cert().map_err(|error| invalid(cert, error))?;
     let [_, expires_at] = read_validity(shown).map_err(|problem| invalid(cert, problem))?;
@@ -140,6 +141,7 @@ fn acceptor(files: &TlsFiles) -> Result<Acceptor, TlsError> {
         return Err(TlsError::NotOfNode { cert: cert.clone(), role: role.name() });
     }
     let id = id_of(shown).ok_or_else(|| invalid(cert, "it has no public key"))?;
+
     let mut config = tls13(ServerConfig::builder_with_provider(provider()))
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));

@@ -66,9 +66,11 @@ impl PeerNetwork {
                 "the request has {bytes} bytes; the limit is {CALL_MAX_BYTES}"
             )));
         }
+
         request.header = Some(self.identities.header(to));
         request.call = self.call.fetch_add(1, Ordering::Relaxed) + 1;
         let mut rpc = self.rpc(Lane::Calls, peer_addr).map_err(ForwardError::NotSent)?;
+
         let mut cancel_on_drop = CancelOnDrop {
             network: self.clone(),
             rpc: rpc.clone(),
@@ -81,6 +83,7 @@ impl PeerNetwork {
         if answer.is_some() {
             cancel_on_drop.message = None;
         }
+
         match answer {
             Some(Ok(response)) => {
                 self.links.record_response(to);
@@ -91,9 +94,10 @@ impl PeerNetwork {
                 // The peer responds with these codes only before it starts the call.
                 let refused = status.metadata().contains_key(REFUSAL_KEY)
                     || matches!(status.code(), Code::FailedPrecondition | Code::Unimplemented);
-                match refused || is_connect_error(&status) {
-                    true => Err(ForwardError::NotSent(why)),
-                    false => Err(ForwardError::Broken(why)),
+                if refused || is_connect_error(&status) {
+                    Err(ForwardError::NotSent(why))
+                } else {
+                    Err(ForwardError::Broken(why))
                 }
             }
             None => Err(ForwardError::Broken(format!(
@@ -200,6 +204,7 @@ impl PeerNetwork {
     ) -> Result<proto::JoinResponse, JoinError> {
         request.header = Some(self.identities.header(0));
         let mut rpc = self.rpc(Lane::Calls, peer_addr).map_err(JoinError::NotNow)?;
+
         match self.call_with_limit(timeout, async move { rpc.join(request).await }).await {
             Some(Ok(response)) => Ok(response),
             Some(Err(status)) => {

@@ -94,9 +94,10 @@ impl PeerClient {
     fn rejected(&self, status: &Status) -> Rejected {
         let why = self.network.note_error(self.target, &self.address(), status);
         let peer_responded = causes(status).next().is_none();
-        match peer_responded || is_connect_error(status) {
-            true => Unreachable::from_string(why).into(),
-            false => NetworkError::from_string(why).into(),
+        if peer_responded || is_connect_error(status) {
+            Unreachable::from_string(why).into()
+        } else {
+            NetworkError::from_string(why).into()
         }
     }
 
@@ -140,6 +141,8 @@ impl PeerClient {
         };
         let mut peer = self.rpc()?;
         let answer = self.within(RPCTypes::Vote, option.soft_ttl(), peer.vote(request)).await?;
+
+        // A vote only counts if it comes from the member's recorded data directory.
         let bound = &self.member.incarnation;
         if !bound.is_empty() && *bound != answer.incarnation {
             let target = self.target;
@@ -148,6 +151,7 @@ impl PeerClient {
             return Err(Unreachable::from_string(why).into());
         }
         self.network.identities.learn(self.target, &answer.incarnation);
+
         let read = || {
             let vote = self.read_vote(answer.vote)?;
             Ok(VoteResponse::new(vote, read_log_id(answer.last_log)?, answer.granted))
@@ -209,10 +213,12 @@ impl AppendResponses<'_> {
             let why = format!("node {target} at {address} {how}");
             Some(Err(NetworkError::from_string(why).into()))
         };
+
         loop {
             if client.address() != self.address {
                 return broke("has moved to another address");
             }
+
             let due = self.flow.is_due();
             match tokio::time::timeout(APPEND_TIMEOUT, self.answers.message()).await {
                 Ok(Ok(Some(answer))) => {
@@ -223,11 +229,13 @@ impl AppendResponses<'_> {
                     if client.address() != self.address {
                         return broke("has moved to another address");
                     }
+
                     let read = client.read_append(answer);
                     // The peer sends nothing after a refusal.
                     if !matches!(read, Ok(Ok(_))) {
                         return Some(read);
                     }
+
                     if sent.has_entries {
                         let seconds = sent.at.elapsed().as_secs_f64();
                         histogram!("portwarden_replicate_seconds").record(seconds);
@@ -237,6 +245,7 @@ impl AppendResponses<'_> {
                     if sent.has_entries && client.network.needs_snapshot(&read) {
                         return broke("is too far behind for log entries and needs a snapshot");
                     }
+
                     if let Ok(Ok(Some(at))) = &read {
                         client.network.note_acknowledged(client.target, *at);
                     }
@@ -285,6 +294,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let mut header = client.header();
         let (requests, flow) = paced(input);
         let mut requests = requests.map(move |request| wire_append(header.take(), &request));
+
         Box::pin(async move {
             // The peer limits the number of streams that have not sent their header yet. So the
             // call starts with a request.
@@ -292,6 +302,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let term = first.as_ref().and_then(|request| Some(request.vote?.leader?.term));
             client.check_not_suspended(term)?;
             let requests = stream::iter(first).chain(requests);
+
             let limit = option.soft_ttl().max(CONNECT_TIMEOUT);
             let failed = |why: &Rejected| client.network.append_failed(client.target, why);
             let opened = async {
@@ -300,6 +311,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             };
             let address = client.address();
             let answers = opened.await.inspect_err(failed)?;
+
             let answers = AppendResponses { client, address, answers, flow };
             let answers = stream::unfold(Some(answers), move |state| async move {
                 let mut answers = state?;
@@ -343,12 +355,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             length: snapshot.snapshot.length_bytes(),
         };
         let mut peer = self.rpc()?;
+
         let (parts, outgoing) = mpsc::channel(SNAPSHOT_CHUNKS_AHEAD);
         let progress = Arc::new(AtomicU64::new(0));
         let counter = progress.clone();
         let file = snapshot.snapshot;
         // This task ends with the call, because its channel is then closed.
         tokio::spawn(send_file(file.clone(), head, parts, counter));
+
         let call = peer.snapshot(ReceiverStream::new(outgoing));
         let limit = option.soft_ttl();
         tokio::select! {
@@ -386,6 +400,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let mut peer = self.rpc()?;
         let call = peer.transfer_leader(message);
         let answer = self.within(RPCTypes::TransferLeader, option.soft_ttl(), call).await?;
+
         let read = || {
             Ok(match answer.refusal {
                 None => Ok(()),

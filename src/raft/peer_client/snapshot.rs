@@ -39,6 +39,7 @@ pub(super) async fn send_file(
     if !send(Part::Head(head)).await {
         return;
     }
+
     let mut crc = crc32fast::Hasher::new();
     let mut offset = 0;
     loop {
@@ -53,12 +54,14 @@ pub(super) async fn send_file(
         if chunk.is_empty() {
             break;
         }
+
         crc.update(&chunk);
         offset += chunk.len() as u64;
         if !send(Part::Data(chunk.into())).await {
             return;
         }
     }
+
     send(Part::End(proto::SnapshotEnd { crc32: crc.finalize() })).await;
 }
 

@@ -58,6 +58,7 @@ pub(super) fn check_header(
         }
         _ => Ok(true),
     };
+
     if let Err(refusal) = identities.check(header, strict) {
         if let (RefusalKind::ReceiverIncarnation, Ok(true), Some(header)) =
             (refusal.kind, &is_sender, header)
@@ -133,21 +134,25 @@ async fn check_process(
             None => Ok(()),
         };
     };
+
     let unverified = |why: String| {
         unverified(format!("cannot verify the sender, node {from}, at its own address: {why}"))
     };
     let turn = identities.wait_for_turn(*from, name).await;
     if turn.others_probed {
-        return match identities.is_verified(*from, calling, name) {
-            true => Ok(()),
-            false => Err(unverified("the last attempt has just failed".into())),
-        };
+        if identities.is_verified(*from, calling, name) {
+            return Ok(());
+        }
+        return Err(unverified("the last attempt has just failed".into()));
     }
+
     let is_sender = certificate.is_none() || identities.is_bound(*from, name) == Ok(true);
-    let address = match has_moved(network, header, &recorded, is_sender).await {
-        true => header.peer.clone(),
-        false => recorded,
+    let address = if has_moved(network, header, &recorded, is_sender).await {
+        header.peer.clone()
+    } else {
+        recorded
     };
+
     let ask = || network.probe(*from, &address, Default::default(), SESSION_PROBE_TIMEOUT);
     let answer = match ask().await {
         // The first attempt may have used a connection to the previous process.
@@ -159,6 +164,7 @@ async fn check_process(
         let found = answer.session.as_str();
         return Err(refused(identities.second_process(*from, &address, found, calling)));
     }
+
     if certificate.is_some() && identities.is_bound(*from, name) != Ok(true) {
         let shown = network.certificate_of(*from, &address).await.map_err(unverified)?;
         if shown != name {
@@ -169,6 +175,7 @@ async fn check_process(
             return Err(refused(identity::Refusal { kind: RefusalKind::SenderCertificate, why }));
         }
     }
+
     identities.set_verified(*from, calling, name);
     Ok(())
 }
@@ -196,6 +203,7 @@ async fn has_moved(
         let asked = network.probe(*from, recorded, Default::default(), SESSION_PROBE_TIMEOUT);
         return asked.await.is_err();
     }
+
     let own = network.identities.last_membership_at();
     does_voter_confirm(network, *from, is_sender.then_some(peer), |answer| {
         let is_later = read_log_id(answer.voter_peer_at).is_ok_and(|at| at > own);
@@ -215,6 +223,7 @@ async fn does_voter_confirm(
     let mut voters = network.identities.trusted_voters();
     voters.retain(|(id, _)| *id != about);
     voters.extend(own_address.map(|address| (about, address.clone())));
+
     let asked = voters.iter().map(|(id, address)| {
         let request = proto::ProbeRequest { voter: about, ..Default::default() };
         network.probe(*id, address, request, SESSION_PROBE_TIMEOUT)
@@ -243,11 +252,13 @@ async fn confirm_voter(
     if identities.is_confirmed_voter(from, certificate) {
         return Ok(());
     }
+
     // All callers with this certificate share one turn, whatever ids they forge.
     let turn = identities.wait_for_turn(0, name).await;
     if identities.is_confirmed_voter(from, certificate) {
         return Ok(());
     }
+
     let is_voter = |answer: &proto::ProbeResponse| {
         let recorded = &answer.voter_fingerprint;
         answer.voter_certificate == **name
@@ -285,13 +296,14 @@ pub(super) fn bound_certificate(
     check_header(network, certificate.as_ref(), header, Strictness::Member)?;
     let name =
         certificate.ok_or_else(|| Status::unavailable("this cluster does not use TLS"))?.name;
+
     let from = sender(header);
-    match network.identities.is_bound(from, &name).map_err(refused)? {
-        true => Ok(name),
-        false => Err(unverified(format!(
+    if !network.identities.is_bound(from, &name).map_err(refused)? {
+        return Err(unverified(format!(
             "the membership does not have the certificate {name} of node {from} yet"
-        ))),
+        )));
     }
+    Ok(name)
 }
 
 /// Returns the response for a call that a learner has forwarded, if it can change anything.

@@ -72,6 +72,7 @@ pub(super) fn read_append(
 ) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
     let prev_log_id = read_log_id(message.prev)?;
     let entries: Vec<_> = message.entries.into_iter().map(read_entry).collect::<Result<_, _>>()?;
+
     let mut next = prev_log_id.map_or(Some(0), |at| at.index.checked_add(1));
     for entry in &entries {
         if Some(entry.log_id.index) != next {
@@ -80,6 +81,7 @@ pub(super) fn read_append(
         check_entry_term(&vote, &entry.log_id)?;
         next = entry.log_id.index.checked_add(1);
     }
+
     Ok(AppendEntriesRequest {
         vote,
         prev_log_id,
@@ -107,10 +109,10 @@ pub(super) fn wire_answer(
 /// Checks that no entry of a leader is from a later term than the leader itself. A node with such
 /// an entry would refuse its vote to all others.
 pub(super) fn check_entry_term(vote: &Vote, entry: &LogId) -> Result<(), Malformed> {
-    match entry.leader_id.term > vote.leader_id.term {
-        true => Err(format!("entry {entry} is from a later term than the leader, {vote}")),
-        false => Ok(()),
+    if entry.leader_id.term > vote.leader_id.term {
+        return Err(format!("entry {entry} is from a later term than the leader, {vote}"));
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -81,6 +81,7 @@ impl Service<http::Request<Body>> for PeerRoutes {
         if request.uri().path().ends_with("/Append") {
             return self.append.call(request);
         }
+
         let caller = request.extensions().get::<ConnectInfo>().map(|info| &info.caller);
         let name = caller.and_then(Caller::principal).map(|caller| caller.name.clone());
         if request.uri().path().ends_with("/History") {
@@ -90,6 +91,7 @@ impl Service<http::Request<Body>> for PeerRoutes {
                 Ok(server.call(request).await?.map(|body| hold_until_sent(body, permit)))
             });
         }
+
         let is_stranger = |name: &Arc<str>| !self.members.identities.is_certificate_of_member(name);
         let Some(name) = name.filter(is_stranger) else { return self.others.call(request) };
         let (mut server, limit) = (self.others.clone(), self.strangers.clone());

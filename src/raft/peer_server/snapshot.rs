@@ -25,6 +25,7 @@ pub(super) async fn receive(
     let mut received = 0;
     info!(bytes = length, "receiving a snapshot from the leader");
     let mut logged_at = Instant::now();
+
     let crc32 = loop {
         match messages.message().await?.and_then(|message| message.part) {
             Some(Part::Data(data)) => {
@@ -34,6 +35,7 @@ pub(super) async fn receive(
                         "more than the announced {length} bytes"
                     )));
                 }
+
                 incoming = on_disk(move || incoming.write(&data).map(|()| incoming)).await?;
                 if logged_at.elapsed() >= PROGRESS_LOG_INTERVAL {
                     logged_at = Instant::now();
@@ -46,16 +48,20 @@ pub(super) async fn receive(
             }
         }
     };
+
     info!(bytes = length, "received a snapshot; checking it");
     let file = on_disk(move || {
         let file = incoming.finish(length, crc32)?;
         file.verify()?;
         Ok(file)
     });
-    match file.await? {
-        file if *file.head() == announced => Ok(file),
-        _ => Err(Status::invalid_argument("the snapshot file does not match its announced head")),
+    let file = file.await?;
+    if *file.head() != announced {
+        return Err(Status::invalid_argument(
+            "the snapshot file does not match its announced head",
+        ));
     }
+    Ok(file)
 }
 
 /// Runs a blocking disk operation of the snapshot.

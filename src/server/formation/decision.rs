@@ -72,6 +72,7 @@ pub fn before_accepting(own: &str, seeds: &Seeds, reports: &Reports) -> Step {
              as many addresses as expected nodes"
         ));
     }
+
     let mut members = BTreeMap::new();
     for address in &seeds.addresses {
         match state_at(address, reports) {
@@ -83,20 +84,19 @@ pub fn before_accepting(own: &str, seeds: &Seeds, reports: &Reports) -> Step {
         }
     }
     reasons.extend(shared(seeds, reports));
+
     let have_all_answered = members.len() == count;
     if have_all_answered && !members.values().any(|incarnation| incarnation == own) {
-        reasons.push(
-            "--join does not have the address of this node, so it can only join a cluster that others begin".into(),
-        );
+        let why = "--join does not have the address of this node, so it can only join a cluster \
+                   that others begin";
+        reasons.push(why.into());
     }
+
     let proposal = Proposal::new(members);
     if have_all_answered {
         reasons.extend(conflict(&proposal, reports));
     }
-    match reasons.is_empty() {
-        true => Step::Accept(proposal),
-        false => Step::Wait(reasons),
-    }
+    if reasons.is_empty() { Step::Accept(proposal) } else { Step::Wait(reasons) }
 }
 
 /// Decides the next step of a node that has accepted this proposal.
@@ -109,6 +109,7 @@ pub fn after_accepting(proposal: &Proposal, reports: &Reports) -> Step {
     if reports.values().any(has_bootstrapped) {
         return Step::Begin;
     }
+
     let mut reasons = Vec::new();
     for member in proposal.members() {
         let address = member.peer;
@@ -119,6 +120,7 @@ pub fn after_accepting(proposal: &Proposal, reports: &Reports) -> Step {
                 continue;
             }
         };
+
         match &report.state {
             NodeState::Member(other) if other != id => reasons.push(format!(
                 "{address}: the node is a member of cluster {other}, and this node had agreed to \
@@ -137,11 +139,9 @@ pub fn after_accepting(proposal: &Proposal, reports: &Reports) -> Step {
             }
         }
     }
+
     reasons.extend(conflict(proposal, reports));
-    match reasons.is_empty() {
-        true => Step::Begin,
-        false => Step::Wait(reasons),
-    }
+    if reasons.is_empty() { Step::Begin } else { Step::Wait(reasons) }
 }
 
 fn state_at<'a>(address: &str, reports: &'a Reports) -> Result<&'a Report, String> {
@@ -181,6 +181,7 @@ fn shared(seeds: &Seeds, reports: &Reports) -> Vec<String> {
         }
         addresses.push(address);
     }
+
     by_node.retain(|_, addresses| addresses.len() > 1);
     by_certificate.retain(|_, addresses| addresses.len() > 1);
     let same_node = by_node.into_values().map(|addresses| {
@@ -214,6 +215,7 @@ fn conflict(proposal: &Proposal, reports: &Reports) -> Option<String> {
             NodeState::Member(_) | NodeState::Other => return None,
         }
     }
+
     (is_stuck && !accepted.is_empty()).then(|| {
         format!(
             "a node lost its data directory while the cluster began, so it cannot begin any more; \

@@ -95,6 +95,7 @@ pub fn find_cluster(
                 let (stop, stopped) = oneshot::channel::<()>();
                 let server = tokio::spawn(serve(finder.shown.clone(), listener, tls, stopped));
                 let found = finder.run().await;
+
                 finder.network.close();
                 finder.joining.close();
                 let _ = stop.send(());
@@ -103,6 +104,7 @@ pub fn find_cluster(
             }
         };
         data.close().await;
+
         let Found { id, own_peer, entry } = found?;
         let advertise = client_address(&config, &own_peer, client_port);
         Ok(NodeConfig { id, entry, advertise_peer: own_peer, advertise, ..config })
@@ -187,6 +189,7 @@ impl<'a> ClusterFinder<'a> {
             seeds: (data.node_id() == 0).then(|| seeds.clone()),
             proposal: Arc::new(Mutex::new(data.proposal())),
         };
+
         let joining = LocalIdentity { node_id: data.node_id(), ..local.clone() };
         let connect =
             |local| PeerNetwork::new(local, ClusterCell::default(), Dial::tcp(tls.clone()));
@@ -203,6 +206,7 @@ impl<'a> ClusterFinder<'a> {
                 Some(proposal) => after_accepting(proposal, &reports),
                 None => before_accepting(self.data.incarnation(), self.seeds, &reports),
             };
+
             let reasons = match step {
                 step if is_held(&step) => vec!["a failpoint".into()],
                 Step::Accept(proposal) => {
@@ -221,6 +225,7 @@ impl<'a> ClusterFinder<'a> {
                 },
                 Step::Wait(reasons) => reasons,
             };
+
             if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
                 logged_at = Some(Instant::now());
                 warn!(waiting_for = reasons.join("; "), "this node is in no cluster yet");
@@ -278,6 +283,7 @@ impl<'a> ClusterFinder<'a> {
                 "--join does not have the address of this node: pass --advertise-peer".into()
             );
         }
+
         let client = client_address(self.config, &own_peer, self.client_port);
         let mut why = String::new();
         for member in members {
@@ -310,15 +316,18 @@ fn state_of(answer: &peer::ProbeResponse) -> NodeState {
             cluster => NodeState::Member(cluster.into()),
         };
     };
+
     let peer::Formation { addresses, expected, accepted } = formation.clone();
-    match accepted.is_empty() {
-        true => NodeState::Empty(Seeds {
+    if accepted.is_empty() {
+        NodeState::Empty(Seeds {
             addresses: addresses.into_iter().collect(),
             expected: expected as usize,
-        }),
-        false if answer.pristine => NodeState::Accepted(accepted),
+        })
+    } else if answer.pristine {
+        NodeState::Accepted(accepted)
+    } else {
         // The node takes part in Raft, and has not stored the cluster id yet.
-        false => NodeState::Member(accepted),
+        NodeState::Member(accepted)
     }
 }
 

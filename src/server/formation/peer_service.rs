@@ -53,6 +53,7 @@ impl Peer for WaitingNode {
         if !asked_for.is_empty() && asked_for != self.local.incarnation {
             return self.refuse();
         }
+
         let proposal = guard(&self.proposal).clone();
         let members = proposal.as_ref().map(Proposal::peers).unwrap_or_default();
         Ok(Response::new(peer::ProbeResponse {

@@ -62,18 +62,21 @@ pub(crate) async fn run(node: Node, every_entries: u64) {
         if node.leads().is_none() || last.elapsed() < rest || node.refuses_growth().is_some() {
             continue;
         }
+
         let table = node.table();
         let latest = node.inner.health.consistency.latest();
         let checked = latest.map_or(Revision(0), |taken| taken.revision);
         if checked == table.state.revision {
             continue;
         }
+
         let applied = table.applied.map_or(0, |at| at.index);
         let entries = applied.saturating_sub(latest.map_or(0, |taken| taken.at.0));
         let has_changed = node.inner.last_change.revision() > checked;
         if entries < every_entries && (last.elapsed() < CHECKPOINT_INTERVAL || !has_changed) {
             continue;
         }
+
         drop(table);
         match round(&node, latest.map(|taken| taken.at)).await {
             Ok(hashing) => rest = hashing * REST_FACTOR,
@@ -90,6 +93,7 @@ async fn round(node: &Node, before: Option<CommandAt>) -> Result<Duration, Strin
         let done = node.propose(Command::Checkpoint(checkpoint), deadline).await;
         done.map_err(|error| error.to_string())
     };
+
     propose(Checkpoint::Take).await?;
     let began = Instant::now();
     let mut latest = node.inner.health.consistency.subscribe();
@@ -99,6 +103,7 @@ async fn round(node: &Node, before: Option<CommandAt>) -> Result<Duration, Strin
         _ => return Err("this node's own digest was not ready in time".into()),
     };
     let hashing = began.elapsed();
+
     let wait = MAJORITY_TIMEOUT.max(hashing * REST_FACTOR);
     let extra_wait = STRAGGLER_TIMEOUT.max(hashing);
     let Taken { at: (entry, command), revision, digest } =
@@ -124,25 +129,41 @@ async fn collect_digests(node: &Node, own: Taken, wait: Duration, extra_wait: Du
             votes.extend(taken.filter(|taken| taken.at == own.at).map(|taken| (id, taken)));
         }
         votes.retain(|id, _| *id == node.id() || voters.contains(id));
+
         let now = Instant::now();
         let most = majority(&votes, voters.len());
         if most.is_some() {
             deadline = deadline.min(now + extra_wait);
         }
+
         let complete = voters.iter().all(|id| votes.contains_key(id));
         let late = now >= deadline;
-        if let Some(most) = most.filter(|_| complete || late).or(late.then_some(own)) {
-            for (id, odd) in votes.iter().filter(|(_, taken)| **taken != most) {
-                counter!("portwarden_replicas_differ_total").increment(1);
-                tracing::error!(
-                    node = id, revision = %odd.revision, digest = %odd.digest,
-                    cluster_revision = %most.revision, cluster_digest = %most.digest,
-                    "a replica differs from the others"
-                );
+        match most {
+            Some(most) if complete || late => {
+                report_differences(&votes, most);
+                return most;
             }
-            return most;
+            None if late => {
+                report_differences(&votes, own);
+                return own;
+            }
+            _ => sleep(CHECK_INTERVAL).await,
         }
-        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Logs and counts each replica whose digest is not the `expected` one.
+fn report_differences(votes: &BTreeMap<NodeId, Taken>, expected: Taken) {
+    for (id, odd) in votes.iter().filter(|(_, taken)| **taken != expected) {
+        counter!("portwarden_replicas_differ_total").increment(1);
+        tracing::error!(
+            node = id,
+            revision = %odd.revision,
+            digest = %odd.digest,
+            cluster_revision = %expected.revision,
+            cluster_digest = %expected.digest,
+            "a replica differs from the others"
+        );
     }
 }
 

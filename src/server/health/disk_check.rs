@@ -49,6 +49,7 @@ pub(crate) async fn probe_others(node: Node) {
         if probed_at.is_some_and(|at| at.elapsed() < PROBE_INTERVAL) {
             continue;
         }
+
         let now = Instant::now();
         probed_at = Some(now);
         node.inner.health.space.start_probing(now);

@@ -78,26 +78,29 @@ impl Space {
 
     /// Checks the file system. Blocks on the disk.
     pub fn check(&self) {
-        match self.0.reserve.tend(self.0.low_bytes) {
-            Ok(free_bytes) => {
-                let room = DiskSpace { free_bytes, low: free_bytes < self.0.low_bytes };
-                let mut known = self.known();
-                known.last_error = None;
-                let before = known.own.replace(room);
-                drop(known);
-                if before.is_some_and(|before| before.low) != room.low {
-                    let low_bytes = self.0.low_bytes;
-                    match room.low {
-                        true => tracing::error!(free_bytes, low_bytes, "the disk is low on space"),
-                        false => tracing::info!(free_bytes, "the disk has enough space again"),
-                    }
-                }
-            }
+        let free_bytes = match self.0.reserve.tend(self.0.low_bytes) {
+            Ok(free_bytes) => free_bytes,
             Err(error) => {
                 let why = error.to_string();
                 if self.known().last_error.replace(why.clone()).as_ref() != Some(&why) {
                     tracing::warn!(why, "cannot check the disk space");
                 }
+                return;
+            }
+        };
+
+        let room = DiskSpace { free_bytes, low: free_bytes < self.0.low_bytes };
+        let mut known = self.known();
+        known.last_error = None;
+        let before = known.own.replace(room);
+        drop(known);
+
+        if before.is_some_and(|before| before.low) != room.low {
+            let low_bytes = self.0.low_bytes;
+            if room.low {
+                tracing::error!(free_bytes, low_bytes, "the disk is low on space");
+            } else {
+                tracing::info!(free_bytes, "the disk has enough space again");
             }
         }
     }
@@ -137,9 +140,10 @@ impl Space {
         let latest = |id: &NodeId| known.others.get(id).map(|(room, at)| (Some(*room), *at));
         let voters: Vec<_> = voters
             .iter()
-            .map(|voter| match *voter == id {
-                true => (id, (known.own, now)),
-                false => {
+            .map(|voter| {
+                if *voter == id {
+                    (id, (known.own, now))
+                } else {
                     (*voter, latest(voter).unwrap_or((None, known.probing_since.unwrap_or(now))))
                 }
             })
@@ -174,8 +178,9 @@ fn refusal(
 /// allocation.
 pub fn grows(command: &Command, state: &State) -> bool {
     let Properties { growth, target, .. } = command.properties();
+    let exists = |name| state.allocation(name).is_some() || state.request(name).is_some();
     let is_retry = matches!(target, Target::Claims(claims, _)
-        if claims.iter().all(|claim| state.allocation(&claim.name).is_some() || state.request(&claim.name).is_some()));
+        if claims.iter().all(|claim| exists(&claim.name)));
     growth == Growth::Grows && !is_retry && !matches!(command, Command::ReportConflict { .. })
 }
 

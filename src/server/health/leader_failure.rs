@@ -62,9 +62,11 @@ async fn start_election_if_failed(node: &Node, logged: &mut Option<Vote>) {
     if !node.inner.network.has_process_ended(leader, &member.peer).await {
         return;
     }
+
     if logged.replace(seen.vote) != Some(seen.vote) {
         info!(leader, "the leader's process is gone");
     }
+
     // This ends the leader's lease, as if the leader itself had started a transfer. No successor is
     // named.
     let request = TransferLeaderRequest::new(seen.vote, leader, None);
@@ -73,12 +75,15 @@ async fn start_election_if_failed(node: &Node, logged: &mut Option<Vote>) {
         Ok(Err(_)) => return, // there is a new candidate or leader already
         Err(error) => return warn!(%error, "the leader has failed, and Raft has stopped here"),
     }
+
+    // The remaining voters start their elections one after the other, in the order of their ids.
     let voters = || membership.voter_ids().filter(|id| *id != leader);
     if !voters().any(|id| id == node.id()) {
         return;
     }
     let before = voters().filter(|id| *id < node.id()).count() as u32;
     sleep(ELECTION_INTERVAL * before).await;
+
     for _ in 0..ATTEMPTS {
         if raft.metrics().borrow_watched().vote != seen.vote {
             return;

@@ -52,6 +52,7 @@ pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
     let last = node.inner.recovery.last_index_at_start.unwrap_or(0).max(applied);
     let mut voters = node.membership_view().voters();
     voters.remove(&node.id());
+
     let mut attempt = 0;
     loop {
         attempt += 1;
@@ -59,6 +60,7 @@ pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
         let all = node.probe_others(PROBE_TIMEOUT).await;
         let answers: Vec<Answer<'_>> =
             all.iter().filter_map(|(id, answer)| Some((*id, answer.as_ref()?))).collect();
+
         let leader = find_leader(&answers, &voters);
         if let Some((leader, answer)) = leader
             && let Some(acknowledged) = missing_entry((leader, answer), last_vote, last)
@@ -67,10 +69,14 @@ pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
             let path = node.inner.config.data_dir.clone();
             return Err(StartError::OutdatedData { id, path, leader, acknowledged, last });
         }
+
+        // Without a confirmed leader, a report of a missing entry only delays the start.
         let reported_missing = |(id, answer): &Answer<'_>| {
             missing_entry((*id, answer), last_vote, last).map(|entry| (*id, entry))
         };
-        if let (None, Some((member, entry))) = (leader, answers.iter().find_map(reported_missing)) {
+        if leader.is_none()
+            && let Some((member, entry)) = answers.iter().find_map(reported_missing)
+        {
             if attempt % ATTEMPTS == 1 {
                 warn!(
                     member,
@@ -83,6 +89,7 @@ pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
             sleep(UNCONFIRMED_PROBE_INTERVAL).await;
             continue;
         }
+
         let silent = all.iter().filter(|(_, answer)| answer.is_none()).map(|(id, _)| *id);
         if leader.is_some() || attempt >= ATTEMPTS || have_ended(node, silent).await {
             return Ok(all);

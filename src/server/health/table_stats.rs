@@ -80,9 +80,11 @@ impl TableStats {
         let idle = state.idle_reserved();
         let mut stats = TableStats { revision, idle, ..TableStats::default() };
         stats.load.waiting = state.queue_len() as u64;
+
         for worker in state.workers_after(None) {
             stats.workers[worker.phase as usize] += 1;
             stats.examples[worker.phase as usize].get_or_insert_with(|| worker.name.clone());
+
             for pool in &worker.pools {
                 stats.free += u64::from(pool.free_count());
                 stats.held += u64::from(pool.held_count());
@@ -94,6 +96,7 @@ impl TableStats {
                     stats.nearly_full.add(&worker.name, pool);
                 }
             }
+
             for gpu in &worker.gpus {
                 stats.load.gpus += 1;
                 stats.gpu_bytes += gpu.capacity_bytes;
@@ -101,6 +104,7 @@ impl TableStats {
                 if stats.load.waiting > 0 {
                     stats.count_if_idle(state, gpu);
                 }
+
                 // The agent of a cordoned worker withholds its GPUs, which is no problem.
                 if worker.phase != WorkerPhase::Ready {
                     continue;
@@ -147,6 +151,7 @@ impl TableStats {
                 }
             })
         };
+
         [
             of_phase(WorkerPhase::Lost, "its agent does not report, so it gets no new allocations"),
             of_phase(
@@ -175,6 +180,7 @@ impl TableStats {
             let labels = [("node", node.to_string()), (label.0, label.1.to_string())];
             gauge!(name, &labels).set(value as f64);
         };
+
         for (phase, count) in WorkerPhase::ALL.iter().zip(self.workers) {
             set("portwarden_workers", ("phase", phase.name()), count);
         }
@@ -186,12 +192,15 @@ impl TableStats {
         ] {
             set("portwarden_ports", ("state", state), count);
         }
+
         set("portwarden_queue_idle", ("kind", "gpus"), self.idle.gpus);
         set("portwarden_queue_idle", ("kind", "ports"), self.idle.ports);
         gauge!("portwarden_queue_awaited_idle_gpus", "node" => node.to_string())
             .set(self.idle_held_gpus as f64);
+
         set("portwarden_ranges", ("state", "full"), self.full.count);
         set("portwarden_ranges", ("state", "nearly_full"), self.nearly_full.count);
+
         let observed = self.quarantined_gpus - self.quarantined_by_operators;
         set("portwarden_quarantined_gpus", ("source", "observed"), observed);
         set("portwarden_quarantined_gpus", ("source", "operator"), self.quarantined_by_operators);

@@ -40,12 +40,14 @@ pub(crate) async fn copy_missing(node: Node) {
                     sleep(FIRST_RETRY_DELAY).await;
                 }
             }
+
             delay = tokio::select! {
                 _ = losses.changed() => FIRST_RETRY_DELAY,
                 () = sleep(delay), if round != Ok(true) => LONGEST_RETRY_DELAY.min(delay * 2),
             };
         }
     };
+
     tokio::select! {
         () = copy => {}
         () = node.inner.network.closed() => {}
@@ -94,10 +96,10 @@ impl Node {
         for revisions in missing {
             has_oversized |= self.copy_range(member, address, revisions).await?;
         }
-        match has_oversized {
-            true => Err("some are in a segment that is too large to copy".into()),
-            false => Ok(()),
+        if has_oversized {
+            return Err("some are in a segment that is too large to copy".into());
         }
+        Ok(())
     }
 
     /// Returns whether the member has skipped an oversized segment.
@@ -115,6 +117,7 @@ impl Node {
                 self.inner.network.history(member, address, request, COPY_TIMEOUT).await?;
             has_oversized |= response.has_oversized;
             let Some(batch) = response.batch else { break };
+
             if !self.history().is_enabled() {
                 return Err(format!("member {} runs with --history-size 0", self.id()));
             }
@@ -123,6 +126,7 @@ impl Node {
                     "member {member} has sent other revisions than {first} to {last}"
                 ));
             }
+
             first = batch.last + 1;
             self.on_history(move |history| {
                 let (span, records) = parse_batch(batch).map_err(|error| error.to_string())?;
@@ -131,6 +135,7 @@ impl Node {
             })
             .await?;
         }
+
         if first > *revisions.start() {
             info!(
                 member,
@@ -174,9 +179,9 @@ impl History {
         &self,
         revisions: RangeInclusive<u64>,
     ) -> Result<Option<peer::HistoryBatch>, String> {
-        match self.is_enabled() {
-            true => Ok(self.read(|reader| reader.export(revisions))?.map(batch_of)),
-            false => Ok(None),
+        if !self.is_enabled() {
+            return Ok(None);
         }
+        Ok(self.read(|reader| reader.export(revisions))?.map(batch_of))
     }
 }

@@ -62,6 +62,7 @@ impl Pending {
         }
         self.span.last = revision.0;
         self.span.until_ms = at.0;
+
         for event in events {
             match event {
                 Event::Worker(worker) => self.track(worker),
@@ -70,6 +71,7 @@ impl Pending {
                 }
                 _ => {}
             }
+
             let Event::Released { allocation, why } = event else { continue };
             let exit_code = match command {
                 Command::Release { authority: Authority::HolderSawExit { code, .. }, .. } => {
@@ -90,7 +92,14 @@ impl Pending {
             self.bytes += weight(&ended);
             self.ended.push_back(ended);
         }
+
         let fits = self.bytes <= PENDING_MAX_BYTES;
+        self.drop_excess();
+        fits
+    }
+
+    /// Drops the oldest revisions, each as a whole, until the queue is within its limit.
+    fn drop_excess(&mut self) {
         while let Some(oldest) = self.ended.front()
             && (self.bytes > PENDING_MAX_BYTES || oldest.revision.0 < self.span.first)
         {
@@ -99,7 +108,6 @@ impl Pending {
             self.bytes -= weight(oldest);
             self.ended.pop_front();
         }
-        fits
     }
 
     fn track(&mut self, worker: &Arc<Worker>) {

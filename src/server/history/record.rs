@@ -56,6 +56,7 @@ pub fn record_of(
     let claim = &held.claim;
     let is_shared = |index| held.gpus.iter().any(|gpu| gpu.index == index && !gpu.exclusive);
     let shared = worker.iter().flat_map(|worker| &worker.gpus).filter(|gpu| is_shared(gpu.index));
+
     v1::HistoryRecord {
         name: claim.name.as_str().into(),
         uid: claim.uid.as_str().into(),
@@ -84,6 +85,7 @@ fn port_periods(held: &Allocation, end_ms: u64) -> Vec<v1::PortPeriod> {
             Ports::Count(_) => 1,
             block => block.count(),
         };
+
         let replaced = held.replaced.iter().filter(|old| usize::from(old.position) == position);
         let mut from_ms = held.granted_at.0;
         for (number, until_ms) in
@@ -144,6 +146,7 @@ pub(super) fn parse_batch(batch: peer::HistoryBatch) -> io::Result<(Span, Vec<Re
         let why = format!("the records of revisions {first} to {last} {problem}");
         io::Error::new(io::ErrorKind::InvalidData, why)
     };
+
     let mut ports = 0;
     let records = records.into_iter().map(|data| {
         let record = decode_record(&data)?;
@@ -156,6 +159,8 @@ pub(super) fn parse_batch(batch: peer::HistoryBatch) -> io::Result<(Span, Vec<Re
         Ok(stored(&record, data))
     });
     let records = records.collect::<io::Result<Vec<_>>>()?;
+
+    // The revisions must ascend within `first..=last`, which includes neither 0 nor `u64::MAX`.
     let revisions = records.iter().map(|record| record.revision);
     if ![1, first].into_iter().chain(revisions).chain([last, u64::MAX - 1]).is_sorted() {
         return Err(invalid("are out of order"));

@@ -38,15 +38,18 @@ impl History {
             if written.is_err_and(|why| why.is_panic()) {
                 self.fail("the writer has panicked");
             }
+
             if opens {
                 open_at = Instant::now() + RETRY_INTERVAL;
             }
             self.attempted.send_replace(Some(last.0));
+
             tokio::select! {
                 () = self.wait_until_due() => {}
                 () = node.inner.network.closed() => break,
             }
         }
+
         let store = guard(&self.store).take();
         let _ = spawn_blocking(move || drop(store)).await;
     }
@@ -108,7 +111,11 @@ fn open_or_replace(path: &Path) -> Result<Store, Error> {
     match Store::open(path) {
         Err(error) if is_damage(&error) => {
             let renamed = path.with_extension("damaged");
-            error!(%error, renamed = %renamed.display(), "the history is damaged; copying it from the other nodes");
+            error!(
+                %error,
+                renamed = %renamed.display(),
+                "the history is damaged; copying it from the other nodes"
+            );
             fs::rename(path, renamed)?;
             Store::open(path)
         }

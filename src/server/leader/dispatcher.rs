@@ -53,6 +53,7 @@ pub(crate) async fn run(node: Node, backlog: Arc<Backlog>) {
             backlog.0.notified().await;
         }
     };
+
     tokio::select! {
         biased;
         _ = node.raft_ended() => {}

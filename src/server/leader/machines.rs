@@ -85,16 +85,16 @@ impl Node {
         let membership_view = self.membership_view();
         let mut members = membership_view.members();
         members.retain(|_, member| name_of(certificates, member) == name.as_str());
-        if let Some(id) = members
-            .keys()
-            .next()
-            .filter(|_| membership_view.voters().iter().all(|id| members.contains_key(id)))
+        if let Some(id) = members.keys().next()
+            && membership_view.voters().iter().all(|id| members.contains_key(id))
         {
             return Err(NotChanged::LastVoter(*id));
         }
+
         let recorded = certificates.find(RecordKey::Machine(name.clone()));
         let mut names: BTreeSet<_> = recorded.map(|record| record.name.clone()).collect();
         names.extend(members.values().map(|member| member.certificate.as_str().into()));
+
         match state.worker(name) {
             None if names.is_empty() => return Err(NotChanged::NoMachine(name.clone())),
             Some(_) if !force => self.drain(name, caller, deadline).await?,
@@ -105,6 +105,7 @@ impl Node {
                 self.keep_history_of(*id, deadline).await.map_err(interrupted)?;
             }
         }
+
         for name in names {
             self.revoke_certificates(name, caller, deadline).await.map_err(interrupted)?;
         }
@@ -147,6 +148,7 @@ impl Node {
                 self.change_members(MemberChange::Remove { id, force: false }, deadline).await?;
             }
         }
+
         let outcome = self.write(revoke, caller, deadline).await.map_err(interrupted)?;
         let changed = outcome == Outcome::Certificates { changed: true };
         if changed {
@@ -163,6 +165,7 @@ impl Node {
             let expired = tokens.find(|token| token.expires_at.is_some_and(|at| at <= now));
             (self.inner.certificates.lacks_records(&table.state), expired.cloned())
         });
+
         if let Some(token) = expired {
             let name = token.principal.name.clone();
             self.write(Command::RevokeAccessToken { name }, None, deadline).await?;
@@ -171,6 +174,7 @@ impl Node {
             self.record_members(deadline).await?;
         }
         self.copy_fingerprints(deadline).await?;
+
         if self.refused_member().is_some() {
             // A new leader may not have applied the record of a member yet.
             self.read(deadline).await?;
@@ -199,6 +203,7 @@ impl Node {
                 ..CertificateRecord::default()
             })
         });
+
         let Some(records) = join_all(asked).await.into_iter().collect() else { return Ok(()) };
         self.write(Command::RecordCertificates { records }, None, deadline).await?;
         info!("recorded the certificates of the members; the cluster accepts no others");
@@ -215,12 +220,11 @@ impl Node {
                 .then(|| (id, Member { fingerprint, ..member.clone() }))
         });
         let completed: BTreeMap<_, _> = completed.collect();
-        match completed.is_empty() {
-            true => Ok(()),
-            false => {
-                self.change(&membership_view, ChangeMembers::SetNodes(completed), deadline).await
-            }
+        if completed.is_empty() {
+            return Ok(());
         }
+
+        self.change(&membership_view, ChangeMembers::SetNodes(completed), deadline).await
     }
 
     fn refused_member(&self) -> Option<NodeId> {

@@ -100,6 +100,7 @@ impl Node {
     ) -> Result<(), NotChanged> {
         // A linearizable read proves that this node leads and has the newest membership.
         self.read(deadline).await?;
+
         match change.clone() {
             MemberChange::Add { id, peer, client, incarnation, certificate } => {
                 let cluster_id = self.inner.cluster.get().unwrap_or_default().into();
@@ -140,36 +141,11 @@ impl Node {
         if let Some((id, _)) = membership_view.members().into_iter().find(has_same) {
             return Err(NotChanged::CertificateUsed { id, certificate: certificate.clone() });
         }
+
         if let Ok(held) = membership_view.member(id) {
-            // The node itself may report a new client address after a restart. An operator may not
-            // change it.
-            let by_operator = member.incarnation.is_empty();
-            let is_unbound = held.certificate.is_empty() || certificate.is_empty();
-            // A member can change its peer address only itself, with the same data directory.
-            // `handle_join` has checked that.
-            let may_move = !by_operator && member.incarnation == held.incarnation;
-            for (what, held, given, may_change) in [
-                ("peer address", &held.peer, &member.peer, may_move),
-                ("client address", &held.client, &member.client, !by_operator),
-                ("certificate", &held.certificate, certificate, is_unbound),
-            ] {
-                if held != given && !may_change {
-                    let (held, given) = (held.clone(), given.clone());
-                    return Err(NotChanged::OtherAddress { id, what, held, given });
-                }
-            }
-            let known = held.joined(&member.incarnation, &member.client, certificate);
-            if held.peer != member.peer {
-                let moved = Member { peer: member.peer.clone(), ..known };
-                self.check_addresses(&membership_view, id, &moved).await?;
-                return self.record_move(&membership_view, id, moved, deadline).await;
-            }
-            if known == *held {
-                return self.wait_until_committed(&membership_view, deadline).await;
-            }
-            let change = ChangeMembers::SetNodes([(id, known)].into());
-            return self.change(&membership_view, change, deadline).await;
+            return self.add_again(&membership_view, id, held, &member, deadline).await;
         }
+
         if self.table().state.member_incarnation(id).is_some() {
             return Err(NotChanged::IdUsed(id));
         }
@@ -177,9 +153,52 @@ impl Node {
             return Err(NotChanged::TooMany);
         }
         self.check_addresses(&membership_view, id, &member).await?;
+
         info!(id, peer = member.peer, "adding a member");
         self.change(&membership_view, ChangeMembers::AddNodes([(id, member)].into()), deadline)
             .await
+    }
+
+    /// Handles the addition of an existing member, and updates its record `held` where allowed.
+    async fn add_again(
+        &self,
+        membership_view: &MembershipView,
+        id: NodeId,
+        held: &Member,
+        member: &Member,
+        deadline: Deadline,
+    ) -> Result<(), NotChanged> {
+        let certificate = &member.certificate;
+        // The node itself may report a new client address after a restart. An operator may not
+        // change it.
+        let by_operator = member.incarnation.is_empty();
+        let is_unbound = held.certificate.is_empty() || certificate.is_empty();
+        // A member can change its peer address only itself, with the same data directory.
+        // `handle_join` has checked that.
+        let may_move = !by_operator && member.incarnation == held.incarnation;
+        for (what, held, given, may_change) in [
+            ("peer address", &held.peer, &member.peer, may_move),
+            ("client address", &held.client, &member.client, !by_operator),
+            ("certificate", &held.certificate, certificate, is_unbound),
+        ] {
+            if held != given && !may_change {
+                let (held, given) = (held.clone(), given.clone());
+                return Err(NotChanged::OtherAddress { id, what, held, given });
+            }
+        }
+
+        let known = held.joined(&member.incarnation, &member.client, certificate);
+        if held.peer != member.peer {
+            let moved = Member { peer: member.peer.clone(), ..known };
+            self.check_addresses(membership_view, id, &moved).await?;
+            return self.record_move(membership_view, id, moved, deadline).await;
+        }
+        if known == *held {
+            return self.wait_until_committed(membership_view, deadline).await;
+        }
+
+        let change = ChangeMembers::SetNodes([(id, known)].into());
+        self.change(membership_view, change, deadline).await
     }
 
     /// Waits until the membership is committed. An earlier request may have written it into the
@@ -206,11 +225,13 @@ impl Node {
                 return Ok(());
             }
             membership_view.leads()?;
+
             let (lag, live) = (membership_view.lag(id), membership_view.is_live(id));
             let pending = member.incarnation.is_empty();
             if pending && Instant::now() >= until_joined {
                 return Err(NotChanged::Pending(id));
             }
+
             if lag <= PROMOTE_LAG_MAX_ENTRIES && live && !pending {
                 info!(id, lag, "promoting a member");
                 // A node that has lost its data directory replaces its former member: both have one
@@ -224,6 +245,7 @@ impl Node {
                 let change = ChangeMembers::ReplaceAllVoters(voters);
                 return self.change(&membership_view, change, deadline).await;
             }
+
             if Instant::now() + RESPONSE_MARGIN >= deadline {
                 return Err(NotChanged::Lagging { id, lag });
             }
@@ -240,6 +262,7 @@ impl Node {
             };
         };
         let member = member.clone();
+
         let mut left = membership_view.voters();
         let is_voter = left.remove(&id);
         if left.is_empty() {
@@ -248,6 +271,7 @@ impl Node {
         if is_voter && !force {
             self.keeps_majority(id, &left, deadline).await?;
         }
+
         if id == self.id() {
             // This leader cannot remove itself. It transfers the leadership, and the client retries
             // at the next leader.
@@ -255,10 +279,12 @@ impl Node {
             self.hand_over_to(to).await;
             return Err(CallError::NotLeader { leader: Some(to) }.into());
         }
+
         info!(id, peer = member.peer, "removing a member");
-        let change = match is_voter {
-            true => ChangeMembers::RemoveVoters([id].into()),
-            false => ChangeMembers::RemoveNodes([id].into()),
+        let change = if is_voter {
+            ChangeMembers::RemoveVoters([id].into())
+        } else {
+            ChangeMembers::RemoveNodes([id].into())
         };
         self.change(&membership_view, change, deadline).await?;
         tokio::spawn(notify_removed(self.clone(), id, member));
@@ -277,12 +303,14 @@ impl Node {
         if !membership_view.is_live(id) || !self.answers(id).await {
             return Err(NotChanged::Dead(id));
         }
+
         // The successor takes over only once it has every entry. A small lag is caught up during
         // the transfer.
         let lag = membership_view.lag(id);
         if lag > PROMOTE_LAG_MAX_ENTRIES {
             return Err(NotChanged::Lagging { id, lag });
         }
+
         info!(to = id, "transferring leadership at an operator's request");
         self.hand_over_to(id).await;
         let led = self.wait_for_raft(|now| now.current_leader == Some(id));
@@ -335,6 +363,7 @@ impl Node {
         if level < held {
             return Err(Refusal::FeatureLevelPassed { asked: level, held }.into());
         }
+
         let Ok(_lock) = self.inner.leader.change_lock.try_lock() else {
             return Err(NotChanged::UnderWay);
         };
@@ -344,6 +373,7 @@ impl Node {
             (id, answer.map(|answer| answer.feature_level_max))
         });
         all_support(level, join_all(levels).await)?;
+
         let raised = self.propose(Command::SetFeatureLevel { level }, deadline).await?;
         raised.applied.outcome.map(drop).map_err(NotChanged::from)
     }
@@ -421,9 +451,10 @@ impl Node {
         keeps_majority(|| self.membership_view(), without, left, deadline).await?;
         let answers = join_all(left.iter().map(|id| self.answers(*id))).await;
         let live = answers.into_iter().filter(|answers| *answers).count();
-        match live * 2 > left.len() {
-            true => Ok(()),
-            false => Err(NotChanged::NoQuorum { id: without, live, voters: left.len() }),
+        if live * 2 > left.len() {
+            Ok(())
+        } else {
+            Err(NotChanged::NoQuorum { id: without, live, voters: left.len() })
         }
     }
 
@@ -442,6 +473,7 @@ impl Node {
         if !is_other_voter {
             return Ok(());
         }
+
         let member = membership_view.member(id)?;
         self.history().flush(state.revision, deadline).await?;
         // A leader without a usable store lacks everything.
@@ -450,6 +482,7 @@ impl Node {
         if missing.is_empty() || self.stays_unreachable(id, deadline).await {
             return Ok(());
         }
+
         let copy = self.copy_history_from(id, &member.peer, missing);
         let copied = timeout_at(deadline - RESPONSE_MARGIN, copy).await;
         let copied = copied.unwrap_or_else(|_| Err("the copy is still in progress".into()));
@@ -482,6 +515,7 @@ impl Node {
         if membership_view.is_joint() {
             return Err(NotChanged::UnderWay);
         }
+
         let retain = matches!(change, ChangeMembers::ReplaceAllVoters(_));
         let asked =
             self.inner.raft.change_membership_if(change, retain, membership_view.preconditions());
@@ -490,6 +524,7 @@ impl Node {
             return Err(CallError::Unknown(why.into()).into());
         };
         let Err(error) = answer else { return Ok(()) };
+
         // A change of the voters takes two log entries. If the membership has changed, the first
         // one may have been written.
         if self.membership_view().at() != membership_view.at() {
@@ -517,6 +552,7 @@ impl Node {
             info!("finishing a membership change of an earlier leader");
             *last_logged = Some(Instant::now());
         }
+
         let nothing_more = ChangeMembers::AddVoterIds(BTreeSet::new());
         let asked = self.inner.raft.change_membership_if(
             nothing_more,
@@ -544,38 +580,28 @@ impl Node {
                 "a request to join needs the node's incarnation and peer address",
             ));
         }
-        if peer.len().max(client.len()) > ADDRESS_MAX_BYTES {
-            let limit = format!("an address has more than {ADDRESS_MAX_BYTES} bytes");
-            return Err(Status::invalid_argument(limit));
-        }
-        // The addresses are printed in terminals and written to configuration files, so control
-        // characters are refused.
-        if let Some(address) =
-            [&peer, &client].into_iter().find(|a| !a.bytes().all(|byte| byte.is_ascii_graphic()))
-        {
-            let why = format!("the address {address:?} must have only printable ASCII characters");
-            return Err(Status::invalid_argument(why));
-        }
+        check_join_addresses(&peer, &client)?;
+
         let deadline = Instant::now() + JOIN_REQUEST_TIMEOUT;
-        fn not_now(why: impl ToString) -> Status {
-            Status::unavailable(why.to_string())
-        }
         if let Some(leader) = self.route(deadline).await.map_err(not_now)? {
             let membership_view = self.membership_view();
             let leader_peer = membership_view.member(leader).map_err(not_now)?.peer.clone();
             return Ok(peer::JoinResponse { leader_peer, id: 0 });
         }
+
         if let Some(certificate) = certificate
             && !self.confirm_certificate(certificate, deadline).await.map_err(not_now)?
         {
             return Err(Status::failed_precondition(why_refused(certificate)));
         }
+
         let certificate = certificate.map_or("", |certificate| &certificate.name);
         let incarnation = header.from_incarnation;
         let id = match header.from {
             0 => self.id_for(&incarnation, &peer),
             id => id,
         };
+
         let level = self.table().state.feature_level;
         let known = feature_level_max;
         if known < level {
@@ -585,25 +611,17 @@ impl Node {
             );
             return Err(Status::failed_precondition(why));
         }
-        // The member is bound to the certificate at the address that it names. That must be the
-        // certificate of the request, or a node could join as another one.
+
         if !certificate.is_empty() {
-            let shown = self.inner.network.certificate_of(id, &peer).await;
-            let shown = shown.map_err(not_now)?;
-            if shown != certificate {
-                let why = format!(
-                    "{peer} shows the certificate {shown}, and node {id} joins with the \
-                     certificate {certificate}: start the node with its own address \
-                     (--advertise-peer)"
-                );
-                return Err(Status::failed_precondition(why));
-            }
+            self.check_certificate_at(id, &peer, certificate).await?;
         }
+
         let held = self.membership_view().member(id).ok().cloned();
         if let Some(held) = held.filter(|held| held.incarnation == incarnation && held.peer != peer)
         {
             self.check_move(id, &held.peer, &peer, &header.from_session).await?;
         }
+
         let certificate = certificate.into();
         let add = MemberChange::Add { id, peer, client, incarnation, certificate };
         match self.change_members(add, deadline).await {
@@ -619,6 +637,25 @@ impl Node {
             }
             Err(why) => Err(Status::failed_precondition(why.to_string())),
         }
+    }
+
+    /// A member is bound to the certificate at the address that it names. That must be the
+    /// certificate of its request, or a node could join as another one.
+    async fn check_certificate_at(
+        &self,
+        id: NodeId,
+        peer: &str,
+        certificate: &str,
+    ) -> Result<(), Status> {
+        let shown = self.inner.network.certificate_of(id, peer).await.map_err(not_now)?;
+        if shown != certificate {
+            let why = format!(
+                "{peer} shows the certificate {shown}, and node {id} joins with the certificate \
+                 {certificate}: start the node with its own address (--advertise-peer)"
+            );
+            return Err(Status::failed_precondition(why));
+        }
+        Ok(())
     }
 
     /// Chooses the id of a node that joins without one. A node that retries its request gets the
@@ -657,6 +694,7 @@ impl Node {
         if self.inner.view.with_table(|table| table.state.member_incarnation(id).is_some()) {
             return;
         }
+
         let members = membership_view.members();
         for (_, member) in members.into_iter().filter(|(other, _)| *other != id) {
             let (config, network) = (&self.inner.config, &self.inner.network);
@@ -681,17 +719,18 @@ impl Node {
         membership_view: &MembershipView,
         all: bool,
     ) -> BTreeMap<NodeId, Member> {
-        let is_complete = |m: &Member| !m.incarnation.is_empty() && !m.client.is_empty();
+        let is_complete =
+            |member: &Member| !member.incarnation.is_empty() && !member.client.is_empty();
         let asked =
             membership_view.members().into_iter().filter(|(_, member)| all || !is_complete(member));
+
         let asked = asked.map(|(id, member)| async move {
             let answer = self.ask(id, member, PROBE_TIMEOUT).await?;
-            let certificate = match member.certificate.is_empty() {
+            let certificate = if member.certificate.is_empty() {
                 // If this fails, the next round retries.
-                true => {
-                    self.inner.network.certificate_of(id, &member.peer).await.unwrap_or_default()
-                }
-                false => String::new(),
+                self.inner.network.certificate_of(id, &member.peer).await.unwrap_or_default()
+            } else {
+                String::new()
             };
             let known = member.joined(&answer.incarnation, &answer.client_endpoint, &certificate);
             (known != *member).then_some((id, known))
@@ -757,6 +796,28 @@ async fn keeps_majority(
     }
 }
 
+fn check_join_addresses(peer: &str, client: &str) -> Result<(), Status> {
+    if peer.len().max(client.len()) > ADDRESS_MAX_BYTES {
+        let limit = format!("an address has more than {ADDRESS_MAX_BYTES} bytes");
+        return Err(Status::invalid_argument(limit));
+    }
+
+    // The addresses are printed in terminals and written to configuration files, so control
+    // characters are refused.
+    for address in [peer, client] {
+        if !address.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let why = format!("the address {address:?} must have only printable ASCII characters");
+            return Err(Status::invalid_argument(why));
+        }
+    }
+    Ok(())
+}
+
+/// A transient failure of a request to join.
+fn not_now(why: impl ToString) -> Status {
+    Status::unavailable(why.to_string())
+}
+
 /// Returns the voter that should lead next: the one with the smallest lag that has caught up and
 /// responds. Waits until there is one; if the deadline has passed, it checks once. A transfer to a
 /// dead node would block all writes for an election timeout.
@@ -768,6 +829,7 @@ async fn successor<Answer: Future<Output = bool>>(
     loop {
         let membership_view = look();
         membership_view.leads()?;
+
         // The successor takes over once it has every entry. A small lag is caught up during the
         // transfer.
         let (caught_up, behind): (Vec<_>, Vec<_>) =
@@ -777,6 +839,7 @@ async fn successor<Answer: Future<Output = bool>>(
                 return Ok(*id);
             }
         }
+
         if Instant::now() + RESPONSE_MARGIN >= deadline {
             return Err(match behind.first() {
                 Some((lag, id)) if caught_up.is_empty() => {
@@ -796,6 +859,7 @@ pub(crate) async fn maintain(node: Node) {
     let mut last_logged = None;
     let mut last_asked_all: Option<Instant> = None;
     let mut shared_logged: Option<Instant> = None;
+
     while node.runs() {
         every.tick().await;
         let membership_view = node.membership_view();
@@ -803,12 +867,14 @@ pub(crate) async fn maintain(node: Node) {
             node.join_again_if_lost(&membership_view).await;
             continue;
         }
+
         let deadline = Instant::now() + AUTOMATIC_CHANGE_TIMEOUT;
         if membership_view.is_joint() {
             node.finish_change(&membership_view, deadline, &mut last_logged).await;
             continue;
         }
         last_logged = None;
+
         let all = last_asked_all.is_none_or(|at| at.elapsed() >= PROBE_ALL_INTERVAL);
         if all {
             last_asked_all = Some(Instant::now());
@@ -823,6 +889,7 @@ pub(crate) async fn maintain(node: Node) {
                  create one for each node (portwarden certs node NAME HOST)"
             );
         }
+
         if !outdated.is_empty() {
             let ids: Vec<_> = outdated.keys().copied().collect();
             match node.change(&membership_view, ChangeMembers::SetNodes(outdated), deadline).await {
@@ -830,6 +897,7 @@ pub(crate) async fn maintain(node: Node) {
                 Err(error) => warn!(?ids, %error, "cannot update the records of members yet"),
             }
         }
+
         if let Err(error) = node.maintain_machines(deadline).await {
             tracing::debug!(%error, "cannot update the certificates of machines yet");
         }

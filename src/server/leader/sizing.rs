@@ -87,23 +87,25 @@ fn decide(sizing: Sizing, members: &Members<'_>) -> Step {
     let select = |which: &dyn Fn(&MemberView<'_>) -> bool| -> BTreeSet<NodeId> {
         members.iter().filter(|(_, member)| which(member)).map(|(id, _)| *id).collect()
     };
-    let gone_learners = select(&|m| !m.is_voter && m.gone_for.is_some());
+    let gone_learners = select(&|member| !member.is_voter && member.gone_for.is_some());
     if let Some(id) = gone_learners.into_iter().find(|id| is_superseded(members, *id)) {
         return Step::Remove(id);
     }
-    let voters = select(&|m| m.is_voter);
-    let healthy = select(&|m| m.is_voter && m.is_healthy);
-    let spares = select(&|m| !m.is_voter && m.is_healthy);
+
+    let voters = select(&|member| member.is_voter);
+    let healthy = select(&|member| member.is_voter && member.is_healthy);
+    let spares = select(&|member| !member.is_voter && member.is_healthy);
     let limit = Duration::from_millis(sizing.replace_after.0);
     let is_overdue = |gone_for: Duration| !limit.is_zero() && gone_for >= limit;
-    let overdue = select(&|m| m.is_voter && m.gone_for.is_some_and(is_overdue));
+    let overdue = select(&|member| member.is_voter && member.gone_for.is_some_and(is_overdue));
 
     let others_gone = healthy.len() + overdue.len() < voters.len();
     let others_gone = others_gone && !planted::is(Bug::SecondReplacementEarly);
     let why = if overdue.is_empty() {
-        return match healthy == voters {
-            true => grow(sizing.voters as usize, voters.len(), spares),
-            false => Step::Wait,
+        return if healthy == voters {
+            grow(sizing.voters as usize, voters.len(), spares)
+        } else {
+            Step::Wait
         };
     } else if healthy.len() * 2 <= voters.len() {
         "no majority of the voters is healthy"
@@ -209,6 +211,7 @@ pub(crate) async fn run(node: Node) {
         let sizing = node.inner.view.with_table(|table| table.state.sizing());
         let begins = sizing.is_none() && node.inner.config.initial_sizing.is_some();
         sleep(if begins { INITIAL_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
+
         let view = node.membership_view();
         if view.leads().is_err() {
             absences = Absences::default();
@@ -216,6 +219,7 @@ pub(crate) async fn run(node: Node) {
             node.inner.leader.replacements.report(Reported::default());
             continue;
         }
+
         absences.update(&view);
         let Some(sizing) = sizing else {
             node.propose_initial_sizing().await;
@@ -224,6 +228,7 @@ pub(crate) async fn run(node: Node) {
         if view.is_joint() {
             continue;
         }
+
         let step = decide(sizing, &absences.members(&view));
         overdue.set(match &step {
             Step::Blocked { gone, .. } => gone.len() as f64,
@@ -276,6 +281,7 @@ impl Node {
                 (kind, ChangeMembers::ReplaceAllVoters(voters))
             }
         };
+
         match self.change(view, change, deadline).await {
             Ok(()) => {
                 counter!("portwarden_automatic_changes_total", "kind" => kind).increment(1);

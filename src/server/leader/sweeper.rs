@@ -86,6 +86,7 @@ impl Node {
         let counted = |result: &'static str| {
             counter!("portwarden_reports_total", "result" => result).increment(1);
         };
+
         // A linearizable read proves that this node still leads. An agent must not keep reporting
         // to a deposed leader.
         let state = &self.read(deadline).await?.state;
@@ -93,6 +94,7 @@ impl Node {
             counted("unknown_worker");
             return Err(ReportError::NoWorker(sample.worker));
         };
+
         let own = worker.spec.identity.as_ref();
         let Some(own) = own.filter(|own| own.is_same_namespace(&sample.identity)) else {
             counted("other_identity");
@@ -103,6 +105,7 @@ impl Node {
         // The agent may report the same namespace with another machine id, or with a cookie that
         // the table lacks. The table's identity counts.
         let sample = Sample { identity: own.clone(), ..sample };
+
         let under =
             self.inner.leader.timers.leader().ok_or(CallError::NotLeader { leader: None })?;
         let lifecycle = &self.inner.config.lifecycle;
@@ -111,6 +114,7 @@ impl Node {
         let evaluated = self.inner.leader.sweeper.sweeps().evaluate(context);
         counted(if evaluated.is_ok() { "counted" } else { "ignored" });
         let ignored = evaluated.as_ref().err().copied();
+
         // The evidence comes first, so that a worker that returns does not grant a GPU that has
         // failed meanwhile.
         let mut commands = evaluated.unwrap_or_default();
@@ -125,6 +129,7 @@ impl Node {
             }
         }
         self.propose_in_background(sample.worker, commands);
+
         let lost_after = millis(lifecycle.worker_lost_after);
         Ok(ReportAck { ignored, revision: state.revision, lost_after })
     }

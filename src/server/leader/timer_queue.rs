@@ -224,32 +224,41 @@ impl TimerQueue {
     /// quarantined port if it has no agent.
     fn track_worker(&mut self, worker: &Worker) {
         self.track_kept_ports(worker);
+
         let key = TimerKey::Silent(worker.name.clone());
-        match expects_reports(worker) {
-            true if self.deadlines.contains_key(&key) => {}
-            true => self.start_silence(worker),
-            false => self.stop(&key),
+        if !expects_reports(worker) {
+            self.stop(&key);
+        } else if !self.deadlines.contains_key(&key) {
+            self.start_silence(worker);
         }
+
+        self.track_quarantines(worker);
+    }
+
+    /// Keeps a timer for each quarantined port that neither an agent nor an operator will free.
+    fn track_quarantines(&mut self, worker: &Worker) {
         let name = &worker.name;
-        let suspects: BTreeMap<u16, Revision> = match worker.has_agent() {
-            true => BTreeMap::new(),
-            false => {
-                let all = worker.pools.iter().flat_map(|pool| pool.quarantines());
-                let suspects = all.filter(|(_, q)| q.source != Source::Operator);
-                suspects.map(|(number, q)| (number, q.since)).collect()
-            }
+        let suspects: BTreeMap<u16, Revision> = if worker.has_agent() {
+            BTreeMap::new()
+        } else {
+            let all = worker.pools.iter().flat_map(|pool| pool.quarantines());
+            let suspects = all.filter(|(_, quarantine)| quarantine.source != Source::Operator);
+            suspects.map(|(number, quarantine)| (number, quarantine.since)).collect()
         };
+
         for key in self.quarantines_on(name) {
             if matches!(&key, TimerKey::Quarantine(_, number) if !suspects.contains_key(number)) {
                 self.stop(&key);
             }
         }
+
         let within = self.lifecycle.quarantine;
         for (number, seen) in suspects {
             let key = TimerKey::Quarantine(name.clone(), number);
             let Ok(port) = Port::new("port", u64::from(number)) else { continue };
             let timed = self.deadlines.get(&key).is_some_and(|deadline| {
-                matches!((deadline.command)(), Command::LiftQuarantine { seen: timed, .. } if timed == seen)
+                let command = (deadline.command)();
+                matches!(command, Command::LiftQuarantine { seen: timed, .. } if timed == seen)
             });
             if !timed {
                 self.start(key, millis(within), lift_quarantine(name, vec![port], seen));
@@ -267,6 +276,7 @@ impl TimerQueue {
                 ports_by_revision.entry(seen).or_default().extend(Port::new("port", number.into()));
             }
         }
+
         // The table would refuse the whole command if one of its ports has left the ranges of the
         // worker.
         let is_valid = |deadline: &Deadline| {
@@ -310,15 +320,17 @@ impl TimerQueue {
     pub fn extend_if_away(&mut self, key: &TimerKey, state: &State) -> bool {
         let (TimerKey::Lease(id), Some(term)) = (key, &self.leader_term) else { return false };
         let Some(worker) = state.awaited_worker(*id) else { return false };
+
         let soon = term.now() + self.lifecycle.worker_lost_after / 2;
         let silence = self.deadlines.get(&TimerKey::Silent(worker.name.clone()));
-        let is_away = worker.phase == WorkerPhase::Lost || silence.is_some_and(|it| it.at <= soon);
+        let is_away =
+            worker.phase == WorkerPhase::Lost || silence.is_some_and(|silence| silence.at <= soon);
         let at = term.now() + AWAY_TIMEOUT;
-        let is_first = |it: &&mut Deadline| !it.is_extended && !it.may_be_in_log;
-        let Some(deadline) = self.deadlines.get_mut(key).filter(|it| is_away && is_first(it))
-        else {
+        let Some(deadline) = self.deadlines.get_mut(key) else { return false };
+        if !is_away || deadline.is_extended || deadline.may_be_in_log {
             return false;
-        };
+        }
+
         deadline.at = at;
         deadline.ending = false;
         deadline.is_extended = true;
@@ -334,7 +346,7 @@ impl TimerQueue {
             return true;
         };
         keys.retain(|key| {
-            let extended = self.deadlines.get_mut(key).filter(|it| it.is_extended);
+            let extended = self.deadlines.get_mut(key).filter(|deadline| deadline.is_extended);
             let Some(deadline) = extended else { return false };
             if self.queue.remove(&(deadline.at, key.clone())) {
                 deadline.at = deadline.at.min(term.now() + RETURN_TIMEOUT);
@@ -419,6 +431,7 @@ impl TimerQueue {
                 self.start_lease(lease);
             }
         }
+
         // An event may be newer than `state`. It has already started all timers of its worker.
         let workers_seen = self.workers_seen.take().unwrap_or_default();
         let others =
@@ -426,6 +439,7 @@ impl TimerQueue {
         for worker in others {
             self.track_worker(worker);
         }
+
         for allocation in state.leaving() {
             if !self.deadlines.contains_key(&TimerKey::Overdue(allocation.name().clone())) {
                 self.track_end(allocation);
@@ -463,6 +477,7 @@ impl TimerQueue {
             self.pause_clock(since);
             *last = now;
         }
+
         let Some(now) = self.leader_term.as_ref().map(|leader_term| leader_term.at(now)) else {
             return Vec::new();
         };
@@ -492,6 +507,7 @@ impl TimerQueue {
         if (deadline.command)() != *command || !deadline.ending {
             return;
         }
+
         match answer {
             // The table has applied the command, or refused it because of a change that has updated
             // the timers.

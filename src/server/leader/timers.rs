@@ -67,15 +67,18 @@ impl Node {
             self.mark_urgent_refused();
         }
         let state = &read?.state;
+
         // For the caller, the lease of another caller does not exist.
         let find = |id: &LeaseId| {
             let lease = state.lease(*id);
             lease.filter(|lease| caller.is_none_or(|caller| state.may_use(caller, lease)))
         };
+
         // Renew all leases before the first wait below, so that one lease cannot delay the others.
         for lease in ids.iter().filter_map(find) {
             self.inner.leader.timers.renew(lease);
         }
+
         let until = Instant::now() + ENDING_TIMEOUT;
         let mut ttls = Vec::with_capacity(ids.len());
         for id in ids {
@@ -121,9 +124,11 @@ pub(crate) async fn run(node: Node) {
     let mut every = ticks(TICK_INTERVAL);
     let timers = node.inner.leader.timers.clone();
     let mut last = Instant::now();
+
     while node.runs() {
         every.tick().await;
         let since = std::mem::replace(&mut last, Instant::now()).elapsed();
+
         let timed_term = timers.leader();
         let leads = node.leads();
         if leads != timed_term {
@@ -137,12 +142,14 @@ pub(crate) async fn run(node: Node) {
         if leads.is_none() {
             continue;
         }
+
         let urgent_refused = node.inner.proposer.take_urgent_refused();
         if since > TICK_TIMEOUT || urgent_refused {
             debug!(?since, urgent_refused, "timers are paused: renewals may be lost");
             timers.timers().pause_clock(since);
             continue;
         }
+
         if timers.timers().is_due() {
             propose_due(&node, &timers, &mut last).await;
         }
@@ -178,34 +185,42 @@ async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
         timers.timers().pause_clock(since + TICK_TIMEOUT);
         return;
     };
+
     // `take_due` also stops the clock if the read took long, or if this process was paused around
     // it.
     let mut due = timers.timers().take_due(last);
     due.retain(|(key, _)| !timers.timers().extend_if_away(key, &table.state));
     drop(table);
-    join_all(due.into_iter().map(|(key, command)| async move {
-        if planted::is(Bug::ExpiryOutsideLog) && matches!(key, TimerKey::Lease(_)) {
-            return node.apply_outside_log(command).await;
+
+    join_all(due.into_iter().map(|(key, command)| propose_expiry(node, timers, key, command)))
+        .await;
+}
+
+/// Proposes the command of one expired timer, and settles the timer with the result.
+async fn propose_expiry(node: &Node, timers: &Timers, key: TimerKey, command: Command) {
+    if planted::is(Bug::ExpiryOutsideLog) && matches!(key, TimerKey::Lease(_)) {
+        return node.apply_outside_log(command).await;
+    }
+
+    let by = Instant::now() + PROPOSE_TIMEOUT;
+    let written = node.propose(command.clone(), by).await;
+    let answer = written.map(|written| written.applied);
+
+    match &answer {
+        Ok(Applied { outcome: Ok(Outcome::Stopping(Some(held))), .. }) => {
+            let name = held.name();
+            let worker = &held.worker;
+            let owner = &held.owner;
+            warn!(%name, %worker, %owner, "allocation has not ended in time");
         }
-        let by = Instant::now() + PROPOSE_TIMEOUT;
-        let written = node.propose(command.clone(), by).await;
-        let answer = written.map(|written| written.applied);
-        match &answer {
-            Ok(Applied { outcome: Ok(Outcome::Stopping(Some(held))), .. }) => {
-                let name = held.name();
-                let worker = &held.worker;
-                let owner = &held.owner;
-                warn!(%name, %worker, %owner, "allocation has not ended in time");
-            }
-            Ok(Applied { outcome: Ok(_), revision }) => {
-                info!(?key, %revision, "timer ran out");
-            }
-            Ok(Applied { outcome: Err(why), .. }) => {
-                debug!(?key, %why, "timer ran out, but the table has changed");
-            }
-            Err(why) => warn!(?key, %why, "timer ran out, but the command could not be proposed"),
+        Ok(Applied { outcome: Ok(_), revision }) => {
+            info!(?key, %revision, "timer ran out");
         }
-        timers.timers().settle(&key, &command, &answer);
-    }))
-    .await;
+        Ok(Applied { outcome: Err(why), .. }) => {
+            debug!(?key, %why, "timer ran out, but the table has changed");
+        }
+        Err(why) => warn!(?key, %why, "timer ran out, but the command could not be proposed"),
+    }
+
+    timers.timers().settle(&key, &command, &answer);
 }

@@ -138,6 +138,11 @@ pub fn encode_payload(payload: &Payload) -> Bytes {
 }
 
 /// Decodes the payload of a log entry. A [`Batch`] keeps `bytes` and does not copy them.
+///
+/// # Errors
+///
+/// [`CodecError::Version`] for another format version, and [`CodecError::Malformed`] if `bytes` is
+/// not exactly one payload.
 pub fn decode_payload(bytes: &Bytes) -> Result<Payload, CodecError> {
     Ok(match decode(Kind::Entry, bytes)? {
         Entry::Blank => Payload::Blank,
@@ -152,6 +157,12 @@ pub fn encode_ballot(ballot: &Ballot) -> Vec<u8> {
     encode(Kind::Vote, ballot)
 }
 
+/// Decodes a vote.
+///
+/// # Errors
+///
+/// [`CodecError::Version`] for another format version, and [`CodecError::Malformed`] if `bytes` is
+/// not exactly one vote.
 pub fn decode_ballot(bytes: &[u8]) -> Result<Ballot, CodecError> {
     decode(Kind::Vote, bytes)
 }
@@ -160,6 +171,12 @@ pub fn encode_position(position: &Position) -> Vec<u8> {
     encode(Kind::Position, position)
 }
 
+/// Decodes a position in the log.
+///
+/// # Errors
+///
+/// [`CodecError::Version`] for another format version, and [`CodecError::Malformed`] if `bytes` is
+/// not exactly one position.
 pub fn decode_position(bytes: &[u8]) -> Result<Position, CodecError> {
     decode(Kind::Position, bytes)
 }
@@ -168,6 +185,12 @@ pub fn encode_head(head: &SnapshotHead) -> Vec<u8> {
     encode(Kind::SnapshotHead, head)
 }
 
+/// Decodes the head of a snapshot.
+///
+/// # Errors
+///
+/// [`CodecError::Version`] for another format version, and [`CodecError::Malformed`] if `bytes` is
+/// not exactly one head.
 pub fn decode_head(bytes: &[u8]) -> Result<SnapshotHead, CodecError> {
     decode(Kind::SnapshotHead, bytes)
 }

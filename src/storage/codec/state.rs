@@ -32,7 +32,9 @@ const ENCODERS_NICE: i32 = 10;
 /// of its own. [`Record`] documents the order of the records. The result does not depend on the
 /// number of cores.
 ///
-/// Errors: the first error of `sink` ends the encoding and is returned.
+/// # Errors
+///
+/// The first error of `sink` ends the encoding and is returned.
 pub fn encode_state<E>(
     state: &State,
     block_bytes: usize,
@@ -137,6 +139,7 @@ fn encode_allocations<E>(
     let threads = if on_threads { cores.min(ENCODERS_MAX) } else { 0 };
     let rest = Mutex::new(state.allocations_after(None));
     let next_turn = |rest: &mut dyn Iterator<Item = _>| rest.take(TURN).collect::<Vec<_>>();
+
     thread::scope(|scope| {
         let (took, takers) = mpsc::channel();
         let begin = |taker: usize| {
@@ -147,6 +150,7 @@ fn encode_allocations<E>(
                 // This affects only the current thread. If it fails, other work gets slightly less
                 // processor time.
                 let _ = rustix::process::nice(ENCODERS_NICE);
+
                 // The lock covers both steps, so the writer receives the turns in the order in
                 // which they were taken.
                 let take = || {
@@ -154,16 +158,19 @@ fn encode_allocations<E>(
                     let turn = next_turn(&mut *rest);
                     (!turn.is_empty() && took.send(taker).is_ok()).then_some(turn)
                 };
+
                 // Sending fails once the writer has stopped because of an error.
                 while let Some(turn) = take()
                     && send_turn(&turn, block_bytes, &done).is_ok()
                 {}
             };
+
             let thread = thread::Builder::new().name("encoder".into());
             thread.spawn_scoped(scope, run).is_ok().then_some(portions)
         };
         let encoders: Vec<_> = (0..threads).map_while(begin).collect();
         drop(took);
+
         for taker in takers {
             for Portion { blocks, ends_turn } in &encoders[taker] {
                 for block in blocks.iter() {
@@ -174,6 +181,7 @@ fn encode_allocations<E>(
                 }
             }
         }
+
         // Encode the turns that no thread took, for example because no thread could be started.
         loop {
             let turn = next_turn(&mut *guard(&rest));
@@ -228,6 +236,13 @@ pub struct StateDecoder {
 
 impl StateDecoder {
     /// Decodes the next block.
+    ///
+    /// # Errors
+    ///
+    /// - [`CodecError::Version`] if the block has another format version.
+    /// - [`CodecError::FeatureLevel`] or [`CodecError::FeatureLevelTooOld`] if this build does not
+    ///   support the feature level of the table.
+    /// - [`CodecError::Malformed`] if the block cannot be decoded, or the table rejects a record.
     pub fn block(&mut self, bytes: &[u8]) -> Result<(), CodecError> {
         let kind = Kind::SnapshotRecord;
         let mut rest = kind.strip_prefix(bytes)?;
@@ -247,7 +262,11 @@ impl StateDecoder {
         Ok(())
     }
 
-    /// Returns the table. Fails if records are missing or an invariant is violated.
+    /// Returns the table.
+    ///
+    /// # Errors
+    ///
+    /// [`CodecError::Malformed`] if records are missing or an invariant is violated.
     pub fn finish(self) -> Result<State, CodecError> {
         self.builder.finish().map_err(|why| Kind::SnapshotRecord.malformed(why))
     }

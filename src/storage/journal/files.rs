@@ -132,12 +132,14 @@ pub(super) fn open(path: &Path) -> io::Result<[File; 2]> {
         let open = |name| OpenOptions::new().write(true).custom_flags(flags).open(path.join(name));
         Ok::<_, io::Error>([open(NAMES[0])?, open(NAMES[1])?])
     };
+
     let direct = open(libc::O_DIRECT).and_then(|files| {
-        files
-            .iter()
-            .try_for_each(|file| file.write_all_at(blocks(&mut Vec::new(), &[], &[0]), 0))?;
+        for file in &files {
+            file.write_all_at(blocks(&mut Vec::new(), &[], &[0]), 0)?;
+        }
         Ok(files)
     });
+
     direct.or_else(|error| match error.kind() {
         io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => {
             let path = path.display();

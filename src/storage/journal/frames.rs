@@ -172,9 +172,13 @@ impl FileFrames<'_> {
     }
 }
 
-/// Reads the changes of run `kept.run` that have not been transferred to the backing disk yet.
+/// Reads the changes of run `transferred.run` that have not been transferred to the backing disk
+/// yet.
 ///
-/// Errors: a synced frame is missing or damaged, or a newer version wrote the journal.
+/// # Errors
+///
+/// Fails if a file cannot be read, a synced frame is missing or damaged, or a newer version wrote
+/// the journal.
 pub(super) fn replay(path: &Path, transferred: Transferred) -> Result<Layer, StoreError> {
     let read = |name| {
         let path = path.join(name);
@@ -201,6 +205,7 @@ pub(super) fn replay(path: &Path, transferred: Transferred) -> Result<Layer, Sto
         layer.take(body).ok_or_else(|| damaged(format!("frame {number} cannot be read")))?;
         last = *number;
     }
+
     if found[1].last().unwrap_or(0) < transferred.last {
         let number = transferred.last;
         let what = format!("frame {number} was transferred to sled earlier, but is missing now");

@@ -131,7 +131,10 @@ impl JournaledDisk {
     /// Opens the journal in `dir`, and replays the changes that an earlier process left in it. Then
     /// a new run begins. `failed` is called if the backing disk fails later, during a transfer.
     ///
-    /// Errors: the disk fails, the journal is damaged, or a newer version wrote it.
+    /// # Errors
+    ///
+    /// Fails if the disk fails, the journal is damaged, a newer version wrote it, or the transfer
+    /// thread cannot be started.
     pub fn open(
         dir: &Path,
         backing: Arc<dyn Disk>,
@@ -139,6 +142,7 @@ impl JournaledDisk {
     ) -> Result<JournaledDisk, StoreError> {
         let sizes = Sizes { file: FILE_BYTES, frame: FRAME_BYTES };
         let opened = JournaledDisk::begin(dir, backing, sizes)?;
+
         let (backing, recent) = (opened.backing.clone(), opened.recent.clone());
         let (sealed, wakeups) = mpsc::channel();
         let thread = std::thread::Builder::new()
@@ -146,10 +150,12 @@ impl JournaledDisk {
             .spawn(move || {
                 let _guard = ExitOnPanic("the thread that transfers the journal to sled");
                 let pause = |written| recent.pause(written);
-                let transfer = |()| recent.transfer(&*backing, pause).unwrap_or_else(&failed);
-                wakeups.into_iter().for_each(transfer);
+                for () in wakeups {
+                    recent.transfer(&*backing, pause).unwrap_or_else(&failed);
+                }
             })
             .map_err(StoreError::io(dir, "cannot start the thread that writes to sled"))?;
+
         let transfer_thread = Mutex::new(Some(TransferThread { sealed, thread }));
         Ok(JournaledDisk { transfer_thread, ..opened })
     }
@@ -164,6 +170,7 @@ impl JournaledDisk {
         files::create(&path, sizes.file).map_err(StoreError::io(&path, "cannot be opened"))?;
         sync_dir(&path)?;
         sync_dir(dir)?;
+
         let transferred =
             Transferred::read(&*backing).map_err(StoreError::sled(dir, "cannot be read"))?;
         let found = frames::replay(&path, transferred)?;
@@ -171,6 +178,7 @@ impl JournaledDisk {
         found
             .write_to(&*backing, next, |_| ())
             .map_err(StoreError::sled(dir, "cannot be written"))?;
+
         // The backing disk now contains everything, so the journal files can be overwritten.
         let journal = Journal::begin(&path, sizes, next.run)
             .map_err(StoreError::io(&path, "cannot be opened"))?;
@@ -288,6 +296,7 @@ impl Layer {
         for (key, value) in &self.values {
             backing.set(key, value.as_ref().map(|value| value.to_vec()))?;
         }
+
         let numbers = [transferred.run, transferred.last].map(u64::to_be_bytes);
         backing.set(TRANSFERRED, Some(numbers.concat()))?;
         backing.flush()

@@ -73,6 +73,7 @@ pub(super) fn ordered<'a>(
     let scopes = smallest_scopes(state, selector, &any_kind.resources[0]);
     let request = claim.gpus.as_deref();
     budget.spend(request.map_or(0, |request| kind_steps(state, request, scopes.len())));
+
     let policy = match order {
         Order::Policy => claim.placement.policy(),
         Order::MostFree | Order::Installed => Policy::Spread,
@@ -94,6 +95,7 @@ pub(super) fn ordered<'a>(
         (Order::MostFree, _) => smallvec![Tier { least: 1, ..any_kind }],
         (Order::Installed, _) => smallvec![Tier { least: 0, ..any_kind }],
     };
+
     tiers.into_iter().flat_map(move |tier| merged(state, &scopes, &tier, policy))
 }
 
@@ -146,6 +148,7 @@ fn accepted_kinds<'a>(state: &'a State, request: &GpuRequest) -> impl Iterator<I
 fn tiers_by_kind(state: &State, request: &GpuRequest, policy: Policy, any_kind: Tier) -> Tiers {
     let share_bytes = request.which.largest_share_bytes();
     let kinds = accepted_kinds(state, request).collect_vec();
+
     // Kinds with equal keys form one tier.
     let tiers = |resource: fn(GpuKind) -> Resource, least, by_size: bool| {
         let key = |kind: &GpuKind| {
@@ -160,6 +163,7 @@ fn tiers_by_kind(state: &State, request: &GpuRequest, policy: Policy, any_kind: 
             .map(|tier| Tier { resources: tier.iter().map(|kind| kind.1.clone()).collect(), least })
             .collect::<Tiers>()
     };
+
     let count = request.which.count() as u64;
     let mut all = match share_bytes {
         None => tiers(Resource::Idle, count, false),
@@ -171,6 +175,7 @@ fn tiers_by_kind(state: &State, request: &GpuRequest, policy: Policy, any_kind: 
             both.into_iter().flatten().collect()
         }
     };
+
     if count > 1 && kinds.len() > 1 || state.indexes.gpu_kinds.len() > GPU_KINDS_MAX {
         all.push(any_kind);
     }
@@ -214,6 +219,7 @@ fn merged<'a>(
             Either::Right(descending(set).take_while(move |(amount, _)| amount.free >= least))
         }
     });
+
     let is_before = move |a: &&Entry, b: &&Entry| match policy {
         Policy::Binpack => a < b,
         Policy::Spread => (b.0, &a.1) < (a.0, &b.1),

@@ -119,6 +119,7 @@ impl Topology {
             visit(&gpus[..count]);
             return;
         }
+
         match partial_sets(gpus.len(), count).filter(|_| budget.is_ample()) {
             Some(sets) => {
                 budget.spend(sets * count as u64 / LINKS_PER_STEP);

@@ -54,6 +54,7 @@ pub(crate) fn suitable<'a>(
         if claims[..at].iter().any(|earlier| is_same_request(earlier, claim)) {
             continue;
         }
+
         let candidates: Names<'a> = match claim.placement.worker() {
             Some(name) => Box::new(std::iter::once(name)),
             None => names(claim, budget),
@@ -66,13 +67,16 @@ pub(crate) fn suitable<'a>(
                 let view = views.entry(&worker.name).or_insert_with(|| view(worker, budget));
                 if view.phase == WorkerPhase::Ready && fits(view, claim, budget).is_ok() {
                     found += 1;
-                    chosen.extend(is_chosen.insert(&worker.name).then_some(&**worker));
+                    if is_chosen.insert(&worker.name) {
+                        chosen.push(&**worker);
+                    }
                 }
             }
             if found == claims.len() || budget.is_spent() {
                 break;
             }
         }
+
         if found == 0 {
             return Err(at);
         }
@@ -95,11 +99,13 @@ pub(crate) fn place_among(
         })?;
         return Ok(vec![found.choose(state, budget).take_from(worker, claim)]);
     }
+
     let mut cluster = State::at_level(state.feature_level);
     for worker in workers {
         budget.spend(INDEXING_STEPS * (1 + worker.spec.labels.len() as u64));
         cluster.put_worker(worker);
     }
+
     let plan = Plan::new(&cluster, claims, budget).map_err(|refused| refused.1)?;
     Ok(plan.take(&mut cluster, claims).into_iter().map(|(_, place)| place).collect())
 }

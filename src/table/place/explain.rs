@@ -70,6 +70,7 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
     let rank = Rank::new(Terms::default(), Standing::Holds(0), Revision(state.revision.0 + 1));
     let owner = &Owner::ANONYMOUS; // without claims, the owner has no effect
     let search = QueueSearch { state, claims: &[], owner, rank, time: None };
+
     let check = |worker: &Worker| {
         let fit = |on: &Worker| fits(on, claim, &mut Budget::default()).map(drop);
         let budget = &mut Budget::default();
@@ -82,6 +83,7 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
         };
         (worker.name.clone(), verdict)
     };
+
     let selector = match &claim.placement {
         Placement::Select { selector, .. } => selector,
         Placement::Worker(name) => {
@@ -95,6 +97,7 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
             return (1, vec![verdict]);
         }
     };
+
     let (candidates, all) = candidates::all(state, selector);
     let mut seen = BTreeSet::new();
     let mut ports_left = PLACEMENT_PORTS_MAX;
@@ -129,6 +132,7 @@ impl Choice<'_> {
         if matches!(self.request.which, GpuChoice::Indexes(_)) {
             return vec![format!("the claim names {}", self.name(&self.set))];
         }
+
         let alone = place(self.state, self.claim, &[], &mut Budget::default());
         if !alone.is_ok_and(|fit| {
             fit.worker == self.worker.name && fit.gpus.iter().sorted().eq(&self.set)
@@ -138,6 +142,7 @@ impl Choice<'_> {
                 self.name(&self.set)
             )];
         }
+
         let reasons = [
             self.unsuitable(),
             self.excluded(),

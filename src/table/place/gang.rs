@@ -194,6 +194,7 @@ impl<'a> Backtracking<'a> {
             chosen: Vec::new(),
             ended_by: None,
         };
+
         for &position in order {
             let claim = &*claims[position];
             let workers = match search.members.iter().find(|m| is_same_request(m.claim, claim)) {
@@ -202,6 +203,7 @@ impl<'a> Backtracking<'a> {
             };
             search.members.push(Member { position, claim, workers });
         }
+
         // Claims that name GPU indexes must stay first. `Offer::alternatives` treats equal GPUs as
         // interchangeable, so it would not move an earlier claim away from a named GPU.
         search.members.sort_by_key(|member| (!names_gpus(member.claim), member.workers.len()));
@@ -251,10 +253,12 @@ impl<'a> Backtracking<'a> {
             let wanted: u64 = self.members.iter().map(|member| wanted(member.claim)).sum();
             wanted <= workers.values().map(|worker| free(worker)).sum()
         };
+
         let whole_gpus = |claim: &Claim| match claim.gpus.as_deref().map(|gpus| &gpus.which) {
             Some(GpuChoice::Count(count, GpuShare::Exclusive)) => u64::from(*count),
             _ => 0,
         };
+
         // Claims with GPUs and claims without them need not compete, so only those like the first
         // one count.
         let has_counted = |kind| {
@@ -264,6 +268,7 @@ impl<'a> Backtracking<'a> {
                 worker.free_for(first, kind)
             })
         };
+
         has(&whole_gpus, &Worker::idle_gpus)
             && has(&|claim| claim.distinct_worker.into(), &|_| 1)
             && has(&Claim::port_count, &Worker::free_ports)
@@ -284,6 +289,7 @@ impl<'a> Backtracking<'a> {
     fn place_rest(&mut self) -> bool {
         let next = self.chosen.len();
         let Some(&Member { claim, ref workers, .. }) = self.members.get(next) else { return true };
+
         let mut workers = workers.iter().copied().enumerate().collect_vec();
         if claim.placement.policy() == Policy::Spread {
             workers.sort_by_cached_key(|(_, worker)| self.on(worker).len());
@@ -293,6 +299,7 @@ impl<'a> Backtracking<'a> {
             // Equal claims are interchangeable, so one order of their workers is enough.
             workers.drain(..*before);
         }
+
         for (at, worker) in workers {
             if self.is_spent() {
                 break;
@@ -301,6 +308,7 @@ impl<'a> Backtracking<'a> {
                 return true;
             }
         }
+
         if self.is_spent() {
             self.ended_by = Some(SearchLimit::Steps);
         }
@@ -313,16 +321,19 @@ impl<'a> Backtracking<'a> {
             self.budget.spend(WORKER_STEPS);
             return false;
         }
+
         let Some((worker, _)) = self.pack(worker, Some(claim)) else { return false };
         let offer = match gpus::offer(&worker, claim, self.budget) {
             Ok(Some(offer)) if worker.check_counted(claim).is_ok() => offer,
             Ok(None) if worker.check_counted(claim).is_ok() => return self.try_with(at, vec![]),
             _ => return false,
         };
+
         let best = offer.choose(self.state, self.budget);
         if self.try_with(at, best.clone()) {
             return true;
         }
+
         let is_linked = |m: &Member| m.claim.gpus.as_ref().is_some_and(|gpus| gpus.filter.linked);
         let are_distinct = self
             .members

@@ -68,6 +68,7 @@ pub(super) fn offer<'a>(
 ) -> Result<Option<Offer<'a>>, Lack> {
     let Some(request) = claim.gpus.as_deref() else { return Ok(None) };
     budget.spend(worker.gpus.len() as u64);
+
     let kinds = worker.spec.gpu_kinds().collect_vec();
     let mut accepted = accepted(worker, &kinds, request, budget);
     let usable = match &request.which {
@@ -82,6 +83,7 @@ pub(super) fn offer<'a>(
             with_room(worker, *count, *share, accepted)?
         }
     };
+
     let mut offer = Offer {
         worker,
         request,
@@ -92,6 +94,7 @@ pub(super) fn offer<'a>(
         groups: Vec::new(),
         flaws: Flaws::default(),
     };
+
     // GPUs that foreign processes use are left out, unless the request needs them.
     let unused =
         offer.usable.iter().copied().filter(|at| !offer.has_foreign_use(*at)).collect_vec();
@@ -148,10 +151,12 @@ fn with_room(
     if suitable < wanted && suitable < total {
         return Err(Lack::GpuModel { wanted, suitable, has: Inventory::of(worker) });
     }
+
     gpus.retain(|at| worker.offers(&worker.gpus[*at]) && worker.gpus[*at].fits(share));
     if gpus.len() >= wanted as usize {
         return Ok(gpus);
     }
+
     // With one GPU on the worker and one requested, the problem of that GPU is the clearest
     // message.
     if let ([only], 1) = (worker.gpus.as_slice(), wanted)
@@ -159,6 +164,7 @@ fn with_room(
     {
         return Err(lack);
     }
+
     Err(Lack::Gpus {
         wanted,
         wanted_bytes: if let GpuShare::MemoryBytes(bytes) = share { bytes } else { 0 },
@@ -195,10 +201,13 @@ impl Offer<'_> {
             self.groups = vec![gpus.into()];
             return Ok(());
         }
+
         let if_enough = |gpus: &[usize]| {
             let gpus = if must_be_linked { self.topology.linked(gpus, count) } else { gpus.into() };
             (gpus.len() >= count).then_some(gpus)
         };
+
+        // Models are mixed only if no single model has enough GPUs.
         let by_model = gpus.iter().copied().sorted_by_key(|at| self.model(*at)).collect_vec();
         let models = by_model.chunk_by(|a, b| self.model(*a) == self.model(*b));
         let mut groups = models.filter_map(if_enough).collect_vec();
@@ -210,9 +219,10 @@ impl Offer<'_> {
             let fitting = gpus.len() as u32;
             groups.push(mixed.ok_or(Lack::GpuLinks { wanted, fitting })?);
         }
+
         let lacks_nvlink = groups.iter().all(|gpus| self.topology.linked(gpus, count).is_empty());
-        (self.groups, self.flaws) =
-            (groups, Flaws { has_mixed_models, lacks_nvlink, ..self.flaws });
+        self.groups = groups;
+        self.flaws = Flaws { has_mixed_models, lacks_nvlink, ..self.flaws };
         Ok(())
     }
 
@@ -241,6 +251,7 @@ impl Offer<'_> {
         if self.usable.len() == self.count() {
             return self.usable.clone();
         }
+
         let costs = self.costs(state);
         let index = |at: usize| self.worker.gpus[at].index;
         let rank = |set: &[usize]| {
@@ -250,6 +261,7 @@ impl Offer<'_> {
             let foreign = set.iter().filter(|at| self.has_foreign_use(**at)).count();
             (foreign, avoided, Reverse(self.topology.score(set)), cost, indexes)
         };
+
         let mut best = None::<(_, GpuSet)>;
         let mut ranked = 0;
         for group in &self.groups {
@@ -267,6 +279,7 @@ impl Offer<'_> {
                 is_valid
             });
         }
+
         budget.spend(ranked * (1 + self.count().pow(2) as u64 / LINKS_PER_STEP));
         best.expect("each group has a valid set").1
     }
@@ -290,6 +303,7 @@ impl Offer<'_> {
         };
         let order = |at: &usize| (class(at), self.has_foreign_use(*at));
         let usable = self.usable.iter().copied().sorted_by_key(order).collect_vec();
+
         let count = self.count();
         let mut rest = usable.len();
         let mut sets = vec![GpuSet::new()];
@@ -307,6 +321,7 @@ impl Offer<'_> {
             }
             sets = longer;
         }
+
         let best = best.iter().map(class).sorted().collect_vec();
         sets.retain(|set| !set.iter().map(class).eq(best.iter().copied()) && self.is_valid(set));
         sets.sort_by_key(|set| !set.iter().map(|at| self.model(*at)).all_equal());
@@ -344,6 +359,7 @@ pub(super) fn take_gpus(
             exclusive: share == GpuShare::Exclusive,
         }
     };
+
     let mut held = chosen.iter().map(take).collect_vec();
     held.sort_by_key(|gpu| gpu.index);
     held
@@ -358,6 +374,7 @@ fn gpu_lack(worker: &Worker, gpu: &Gpu, share: GpuShare) -> Option<Lack> {
     if gpu.fits(share) {
         return None;
     }
+
     let holders = first_names(gpu.holders().map(|(name, _)| name));
     Some(match share {
         GpuShare::Exclusive => Lack::GpuBusy { index, holders },

@@ -55,10 +55,12 @@ pub(super) fn take_all_ports(
         Ports::Contiguous(count) => (1, (claims.len() > 1).then_some(Reverse(count))),
         Ports::Count(_) => (2, None),
     });
+
     let mut ports = vec![HeldPorts::new(); claims.len()];
     for (owner, i, request) in requests {
         take_ports(worker, &claims[owner].name, i as u16, request, &mut ports[owner])?;
     }
+
     for ports in &mut ports {
         ports.sort_by_key(|port| port.request);
         ports.shrink_to_fit();
@@ -93,6 +95,7 @@ pub(crate) fn take_ports(
     let mut hold = |number| {
         out.push(HeldPort { request: index, range: range.clone(), number });
     };
+
     match request.ports {
         Ports::Specific(first, count) => {
             for port in first.run_of(count) {

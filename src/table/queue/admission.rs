@@ -32,6 +32,7 @@ impl Change<'_> {
         let waiting =
             |claim: &Arc<Claim>| Some((claim.name.clone(), self.state.request(&claim.name)?));
         let Some((name, request)) = claims.iter().find_map(waiting) else { return Ok(None) };
+
         let in_claim = |claim: &Arc<Claim>| {
             let same = request.claims.iter().find(|other| other.name == claim.name);
             same.map_or(Some("gang"), |same| claim.first_difference(same))
@@ -49,6 +50,7 @@ impl Change<'_> {
             None if terms.wait != Some(request.lease) => "wait",
             None => return Ok(Some(request.clone())),
         };
+
         Err(Refusal::NameWaits { name, request: request.clone(), difference })
     }
 
@@ -84,10 +86,10 @@ impl Change<'_> {
         ];
         let is_promised =
             |(kind, is_taken)| is_taken && self.state.is_promised(worker, kind, to.rank);
-        match self.state.needs_dispatch() && takes.into_iter().any(is_promised) {
-            true => Err(Refusal::Overloaded),
-            false => Ok(()),
+        if self.state.needs_dispatch() && takes.into_iter().any(is_promised) {
+            return Err(Refusal::Overloaded);
         }
+        Ok(())
     }
 
     /// Queues claims that cannot be granted now. Refuses them if they would not fit an idle
@@ -118,16 +120,19 @@ impl Change<'_> {
             turn_clock: self.state.clock.now,
             standing: if is_head { to.rank.standing } else { Standing::default() },
         });
+
         let leases: Vec<_> = request.leases().collect();
         for (i, id) in leases.iter().enumerate() {
             self.check_lease(Some(*id), leases[..i].iter().filter(|other| *other == id).count())?;
         }
+
         self.with_budget(|state, budget| QueueSearch::of(state, &request).check_possible(budget))?;
         let excess = self.state.excess(&request.owner, claims, request.rank());
         if let Some(excess) = excess.filter(|excess| excess.is_beyond_quota()) {
             return Err(Refusal::OverQuota(excess));
         }
         self.check_queue_room(&request, shape)?;
+
         self.state.queue.push(request.clone(), shape);
         self.schedule_new_head(&request);
         self.work += HEAD_WORK;
@@ -229,20 +234,26 @@ impl Change<'_> {
         self.check_new_priority(&old.owner, priority)?;
         let gpu_time = time.filter(|_| old.wants_gpus());
         self.check_max_time(&old.owner, old.requested_by.as_deref(), gpu_time)?;
+
         let time = time.or(old.time);
         let priority = priority.unwrap_or(old.priority);
         let mut new = Request { time, priority, ..old.behind_head() };
         if new.terms() == old.terms() {
             return Ok(Outcome::Waiting(old.clone()));
         }
+
         let [from, to] = [&**old, &new].map(|request| shape(&request.claims, request.terms()));
         self.check_shape_room(&new, to, Some(from))?;
         self.check_line_room(&new, to)?;
+
         let [left, joined] =
             [from, to].map(|of| self.state.queue.head_of_line(of, &old.owner).cloned());
         self.leave_line(old, false);
-        if joined.as_ref().is_none_or(|head| head.arrived > new.arrived) {
-            new = left.iter().chain(&joined).fold(new, |new, head| new.not_before(head));
+        let becomes_head = joined.as_ref().is_none_or(|head| head.arrived > new.arrived);
+        if becomes_head {
+            for head in left.iter().chain(&joined) {
+                new = new.not_before(head);
+            }
             // Otherwise an owner could park requests at a low priority, until they count as passed
             // over.
             if priority != old.priority {
@@ -252,6 +263,7 @@ impl Change<'_> {
             let demoted = joined.map(|head| self.state.queue.demote(head.arrived));
             self.events.extend(demoted.map(Event::RequestChanged));
         }
+
         let new = Arc::new(new);
         self.state.queue.push(new.clone(), to);
         self.schedule_new_head(&new);
@@ -275,14 +287,16 @@ impl Change<'_> {
                 if held.runner.is_some() {
                     continue;
                 }
+
                 // A client that cancels has normally not received the grant, so no instance runs. A
                 // confirmation, a replaced port or an earlier release shows that it has.
                 let is_only_granted_as_bound =
                     held.claim.bound && held.last_change.is_none() && !held.seen_open;
                 let was_confirmed = held.confirmed && !is_only_granted_as_bound;
-                let authority = match was_confirmed || held.swaps > 0 || held.is_released() {
-                    true => Authority::HolderMayRun(held.token),
-                    false => Authority::Holder(held.token),
+                let authority = if was_confirmed || held.swaps > 0 || held.is_released() {
+                    Authority::HolderMayRun(held.token)
+                } else {
+                    Authority::Holder(held.token)
                 };
                 self.release(name, &authority)?;
             } else if !self.state.fence.has_ended(name, uid) {
@@ -298,6 +312,7 @@ impl Change<'_> {
 pub(crate) fn check_terms(claims: &[Arc<Claim>], terms: Terms) -> Result<(), Invalid> {
     check_priority("priority", terms.priority)?;
     check_time("time", terms.time)?;
+
     for (i, claim) in claims.iter().enumerate() {
         if claim.adopt.is_some() && (terms.wait.is_some() || terms.priority != 0) {
             let limit = "absent in a request that waits or has a priority";
@@ -306,11 +321,8 @@ pub(crate) fn check_terms(claims: &[Arc<Claim>], terms: Terms) -> Result<(), Inv
         if let Some(slot) = &claim.slot
             && terms.wait.is_some()
         {
-            return Err(Invalid::new(
-                format!("claims[{i}].slot"),
-                slot,
-                "empty in a request that waits",
-            ));
+            let limit = "empty in a request that waits";
+            return Err(Invalid::new(format!("claims[{i}].slot"), slot, limit));
         }
         if claim.bound && terms.wait.is_some() {
             let limit = "false in a request that waits, so that an uncollected grant expires";
@@ -321,17 +333,17 @@ pub(crate) fn check_terms(claims: &[Arc<Claim>], terms: Terms) -> Result<(), Inv
 }
 
 pub(crate) fn check_priority(field: &str, priority: i32) -> Result<(), Invalid> {
-    match (-PRIORITY_MAX..=PRIORITY_MAX).contains(&priority) {
-        true => Ok(()),
-        false => Err(Invalid::new(field, priority, format!("-{PRIORITY_MAX} to {PRIORITY_MAX}"))),
+    if (-PRIORITY_MAX..=PRIORITY_MAX).contains(&priority) {
+        return Ok(());
     }
+    Err(Invalid::new(field, priority, format!("-{PRIORITY_MAX} to {PRIORITY_MAX}")))
 }
 
 pub(crate) fn check_cancelled(claims: &[(InstanceName, Uid)]) -> Result<(), Invalid> {
-    match (1..=CLAIMS_MAX).contains(&claims.len()) {
-        true => Ok(()),
-        false => Err(Invalid::new("claims", claims.len(), format!("1 to {CLAIMS_MAX} claims"))),
+    if (1..=CLAIMS_MAX).contains(&claims.len()) {
+        return Ok(());
     }
+    Err(Invalid::new("claims", claims.len(), format!("1 to {CLAIMS_MAX} claims")))
 }
 
 #[cfg(test)]

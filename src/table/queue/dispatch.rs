@@ -63,7 +63,10 @@ impl Change<'_> {
         if self.state.standing_of(head) != head.standing {
             let head = self.change_head(Request::clone(head));
             self.state.queue.scans.schedule_head(head.rank());
-        } else if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.rank()) {
+            return false;
+        }
+
+        if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.rank()) {
             let fit = |state: &State, budget: &mut _| {
                 QueueSearch::of(state, head).fit_on_own_gpus(budget)
             };
@@ -72,18 +75,24 @@ impl Change<'_> {
                 Some(places) => self.grant(head, places),
                 None => self.set_status(head, Status::OverQuota(limit)),
             }
-        } else if let Some(places) = self.find_free_places(head, changed) {
+            return false;
+        }
+
+        if let Some(places) = self.find_free_places(head, changed) {
             self.grant(head, places);
-        } else if matches!(head.status, Status::OverQuota(_))
+            return false;
+        }
+
+        if matches!(head.status, Status::OverQuota(_))
             || !self.with_budget(|state, budget| state.can_be_met(head, changed, budget))
         {
             // If the head is now the first of its shape, this change schedules it again, and it can
             // then reserve.
             self.set_status(head, Status::Waiting);
-        } else {
-            return true;
+            return false;
         }
-        false
+
+        true
     }
 
     fn find_free_places(

@@ -65,6 +65,7 @@ impl State {
         if idle.is_empty() || head.has_victims() || matches!(head.status, Status::OverQuota(_)) {
             return None;
         }
+
         let leaving = self.leaving().take(PLACEMENT_CANDIDATES_MAX);
         let workers = leaving.chain(idle.iter().copied()).map(|held| &held.worker).collect_vec();
         let names = |claim, budget: &mut _| -> Names<'_> {
@@ -75,6 +76,7 @@ impl State {
         let may_end = |held: &Allocation| held.is_leaving() || is_idle(held);
         let Clearance { places, holders } =
             least_loss(QueueSearch::of(self, head), names, may_end, budget)?;
+
         let holders = holders.into_iter().filter(|held| is_idle(held)).cloned().collect_vec();
         (!holders.is_empty() && self.has_room_for(&places)).then_some((places, holders))
     }
@@ -93,6 +95,7 @@ impl Change<'_> {
         };
         let head = self.state.request(name).filter(|head| self.state.queue.is_head(head));
         let head = head.cloned().ok_or_else(refusal)?;
+
         let current = |(name, token): &(InstanceName, Token)| {
             self.state.allocation(name).filter(|held| held.token == *token).cloned()
         };
@@ -100,6 +103,7 @@ impl Change<'_> {
         self.state.refresh_free_index();
         let found = self.with_budget(|state, budget| state.find_idle(&head, &idle, true, budget));
         let (places, victims) = found.ok_or_else(refusal)?;
+
         self.stop_victims(&head, places, &victims, StopCause::Idle);
         Ok(Outcome::Waiting(self.state.queue.get(head.arrived).clone()))
     }

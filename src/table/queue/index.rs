@@ -15,13 +15,10 @@ impl<K: Ord, V: Ord> Default for Index<K, V> {
 impl<K: Ord + Clone, V: Ord + Copy + Default> Index<K, V> {
     /// Adds or removes a value.
     pub fn set(&mut self, key: K, value: V, is_present: bool) {
-        match is_present {
-            true => {
-                self.0.insert((key, value));
-            }
-            false => {
-                self.0.remove(&(key, value));
-            }
+        if is_present {
+            self.0.insert((key, value));
+        } else {
+            self.0.remove(&(key, value));
         }
     }
 

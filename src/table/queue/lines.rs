@@ -156,17 +156,20 @@ impl Queue {
     fn index_request(&mut self, request: &Request, shape: Shape, is_present: bool) {
         let Request { arrived, owner, .. } = request;
         for claim in &request.claims {
-            match is_present {
-                true => self.names.insert(claim.name.clone(), *arrived),
-                false => self.names.remove(&claim.name),
-            };
+            if is_present {
+                self.names.insert(claim.name.clone(), *arrived);
+            } else {
+                self.names.remove(&claim.name);
+            }
         }
         for lease in request.leases() {
             self.by_lease.set(lease, *arrived, is_present);
             count(&mut self.claims_by_lease, &lease, is_present);
         }
+
         self.lines.set((shape, owner.clone()), *arrived, is_present);
         count(&mut self.count_by_owner, owner, is_present);
+
         if let Some(account) = request.requested_by.as_ref().filter(|name| is_user_name(name)) {
             self.accounts.count(Some(account), &Cap::of_claims(&request.claims), is_present);
             let had_shape = self.count_with_shape(account, shape) > 0;
@@ -181,13 +184,15 @@ impl Queue {
     fn index_head(&mut self, head: &Request, shape: Shape, is_present: bool) {
         let rank = head.rank();
         let owner = &head.owner;
-        match is_present {
-            true => self.heads.insert(rank),
-            false => self.heads.remove(&rank),
-        };
+        if is_present {
+            self.heads.insert(rank);
+        } else {
+            self.heads.remove(&rank);
+        }
         for named in named_workers(&head.claims) {
             self.heads_by_owner.set((owner.clone(), named), head.arrived, is_present);
         }
+
         match &head.status {
             Status::Waiting => self.index_group(head, (shape, None), is_present),
             Status::OverQuota(None) => {}

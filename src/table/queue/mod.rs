@@ -16,9 +16,11 @@
 //! The heads are served in the order of their [`Rank`]: `big`, `ann1`, `cy1`.
 //!
 //! ```text
-//! release a     big does not fit, and reserves GPUs 0 and 1. GPU 0 stays idle, although ann1 would fit.
+//! release a     big does not fit, and reserves GPUs 0 and 1.
+//!               GPU 0 stays idle, although ann1 would fit.
 //! release b     big is granted.
-//! release big   ann1 is granted. ann is now on one GPU and cy on none, so cy1 is granted before ann2.
+//! release big   ann1 is granted.
+//!               ann is now on one GPU and cy on none, so cy1 is granted before ann2.
 //! ```
 //!
 //! `tests/scripts/examples` runs this example.

@@ -9,7 +9,8 @@
 //! ```text
 //! worker  holder    age     remaining  expected to end within the horizon?
 //! w1      service   3 days  unknown    no: it has run for long, so it will probably continue
-//! w2      train     5 h     9 days     no: users declare the maximum, so a late end is no information
+//! w2      train     5 h     9 days     no: users declare the maximum,
+//!                                      so a late end is no information
 //! w3      eval      5 h     40 min     yes
 //! ```
 //!
@@ -81,16 +82,19 @@ impl State {
         let staying =
             |name: &InstanceName| self.allocation(name).map(|h| &**h).filter(|h| stays(h));
         let mut found = Vec::new();
+
         // Several claims can want the same GPU or counted resource. Only the largest of them has to
         // be checked.
         for worker in head.reserved_workers().filter_map(|name| self.worker(name)) {
             let (claims, places): (Vec<_>, Vec<_>) = head.reserved_on(&worker.name).unzip();
             for gpu in &worker.gpus {
                 let wanted =
-                    places.iter().flat_map(|at| &at.gpus).filter(|it| it.index == gpu.index);
-                let Some(wanted) = wanted.max_by_key(|it| (it.exclusive, it.memory_bytes)) else {
+                    places.iter().flat_map(|at| &at.gpus).filter(|share| share.index == gpu.index);
+                let Some(wanted) = wanted.max_by_key(|share| (share.exclusive, share.memory_bytes))
+                else {
                     continue;
                 };
+
                 let holders =
                     gpu.holders().filter_map(|(name, share)| Some((staying(name)?, share)));
                 let holders = holders.collect_vec();
@@ -99,13 +103,16 @@ impl State {
                     found.extend(holders.into_iter().map(|(held, _)| held));
                 }
             }
+
             let ports = places.iter().flat_map(|at| &at.ports).map(|port| port.number);
             found.extend(ports.filter_map(|port| staying(worker.pool_of(port)?.holder(port)?)));
+
             for kind in Counted::ALL {
                 let lacking = claims.iter().filter(|claim| worker.lacking(claim).contains(&kind));
                 let Some(claim) = lacking.max_by_key(|claim| worker.need_of(claim, kind)) else {
                     continue;
                 };
+
                 let holders = worker.allocations.keys().filter_map(staying);
                 let holders = holders
                     .filter(|held| worker.competes_for(kind, claim, &held.claim))
@@ -116,6 +123,7 @@ impl State {
                 }
             }
         }
+
         found
     }
 

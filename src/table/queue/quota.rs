@@ -260,12 +260,15 @@ impl State {
     fn excesses(&self, owner: &Owner, claims: &[Arc<Claim>], rank: Rank) -> Vec<Excess> {
         let quota = self.quota_of(owner);
         let usage = self.usage_of(owner);
+
+        // A part of the quota is kept for the owner's earlier heads.
         let queue = &self.queue;
         let over_quota = Limit::ALL.map(|limit| queue.over_quota.first(&(owner.clone(), limit)));
         let reserved = queue.reserved_by.values(owner.clone());
         let ahead = over_quota.into_iter().flatten().filter(|head| *head < rank);
         let ahead = ahead.chain(reserved.take_while(|head| *head < rank));
         let ahead = ahead.map(|head| queue.get(head.arrived)).collect_vec();
+
         let excesses = Limit::ALL.into_iter().filter_map(|limit| {
             let allowed = quota.of(limit)?;
             let held = usage.of(limit);
@@ -295,6 +298,7 @@ impl State {
             cpus: claim.cpus.into(),
             memory_bytes: claim.memory_bytes,
         };
+
         Limit::ALL.into_iter().find_map(|limit| {
             let allowed = quota.of(limit)?;
             let held = usage.of(limit);
@@ -369,12 +373,14 @@ impl QueueSearch<'_> {
         let claim = single_share(claims)?;
         let mut waiting =
             Limit::ALL.iter().filter_map(|l| state.queue.over_quota.first(&(owner.clone(), *l)));
-        let is_only_gpus = |it: &Excess| it.limit == Limit::Gpus && it.held <= it.allowed;
+        let is_only_gpus =
+            |excess: &Excess| excess.limit == Limit::Gpus && excess.held <= excess.allowed;
         if waiting.any(|head| head < rank)
             || !state.excesses(owner, claims, rank).iter().all(is_only_gpus)
         {
             return None;
         }
+
         let own = (owner.clone(), false);
         let first = claim.placement.worker().cloned();
         let shared = state
@@ -385,16 +391,18 @@ impl QueueSearch<'_> {
         let mut workers = shared
             .filter_map(|((_, name, _), _)| state.worker(name))
             .dedup_by(|a, b| a.name == b.name);
+
         workers.find_map(|worker| {
             budget.spend(COPY_STEPS);
-            (worker.phase == WorkerPhase::Ready && claim.placement.accepts(worker)).then_some(())?;
+            if worker.phase != WorkerPhase::Ready || !claim.placement.accepts(worker) {
+                return None;
+            }
+
+            // All GPUs without a share of the owner count as full.
             let mut view = self.view(worker, budget).into_owned();
             for gpu in &mut view.gpus {
-                if !state.indexes.shares.contains_key(&(
-                    own.clone(),
-                    worker.name.clone(),
-                    gpu.index,
-                )) {
+                let share = (own.clone(), worker.name.clone(), gpu.index);
+                if !state.indexes.shares.contains_key(&share) {
                     gpu.held_bytes = gpu.capacity_bytes;
                 }
             }

@@ -73,19 +73,23 @@ impl State {
             let rank @ Rank { preemptible, priority_gap, .. } = request.rank();
             let (first, round, gpus) =
                 owners.entry((preemptible, priority_gap, &request.owner)).or_insert((rank, 0, 0));
-            let standing = match self.queue.is_head(request) {
-                true => request.standing,
-                false => self.standing_of_new(&request.owner, &request.claims, preemptible),
+
+            let standing = if self.queue.is_head(request) {
+                request.standing
+            } else {
+                self.standing_of_new(&request.owner, &request.claims, preemptible)
             };
             let standing = match standing {
                 Standing::Holds(held) => Standing::Holds(held + *gpus),
                 other => other,
             };
+
             let wanted = request.claims.iter().flat_map(|claim| &claim.gpus);
             *gpus += wanted.map(|ask| ask.which.count() as u64).sum::<u64>();
             *round += 1;
             ((preemptible, priority_gap, standing, *round, first.turn, first.arrived), request)
         });
+
         keyed.sorted_by_key(|(key, _)| *key).map(|(_, request)| request.clone()).collect()
     }
 
@@ -96,6 +100,7 @@ impl State {
         let Some((request, shape)) = self.queue.requests.get(&request.arrived).cloned() else {
             return WaitReason::Turn;
         };
+
         let head = self.queue.head_of_line(shape, &request.owner);
         let rank = Rank { standing: head.unwrap_or(&request).standing, ..request.rank() };
         if let Some(excess) = self.excess(&request.owner, &request.claims, rank) {
@@ -104,6 +109,7 @@ impl State {
         if let Some(head) = head.filter(|head| head.arrived != request.arrived) {
             return WaitReason::Behind(head.clone());
         }
+
         self.refresh_free_index();
         let search = QueueSearch::of(self, &request);
         let own = request.reservation().map(|reservation| reservation.places.clone());
@@ -113,6 +119,7 @@ impl State {
         {
             return reason;
         }
+
         let (places, is_own) = match own.or_else(|| possible_places(search)) {
             Some(places) => (places, true),
             None => match possible_places(unhindered) {
@@ -120,6 +127,7 @@ impl State {
                 None => return self.why_unavailable(&request),
             },
         };
+
         let budget = &mut Budget::default();
         let busy = request
             .claims
@@ -145,6 +153,7 @@ impl State {
             if worker.phase != WorkerPhase::Ready {
                 return WaitReason::Unavailable(Some(worker));
             }
+
             let Some(wanted) = claim.gpus.as_deref().map(|gpus| &gpus.which) else { continue };
             let is_wanted = |gpu: &&Gpu| match wanted {
                 GpuChoice::Indexes(shares) => shares.contains_key(&gpu.index),
@@ -186,6 +195,8 @@ impl State {
         let is_missing =
             |gpu: &Gpu| place.gpus.iter().any(|w| w.index == gpu.index && lacks(gpu, w));
         let missing_gpus = worker.gpus.iter().filter(|gpu| is_missing(gpu)).count();
+
+        // Another busy GPU can replace a missing one, unless an earlier head has reserved it.
         let ahead = search.ahead_on(&worker.name, budget);
         let is_reserved = |gpu: &Gpu| {
             let mut places = ahead.iter().flat_map(|head| head.reserved_on(&worker.name));
@@ -200,10 +211,12 @@ impl State {
         let is_spare = |gpu: &Gpu| place.gpus.iter().all(|wanted| wanted.index != gpu.index);
         let usable = usable_gpus(worker, claim, &mut Budget::default()).into_iter();
         let gpus = usable.filter(|gpu| is_missing(gpu) || is_spare(gpu) && would_do(gpu));
+
         let numbers = place.ports.iter().map(|port| port.number);
         let ports = numbers.filter(|port| worker.pool_of(*port).is_none_or(|p| !p.is_free(*port)));
         let (gpus, ports) = (gpus.collect_vec(), ports.collect_vec());
         let counted = worker.lacking(claim).next().filter(|_| gpus.is_empty() && ports.is_empty());
+
         let holders: Vec<_> = if !gpus.is_empty() || !ports.is_empty() {
             let of_ports = ports.iter().filter_map(|port| worker.pool_of(*port)?.holder(*port));
             let names = gpus.iter().flat_map(|gpu| gpu.holders.keys()).chain(of_ports);
@@ -212,6 +225,7 @@ impl State {
             let (kind, all) = (counted?, self.allocations_on(worker, None));
             all.filter(|held| worker.competes_for(kind, claim, &held.claim)).cloned().collect()
         };
+
         let last_end = |names: &mut dyn Iterator<Item = &InstanceName>| {
             let ends = names.map(|name| self.remaining(self.allocation(name)?));
             ends.collect::<Option<Vec<_>>>()?.into_iter().max()
@@ -221,6 +235,7 @@ impl State {
             1.. if ports.is_empty() => gpu_ends.sorted().nth(missing_gpus - 1),
             _ => last_end(&mut holders.iter().map(|held| held.name())),
         };
+
         let gpus = gpus.iter().map(|gpu| gpu.index).collect();
         let alternative = self.alternative(claim, Some(&worker.name));
         Some(Busy {
@@ -276,26 +291,36 @@ impl WaitReason {
     pub fn sentence(&self, now: Millis) -> String {
         let of = |request: &Request| request.owner.qualify(request.name());
         match self {
-            WaitReason::Behind(head) => format!("waits behind {}, which requests the same", of(head)),
+            WaitReason::Behind(head) => {
+                format!("waits behind {}, which requests the same", of(head))
+            }
             WaitReason::Quota(excess) => excess.to_string(),
             WaitReason::Resources(all) => {
-                let shown = all.iter().take(HOLDERS_SHOWN).map(|busy| busy.describe(now) + &busy.elsewhere());
+                let shown = all
+                    .iter()
+                    .take(HOLDERS_SHOWN)
+                    .map(|busy| busy.describe(now) + &busy.elsewhere());
                 let more = if all.len() > HOLDERS_SHOWN { "; and for more" } else { "" };
                 format!("waits for {}{more}", shown.format("; and for "))
             }
             WaitReason::Reserved { head, backfill, is_lent } => {
                 let time = backfill.map(|time| format!("--time {}m", time.0 / 60_000));
-                let flags = time.into_iter().chain(is_lent.then(|| "--preemptible".into())).join(" or ");
+                let flags =
+                    time.into_iter().chain(is_lent.then(|| "--preemptible".into())).join(" or ");
                 let hint = if flags.is_empty() { "" } else { "; would start now with " };
                 format!("needs what is reserved for {}{hint}{flags}", of(head))
             }
             WaitReason::Unavailable(Some(worker)) => format!("waits for {}", with_phase(worker)),
             WaitReason::Unavailable(None) => {
-                "waits for a worker: the ports or GPUs that could serve it are quarantined or removed".into()
+                "waits for a worker: the ports or GPUs that could serve it are quarantined or \
+                 removed"
+                    .into()
             }
             WaitReason::GpuWithheld(worker, index) => {
                 let why = match worker.gpu_quarantine(*index) {
-                    Some(quarantine) => format!("which is quarantined{}", after_colon(&quarantine.reason)),
+                    Some(quarantine) => {
+                        format!("which is quarantined{}", after_colon(&quarantine.reason))
+                    }
                     None => "on which a desktop uses too much memory for this share".into(),
                 };
                 format!("waits for GPU {index} of {}, {why}", worker.name)
@@ -329,6 +354,7 @@ impl Busy {
         if self.holders.is_empty() {
             return format!("{what}, released but not seen closed yet");
         }
+
         let holder = |held: &Arc<Allocation>| {
             let remark = match held.request_to_end() {
                 _ if held.overdue => " (overdue)",

@@ -92,10 +92,12 @@ impl Worker {
         }
         for HeldGpu { index, memory_bytes, exclusive, .. } in &place.gpus {
             let Some(gpu) = self.gpus.iter_mut().find(|gpu| gpu.index == *index) else { continue };
-            let share = match exclusive {
-                true if gpu.is_idle() => GpuShare::Exclusive,
-                true => GpuShare::MemoryBytes(gpu.free_bytes()),
-                false => GpuShare::MemoryBytes(gpu.free_bytes().min(*memory_bytes)),
+            let share = if !exclusive {
+                GpuShare::MemoryBytes(gpu.free_bytes().min(*memory_bytes))
+            } else if gpu.is_idle() {
+                GpuShare::Exclusive
+            } else {
+                GpuShare::MemoryBytes(gpu.free_bytes())
             };
             gpu.take(&claim.name, share);
         }
@@ -131,10 +133,12 @@ impl State {
             let numbers = place.ports.iter().map(|port| u32::from(port.number));
             let numbers: BTreeSet<_> = numbers.take_while(|_| names_ports).collect();
             budget.add_overhead(numbers.len() as u64);
+
             head.claims.iter().any(|claim| {
                 budget.spend(LOOKUP_STEPS);
                 let worker = self.worker(&place.worker).filter(|w| claim.placement.accepts(w));
                 let Some(worker) = worker else { return false };
+
                 let for_ports = claim.ports.iter().any(|ask| match ask.ports {
                     Ports::Specific(first, count) => {
                         let first = u32::from(first.get());
@@ -166,8 +170,9 @@ impl State {
         {
             return false;
         }
+
         // Without `worker`, all reserved workers are checked.
-        let is_checked = |name| worker.is_none_or(|it| it == name);
+        let is_checked = |name| worker.is_none_or(|worker| worker == name);
         let places = head.claims.iter().zip(head.places());
         places.filter(|(_, place)| is_checked(&place.worker)).all(|(claim, place)| {
             self.worker(&place.worker).is_some_and(|worker| {
@@ -338,6 +343,7 @@ fn find(
     if !head.claims.iter().any(|claim| could_lose(search, claim, budget)) {
         return None;
     }
+
     let own = state.queue.reserved_by.values(head.owner.clone()).take(PLACEMENT_CANDIDATES_MAX);
     let own = own.map(|other| state.queue.get(other.arrived)).filter(|other| !other.has_victims());
     let own = own.collect_vec();
@@ -347,6 +353,8 @@ fn find(
     if !is_first && (!state.is_within_bound(0) || own.iter().any(|other| is_ahead(other))) {
         return None;
     }
+
+    // Places whose holders are expected to end soon come first. A reservation moves only to these.
     let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
     let clear = |rank, budget: &mut _| {
         let may_end = |held: &Allocation| state.may_wait_for(head, held);
@@ -372,9 +380,11 @@ fn find(
             clear(Rank::default(), budget).filter(|places| search.has_part_of(places, budget))
         })?,
     };
+
     if !is_moving && would_jump_ahead(state, head, &places, budget) {
         return None;
     }
+
     let workers: BTreeSet<_> = places.iter().map(|place| &place.worker).collect();
     let new = workers.iter().filter(|name| !state.queue.reserved_workers.contains_key(**name));
     let is_allowed =

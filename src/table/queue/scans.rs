@@ -100,6 +100,7 @@ impl State {
                 (name, self.worker(name).is_some_and(|w| self.offers_gpus(w)))
             }
         };
+
         let for_gpus =
             with_gpus.then(|| self.next_first_of_shape(name, ResourceKind::Gpus, cursor)).flatten();
         let for_others = self.next_first_of_shape(name, ResourceKind::Others, cursor);
@@ -169,6 +170,7 @@ impl Change<'_> {
         if self.state.queue.is_empty() {
             return;
         }
+
         for at in 0..self.events.len() {
             // The standings come first, because a scan starts at the rank that its first head has
             // now.
@@ -177,6 +179,7 @@ impl Change<'_> {
             {
                 self.update_standings(&held.clone());
             }
+
             match &self.events[at] {
                 Event::Worker(worker) => self.state.schedule_worker_scan(&worker.name),
                 Event::WorkerRemoved(name) => self.state.schedule_worker_scan(name),

@@ -128,16 +128,19 @@ impl<'a> QueueSearch<'a> {
     pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
         // A preemptible request may use reserved ports. If it also had kept ones, it could starve
         // every head.
-        let mut view = match self.rank.preemptible {
-            true => Cow::Borrowed(worker),
-            false => worker.with_kept_ports(self.claims, self.owner),
+        let mut view = if self.rank.preemptible {
+            Cow::Borrowed(worker)
+        } else {
+            worker.with_kept_ports(self.claims, self.owner)
         };
+
         for head in self.ahead_on(&worker.name, budget) {
             for (claim, place) in head.reserved_on(&worker.name) {
                 budget.spend(COPY_STEPS + place.ports.len() as u64);
                 view.to_mut().withhold(claim, place);
             }
         }
+
         // A head with GPUs never waits for the CPUs of claims without GPUs, so it keeps none from
         // them.
         if let Cow::Owned(view) = &mut view
@@ -177,12 +180,14 @@ impl<'a> QueueSearch<'a> {
             if claim.is_only_counted() {
                 return self.has_something_for(claim, worker, budget);
             }
+
             let view = self.view(worker, budget);
             let is_wanted = |index| place.gpus.iter().any(|gpu| gpu.index == index);
             let is_free = |port| view.pool_of(port).is_some_and(|pool| pool.is_free(port));
-            match place.gpus.is_empty() {
-                true => place.ports.iter().any(|port| is_free(port.number)),
-                false => view.gpus.iter().any(|gpu| is_wanted(gpu.index) && view.has_room_on(gpu)),
+            if place.gpus.is_empty() {
+                place.ports.iter().any(|port| is_free(port.number))
+            } else {
+                view.gpus.iter().any(|gpu| is_wanted(gpu.index) && view.has_room_on(gpu))
             }
         })
     }
@@ -244,6 +249,7 @@ impl<'a> QueueSearch<'a> {
             Cow::Owned(self.view(&cleared, budget).into_owned())
         };
         let workers = suitable(self.state, self.claims, names, view, budget).ok()?;
+
         let (mut copies, mut removed) = (Copies::new(), Vec::new());
         for worker in workers.into_iter().rev() {
             let (cleared, holders) = self.without_holders(worker, &may_end, budget);
@@ -251,6 +257,7 @@ impl<'a> QueueSearch<'a> {
             removed.extend(holders);
         }
         let mut found = Clearance { places: self.place_on(&copies, budget)?, holders: Vec::new() };
+
         let mut gangs = gangs(removed).into_iter().sorted_by_key(|gang| Reverse(weight(gang[0])));
         let may_continue = budget.begin_improvement();
         while may_continue(budget)
@@ -260,6 +267,7 @@ impl<'a> QueueSearch<'a> {
                 found.holders.extend(gang);
             }
         }
+
         found.holders.extend(self.overlapping(&found.places, gangs));
         Some(found)
     }
@@ -280,6 +288,7 @@ impl<'a> QueueSearch<'a> {
             let copy = Arc::make_mut(&mut trial[&held.worker]);
             copy.hold(&held.claim, &held.ports, &held.gpus).expect("it held this before");
         }
+
         if planted::is(Bug::NeedlessVictims) {
             return false;
         }
@@ -288,6 +297,7 @@ impl<'a> QueueSearch<'a> {
             let Some(moved) = moved.flatten() else { return false };
             *places = moved;
         }
+
         *copies = trial;
         true
     }
@@ -324,6 +334,7 @@ impl<'a> QueueSearch<'a> {
         let claims = claims.map(|claim| &**claim).collect_vec();
         let view = self.view(worker, budget);
         let mut copy = worker.clone();
+
         let wants_gpus = claims.iter().any(|claim| claim.gpus.is_some());
         let gpus = worker.gpus.iter().filter(|_| wants_gpus);
         let mut names: BTreeSet<_> = gpus.flat_map(|gpu| gpu.holders.keys()).collect();
@@ -341,6 +352,7 @@ impl<'a> QueueSearch<'a> {
                 names = worker.allocations.keys().collect();
             }
         }
+
         budget.spend(COPY_STEPS);
         let mut holders = Vec::new();
         for held in names.into_iter().filter_map(|name| self.state.allocation(name)) {
@@ -351,6 +363,7 @@ impl<'a> QueueSearch<'a> {
                 holders.push(held);
             }
         }
+
         holders.sort_by_key(|held| held.first_token);
         for held in holders.iter() {
             copy.free(held, None);
@@ -390,6 +403,7 @@ impl<'a> QueueSearch<'a> {
             Ok(workers) => (claims, workers),
             Err(at) => (&claims[at..=at], Vec::from_iter(self.example_for(&claims[at]))),
         };
+
         let workers = workers.into_iter().map(|worker| emptied(worker, budget)).collect();
         match place_among(state, workers, claims, budget) {
             Ok(_) | Err(Refusal::NothingFits { shortage: Shortage::Unfinished { .. }, .. }) => {

@@ -6,7 +6,8 @@
 //! more jobs waiting.
 //!
 //! ```text
-//! bob's job ends   ann is on 3 GPUs and bob on 0, so bob gets the GPU again, although it is ann's turn.
+//! bob's job ends   ann is on 3 GPUs and bob on 0, so bob gets the GPU again,
+//!                  although it is ann's turn.
 //! ann's job ends   ann is on 2 GPUs and bob on 1, so bob gets this GPU too. Now each has two.
 //! ```
 //!
@@ -38,10 +39,12 @@ impl State {
         claims: &[Arc<Claim>],
         preemptible: bool,
     ) -> Standing {
-        match preemptible {
-            _ if claims.iter().all(|claim| claim.gpus.is_none()) => Standing::Holds(0),
-            true => Standing::Holds(self.preemptible_usage_of(owner).gpus),
-            false => Standing::Holds(self.usage_of(owner).gpus),
+        if claims.iter().all(|claim| claim.gpus.is_none()) {
+            Standing::Holds(0)
+        } else if preemptible {
+            Standing::Holds(self.preemptible_usage_of(owner).gpus)
+        } else {
+            Standing::Holds(self.usage_of(owner).gpus)
         }
     }
 

@@ -54,17 +54,18 @@ impl State {
                     self.quotas.by_owner.insert(owner, quota);
                 }
                 QueueRecord::Member { member, team } => {
-                    drop(self.quotas.teams.insert(member, team))
+                    self.quotas.teams.insert(member, team);
                 }
                 QueueRecord::Request(request) => self.queue.restore(request)?,
                 QueueRecord::Scan(scan, cursor) => scans.schedule(scan, cursor),
             }
         }
         self.queue.scans = scans;
-        match self.queue_records().eq(records.iter().cloned()) {
-            true => Ok(()),
-            false => Err("the records of the queue are repeated or out of order".into()),
+
+        if !self.queue_records().eq(records.iter().cloned()) {
+            return Err("the records of the queue are repeated or out of order".into());
         }
+        Ok(())
     }
 }
 
@@ -80,6 +81,7 @@ impl Queue {
         if self.requests.get_max().is_some_and(|(last, _)| *last >= request.arrived) {
             return fail("it is out of order");
         }
+
         let shape = shape(&request.claims, request.terms());
         let is_untouched = *request == request.behind_head();
         if !is_untouched && self.head_of_line(shape, &request.owner).is_some() {
@@ -90,6 +92,7 @@ impl Queue {
         if !is_complete || request.preemptible && request.status != Status::Waiting {
             return fail("its status does not match its claims");
         }
+
         self.push(request, shape);
         Ok(())
     }
@@ -104,9 +107,13 @@ pub(crate) fn check_queue(state: &State) -> Result<(), String> {
     {
         return Err("there are too many waiting requests, quotas or members of teams".into());
     }
-    let valid = quotas.by_owner.values().chain([&quotas.default]).try_for_each(Quota::validate);
-    let is_team = |(member, team)| check_team(team, std::slice::from_ref(member));
-    valid.and_then(|()| state.teams().try_for_each(is_team)).map_err(|e| e.to_string())?;
+
+    for quota in quotas.by_owner.values().chain([&quotas.default]) {
+        quota.validate().map_err(|e| e.to_string())?;
+    }
+    for (member, team) in state.teams() {
+        check_team(team, std::slice::from_ref(member)).map_err(|e| e.to_string())?;
+    }
 
     let mut rebuilt = Queue::default();
     for request in state.requests() {
@@ -115,10 +122,10 @@ pub(crate) fn check_queue(state: &State) -> Result<(), String> {
             .map_err(|what| format!("request {}: {what}", request.name()))?;
     }
     rebuilt.scans = queue.scans.clone();
-    match rebuilt == *queue {
-        true => Ok(()),
-        false => Err("the indexes of the queue do not match its requests".into()),
+    if rebuilt != *queue {
+        return Err("the indexes of the queue do not match its requests".into());
     }
+    Ok(())
 }
 
 fn check_request(state: &State, request: &Request) -> Result<(), &'static str> {
@@ -128,12 +135,14 @@ fn check_request(state: &State, request: &Request) -> Result<(), &'static str> {
     if request.arrived_clock > request.turn_clock || request.turn_clock > state.clock.now {
         return Err("its times are out of order");
     }
+
     for claim in &request.claims {
         let has_name = state.request(&claim.name).is_some_and(|r| r.arrived == request.arrived);
         if !has_name || state.allocation(&claim.name).is_some() {
             return Err("another request or an allocation has one of its names");
         }
     }
+
     for id in request.leases() {
         let lease = state.lease(id).ok_or("one of its leases does not exist")?;
         if lease.allocations.len() + state.queue.claims_on(id) > LEASE_ALLOCATIONS_MAX {

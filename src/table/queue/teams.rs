@@ -22,10 +22,16 @@ impl State {
     /// Finds the owner that an operator means. `@TEAM`, `unix:USER` and `token:NAME` are
     /// unambiguous; the last is also for certificates. Any other name means the token or
     /// certificate if the table has a record of it, and else a Unix user.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Invalid`] if [`Owner::parse`] rejects the name. The name of a Unix user must be
+    /// valid with its prefix `unix:`.
     pub fn resolve_owner(&self, text: &str) -> Result<Owner, Invalid> {
         if let Some(name) = text.strip_prefix(CREDENTIAL) {
             return Owner::parse(name);
         }
+
         let literal = Owner::parse(text)?;
         let is_recorded = self.access_tokens.with_name(text).is_some()
             || self.certificates.record(text).is_some()
@@ -34,9 +40,10 @@ impl State {
             || self.indexes.usage.contains_key(&literal)
             || self.indexes.preemptible_usage.contains_key(&literal)
             || self.waiting_of(&literal) > 0;
-        match is_recorded || literal.is_team() || is_user_name(text) {
-            true => Ok(literal),
-            false => Owner::parse(&format!("{USERS}{text}")),
+        if is_recorded || literal.is_team() || is_user_name(text) {
+            Ok(literal)
+        } else {
+            Owner::parse(&format!("{USERS}{text}"))
         }
     }
 

@@ -571,13 +571,20 @@ impl Parts {
 
     /// Rebuilds the state. The header gets the right number of records, so a test can add or remove
     /// some.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the [`StateBuilder`] rejects a record or the finished state.
     pub fn restore(self) -> Result<State, String> {
         let mut records = Vec::from_iter(self.leases.into_iter().map(Record::Lease));
         records.extend(self.workers.into_iter().map(Record::Worker));
         records.extend(self.allocations.into_iter().map(|held| Record::Allocation(held.into())));
-        records.extend(self.tombstones.into_iter().map(|(name, it)| Record::Tombstone(name, it)));
+        records.extend(
+            self.tombstones.into_iter().map(|(name, tombstone)| Record::Tombstone(name, tombstone)),
+        );
         records.extend(self.others);
         records.extend(self.queue.into_iter().map(Record::Queue));
+
         let mut builder = StateBuilder::default();
         builder
             .add(Record::Header(Header { record_count: records.len() as u64, ..self.header }))?;
@@ -589,6 +596,10 @@ impl Parts {
 }
 
 /// Encodes the records of a state, and rebuilds the state from these bytes.
+///
+/// # Errors
+///
+/// Fails if the [`StateBuilder`] rejects a record or the finished state.
 pub fn rebuilt(state: &State) -> Result<State, String> {
     let config = bincode::config::standard();
     let mut builder = StateBuilder::default();

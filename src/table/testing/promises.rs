@@ -28,12 +28,17 @@ macro_rules! ensure {
 }
 
 /// Checks one command or one `Dispatch`.
+///
+/// # Errors
+///
+/// Returns a description of the first broken promise.
 pub fn check_step(before: &State, command: &Command, events: &[Event], after: &State) -> Checked {
     let step = Step { before, command, events, after };
     step.requests_survive()?;
     step.reservations_stay()?;
     step.victims_are_needed()?;
     step.victims_lose_least()?;
+
     for event in events {
         match event {
             Event::Allocated(held) if held.claim.adopt.is_none() => {
@@ -51,8 +56,13 @@ pub fn check_step(before: &State, command: &Command, events: &[Event], after: &S
 }
 
 /// Checks a table that does not need a `Dispatch`.
+///
+/// # Errors
+///
+/// Returns a description of the first broken promise.
 pub fn check_settled(state: &State) -> Checked {
     check_times(state)?;
+
     for head in heads(state) {
         let name = head.name();
         if is_surely_within_quota(state, head) {
@@ -61,6 +71,7 @@ pub fn check_settled(state: &State) -> Checked {
                 !lacks_reservation(state, head) || defers(state, head),
                 "{name} is first, but has no reservation"
             );
+
             let preemptible = |held: &Allocation| held.preemptible.is_some() && !held.overdue;
             // A head that lacks only closing ports waits for them, and does not preempt.
             let mut pools = state.workers_after(None).flat_map(|worker| &worker.pools);
@@ -70,9 +81,11 @@ pub fn check_settled(state: &State) -> Checked {
                 && fits(without(available_to(state, head), preemptible), &head.claims);
             ensure!(!could_preempt, "{name} waits for preemptible allocations, but has no victims");
         }
+
         if head.reservation().is_none() {
             continue;
         }
+
         let counts =
             |other: &&Arc<Request>| other.owner == head.owner && other.reservation().is_some();
         let reserved = sum(state.requests().filter(counts).map(|other| wanted(&other.claims, 0)));
@@ -80,6 +93,7 @@ pub fn check_settled(state: &State) -> Checked {
         for ((held, wanted), limit) in amounts.zip(limits_of(state, &head.owner)) {
             ensure!(wanted == 0 || held + wanted <= limit, "{name} reserves above its quota");
         }
+
         let is_second = |other: &Arc<Request>| {
             other.owner == head.owner && is_rival_ahead(other, head) && !has_victims(other)
         };
@@ -88,6 +102,7 @@ pub fn check_settled(state: &State) -> Checked {
             "{} reserves twice",
             head.owner
         );
+
         for place in places(head) {
             let is_usable = state.worker(&place.worker).is_some_and(|worker| {
                 worker.phase == WorkerPhase::Ready
@@ -116,6 +131,7 @@ fn check_times(state: &State) -> Checked {
             }
         };
         ensure!(is_right, "{name} has the standing {:?}", head.standing);
+
         let is_whole = places(head).iter().all(|place| place.gpus.iter().all(|gpu| gpu.exclusive));
         let is_hopeless = |held: &&Arc<Allocation>| {
             held.gpus.iter().any(|gpu| is_reserved(head, held, gpu))
@@ -125,6 +141,7 @@ fn check_times(state: &State) -> Checked {
         let hopeless = state.allocations_after(None).find(is_hopeless).filter(|_| is_whole);
         ensure!(hopeless.is_none(), "{name} keeps GPUs idle behind an old holder");
     }
+
     // No wake-up is missed: a scan of all heads grants nothing, as long as it moves no reservation.
     // The best place of a reservation changes with the ages of the holders, so a move is due only
     // at the next full minute.
@@ -175,9 +192,10 @@ fn standing_of_new(
     claims: &[Arc<Claim>],
     preemptible: bool,
 ) -> Standing {
-    match claims.iter().any(|claim| claim.gpus.is_some()) {
-        true => Standing::Holds(gpus_of(state, owner, preemptible)),
-        false => Standing::Holds(0),
+    if claims.iter().any(|claim| claim.gpus.is_some()) {
+        Standing::Holds(gpus_of(state, owner, preemptible))
+    } else {
+        Standing::Holds(0)
     }
 }
 
@@ -235,6 +253,7 @@ impl Step<'_> {
             (None, command) => return Err(format!("{command:?} grants {}", held.name())),
         };
         let worker = self.after.worker(&held.worker).ok_or("a grant has no worker")?;
+
         let is_lent = |head: &Request| {
             let holders = || neighbours(self.before, head);
             let ends_later = |other: &Arc<Allocation>| {
@@ -248,6 +267,7 @@ impl Step<'_> {
                     || holders().any(ends_later)
                     || terms.priority == head.priority && holders().any(is_old))
         };
+
         for head in self.before.requests().filter(|head| order(head) < taker && !is_lent(head)) {
             for place in places(head).iter().filter(|place| place.worker == held.worker) {
                 let takes_gpu = |reserved: &HeldGpu| {
@@ -280,6 +300,7 @@ impl Step<'_> {
                 }
                 _ => false,
             };
+
             let is_lost = now.is_some_and(|now| now.status == Status::Waiting);
             let has_cause = places(old).iter().any(has_changed)
                 || self.events.iter().any(is_cause)
@@ -311,6 +332,7 @@ impl Step<'_> {
                 Event::Dequeued { request, why } if request.arrived == old.arrived => Some(why),
                 _ => None,
             });
+
             match departure {
                 None => {
                     let now = self.after.request(name).ok_or(format!("{name} has vanished"))?;
@@ -363,10 +385,12 @@ impl Step<'_> {
             _ => None,
         });
         let gangs: BTreeSet<_> = victims.clone().map(|held| held.preemptible).collect();
+
         for victim in victims {
             let name = victim.name();
             let head = head.ok_or(format!("{name} is preempted for nobody"))?;
             ensure!(victim.preemptible.is_some(), "{name} is not preemptible");
+
             let in_way = |held: &Allocation, place: &Place| {
                 let is_held = |index| held.gpus.iter().any(|gpu| gpu.index == index);
                 held.worker == place.worker
@@ -379,6 +403,7 @@ impl Step<'_> {
                 ensure!(!is_in_way, "{name} is preempted, but {} stays in the way", held.name());
                 ensure!(held.preemptible != victim.preemptible, "{name} ends without its gang");
             }
+
             let is_other = |held: &Allocation| {
                 held.preemptible != victim.preemptible && gangs.contains(&held.preemptible)
             };
@@ -394,6 +419,7 @@ impl Step<'_> {
     fn victims_lose_least(&self) -> Checked {
         let [Event::RequestChanged(head), stops @ ..] = self.events else { return Ok(()) };
         let [claim] = &head.claims[..] else { return Ok(()) };
+
         let running =
             self.before.allocations_after(None).filter(|held| held.request_to_end().is_none());
         let running =
@@ -404,12 +430,14 @@ impl Step<'_> {
         if !is_exact || *self.command != Command::Dispatch {
             return Ok(());
         }
+
         let loss = |gangs: &[Option<Revision>]| {
             let members = running.iter().filter(|held| gangs.contains(&held.preemptible));
             (members.map(|held| held.gpus.len()).sum::<usize>(), gangs.len())
         };
         let chosen = stops.iter().filter_map(|event| Some(event.allocation()?.preemptible));
         let chosen = loss(&chosen.sorted().dedup().collect_vec());
+
         for others in gangs.into_iter().powerset().filter(|others| loss(others) < chosen) {
             let table =
                 without(available_to(self.before, head), |h| others.contains(&h.preemptible));
@@ -437,6 +465,7 @@ impl Step<'_> {
         let (name, stop) = (held.name(), held.stop.as_deref().ok_or("a stop has no mark")?);
         let had_grace = self.before.allocation(name).and_then(|old| old.stop.as_ref()?.grace);
         ensure!(had_grace.is_none() || stop.grace == had_grace, "the grace of {name} has changed");
+
         let is_justified = match self.command {
             Command::Tick { .. } => {
                 let age = self.after.clock().now.since(held.granted_clock);
@@ -456,6 +485,7 @@ impl Step<'_> {
             Command::Dispatch => true,
             _ => return Ok(()),
         };
+
         ensure!(is_justified && stop.grace.is_some(), "{name} is stopped wrongly: {stop:?}");
         Ok(())
     }
@@ -606,21 +636,25 @@ fn available_to(state: &State, head: &Request) -> State {
     let mut table =
         State { queue: Default::default(), quotas: Default::default(), ..state.clone() };
     let why = Quarantine { reason: String::new(), source: Source::Operator, since: state.revision };
+
     let ahead = state.requests().filter(|other| order(other) < order(head));
     for other in ahead.filter(|other| has_victims(other) || !head.preemptible) {
         for (claim, place) in other.claims.iter().zip(places(other)) {
             let Some(mut worker) = table.worker(&place.worker).map(|w| Worker::clone(w)) else {
                 continue;
             };
+
             for gpu in &place.gpus {
                 worker.quarantined_gpus.insert(gpu.index, Arc::new(why.clone()));
             }
             for HeldPort { number, .. } in &place.ports {
-                let pool = worker.pool_of_mut(*number);
-                let pool =
-                    pool.filter(|pool| pool.taken(*number) != Some(PortUnavailable::Reserved));
-                pool.into_iter().for_each(|pool| pool.quarantine(*number, why.clone()));
+                if let Some(pool) = worker.pool_of_mut(*number)
+                    && pool.taken(*number) != Some(PortUnavailable::Reserved)
+                {
+                    pool.quarantine(*number, why.clone());
+                }
             }
+
             if head.claims.iter().any(|own| worker.competes(own, claim)) {
                 worker.phase = WorkerPhase::Cordoned;
             }

@@ -132,7 +132,8 @@ fn any_claim() -> impl Strategy<Value = Claim> {
         1 => Just(claim("x", "w0")),
     ];
     let gpus = prop_oneof![
-        5 => (1..3u32, 2..8u64).prop_map(|(n, gib)| GpuChoice::Count(n, GpuShare::MemoryBytes(gib * GIB))),
+        5 => (1..3u32, 2..8u64)
+            .prop_map(|(n, gib)| GpuChoice::Count(n, GpuShare::MemoryBytes(gib * GIB))),
         2 => (1..3u32).prop_map(|n| GpuChoice::Count(n, GpuShare::Exclusive)),
         1 => (0..2u32).prop_map(|index| GpuChoice::indexes([index], GpuShare::Exclusive)),
     ];
@@ -148,10 +149,17 @@ fn any_claim() -> impl Strategy<Value = Claim> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 1000,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn gang_is_granted_exactly_if_it_fits(gpus in vec(2..4usize, 1..4), gang in vec(any_claim(), 2..6)) {
+    fn gang_is_granted_exactly_if_it_fits(
+        gpus in vec(2..4usize, 1..4),
+        gang in vec(any_claim(), 2..6),
+    ) {
         let room = |count: &usize| Room { free_gib: vec![GPU_GIB; *count], ..Room::default() };
         let fits = fits_somehow(&gang, &gpus.iter().map(room).collect_vec());
         let outcome = fleet(&gpus).apply(allocate(&named(gang)));

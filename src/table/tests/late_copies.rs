@@ -64,9 +64,8 @@ fn gang_with_one_ended_uid_is_refused() {
     let a = t.grant(claim("a", "w").count(1));
     t.ok(release("a", a.token));
     let gang = [claim("b", "w").count(1), claim("a", "w").count(1)];
-    assert!(
-        matches!(t.refused(allocate(&gang)), Refusal::UidExpired { name, .. } if name == instance("a"))
-    );
+    let refusal = t.refused(allocate(&gang));
+    assert!(matches!(refusal, Refusal::UidExpired { name, .. } if name == instance("a")));
     assert!(!t.is_held("b"));
 }
 

@@ -593,10 +593,7 @@ impl Model {
     }
 
     fn check_lease(&self, id: Option<LeaseId>) -> Result<(), &'static str> {
-        match id.is_none_or(|id| self.leases.contains_key(&id)) {
-            true => Ok(()),
-            false => Err("NoLease"),
-        }
+        if id.is_none_or(|id| self.leases.contains_key(&id)) { Ok(()) } else { Err("NoLease") }
     }
 
     fn set_phase(&mut self, name: &WorkerName, phase: WorkerPhase, by: Actor) -> ShortResult {

@@ -250,9 +250,10 @@ impl Op {
             }
             Op::ReleaseRunning(target, forced) => {
                 let (name, token, _) = target.choose(model);
-                match forced {
-                    true => force(name.as_str(), "stuck"),
-                    false => release_may_run(name.as_str(), token),
+                if *forced {
+                    force(name.as_str(), "stuck")
+                } else {
+                    release_may_run(name.as_str(), token)
                 }
             }
             Op::Stop(target) => {
@@ -602,25 +603,36 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         4 => (proptest::collection::vec(any_claim(), 2..4), lease(), ago())
             .prop_map(|(gang, on, ago)| Op::Allocate(gang, on, ago)),
         2 => (0..=SOME).prop_map(Op::Again),
-        5 => (any_target(), any_handle(), lease()).prop_map(|(target, how, on)| Op::Confirm(target, how, on)),
+        5 => (any_target(), any_handle(), lease())
+            .prop_map(|(target, how, on)| Op::Confirm(target, how, on)),
         3 => (any_target(), lease()).prop_map(|(target, to)| Op::Attach(target, to)),
-        3 => (any_target(), 0..=SOME, any::<bool>()).prop_map(|(target, to, force)| Op::TakeOver(target, to, force)),
+        3 => (any_target(), 0..=SOME, any::<bool>())
+            .prop_map(|(target, to, force)| Op::TakeOver(target, to, force)),
         6 => lease().prop_map(Op::FormerHolder),
-        3 => (any_claim(), lease()).prop_map(|(claim, on)| Op::Allocate(vec![of_run(claim)], on, None)),
-        2 => (any_target(), 0..=SOME, 1..3u32).prop_map(|(target, to, pid)| Op::Collect(target, to, pid)),
-        3 => (any_claim(), lease()).prop_map(|(claim, on)| Op::Allocate(vec![in_slot(claim)], on, None)),
+        3 => (any_claim(), lease())
+            .prop_map(|(claim, on)| Op::Allocate(vec![of_run(claim)], on, None)),
+        2 => (any_target(), 0..=SOME, 1..3u32)
+            .prop_map(|(target, to, pid)| Op::Collect(target, to, pid)),
+        3 => (any_claim(), lease())
+            .prop_map(|(claim, on)| Op::Allocate(vec![in_slot(claim)], on, None)),
         3 => (any_target(), any::<bool>()).prop_map(|(target, closed)| Op::Release(target, closed)),
         1 => select(&NAMES[..]).prop_map(|n| Op::As(force_now(n, "stuck"))),
-        3 => (any_target(), any::<bool>()).prop_map(|(target, forced)| Op::ReleaseRunning(target, forced)),
+        3 => (any_target(), any::<bool>())
+            .prop_map(|(target, forced)| Op::ReleaseRunning(target, forced)),
         2 => any_target().prop_map(Op::Stop),
         2 => any_target().prop_map(Op::Unlist),
         2 => (any_target(), 0..3usize).prop_map(|(target, count)| Op::Loopback(target, count)),
         4 => (any_adoption(), proptest::bool::weighted(0.9), lease())
             .prop_map(|(claim, here, on)| Op::Adopt(claim, here, on)),
-        8 => (any_target(), proptest::option::weighted(0.8, 0..6usize), proptest::bool::weighted(0.2),
-            prop_oneof![Just(0), any::<u32>()])
+        8 => (
+            any_target(),
+            proptest::option::weighted(0.8, 0..6usize),
+            proptest::bool::weighted(0.2),
+            prop_oneof![Just(0), any::<u32>()],
+        )
             .prop_map(|(target, which, or_keep, bits)| Op::Report(target, which, or_keep, bits)),
-        1 => (any_target(), any::<bool>()).prop_map(|(target, closed)| Op::ReleaseEnded(target, closed)),
+        1 => (any_target(), any::<bool>())
+            .prop_map(|(target, closed)| Op::ReleaseEnded(target, closed)),
         1 => (any_judged(), any_leader()).prop_map(|(target, under)| Op::SeenOpen(target, under)),
         3 => (0..2usize).prop_map(Op::ClearKept),
         3 => (0..2usize, 3..1000u32, proptest::bool::weighted(0.7))

@@ -411,10 +411,7 @@ impl goldenscript::Runner for Runner {
                     wait: wait.map(LeaseId),
                     time: time.as_ref().map(duration),
                 };
-                match terms == Terms::default() {
-                    true => allocate(&claims),
-                    false => submit(&claims, terms),
-                }
+                if terms == Terms::default() { allocate(&claims) } else { submit(&claims, terms) }
             }
             Line::Wait(time) => {
                 let (end, mut text) =
@@ -492,10 +489,11 @@ impl goldenscript::Runner for Runner {
                 let whole = |index| GpuChoice::indexes([index], GpuShare::Exclusive);
                 let asked = port.iter().copied().fold(claim(name, worker), Ask::specific);
                 let claims = [gpu.map(whole).into_iter().fold(asked, Ask::gpus).adopts(boot)];
-                match preemptible {
-                    true => submit(&claims, Terms { preemptible: true, ..Terms::default() }),
+                if *preemptible {
+                    submit(&claims, Terms { preemptible: true, ..Terms::default() })
+                } else {
                     // The uid is older than every restore.
-                    false => allocate_knowing(1, &claims),
+                    allocate_knowing(1, &claims)
                 }
             }
             Line::Release { name, token, force: reason, may_run, now } => match reason {

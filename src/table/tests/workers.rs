@@ -175,9 +175,8 @@ fn gpu_and_namespace_belong_to_one_worker() {
     assert_eq!(refusal.to_string(), "network namespace on machine m belongs to worker w1");
     t.ok(register("w2", owned("GPU-1", identity("b1", 8))));
     let patch = WorkerPatch { gpus: Some(owned("GPU-0", None).gpus), ..Default::default() };
-    assert!(
-        matches!(t.refused(update("w2", patch)), Refusal::IdentityTaken { owner, .. } if owner == worker("w1"))
-    );
+    let refusal = t.refused(update("w2", patch));
+    assert!(matches!(refusal, Refusal::IdentityTaken { owner, .. } if owner == worker("w1")));
 
     // When the worker registers after a reboot, its old namespace can be used by another worker.
     t.ok(lose("w1"));

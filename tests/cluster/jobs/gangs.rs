@@ -66,7 +66,7 @@ impl Machine {
     }
 
     fn wait_for_events(&self, count: usize) -> Vec<String> {
-        let events = || Some(self.lines("alice", "events")).filter(|it| it.len() >= count);
+        let events = || Some(self.lines("alice", "events")).filter(|lines| lines.len() >= count);
         wait_within(Duration::from_secs(180), "the events of the ranks", events)
     }
 

@@ -239,10 +239,7 @@ impl LossyCluster {
             self.cluster.kill(*at);
         }
         for at in nodes {
-            self.disks[*at].cut(match all {
-                true => Cut::ForgetsAll,
-                false => Cut::ForgetsSome(rng),
-            });
+            self.disks[*at].cut(if all { Cut::ForgetsAll } else { Cut::ForgetsSome(rng) });
         }
     }
 

@@ -79,10 +79,8 @@ fn spans(history: &History) -> BTreeMap<Resource, Vec<Span>> {
         let permanent = inspect::is_permanent(allocation, with_agents.contains(&allocation.worker));
         let mine = ending_ops.get(allocation.name.as_str()).map_or(&[][..], Vec::as_slice);
         let ends = mine.iter().filter(|op| ends(op, allocation)).map(|op| op.invoked);
-        let until = match permanent {
-            true => ends.min().unwrap_or(Nanos::MAX).max(op.invoked),
-            false => op.invoked,
-        };
+        let until =
+            if permanent { ends.min().unwrap_or(Nanos::MAX).max(op.invoked) } else { op.invoked };
         for (resource, bytes, exclusive) in resources(allocation) {
             let (name, token) = (allocation.name.clone(), allocation.first_token);
             let key = (resource, name.clone(), token, allocation.swaps);

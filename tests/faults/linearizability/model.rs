@@ -118,10 +118,13 @@ impl fmt::Display for Action<'_> {
             Action::Free(holding) => write!(f, "frees {holding}"),
             Action::Found(holding) => write!(f, "finds {holding}"),
             Action::NotFound(name) => write!(f, "does not find {name}"),
-            Action::List(listed) => match listed.is_empty() {
-                true => write!(f, "lists nothing"),
-                false => write!(f, "lists {}", listed.iter().map(|held| held.name).join(", ")),
-            },
+            Action::List(listed) => {
+                if listed.is_empty() {
+                    write!(f, "lists nothing")
+                } else {
+                    write!(f, "lists {}", listed.iter().map(|held| held.name).join(", "))
+                }
+            }
         }
     }
 }

@@ -90,10 +90,8 @@ pub fn by_worker(history: &History) -> BTreeMap<&str, (Vec<Operation<'_>>, Lifet
             let changes = changes.get(holding.name).map_or(&[][..], Vec::as_slice);
             // An incomplete history lacks the requests of agents and supervisors, which can end any
             // holding.
-            let may_end = match history.header.complete {
-                true => earliest_end(observations, changes),
-                false => Some(0),
-            };
+            let may_end =
+                if history.header.complete { earliest_end(observations, changes) } else { Some(0) };
             let (own, lifetime) = lifecycle(holding, observations, may_end);
             operations.extend(own);
             lifetimes.insert(holding.clone(), lifetime);
@@ -173,10 +171,10 @@ fn lifecycle<'a>(
     let mut lifetime = Lifetime {
         certain: first_returned..Nanos::MAX,
         operations: observations.len(),
-        infers_grant: !operations.iter().any(|it| matches!(it.action, Action::Grant(_))),
+        infers_grant: !operations.iter().any(|op| matches!(op.action, Action::Grant(_))),
         infers_end: false,
     };
-    let release = operations.iter().find(|it| matches!(it.action, Action::Free(_)));
+    let release = operations.iter().find(|op| matches!(op.action, Action::Free(_)));
     match (release, may_end) {
         (Some(release), _) => lifetime.certain.end = release.invoked,
         (None, Some(cause)) if cause <= last_invoked => {

@@ -40,9 +40,10 @@ pub fn check_worker<'a>(
             // The predecessors are only a shortcut. The verdict `Invalid` does not rely on them.
             search = new_search();
             if !search.finds_order() {
-                return match search.is_exhausted() {
-                    true => (Verdict::Unknown, None),
-                    false => (Verdict::Invalid, search.into_anomaly()),
+                return if search.is_exhausted() {
+                    (Verdict::Unknown, None)
+                } else {
+                    (Verdict::Invalid, search.into_anomaly())
                 };
             }
         }
@@ -168,9 +169,10 @@ impl<'s, 'a> Search<'s, 'a> {
     /// contradiction. Rarer contradictions only result from a wrong order of concurrent operations.
     fn into_anomaly(self) -> Option<Anomaly<'a>> {
         let rejected = self.rejections.into_inner().into_iter();
-        let (operation, rejections) = rejected
-            .map(|(index, rejections)| (&self.operations[index], rejections))
-            .max_by_key(|(operation, it)| (it.longest_order, Reverse(operation.returned)))?;
+        let (operation, rejections) =
+            rejected.map(|(index, rejections)| (&self.operations[index], rejections)).max_by_key(
+                |(operation, rejections)| (rejections.longest_order, Reverse(operation.returned)),
+            )?;
         let (contradiction, _) = rejections.counts.into_iter().max_by_key(|(_, count)| *count)?;
         Some(Anomaly { operation: operation.clone(), contradiction })
     }

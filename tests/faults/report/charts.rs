@@ -77,7 +77,9 @@ impl Timeline {
         svg(130, |area| {
             let mut chart = builder(area).build_cartesian_2d(self.time.clone(), rates)?;
             self.draw_background(&mut chart, 5, " /s")?;
-            let line = |it: &Series| PathElement::new(it.points.clone(), it.color.stroke_width(2));
+            let line = |series: &Series| {
+                PathElement::new(series.points.clone(), series.color.stroke_width(2))
+            };
             chart.draw_series(series.iter().rev().map(line))?;
             Ok(())
         })

@@ -50,8 +50,9 @@ pub fn render(verdicts: &Verdicts) -> anyhow::Result<String> {
     let rates = latencies.iter().map(|series| rate(series, end)).collect_vec();
 
     let mut workers = Vec::new();
-    for partition in
-        partitions.iter().sorted_by_key(|it| Reverse((it.verdict, it.operations.len())))
+    for partition in partitions
+        .iter()
+        .sorted_by_key(|partition| Reverse((partition.verdict, partition.operations.len())))
     {
         workers.push(json!({
             "name": partition.worker,
@@ -98,7 +99,12 @@ fn rule_verdict(verdicts: &Verdicts, rule: Rule, meaning: &str) -> Value {
         (true, true) => Verdict::Valid.name(),
         (true, false) => "unchecked",
     };
-    json!({ "name": format!("{rule:?}"), "meaning": meaning, "verdict": verdict, "violations": violations })
+    json!({
+        "name": format!("{rule:?}"),
+        "meaning": meaning,
+        "verdict": verdict,
+        "violations": violations,
+    })
 }
 
 /// The times of all anomalies, and of the first violation of each rule whose text has "op N" or "N
@@ -117,7 +123,7 @@ fn violation_times(verdicts: &Verdicts) -> Vec<f64> {
         times.max()
     };
     let first = verdicts.rules.violations.iter().dedup_by(|a, b| a.rule == b.rule);
-    let anomalies = verdicts.anomalies().into_iter().map(|(_, it)| it.operation.returned);
+    let anomalies = verdicts.anomalies().into_iter().map(|(_, anomaly)| anomaly.operation.returned);
     first.filter_map(|violation| time_in(&violation.what)).chain(anomalies).map(seconds).collect()
 }
 
@@ -177,7 +183,8 @@ fn rate(latencies: &Series, end: f64) -> Series {
 /// One bar for each port of each holding.
 fn holders(partition: &Partition) -> Vec<Bar> {
     let mut ports: BTreeMap<u32, Vec<Bar>> = BTreeMap::new();
-    for (holding, lifetime) in partition.lifetimes.iter().sorted_by_key(|(_, it)| it.certain.start)
+    for (holding, lifetime) in
+        partition.lifetimes.iter().sorted_by_key(|(_, lifetime)| lifetime.certain.start)
     {
         let time = span(lifetime.certain.start, lifetime.certain.end);
         for port in &holding.ports {
@@ -206,11 +213,11 @@ fn operation_bar(lane: String, operation: &Operation, color: RGBColor) -> Bar {
 /// it.
 fn explain(partition: &Partition, anomaly: &Anomaly) -> anyhow::Result<Value> {
     let Anomaly { operation: rejected, contradiction } = anomaly;
-    let contains = |it: &&Operation| it.action.holdings().contains(&contradiction.holding());
+    let contains = |op: &&Operation| op.action.holdings().contains(&contradiction.holding());
     let mut others =
-        partition.operations.iter().filter(contains).filter(|it| it.invoked != rejected.invoked);
+        partition.operations.iter().filter(contains).filter(|op| op.invoked != rejected.invoked);
     let first = others.next();
-    let last = others.find_or_last(|it| matches!(it.action, Action::Free(_)));
+    let last = others.find_or_last(|op| matches!(op.action, Action::Free(_)));
     let shown = first.into_iter().chain(last).map(|other| (other, HOLDERS[0]));
     let shown = shown.chain([(rejected, VIOLATION)]);
     let (mut bars, mut steps) = (Vec::new(), Vec::new());

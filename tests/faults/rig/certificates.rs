@@ -85,12 +85,11 @@ impl Certificates {
                 .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         let output = command.output().map_err(|e| format!("{}: {e}", self.binary.display()))?;
-        match output.status.success() {
-            true => Ok(()),
-            false => {
-                let why = String::from_utf8_lossy(&output.stderr);
-                Err(format!("portwarden certs {arguments}: {why}"))
-            }
+        if output.status.success() {
+            Ok(())
+        } else {
+            let why = String::from_utf8_lossy(&output.stderr);
+            Err(format!("portwarden certs {arguments}: {why}"))
         }
     }
 
@@ -111,10 +110,7 @@ impl Certificates {
 
     /// The flags of `serve` for the certificate of a node.
     pub fn node_flags(&self, id: u64) -> Vec<String> {
-        match self.plain {
-            true => vec!["--insecure".into()],
-            false => self.flags(&format!("node{id}")),
-        }
+        if self.plain { vec!["--insecure".into()] } else { self.flags(&format!("node{id}")) }
     }
 
     /// The credentials of a client in this process. Load them once: while a fault replaces the

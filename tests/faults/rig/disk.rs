@@ -35,9 +35,10 @@ impl Disk {
         let options = format!("size={SMALL},mode=700");
         let mut mount = Command::new("mount");
         let mounted = mount.args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(at).status();
-        match mounted.is_ok_and(|status| status.success()) {
-            true => Ok(Disk::Small(at.into())),
-            false => Err(format!("no tmpfs at {}", at.display())),
+        if mounted.is_ok_and(|status| status.success()) {
+            Ok(Disk::Small(at.into()))
+        } else {
+            Err(format!("no tmpfs at {}", at.display()))
         }
     }
 

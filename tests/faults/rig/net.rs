@@ -185,10 +185,7 @@ impl Host {
                 let enter = |file: &File| libc::setns(file.as_raw_fd(), libc::CLONE_NEWNET);
                 let moved = file.as_ref().map_or(0, enter);
                 let bound = libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
-                match moved == 0 && bound == 0 {
-                    true => Ok(()),
-                    false => Err(std::io::Error::last_os_error()),
-                }
+                if moved == 0 && bound == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
             });
         }
     }
@@ -197,12 +194,11 @@ impl Host {
 fn ip(args: &[&str]) -> Result<(), String> {
     let output = Command::new("ip").args(args).output();
     let output = output.map_err(|e| format!("ip (of iproute2) does not run: {e}"))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => {
-            let why = String::from_utf8_lossy(&output.stderr).into_owned();
-            Err(format!("ip {}: {why}", args.join(" ")))
-        }
+    if output.status.success() {
+        Ok(())
+    } else {
+        let why = String::from_utf8_lossy(&output.stderr).into_owned();
+        Err(format!("ip {}: {why}", args.join(" ")))
     }
 }
 

@@ -255,9 +255,10 @@ pub fn workers() -> Vec<v1::RegisterRequest> {
 /// Competes for the few ports of the hot worker, and sometimes for a shared name.
 async fn hot(a: &mut Actor) {
     let shared = a.rng.random_bool(0.4);
-    let name = match shared {
-        true => format!("shared{}", a.rng.random_range(0..SHARED_NAMES)),
-        false => a.own_name(),
+    let name = if shared {
+        format!("shared{}", a.rng.random_range(0..SHARED_NAMES))
+    } else {
+        a.own_name()
     };
     let claim = hot_claim(name, a.uid());
     let mut granted = a.allocate(vec![claim.clone()]).await;
@@ -293,9 +294,10 @@ async fn gangs(a: &mut Actor) {
     let count = a.rng.random_range(2..6);
     let claims = (0..count).map(|i| {
         let (name, uid) = (format!("{}-{i}", a.own_name()), a.uid());
-        match a.rng.random_bool(0.3) {
-            true => hot_claim(name, uid),
-            false => random_claim(name, uid, &mut a.rng),
+        if a.rng.random_bool(0.3) {
+            hot_claim(name, uid)
+        } else {
+            random_claim(name, uid, &mut a.rng)
         }
     });
     let claims: Vec<_> = claims.collect();

@@ -19,9 +19,12 @@ use super::descriptors::{
 const INTRODUCTION: &str = "\
 # API reference
 
-Every node serves these methods with gRPC, as the package [`portwarden.v1`](../../proto/portwarden/v1), and as
-[JSON over HTTP](../guides/http.md). In JSON, the names of fields are in lowerCamelCase. [Write a scheduler](../guides/schedulers.md) shows
-how the methods work together. If the cluster identifies its callers, each method needs a [role](../guides/security.md#roles).";
+Every node serves these methods with gRPC, as the package \
+[`portwarden.v1`](../../proto/portwarden/v1), and as
+[JSON over HTTP](../guides/http.md). In JSON, the names of fields are in lowerCamelCase. \
+[Write a scheduler](../guides/schedulers.md) shows
+how the methods work together. If the cluster identifies its callers, each method needs a \
+[role](../guides/security.md#roles).";
 
 /// The path of the statement `package` in the descriptor of a file.
 const PACKAGE_STATEMENT: &[i32] = &[2];

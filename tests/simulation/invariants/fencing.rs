@@ -10,11 +10,11 @@ pub fn check(command: &Command, events: &[Event]) -> Result<(), String> {
     {
         return Err(format!("fencing: the takeover of {name} has left token {token} valid"));
     }
-    let Command::Release {
-        name,
-        authority:
-            Holder(token) | HolderSawClosed(token) | HolderMayRun(token) | HolderSawExit { token, .. },
-    } = command
+    let Command::Release { name, authority } = command else { return Ok(()) };
+    let (Holder(token)
+    | HolderSawClosed(token)
+    | HolderMayRun(token)
+    | HolderSawExit { token, .. }) = authority
     else {
         return Ok(());
     };

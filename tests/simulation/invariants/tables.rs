@@ -150,10 +150,11 @@ impl Tables {
         match self.states.get(&applied) {
             // The equality ignores the indexes of the table, so the invariants check those.
             Some(state) if *state == view.table.state => {
-                match applied.is_multiple_of(INVARIANTS_EVERY) {
-                    true => check_invariants(&view.table.state)
-                        .map_err(|why| format!("table invariants of node {}: {why}", view.id)),
-                    false => Ok(()),
+                if applied.is_multiple_of(INVARIANTS_EVERY) {
+                    check_invariants(&view.table.state)
+                        .map_err(|why| format!("table invariants of node {}: {why}", view.id))
+                } else {
+                    Ok(())
                 }
             }
             Some(state) => Err(format!(

@@ -237,9 +237,10 @@ impl Running {
                 tokio::time::advance(missed).await;
             }
             tokio::time::sleep_until(until).await;
-            match software.is_finished() {
-                true => Some(software.await.unwrap_or_else(|error| error.to_string())),
-                false => None,
+            if software.is_finished() {
+                Some(software.await.unwrap_or_else(|error| error.to_string()))
+            } else {
+                None
             }
         })
     }

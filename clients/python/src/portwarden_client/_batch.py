@@ -84,6 +84,7 @@ class Batcher:
         adopts = any("adopt" in claim for claim in request.get("claims", ()))
         if path not in self._paths or adopts or len(body) > CALL_MAX_BYTES:
             return await send(path, lambda: body, limit)
+
         self._in_flight += 1
         try:
             if self._in_flight > 1:
@@ -111,10 +112,12 @@ class Batcher:
             group = self._open[key] = _Group()
             group.task = loop.create_task(self._send_group(send, path, key, group))
             group.task.add_done_callback(functools.partial(self._finish, key, group))
+
         call = _Call(body, limit, loop.create_future())
         group.calls.append(call)
         group.size_bytes += len(body)
         group.waiting += 1
+
         try:
             return await call.result
         finally:
@@ -137,6 +140,7 @@ class Batcher:
         self._seal(key, group)
         if len(group.calls) == 1:
             return None
+
         limit = min(call.limit for call in group.calls)
         try:
             if path in READS:
@@ -147,6 +151,7 @@ class Batcher:
             if refused.code == "permission_denied":
                 self._paths.discard(path)
             return None
+
         if not isinstance(results, list) or len(results) != len(group.calls) or None in results:
             raise Uncertain("the response does not have one result for each command")
         return results

@@ -222,6 +222,7 @@ class Caller(Generic[E]):
         request_id = str(uuid.uuid4())
         rotation = Rotation(self.endpoints)
         failures: dict[str, str] = {}
+
         while time.monotonic() < deadline:
             requested_pause = None
             try:
@@ -248,12 +249,14 @@ class Caller(Generic[E]):
             else:
                 self.answered(rotation)
                 return response
+
             log.debug("an attempt of %s failed: %s", method.path, failure)
             pause = rotation.move_on(requested_pause)
             left = deadline - time.monotonic()
             if not uncertain and left < pause + min(ATTEMPT_TIME_MIN, self.timeout / 20):
                 break
             await self.transport.sleep(max(min(pause, left), 0))
+
         if uncertain:
             raise errors.OutcomeUnknown(uncertain)
         why = "; ".join(failures.values()) or "the timeout is too short for a single attempt"
@@ -295,6 +298,7 @@ class Caller(Generic[E]):
         }
         if request_id:
             headers["X-Request-Id"] = request_id
+
         server = self.server(endpoint)
         try:
             reply = await self.transport.post(server, PATH_PREFIX + path, headers, body, limit)
@@ -336,6 +340,7 @@ class Caller(Generic[E]):
         """
         if self.endpoints.has_answered(rotation.endpoint):
             return
+
         why: dict[str, str] = {}
         limit = min(deadline - time.monotonic(), ATTEMPT_TIMEOUT)
         asks: list[Work[str]]
@@ -346,6 +351,7 @@ class Caller(Generic[E]):
             asks.append(self._ask_addresses)
         if len(asks) == rotation.size == 1 and self.endpoints.has_members:
             return  # there is no other endpoint
+
         found = await (asks[0]() if len(asks) == 1 else self.transport.first(asks, NEXT_AFTER))
         if found is None:
             reason = why.pop(rotation.endpoint, "no response in time")
@@ -353,6 +359,7 @@ class Caller(Generic[E]):
                 failures.update({name: f"{name}: {error}" for name, error in why.items()})
             rotation.skip_round()
             raise NotDone(reason)
+
         rotation.use(found)
         if deadline - time.monotonic() < min(ATTEMPT_TIME_MIN, self.timeout / 20):
             raise NotDone("the endpoint answered too late")

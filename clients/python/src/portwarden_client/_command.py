@@ -55,6 +55,7 @@ def claim_flags(claim: Claim) -> list[str]:
     for field in unsupported:
         if getattr(claim, field):
             raise _unsupported(f"Claim.{field}")
+
     return [
         *flags(
             worker=claim.worker,
@@ -83,9 +84,11 @@ def _port_flags(requests: Sequence[Ports]) -> list[str]:
             ranked.append((1, f"--port={name}{ports.number or 'any'}"))
         else:
             raise _unsupported(repr(ports))
+
     ranks = [rank for rank, _ in ranked]
     if ranks != sorted(ranks) or ranks.count(0) > 1 or ranks.count(2) > 1:
         raise _unsupported("ports in another order than: one count, single ports, one band")
+
     ranges = {ports.range for ports in requests} or {""}
     if len(ranges) > 1:
         raise _unsupported("ports of several ranges")
@@ -133,6 +136,7 @@ def connection(
         # The command has no scheme for TLS. Without a CA it refuses these endpoints, as it must.
         listed = listed.replace("https://", "") if sources.ca else listed
         given += flags(endpoints=listed, client_config=os.devnull)
+
     # Every user can read the arguments of a process. This file has no name, so it cannot remain.
     with tempfile.TemporaryFile("w", buffering=1) as file:
         if sources.token is not None:

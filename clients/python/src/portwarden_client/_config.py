@@ -53,10 +53,13 @@ def load(given: Sources) -> Config:
     endpoints = table.get("endpoints", [])
     if not isinstance(endpoints, list) or not all(isinstance(one, str) for one in endpoints):
         raise ValueError(f"cannot use {path}: endpoints must be a list of strings")
+
     listed = [one.strip() for one in (_variable("endpoints") or "").split(",") if one.strip()]
     variables = _sources(_variable)
     own = given.over(variables)
     worker = _variable("worker") or text("worker")
+
+    # The local socket is the default, unless an argument or a variable implies a remote cluster.
     if not (listed or own.ca or given.cert or variables.cert):
         local = file("socket")
         if local and _is_forged(local):
@@ -68,6 +71,7 @@ def load(given: Sources) -> Config:
             if local and not worker and (link := local.with_suffix(".worker")).is_symlink():
                 worker = os.readlink(link)
         listed = [f"{UNIX}{local.absolute()}"] if local else []
+
     if listed and listed[0].startswith(UNIX):
         return Config(listed, given.over(Sources(token_file=variables.token_file)), worker)
     return Config(listed or endpoints or [DEFAULT_ENDPOINT], own.over(_sources(file)), worker)

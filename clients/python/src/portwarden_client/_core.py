@@ -94,13 +94,16 @@ class Core(Generic[E]):
         if endpoints is None:
             config = _config.load(sources)
             endpoints, sources = config.endpoints, config.credentials
+
         credentials = Credentials(sources)
         scheme, names = parse_endpoints(endpoints, credentials.need_tls)
         if scheme == "https":
             credentials.context()  # reports invalid files now, and not in the first call
+
         saved = SavedMembers(members_dir, names) if members_dir is not None else None
         found = Endpoints(names, saved, ReplacedClusters(members_dir))
         self._caller = Caller(transport, credentials, scheme, found, timeout)
+
         self._keeper = Keeper(self._caller)
         self._withdrawals = Withdrawals(self._caller)
         self._queue = Queue(self._caller, self._withdrawals)
@@ -177,6 +180,7 @@ class Core(Generic[E]):
         """
         gang = [claims] if isinstance(claims, Claim) else claims
         terms = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
+
         if wait > 0:
             allocations, lease = await self._wait(lambda _: gang, terms, wait, LEASE_TTL)
             try:
@@ -214,6 +218,8 @@ class Core(Generic[E]):
             except BaseException as cause:
                 await self._end_unused(lease, cause)
                 raise
+
+            # The request has lost its place in the queue, so it starts over on a new lease.
             await self._end(lease)
 
     async def _allocate(
@@ -250,6 +256,7 @@ class Core(Generic[E]):
             if isinstance(cause, errors.OutcomeUnknown):
                 cause.claims = named if keeps_grant else list(claims)
             raise
+
         self._revision.record(response.revision)
         return response
 
@@ -308,6 +315,7 @@ class Core(Generic[E]):
                 existing, accepted = taken.metadata, SAME_START if claim.uid else ANY_START
                 if "ticket" in existing or existing.get("difference") not in accepted:
                     raise
+
             # If that allocation has ended meanwhile, the next turn can create a new one.
             with contextlib.suppress(errors.NotFound):
                 found = await self._caller.call(calls.GET, {"name": existing["name"]}, deadline)
@@ -362,11 +370,13 @@ class Core(Generic[E]):
             if error.code != "failed_precondition" or "TOKEN" in error.preconditions:
                 raise
             failure = error
+
         # The allocation may linger, because the deadline for the confirmation has passed.
         try:
             response = await self._caller.call(calls.GET, {"name": allocation.name}, deadline)
         except errors.PortwardenError:
             raise failure from None
+
         found = response.allocation
         if (found.token, found.ports) == (allocation.token, allocation.ports):
             if found.phase == "LINGERING":
@@ -459,6 +469,7 @@ class Core(Generic[E]):
         found = next(filter(is_own, listing), None)
         if found is None or found.must_end:
             return found.stop if found else None
+
         changes = self.watch(listing.revision + 1, worker=held.worker, name_prefix=held.name)
         async with changes:
             async for event in changes:
@@ -588,6 +599,7 @@ class Core(Generic[E]):
                 listing.clear()
                 restarts, token = restarts + 1, ""
                 continue
+
             listing.extend(items(page))
             token = page.next_page_token
             if not token:
@@ -667,6 +679,7 @@ class Core(Generic[E]):
             granted, lease = await self._wait(gang, terms, wait, ttl)
         else:
             lease = await self._grant(ttl)
+
         try:
             if not granted:
                 response = await self._allocate(gang(lease.id), terms, self._caller.deadline())
@@ -680,6 +693,7 @@ class Core(Generic[E]):
                 self._withdrawals.add(granted)
             await self._end_unused(lease, cause)
             raise
+
         held = AsyncHeld(self, granted[0], lease)
         async with self._ending(lease, held):
             yield held
@@ -723,6 +737,7 @@ class Core(Generic[E]):
         """
         if isinstance(argv, str):
             raise TypeError('argv must be a list; for a shell command, pass ["sh", "-c", command]')
+
         command = [_command.find_binary(), "run", *_command.claim_flags(_on_own_worker(claim))]
         command += _command.flags(
             wait=wait < math.inf and _command.duration(wait),
@@ -732,6 +747,7 @@ class Core(Generic[E]):
             ready=ready,
             private=private,
         )
+
         with _command.connection(*self._given) as (connection, inherited):
             command += [*connection, *flags, claim.name, "--", *(os.fspath(word) for word in argv)]
             env = {**inherited, **(env or {})}
@@ -764,6 +780,7 @@ class Core(Generic[E]):
         """Releases an allocation and ends its lease. Failed calls continue in the background."""
         if not lease._is_own():
             return
+
         self._keeper.remove(lease)
         try:
             if held is not None:

@@ -69,6 +69,7 @@ class Credentials:
             raise ValueError("pass either token or token_file, not both")
         if sources.key is not None and sources.cert is None:
             raise ValueError("key needs the certificate that belongs to it: pass cert, too")
+
         files = [file for file in (sources.ca, sources.cert, sources.key) if file is not None]
 
         def load_context() -> ssl.SSLContext:
@@ -80,6 +81,7 @@ class Credentials:
 
         self._context = Reloaded(files, load_context)
         self.need_tls = sources != Sources()
+
         self._token: Reloaded[str] | None = None
         if sources.token_file is not None:
             file = sources.token_file

@@ -32,6 +32,7 @@ def parse_endpoints(endpoints: str | Sequence[str], need_tls: bool) -> tuple[str
         if len(given) != 1 or not given[0].startswith(f"{UNIX}/"):
             raise ValueError(f"endpoints {given!r}: a socket must be unix:/PATH, without others")
         return "unix", list(given)
+
     schemes, names = set(), []
     for endpoint in given:
         has_scheme = "://" in endpoint
@@ -48,8 +49,10 @@ def parse_endpoints(endpoints: str | Sequence[str], need_tls: bool) -> tuple[str
             raise ValueError(
                 f"endpoint {endpoint!r} must use https, because of the certificate or access token"
             )
+
         schemes.add(url.scheme)
         names.append(url.netloc)
+
     if len(schemes) != 1:
         raise ValueError("give at least one endpoint, and http or https for all of them")
     return schemes.pop(), names

@@ -198,6 +198,7 @@ class AsyncConnection(Connection):
             async with timeout(limit):
                 found = await self._loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
             addresses = [str(address[0]) for *_, address in found]
+
         # asyncio itself would spend all the time on a first address that drops the packets.
         limit = min(limit / len(addresses), CONNECT_TIMEOUT * (2 if self.server.tls else 1))
         for address in addresses:

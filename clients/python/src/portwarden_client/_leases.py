@@ -114,16 +114,19 @@ class Keeper(Generic[E]):
                     self._is_running = lambda: False
                     return
                 leases = sorted(self._leases.values(), key=lambda lease: lease._due)
+
             now = clock()
             due = [lease for lease in leases if lease._due <= now][:KEEP_ALIVE_LEASES_MAX]
             if not due:
                 await self._caller.transport.pause(min(leases[0]._due - now, WAIT_MAX))
                 continue
+
             # The timeout leaves time to renew all leases at another node.
             limit = max(
                 min(lease._ttl for lease in leases) / RENEWALS_PER_TTL, RESPONSE_TIMEOUT_MIN
             )
             limit = min(limit * 2 ** min(overdue, 8), ATTEMPT_TIMEOUT)
+
             try:
                 await self._caller.find(rotation, time.monotonic() + limit)
                 await self._renew(due, rotation.endpoint, limit)

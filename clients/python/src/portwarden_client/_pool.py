@@ -34,6 +34,7 @@ class Pool:
             connection = self._new(server)
             await connection.connect(limit)
             self._all.add(connection)
+
         try:
             self._check_open()
             await connection.request("POST", path, headers, body(), limit)
@@ -42,6 +43,7 @@ class Pool:
             # The next request on this connection could receive the response to this one.
             self._discard(connection)
             raise
+
         with self._lock:
             self._idle.append((time.monotonic(), connection))
         return reply

@@ -72,6 +72,7 @@ def classify(problem: dict[str, Any], has_token: bool) -> NotDone | Uncertain | 
     info = details.get("ErrorInfo", {})
     reason = info.get("reason", "") if info.get("domain") == DOMAIN else ""
     pause = _seconds(details.get("RetryInfo", {}).get("retryDelay"))
+
     if reason == "NOT_READY" and "replaced_cluster" in info.get("metadata", {}):
         return Replaced(text, info["metadata"]["replaced_cluster"])
     if reason in ("NOT_READY", "NOT_EXECUTED", "NOT_LEADER"):
@@ -82,10 +83,13 @@ def classify(problem: dict[str, Any], has_token: bool) -> NotDone | Uncertain | 
         return NotDone(_NOT_SERVED)
     if reason == "OUTCOME_UNKNOWN" or (code in _UNCERTAIN and reason != "PORTS_CLOSING"):
         return Uncertain(text.removeprefix("outcome unknown: "))
+
+    # Every other status is a refusal.
     violations = details.get("PreconditionFailure", {}).get("violations", [])
     preconditions = {violation.get("type", "") for violation in violations}
     missing = details.get("ResourceInfo", {}).get("resourceType") if code == "not_found" else None
     has_ended = has_token and missing == "allocation"
+
     refused: type[errors.Refused]
     if reason == "TAKEN_OVER":
         refused = errors.TakenOver

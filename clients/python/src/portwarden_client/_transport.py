@@ -149,6 +149,7 @@ class BlockingTransport:
                     await complete(work)  # an exiting interpreter starts no threads
             elif not running:
                 return None
+
             with contextlib.suppress(queue.Empty):
                 result = results.get(timeout=delay)
                 running -= 1
@@ -198,12 +199,14 @@ class AsyncTransport:
             self.reset()
             self._loop, self._woken = loop, asyncio.Event()
             self._permits = asyncio.Semaphore(REQUESTS_MAX)
+
         permits = self._permits
         try:
             async with timeout(limit if permits.locked() else None):
                 await permits.acquire()
         except asyncio.TimeoutError:
             raise NotSent("no connection in time") from None
+
         try:
             return await self._pool.post(server, path, headers, body, limit)
         finally:
@@ -226,6 +229,7 @@ class AsyncTransport:
                     running.add(asyncio.create_task(work()))
                 elif not running:
                     return None
+
                 ended, running = await asyncio.wait(
                     running, timeout=delay, return_when=asyncio.FIRST_COMPLETED
                 )

@@ -75,9 +75,11 @@ class AsyncWatch:
                 continue
             except (NotDone, Uncertain, errors.Refused) as error:
                 failure = error
+
             await self.aclose()
             deadline = deadline or self._caller.deadline()
             self._check_refusal(failure, deadline)
+
             why = f"{self._rotation.endpoint}: {failure}"
             pause = self._rotation.move_on(getattr(failure, "pause", None))
             pause = max(pause, RETURN_PAUSE * random.uniform(0.5, 1.5))
@@ -85,6 +87,7 @@ class AsyncWatch:
             if left <= 0:
                 raise errors.Unavailable(f"no node serves the watch: {why}")
             await self._caller.transport.sleep(min(pause, left))
+
         return self._ready.popleft()
 
     async def aclose(self) -> None:
@@ -117,10 +120,12 @@ class AsyncWatch:
             raise NotDone(str(error)) from error
         except Broken as error:
             raise Uncertain(str(error)) from error
+
         if self._replaced != self._caller.endpoints.replaced.headers():
             raise Uncertain("the stream may come from a replaced cluster")
         if not received:
             raise Uncertain("the node closed the stream")
+
         *messages, self._received = (self._received + received).split(b"\n\n")
         for message in messages:
             self._take(dict(_fields(message)))
@@ -129,11 +134,13 @@ class AsyncWatch:
         query = dict(self._filters)
         if self._seen is not None:
             query["fromRevision"] = str(self._seen + 1)
+
         await self._caller.find(self._rotation, self._caller.deadline())
         path = f"{PATH_PREFIX}Allocator/Watch?{urlencode(query)}"
         stream = self._caller.transport.connection(self._caller.server(self._rotation.endpoint))
         await stream.connect(SILENCE_MAX)
         self._replaced = self._caller.endpoints.replaced.headers()
+
         try:
             await stream.request("GET", path, self._caller.headers(), b"", SILENCE_MAX)
             if stream.status != 200:
@@ -152,6 +159,7 @@ class AsyncWatch:
         kind = message.get("event")
         if kind is None:
             return  # a comment, which keeps the connection open
+
         try:
             data = json.loads(message["data"])
             if kind == "end":
@@ -166,8 +174,11 @@ class AsyncWatch:
                     self._incomplete.append(event)
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise Uncertain(f"cannot decode the changes: {error!r}") from error
+
         self._caller.answered(self._rotation)
         self._compacted, self._failed = None, set()
+
+        # The caller receives the events of a revision only when all of them have arrived.
         if not self._incomplete or self._incomplete[-1].revision <= complete:
             self._ready.extend(self._incomplete)
             self._incomplete = []

@@ -95,6 +95,7 @@ class Withdrawals:
                     self._is_running = lambda: False
                     return
                 oldest = self._pending[0]
+
             deadline = oldest.since + WITHDRAWAL_TIMEOUT
             try:
                 await self._send(oldest, deadline)

@@ -90,6 +90,7 @@ class Gpus:
             message["minMemoryBytes"] = str(memory_bytes(self.min_memory))
         if self.linked:
             message["linked"] = True
+
         if isinstance(self.memory, Mapping):
             by_index = {str(index): str(memory_bytes(each)) for index, each in self.memory.items()}
             return {**message, "memoryByIndex": by_index}
@@ -144,6 +145,7 @@ class Claim:
         """`revision` is one that the client received before it chose the uid, or 0."""
         if self.worker and (self.selector or self.spread):
             raise ValueError(f"claim {self.name!r} has both a worker and a selector or spread")
+
         select = {"selector": self.selector, "policy": "SPREAD" if self.spread else "BINPACK"}
         exclude = [{"worker": name, "gpus": list(gpus)} for name, gpus in self.exclude.items()]
         return {
@@ -193,12 +195,14 @@ def _gpu_variables(gpus: Sequence[Gpu]) -> dict[str, str]:
     # A GPU of an unknown vendor counts as NVIDIA's.
     nvidia = _gpu_ids([gpu for gpu in gpus if gpu.vendor != "amd"])
     amd = _gpu_ids([gpu for gpu in gpus if gpu.vendor == "amd"])
+
     env = {"CUDA_VISIBLE_DEVICES": ",".join(nvidia)}
     # An empty value would mean all GPUs to some container runtimes.
     env["NVIDIA_VISIBLE_DEVICES"] = ",".join(nvidia) or "void"
     if nvidia:
         # Without this, CUDA numbers the fastest GPU first.
         env["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
+
     # A GPU of an unknown vendor may be AMD's, whose programs read CUDA_VISIBLE_DEVICES, too.
     if amd or all(gpu.vendor for gpu in gpus):
         env["ROCR_VISIBLE_DEVICES"] = ",".join(amd)

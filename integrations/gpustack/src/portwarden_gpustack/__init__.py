@@ -65,6 +65,8 @@ class PortwardenPorts:
         with self._portwarden_lock:
             self._refused.clear()
             self._use_managed_range()
+
+            # An instance that already has ports keeps them if they are available.
             if mi.port:
                 try:
                     self._claim(mi, [workers[self._worker_id]])
@@ -74,6 +76,8 @@ class PortwardenPorts:
                     # All workers of an instance use the same ports, so one of them cannot change.
                     if len(workers) > 1:
                         raise
+
+            # GPUStack proposes ports until portwarden grants them.
             refusal = None
             while True:
                 _clear_ports(mi)
@@ -84,6 +88,7 @@ class PortwardenPorts:
                         raise
                     # The refusal says why GPUStack has run out of ports.
                     raise refusal from exhausted
+
                 try:
                     self._claim(mi, workers.values())
                     return
@@ -102,6 +107,7 @@ class PortwardenPorts:
         """Replaces GPUStack's range with portwarden's first one, unless portwarden manages it."""
         if self._has_managed_range:
             return
+
         name = self._worker_name
         ranges = next((one.ranges for one in self._portwarden.workers() if one.name == name), [])
         if not ranges:
@@ -109,6 +115,7 @@ class PortwardenPorts:
                 f"portwarden has no worker {name} with a port range; give the worker the same name "
                 "in `portwarden up --worker` and in `gpustack start --worker-name`"
             )
+
         own = self._config.service_port_range
         first, last = map(int, own.split("-"))
         if not any(one.first <= first and last <= one.last for one in ranges):
@@ -123,6 +130,7 @@ class PortwardenPorts:
         """
         numbers = _ports(mi)
         ports = [Ports(number=run[0], count=len(run), band=True) for run in _runs(numbers)]
+
         missing = []
         for worker in workers:
             name, labels = f"{mi.name}/{worker}", {LABEL: worker}
@@ -136,6 +144,7 @@ class PortwardenPorts:
             except NotFound:
                 pass
             missing.append(claim)
+
         if missing:
             self._portwarden.allocate(missing)
 

@@ -24,6 +24,7 @@ def main() -> None:
         version = metadata.version("gpustack")
     except metadata.PackageNotFoundError:
         sys.exit(f"error: GPUStack is not installed in {sys.prefix}; install both packages there")
+
     tested = " or ".join(TESTED_VERSIONS)
     if missing := _missing_hooks():
         sys.exit(
@@ -32,6 +33,7 @@ def main() -> None:
         )
     if version not in TESTED_VERSIONS:
         print(f"warning: GPUStack {version} is untested; use {tested}", file=sys.stderr)
+
     start: Any = import_module("gpustack.cmd.start")
     start.run_worker = run_worker
     import_module("gpustack.main").main()

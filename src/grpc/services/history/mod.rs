@@ -64,6 +64,7 @@ impl Filter {
             let limit = format!("at most until_ms, which is {until_ms}");
             return Err(errors::invalid(Invalid::new("filter.since_ms", since_ms, limit)));
         }
+
         // `alice` can be a token or a Unix user. The table cannot resolve the name, because the
         // token may have been revoked since. So the filter matches both.
         let owners = match owner.strip_prefix("token:") {
@@ -71,7 +72,10 @@ impl Filter {
             Some(token) => vec![token.into()],
             None => vec![owner.clone(), format!("unix:{owner}")],
         };
-        owners.first().map(|owner| Owner::parse(owner)).transpose().map_err(errors::invalid)?;
+        if let Some(owner) = owners.first() {
+            Owner::parse(owner).map_err(errors::invalid)?;
+        }
+
         Ok(Filter {
             since_ms: *since_ms,
             until_ms,
@@ -104,8 +108,10 @@ impl Filter {
         };
         let has_name = |name: &InstanceName| {
             let prefix = record.name.strip_suffix(name.as_str());
-            prefix.is_some_and(|it| it.is_empty() || self.any_prefix && it.ends_with('/'))
+            prefix
+                .is_some_and(|prefix| prefix.is_empty() || self.any_prefix && prefix.ends_with('/'))
         };
+
         self.overlaps(record.granted_at_ms, record.end.as_ref().map_or(0, |end| end.at_ms))
             && self.worker.as_ref().is_none_or(|worker| worker.as_str() == record.worker)
             && self.name.as_ref().is_none_or(has_name)
@@ -220,6 +226,7 @@ impl HistoryQuery {
             (None, _) => api.latest_revision(deadline).await?,
         };
         let view = node.read_stale(required, deadline).await.map_err(Failure::Call)?.state.clone();
+
         let first =
             Cursor { revision: view.revision, position: Position::Existing { after: None } };
         let cursor = self.cursor.clone().unwrap_or(first);
@@ -228,6 +235,7 @@ impl HistoryQuery {
             Position::Ended { .. } => cursor.revision,
         };
         node.history().flush(needed, deadline).await?;
+
         let search = self.clone();
         let history = node.history().clone();
         let built = api.inner.builders.run(deadline, move || {
@@ -237,10 +245,12 @@ impl HistoryQuery {
                     Walk { filter: &search.filter, view: &view, reader, revision: cursor.revision };
                 walk.page(cursor.position.clone(), needed, |record| add(&mut page, record))
             };
-            let end = match history.is_enabled() {
-                true => history.read(|reader| walk(Some(reader))),
-                false => walk(None).map_err(|error| error.to_string()),
+            let end = if history.is_enabled() {
+                history.read(|reader| walk(Some(reader)))
+            } else {
+                walk(None).map_err(|error| error.to_string())
             };
+
             // The store of this node has failed. After `NOT_READY`, the client retries at another
             // node.
             let end = end.map_err(CallError::NotReady)?;
@@ -279,6 +289,7 @@ impl Walk<'_> {
             examined += 1 + (record.ports.len() + record.labels.len()) / ITEMS_PER_RECORD;
             (!self.filter.matches(&record) || add(record)) && examined < EXAMINED_MAX
         };
+
         let end = |next: Option<Position>| {
             let next =
                 next.map(|position| Cursor { revision: self.revision, position }.to_string());
@@ -286,6 +297,7 @@ impl Walk<'_> {
             let revision = self.revision.0;
             Ok(Some(PageEnd { gaps, next_page_token: next.unwrap_or_default(), revision }))
         };
+
         let before = match start {
             Position::Ended { before } => before,
             Position::Existing { after } => {
@@ -300,6 +312,7 @@ impl Walk<'_> {
                 (self.revision.0 + 1, 0)
             }
         };
+
         end(self.scan((0, 0)..before, visit)?.map(|before| Position::Ended { before }))
     }
 
@@ -460,6 +473,7 @@ impl Method for Sum {
             sums.entry(group).or_default().add(&part);
             sums.len() < GROUPS_MAX
         };
+
         let (sums, PageEnd { gaps, next_page_token, revision }) =
             search.page(&services.api, context, add).await?;
         let sums = sums.into_iter().map(|(group, sum)| v1::HistorySum { group, ..sum }).collect();
@@ -473,12 +487,14 @@ fn use_of(record: &v1::HistoryRecord, filter: &Filter, now_ms: u64) -> v1::Histo
     let held_ms = until_ms.saturating_sub(record.granted_at_ms.max(filter.since_ms));
     let grants = u64::from(record.granted_at_ms >= filter.since_ms);
     let wait_ms = grants * record.granted_at_ms.saturating_sub(record.requested_at_ms);
+
     let of_gpu = |gpu: &v1::Gpu| {
         let capacity = record.gpu_capacity_bytes.get(&gpu.index);
         let fraction = capacity.map_or(1.0, |capacity| gpu.memory_bytes as f64 / *capacity as f64);
         (held_ms as f64 * fraction).round() as u64
     };
     let gpu_ms = filter.gpus(record).map(of_gpu).fold(0, u64::saturating_add);
+
     v1::HistorySum {
         group: String::new(),
         allocations: 1,

@@ -65,12 +65,13 @@ impl Idle {
     fn warning(&self, may_stop: bool) -> String {
         let fact = "its GPUs are idle, and a request waits for them";
         let [limit, delay] = [self.max_idle, self.stop_delay()].map(format_duration);
-        match may_stop {
-            true => format!(
+        if may_stop {
+            format!(
                 "{fact}; it will be stopped after {limit} without use, but no sooner than {delay} \
                  after this warning"
-            ),
-            false => format!("{fact}; end it if it is no longer needed"),
+            )
+        } else {
+            format!("{fact}; end it if it is no longer needed")
         }
     }
 }
@@ -99,6 +100,7 @@ pub(super) fn review(
     // The allocations over their limit get a search of their own, so that others cannot take their
     // place.
     let due = state.blocked_by_idle(&over_limit, true);
+
     let mut texts = BTreeMap::new();
     for (blocked, may_stop) in [(&awaited, false), (&stoppable, true), (&due, true)] {
         for name in blocked.iter().flat_map(|(_, needed)| needed).map(|held| held.name()) {
@@ -148,6 +150,7 @@ pub(crate) async fn run(node: Node) {
         if !node.with_state(is_needed) {
             continue;
         }
+
         let began = Instant::now();
         let mut state = node.with_state(State::clone);
         let samples = node.inner.leader.sweeper.sweeps().measurements(node.worker_lost_after());
@@ -161,6 +164,7 @@ pub(crate) async fn run(node: Node) {
         warned = still_warned;
         reviewed_under = Some(under);
         let rest = began.elapsed() * REST_FACTOR;
+
         for command in commands {
             info!(?command, "acting on idle GPUs");
             match command {

@@ -82,6 +82,7 @@ impl Sweeps {
             "held and BOUND, but no process listens on them at the worker's address{}",
             closed.unwrap_or_default()
         );
+
         let unprovable = workers().flat_map(|worker| &worker.unprovable);
         let unprovable = listed(unprovable, UNPROVABLE_NAMED_MAX).map(|names| {
             format!(
@@ -90,17 +91,22 @@ impl Sweeps {
                  --now`"
             )
         });
-        [
+
+        let drift = [
             (bound_but_closed, closed.as_str()),
             (open_but_unknown, "in use, but not held by any allocation"),
             (held_by_another, "held, but in use by a process other than the holder's"),
-        ]
-        .into_iter()
-        .filter(|(count, _)| *count > 0)
-        .map(|(count, what)| format!("drift: agents report {count} managed ports that are {what}"))
-        .chain(unprovable)
-        .chain(workers().flat_map(|worker| &worker.reported).take(NAMED_MAX).cloned())
-        .collect()
+        ];
+        let mut problems = Vec::new();
+        for (count, what) in drift {
+            if count > 0 {
+                problems
+                    .push(format!("drift: agents report {count} managed ports that are {what}"));
+            }
+        }
+        problems.extend(unprovable);
+        problems.extend(workers().flat_map(|worker| &worker.reported).take(NAMED_MAX).cloned());
+        problems
     }
 
     /// Counts a sample. Returns the commands to propose, or the reason why the sample does not
@@ -112,6 +118,7 @@ impl Sweeps {
         if self.leader != context.under {
             *self = Sweeps { leader: context.under, ..Sweeps::default() };
         }
+
         let SampleContext { worker, sample, now, .. } = context;
         let samples = self.workers.entry(worker.name.clone()).or_default();
         let taken = samples.evidence.take(context);
@@ -128,6 +135,7 @@ impl Sweeps {
                 observed_for,
             }));
         }
+
         samples.closed = sample.not_listening.iter().take(NAMED_MAX + 1).cloned().collect();
         samples.reported = reported_problems(context);
         let before = std::mem::replace(&mut samples.drift, sample.drift);
@@ -135,6 +143,7 @@ impl Sweeps {
         let missing_before = std::mem::replace(&mut samples.missing_gpus, sample.missing_gpus);
         self.change_drift(before, sample.drift);
         self.change_missing_gpus(missing_before, sample.missing_gpus);
+
         taken.map(|commands| if proposing { Vec::new() } else { commands })
     }
 
@@ -147,7 +156,7 @@ impl Sweeps {
         let all = self
             .workers
             .iter()
-            .filter_map(|(name, it)| Some((name.clone(), it.measurement.clone()?)));
+            .filter_map(|(name, samples)| Some((name.clone(), samples.measurement.clone()?)));
         all.filter(|(_, last)| last.received.elapsed() <= max_age).collect()
     }
 

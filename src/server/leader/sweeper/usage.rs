@@ -61,10 +61,12 @@ pub(super) fn of_worker(
         usage.reserved_for.entry(index).or_insert_with(|| name.to_string());
     }
     let quarantines = worker.gpu_quarantines();
-    usage.quarantines = quarantines.map(|(index, it)| (index, it.reason.clone())).collect();
+    usage.quarantines =
+        quarantines.map(|(index, quarantine)| (index, quarantine.reason.clone())).collect();
     if let Some(last) = last.filter(|last| last.received.elapsed() <= lost_after) {
         usage.memory.clone_from(&last.memory);
     }
+
     let unknown = match last.map(|last| (last, last.received.elapsed())) {
         _ if !worker.has_agent() => "the worker has no agent",
         _ if worker.phase == WorkerPhase::Lost => "the agent has stopped reporting",
@@ -91,6 +93,7 @@ fn of_gpu(state: &State, gpu: &Gpu, last: &Measurement) -> Option<v1::GpuUsage> 
         hides_processes: seen.hides_processes,
         ..Default::default()
     };
+
     // After a grant or a release, the sample describes other holders than the table does.
     let shares: BTreeMap<_, _> = gpu.holders().collect();
     let is_new = |name: &InstanceName| {
@@ -100,6 +103,7 @@ fn of_gpu(state: &State, gpu: &Gpu, last: &Measurement) -> Option<v1::GpuUsage> 
     if shares.keys().copied().any(is_new) || seen.holders.keys().any(has_left) {
         return Some(measured);
     }
+
     let holder = |(name, used): (&InstanceName, &u64)| v1::HolderUsage {
         name: name.to_string(),
         used_bytes: *used,
@@ -109,6 +113,7 @@ fn of_gpu(state: &State, gpu: &Gpu, last: &Measurement) -> Option<v1::GpuUsage> 
         },
     };
     let holders: Vec<_> = seen.holders.iter().map(holder).collect();
+
     let is_unused = !shares.is_empty() && seen.utilization_percent == Some(0);
     let idle_for = if is_unused { seen.idle_for } else { Duration::ZERO };
     Some(v1::GpuUsage {

@@ -201,9 +201,10 @@ impl<'a> Facts<'a> {
     /// access token of the schedulers.
     pub fn first_table(&self) -> State {
         let empty = State::default();
-        match self.history.ops.iter().any(|op| op.caller == inspect::ADMIN) {
-            true => apply_to_copy(&empty, inspect::ADMIN, &inspect::create_token()).1,
-            false => empty,
+        if self.history.ops.iter().any(|op| op.caller == inspect::ADMIN) {
+            apply_to_copy(&empty, inspect::ADMIN, &inspect::create_token()).1
+        } else {
+            empty
         }
     }
 

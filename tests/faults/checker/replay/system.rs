@@ -190,9 +190,12 @@ fn closed(worker: &Worker, seen: &v1::Worker, quarantined: &BTreeMap<u32, &str>)
     let before = worker.pools.iter().flat_map(|pool| {
         pool.closing().map(|(number, _)| (u32::from(number), pool.is_seen_closed(number)))
     });
-    let is_lifted = |(number, was_kept): &(u32, bool)| match left.contains(number) {
-        true => kept.contains(number) && !was_kept,
-        false => !quarantined.contains_key(number),
+    let is_lifted = |(number, was_kept): &(u32, bool)| {
+        if left.contains(number) {
+            kept.contains(number) && !was_kept
+        } else {
+            !quarantined.contains_key(number)
+        }
     };
     before.filter(is_lifted).map(|(number, _)| number).collect()
 }

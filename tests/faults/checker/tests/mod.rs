@@ -366,9 +366,10 @@ fn rejects_overcommitted_gpu() {
 
 fn socket(at: Nanos, open: bool) -> Record {
     let (name, token, worker, port) = ("a".into(), 3, "w".into(), 40_000);
-    match open {
-        true => Record::Listens { at, name, token, worker, port },
-        false => Record::Closed { at, name, token, worker, port },
+    if open {
+        Record::Listens { at, name, token, worker, port }
+    } else {
+        Record::Closed { at, name, token, worker, port }
     }
 }
 
@@ -538,9 +539,10 @@ fn rejects_decreasing_revision() {
         let read = Some(v1::ReadOptions { stale: true, min_revision });
         let request = v1::GetLeaseRequest { read, ..request };
         s.record_call(Request::GetLease(request), Response::GetLease(response.clone()));
-        match assert_valid {
-            true => s.assert_valid(),
-            false => drop(s.assert_breaks(Rule::Growth)),
+        if assert_valid {
+            s.assert_valid();
+        } else {
+            s.assert_breaks(Rule::Growth);
         }
     }
 }
