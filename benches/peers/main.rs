@@ -24,7 +24,7 @@ mod report;
 #[allow(dead_code)] // the tests use the rest
 #[path = "../../tests/runner/mod.rs"]
 mod runner;
-#[path = "../../src/cli/runtime.rs"]
+#[path = "../../src/program/cli/runtime.rs"]
 mod runtime;
 mod versions;
 

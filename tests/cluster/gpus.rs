@@ -11,7 +11,7 @@ use crate::run::worker_here;
 use crate::spawned::Spawned;
 use crate::support::{BINARY, Cluster, connect_client, wait_for};
 
-#[path = "../../src/host/stand_in.rs"]
+#[path = "../../src/worker/probes/stand_in.rs"]
 pub mod stand_in;
 
 /// Starts a cluster, a worker `w`, and its agent, which reads the simulated GPUs once a second.

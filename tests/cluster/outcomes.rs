@@ -1,4 +1,4 @@
-//! Tests the table of `src/server/outcome.rs`, row by row: which failures mean "not done", and
+//! Tests the table of `src/node/server/outcome.rs`, row by row: which failures mean "not done", and
 //! which mean "outcome unknown".
 //!
 //! Most tests run three nodes in this process and inject failures at failpoints. Each call is a

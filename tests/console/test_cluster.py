@@ -13,7 +13,7 @@ from nodes import BINARY, Cluster
 from playwright.sync_api import Page, expect
 
 HOSTILE = "<img src=x onerror=alert(1)></div><script>alert(1)</script>"
-STAND_IN = Path(__file__).parents[2] / "src/host/stand_in.c"
+STAND_IN = Path(__file__).parents[2] / "src/worker/probes/stand_in.c"
 
 
 def visit(page: Page, link: str, route: str) -> None:

@@ -20,7 +20,7 @@ fn rows(page: &str) -> Vec<Vec<String>> {
 }
 
 /// Each value on that page names its constant in a comment:
-/// `64 KiB <!-- net/caps.rs ACCOUNT_REQUEST_MAX_BYTES -->`.
+/// `64 KiB <!-- node/listener/caps.rs ACCOUNT_REQUEST_MAX_BYTES -->`.
 #[test]
 fn limits_page_has_the_values_of_the_code() {
     let listed = rows(&read("docs/reference/limits.md"));

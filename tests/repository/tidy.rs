@@ -44,9 +44,9 @@ fn import_cycles_are_small() {
 
 #[test]
 fn cli_depends_on_neither_raft_nor_storage() {
-    let manifest: toml::Table = include_str!("../../src/cli/Cargo.toml").parse().unwrap();
+    let manifest: toml::Table = include_str!("../../src/program/cli/Cargo.toml").parse().unwrap();
     for name in ["portwarden-raft", "portwarden-storage"] {
-        let advice = "move the code that needs it into src/machine";
+        let advice = "move the code that needs it into src/program/daemon";
         assert!(manifest["dependencies"].get(name).is_none(), "cli depends on {name}: {advice}");
     }
 }
@@ -129,7 +129,7 @@ fn errors_of_probes_are_not_discarded() {
         found.extend(discarding_functions(product).map(|name| format!("{file} {name}")));
     }
     let allowed = MAY_DISCARD.iter().flat_map(|(_, functions)| *functions);
-    let advice = "pass the error on (src/host/absence.rs), or update MAY_DISCARD";
+    let advice = "pass the error on (src/worker/probes/absence.rs), or update MAY_DISCARD";
     assert_eq!(found, allowed.map(|function| function.to_string()).collect(), "{advice}");
 }
 

@@ -78,7 +78,7 @@ struct ChosenBug {
 fn parse_bug(text: &str) -> Result<ChosenBug, String> {
     let (name, seed) = text.split_once(':').map_or((text, None), |(name, seed)| (name, Some(seed)));
     let found = ALL.iter().find(|(_, known, _)| *known == name);
-    let &(bug, name, _) = found.ok_or("src/planted has no bug with this name")?;
+    let &(bug, name, _) = found.ok_or("src/support/planted has no bug with this name")?;
     let known_seed = seed.map(str::parse).transpose().map_err(|_| "the seed must be a number")?;
     Ok(ChosenBug { bug, name, known_seed })
 }

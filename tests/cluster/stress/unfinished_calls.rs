@@ -1,7 +1,7 @@
 //! Clients that open calls, and do not read or finish them.
 //!
 //! Each test checks that the node still serves others, and that its memory stays small. Without the
-//! limits in `src/net/budget.rs` and `src/net/connections.rs`, it would need far more, or refuse
+//! limits in `src/node/listener/budget.rs` and `src/node/listener/connections.rs`, it would need far more, or refuse
 //! everybody else.
 
 use std::time::Duration;

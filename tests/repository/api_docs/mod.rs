@@ -2,7 +2,7 @@
 //! committed files are current.
 //!
 //! The sources are the files in `proto/` with their comments, and the roles in
-//! `src/proto/methods.rs`. After a change of them, run
+//! `src/api/proto/methods.rs`. After a change of them, run
 //! `UPDATE_GOLDENFILES=1 cargo test --test repository`. `tests/api` compares the description with a
 //! node.
 //!
