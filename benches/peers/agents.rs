@@ -12,9 +12,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::ensure;
-use portwarden_bench::load::Report;
-use portwarden_bench::workload::{claim, spec};
 use portwarden_client::{Client, ClientError, Filter, FollowUpdate, Options, v1};
+use portwarden_loadgen::load::Report;
+use portwarden_loadgen::workload::{claim, spec};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use tokio::sync::Semaphore;

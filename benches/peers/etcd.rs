@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use portwarden_bench::load::{Caller, Done};
-use portwarden_transport::coalesce;
+use portwarden_dialer::coalesce;
+use portwarden_loadgen::load::{Caller, Done};
 use prost::Message;
 use rustix::process::Signal;
 use tonic::codegen::http::uri::PathAndQuery;

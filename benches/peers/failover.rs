@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use portwarden_bench::callers::{Pairs, Turns};
-use portwarden_bench::load::Caller as _;
-use portwarden_bench::workload::{self, spec};
 use portwarden_client::{Client, ClientError, Options};
+use portwarden_loadgen::callers::{Pairs, Turns};
+use portwarden_loadgen::load::Caller as _;
+use portwarden_loadgen::workload::{self, spec};
 use portwarden_proto::v1;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};

@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Parser;
-use portwarden_bench::load::{self, Caller, Done, Report};
+use portwarden_loadgen::load::{self, Caller, Done, Report};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -327,7 +327,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         "no workload (such as etcd/put@64) and no part (such as jobs) contains the text of --only"
     );
     let within = std::path::absolute(args.dir.as_deref().unwrap_or("/var/tmp".as_ref()))?;
-    let dir = tempfile::Builder::new().prefix("portwarden-bench-").tempdir_in(within)?;
+    let dir = tempfile::Builder::new().prefix("portwarden-loadgen-").tempdir_in(within)?;
     let (result, failed) = tokio::select! {
         biased;
         signal = asked_to_end() => (signal.and_then(|by| anyhow::bail!("stopped by {by}")), false),

@@ -5,9 +5,9 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use portwarden_bench::load::{Caller, Report};
-use portwarden_bench::workload::{Args, Bench, Workload, leader_first};
 use portwarden_client::{Client, Options};
+use portwarden_loadgen::load::{Caller, Report};
+use portwarden_loadgen::workload::{Args, Bench, Workload, leader_first};
 use portwarden_proto::v1;
 use rustix::process::Signal;
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use portwarden_bench::load::{Caller, Done};
+use portwarden_loadgen::load::{Caller, Done};
 use rustix::process::{Signal, geteuid};
 use tokio_postgres::{Client, NoTls, Statement};
 

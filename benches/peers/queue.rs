@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use portwarden_bench::callers::{Pairs, Turns};
-use portwarden_bench::load::{Caller, Done};
-use portwarden_bench::workload::{register, spec};
 use portwarden_client::{Client, v1};
+use portwarden_loadgen::callers::{Pairs, Turns};
+use portwarden_loadgen::load::{Caller, Done};
+use portwarden_loadgen::workload::{register, spec};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 

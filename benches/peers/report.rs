@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use itertools::Itertools as _;
-use portwarden_bench::load::Report;
+use portwarden_loadgen::load::Report;
 use serde::Serialize;
 
 use super::Workload;

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 
 use portwarden_client::ClientTls;
-use portwarden_net::connections::raise_file_limit;
+use portwarden_listener::connections::raise_file_limit;
 
 use crate::support::{Cluster, client_runtime, wait_for};
 use crate::tls::{self, Certificates};

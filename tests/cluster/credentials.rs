@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use portwarden_client::read_token;
+use portwarden_dialer::coalesce::channel;
 use portwarden_identity::Role;
-use portwarden_net::tls::organization;
+use portwarden_listener::tls::organization;
 use portwarden_proto::methods::{self, MethodInfo};
-use portwarden_transport::coalesce::channel;
 use rcgen::{CertificateParams, DistinguishedName, DnType, Issuer, KeyPair};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use portwarden_net::tls::{new_key, principal_of, signing_request};
+use portwarden_listener::tls::{new_key, principal_of, signing_request};
 use portwarden_proto::peer::forward_response::Result as ForwardResult;
 use portwarden_proto::peer::peer_client::PeerClient;
 use portwarden_proto::peer::{self, Header, LeaderId};

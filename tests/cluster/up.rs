@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::UNIX_EPOCH;
 
-use portwarden_net::tls::{CERTIFICATE_LIFETIME, CertificateAuthority, ServerTls};
+use portwarden_listener::tls::{CERTIFICATE_LIFETIME, CertificateAuthority, ServerTls};
 use portwarden_server::Credentials;
 use serde_json::Value;
 

@@ -5,7 +5,7 @@
 use std::fs::File;
 use std::process::Command;
 
-use portwarden_host::{boot_id, start_ticks};
+use portwarden_probes::{boot_id, start_ticks};
 use serde_json::{Value, json};
 
 use crate::spawned::Spawned;

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_client::{self as client, Client, ClientError, ClientTls, TokenFile, read_token};
+use portwarden_dialer::coalesce::channel;
 use portwarden_grpc::replay::{Request, Response};
 use portwarden_proto::{DOMAIN, Reason, v1};
-use portwarden_transport::coalesce::channel;
 use sha2::{Digest as _, Sha256};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;

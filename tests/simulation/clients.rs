@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::future::{LocalBoxFuture, join_all};
-use portwarden_net::connections;
+use portwarden_listener::connections;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use clap::Parser as _;
 use portwarden_planted::{ALL, Bug, CHOSEN};
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 
 use crate::entropy::real_now;
 use crate::runner::{self, Args};

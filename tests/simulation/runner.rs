@@ -86,7 +86,7 @@ pub fn run_one(args: &Args, seed: u64) -> ExitCode {
     std::env::set_current_dir(dir.path()).expect("a directory that was just made");
     let began = entropy::processor_time();
     entropy::start_simulation(seed);
-    portwarden_runtime::disable_blocking_threads();
+    portwarden_util::disable_blocking_threads();
     portwarden_storage::set_exit_handler(world::exit);
     let plan = Plan::of(seed, args.seconds);
     let (nodes, faults) = (plan.nodes, plan.faults.len());

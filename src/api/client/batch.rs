@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use portwarden_proto::batch::{BATCH_COMMANDS_MAX, Size};
 use portwarden_proto::{methods, v1};
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use prost::Message;
 use prost::bytes::{Buf as _, Bytes};
 use tokio::sync::{mpsc, oneshot};

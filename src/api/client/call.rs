@@ -8,10 +8,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use portwarden_dialer::error::causes;
 use portwarden_proto::methods::{Effect, Method, MethodInfo};
 use portwarden_proto::{BytesCodec, Precondition};
-use portwarden_runtime::guard;
-use portwarden_transport::error::causes;
+use portwarden_util::guard;
 use prost::Message;
 use prost::bytes::Bytes;
 use rand::Rng as _;

@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
+use portwarden_dialer::hosts::resolve;
 use portwarden_proto::v1::ListMembersResponse;
-use portwarden_runtime::{guard, spawn_blocking};
-use portwarden_transport::hosts::resolve;
+use portwarden_util::{guard, spawn_blocking};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 use tonic::transport::Channel;

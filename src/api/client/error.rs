@@ -4,10 +4,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use portwarden_dialer::error::{describe_cause, is_connect_error, is_tls_mismatch, is_unreachable};
 use portwarden_proto::{DOMAIN, Precondition, Reason};
-use portwarden_transport::error::{
-    describe_cause, is_connect_error, is_tls_mismatch, is_unreachable,
-};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 

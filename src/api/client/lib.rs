@@ -124,12 +124,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use portwarden_dialer::coalesce::{channel_to, unix_channel};
+pub use portwarden_dialer::tls::{ClientTls, TlsError};
 use portwarden_proto::methods;
 pub use portwarden_proto::v1::Policy;
 pub use portwarden_proto::{Reason, v1};
-use portwarden_runtime::guard;
-use portwarden_transport::coalesce::{channel_to, unix_channel};
-pub use portwarden_transport::tls::{ClientTls, TlsError};
+use portwarden_util::guard;
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 use scopeguard::ScopeGuard;

@@ -14,7 +14,7 @@ use std::sync::Mutex;
 
 use itertools::Itertools as _;
 use portwarden_proto::{REPLACED_FACT, REPLACED_HEADER};
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic_types::StatusExt as _;

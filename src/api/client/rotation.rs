@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_dialer::error::is_unreachable;
 use portwarden_proto::methods::Effect;
-use portwarden_transport::error::is_unreachable;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Client;

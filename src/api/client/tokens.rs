@@ -8,8 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use portwarden_dialer::reloaded::Reloaded;
 use portwarden_proto::{methods, v1};
-use portwarden_transport::reloaded::Reloaded;
 use tonic::metadata::AsciiMetadataValue;
 
 use super::{Client, Result};

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use portwarden_proto::v1;
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use tokio::time::{sleep, timeout};
 
 use super::{Client, ClientError, Result};

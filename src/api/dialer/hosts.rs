@@ -10,7 +10,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use portwarden_runtime::{spawn_blocking, write_file};
+use portwarden_util::{spawn_blocking, write_file};
 
 /// The directory has a file for each host name, with one address on each line.
 static CACHE_DIR: OnceLock<PathBuf> = OnceLock::new();

@@ -8,7 +8,7 @@
 //! - [`error`] finds the cause of a failed call.
 //!
 //! The Rust client depends on this crate, so it contains nothing that only a listener needs.
-//! Listeners are in `portwarden_net`.
+//! Listeners are in `portwarden_listener`.
 
 pub mod coalesce;
 pub mod error;

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, fs};
 
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use tokio::time::Instant;
 use tracing::{info, warn};
 

@@ -1,7 +1,7 @@
 //! The client side of TLS, and the PEM files and the configuration that both sides share.
 //!
-//! `portwarden_net::tls` has the server side, and describes how certificates are replaced while a
-//! process runs.
+//! `portwarden_listener::tls` has the server side, and describes how certificates are replaced
+//! while a process runs.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use portwarden_net::budget::{AccountShare, ConnectionBudget};
+use portwarden_listener::budget::{AccountShare, ConnectionBudget};
 use prost::bytes::Bytes;
 
 tokio::task_local! {

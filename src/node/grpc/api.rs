@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use portwarden_identity::CertificateId;
-use portwarden_net::connections::Caller;
+use portwarden_listener::connections::Caller;
 use portwarden_server::{Deadline, Node};
 use portwarden_table::TokenHash;
 use tokio::sync::{Semaphore, watch};

@@ -27,10 +27,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use portwarden_identity::{CertificateId, Principal, Role};
-use portwarden_net::connections::Caller;
-use portwarden_runtime::guard;
+use portwarden_listener::connections::Caller;
 use portwarden_server::{Deadline, why_refused};
 use portwarden_table::TokenHash;
+use portwarden_util::guard;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;

@@ -15,9 +15,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use http_body::{Body as _, Frame, SizeHint};
-use portwarden_net::budget::{ConnectionBudget, RequestBytes, UNCOUNTED_MAX_BYTES};
-use portwarden_net::connections::ConnectInfo;
-use portwarden_net::pool::Busy;
+use portwarden_listener::budget::{ConnectionBudget, RequestBytes, UNCOUNTED_MAX_BYTES};
+use portwarden_listener::connections::ConnectInfo;
+use portwarden_listener::pool::Busy;
 use portwarden_server::{CallError, Deadline, RETRY_AFTER};
 use prost::bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -333,9 +333,11 @@ where
 #[cfg(test)]
 mod tests {
     use futures::{FutureExt as _, StreamExt as _, stream};
-    use portwarden_net::budget::{LARGE_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX_BYTES};
-    use portwarden_net::caps::Caps;
-    use portwarden_net::pool::{Slot, SlotPool};
+    use portwarden_listener::budget::{
+        LARGE_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX_BYTES,
+    };
+    use portwarden_listener::caps::Caps;
+    use portwarden_listener::pool::{Slot, SlotPool};
     use tokio::time::Instant;
     use tonic::Code;
 

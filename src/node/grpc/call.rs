@@ -16,8 +16,8 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 
-use portwarden_net::connections::Caller;
-use portwarden_net::request_id;
+use portwarden_listener::connections::Caller;
+use portwarden_listener::request_id;
 use portwarden_proto::methods::MethodInfo;
 use portwarden_server::{Deadline, RETRY_AFTER};
 use prost::bytes::Bytes;

@@ -5,18 +5,18 @@
 //! explanations and dry runs use the blocking thread pool, [`LARGE_AT_ONCE_MAX`] at a time.
 //!
 //! - Calls wait in the order of their arrival, at most until their deadlines.
-//! - At most [`LARGE_PER_CONNECTION_MAX`](portwarden_net::budget::LARGE_PER_CONNECTION_MAX) calls
-//!   of one connection are in this queue, or have a response that is not sent yet. Its other calls
-//!   wait outside, so a client that requests a thousand pages at once delays other clients only a
-//!   little.
+//! - At most [`LARGE_PER_CONNECTION_MAX`](portwarden_listener::budget::LARGE_PER_CONNECTION_MAX)
+//!   calls of one connection are in this queue, or have a response that is not sent yet. Its other
+//!   calls wait outside, so a client that requests a thousand pages at once delays other clients
+//!   only a little.
 //! - An ordinary Unix account has only one call in this queue, whatever its method is.
 //! - A waiting call holds no view of the table, because a view keeps all data in memory that
 //!   changes meanwhile. The call takes the newest view when its turn comes.
 
 use std::sync::Arc;
 
-use portwarden_runtime::spawn_blocking;
 use portwarden_server::{CallError, Deadline, RETRY_AFTER};
+use portwarden_util::spawn_blocking;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout_at;
 

@@ -2,7 +2,7 @@
 //!
 //! The limits of a single caller are in `net::caps`.
 
-pub use portwarden_net::caps::REQUEST_MAX_BYTES;
+pub use portwarden_listener::caps::REQUEST_MAX_BYTES;
 
 /// Maximum estimated memory of a decoded request.
 pub const DECODED_REQUEST_MAX_BYTES: usize = 16 << 20;

@@ -26,15 +26,15 @@ use futures::{Stream, StreamExt as _, stream};
 use metrics::gauge;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use portwarden_identity::{Principal, Role};
-use portwarden_net::connections::{
+use portwarden_listener::connections::{
     self, Caller, Connection, Entrance, Kind, local_incoming, tcp_incoming,
 };
-use portwarden_net::tls::{NodeTls, ServerTls};
-use portwarden_net::turns::Turns;
+use portwarden_listener::tls::{NodeTls, ServerTls};
+use portwarden_listener::turns::Turns;
 use portwarden_proto::{Precondition, methods, v1};
-use portwarden_runtime::spawn_blocking;
 use portwarden_server::{LocalCalls as _, Node, NodeConfig, StartError, formation, telemetry};
 use portwarden_storage::bootstrap_secret;
+use portwarden_util::spawn_blocking;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite};

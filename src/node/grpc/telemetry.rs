@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use metrics::counter;
-use portwarden_net::connections::Caller;
+use portwarden_listener::connections::Caller;
 use portwarden_proto::methods;
 use tokio::time::Instant;
 use tonic::{Code, Status};

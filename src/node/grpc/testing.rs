@@ -8,8 +8,8 @@ use std::io;
 use std::time::Duration;
 
 use futures::stream;
-use portwarden_net::connections::{Connection, Kind, tcp_incoming};
-use portwarden_net::tls::ServerTls;
+use portwarden_listener::connections::{Connection, Kind, tcp_incoming};
+use portwarden_listener::tls::ServerTls;
 use portwarden_proto::v1;
 use portwarden_raft::{Dial, restore_into};
 use portwarden_server::{ClusterStart, Lifecycle, Node, NodeConfig, NodeId, Upkeep};

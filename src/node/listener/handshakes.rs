@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use portwarden_identity::Principal;
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};

@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use tokio::time::Instant;
 
 /// The slots for one kind of connection.

@@ -18,10 +18,10 @@ use std::time::Duration;
 use hyper::service::service_fn;
 use hyper::{Request, Response, client, server, upgrade};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use portwarden_dialer::hosts::resolve;
+use portwarden_dialer::tcp::or_from_privileged_port;
+use portwarden_dialer::tls::{ClientTls, TUNNEL_PROTOCOL};
 use portwarden_identity::{Principal, Role};
-use portwarden_transport::hosts::resolve;
-use portwarden_transport::tcp::or_from_privileged_port;
-use portwarden_transport::tls::{ClientTls, TUNNEL_PROTOCOL};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 use openraft::raft::AppendEntriesRequest;
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use tokio::time::{Instant, sleep};
 
 use super::log::READ_BYTES;

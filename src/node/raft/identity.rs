@@ -40,7 +40,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use portwarden_identity::{CertificateId, KeyFingerprint};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer::{self as proto, Header};
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 
 use super::convert::{self, Malformed};
 use super::shutdown_demands::ShutdownDemand;

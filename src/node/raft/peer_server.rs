@@ -31,7 +31,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{TransferLeaderError, TransferLeaderRequest, VoteRequest};
 use portwarden_identity::CertificateId;
-use portwarden_net::connections::{Caller, ConnectInfo};
+use portwarden_listener::connections::{Caller, ConnectInfo};
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::peer_server::Peer;
 use portwarden_proto::peer::snapshot_request::Part;

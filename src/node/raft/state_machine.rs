@@ -32,9 +32,9 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use portwarden_identity::Principal;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_runtime::{BackgroundDrop, spawn_blocking};
 use portwarden_storage::{SnapshotFile, SnapshotStore, StoreError, fatal};
 use portwarden_table::{self as table, Applied, Checkpoint, Command, Event, Leader, Origin, Specs};
+use portwarden_util::{BackgroundDrop, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

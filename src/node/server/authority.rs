@@ -14,14 +14,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use portwarden_identity::Role;
-use portwarden_net::tls::{
+use portwarden_listener::tls::{
     CertificateAuthority, MachineCertificates, MachineRequest, SigningError, TlsError, unique_name,
 };
 use portwarden_proto::peer;
-use portwarden_runtime::spawn_blocking;
 use portwarden_table::{
     CertificateRecord, Certificates, Command, RecordKey, TokenHash, WORKER_JOIN_TOKENS, WorkerName,
 };
+use portwarden_util::spawn_blocking;
 use tonic::Status;
 use tracing::warn;
 

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use portwarden_raft::ApplyObserver;
-use portwarden_runtime::guard;
 use portwarden_table::{
     Allocation, Applied, Authority, Claim, Command, Event, Holder, InstanceName, Millis, Origin,
     State, WorkerName,
 };
+use portwarden_util::guard;
 
 /// Most places that a node remembers. A further one evicts the oldest.
 const AVOIDED_PLACES_MAX: usize = 32;

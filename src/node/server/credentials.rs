@@ -17,13 +17,13 @@ use std::time::Duration;
 use std::{fs, io};
 
 use portwarden_identity::CertificateId;
-use portwarden_net::host_of;
-use portwarden_net::tls::{
+use portwarden_listener::host_of;
+use portwarden_listener::tls::{
     CA_LIFETIME, CertificateAuthority, ClientTls, MachineCertificates, MachineRequest, ServerTls,
     SigningError, TlsError, TlsFiles, id_in_file, is_valid_during, new_key, signing_request,
     unique_name,
 };
-use portwarden_runtime::write_file;
+use portwarden_util::write_file;
 use rcgen::KeyPair;
 use tokio::time::sleep;
 use tracing::warn;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use portwarden_raft::{ApplyObserver, TableView};
-use portwarden_runtime::guard;
 use portwarden_table::{Applied, Command, Event, Origin, Request, Revision, State};
+use portwarden_util::guard;
 use tokio::sync::watch::Sender;
 
 /// Clones share their listeners.

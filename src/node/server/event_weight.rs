@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
-use portwarden_runtime::guard;
 use portwarden_table::{Event, Worker, WorkerName};
+use portwarden_util::guard;
 
 pub(crate) const EVENT_BYTES: usize = 256;
 /// An estimate of the memory for a version of a worker, without its spec and the state of its

@@ -19,7 +19,7 @@ use fail::fail_point;
 use portwarden_identity::{CertificateId, Principal};
 use portwarden_proto::peer;
 use portwarden_raft::{NodeId, PeerHooks};
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use prost::bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
@@ -88,7 +88,7 @@ fn forwarded(
         method: method.into(),
         request,
         remaining_ms: remaining.as_millis() as u64,
-        request_id: portwarden_net::request_id::id(),
+        request_id: portwarden_listener::request_id::id(),
         call: 0,
         caller: caller.map(|caller| (&**caller).into()),
         certificate: None,

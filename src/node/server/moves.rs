@@ -41,7 +41,7 @@ use openraft::{ChangeMembers, ServerState};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer;
 use portwarden_raft::{JoinError, Member, read_log_id};
-use portwarden_runtime::spawn_blocking;
+use portwarden_util::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::{info, warn};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 use portwarden_identity::{CertificateId, KeyFingerprint, Principal};
-use portwarden_net::tls::ServerTls;
+use portwarden_listener::tls::ServerTls;
 use portwarden_raft::NodeId;
 use portwarden_raft::{self as raft, ClusterCell, PeerNetwork, Raft, TableView};
 use portwarden_storage::{DataDir, LogStore, StoreError};

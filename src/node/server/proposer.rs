@@ -36,9 +36,9 @@ use futures::future::join_all;
 use itertools::Itertools as _;
 use portwarden_identity::Principal;
 use portwarden_raft::{Batch, BatchReply, Raft};
-use portwarden_runtime::guard;
 use portwarden_storage::codec::Callers;
 use portwarden_table::{Applied, Command, Specs};
+use portwarden_util::guard;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 

@@ -8,8 +8,8 @@ use futures::Stream;
 use futures::future::LocalBoxFuture;
 use openraft::Config;
 use openraft::async_runtime::watch::WatchReceiver;
-use portwarden_net::connections::{Kind, tcp_incoming};
-use portwarden_net::tls::NodeTls;
+use portwarden_listener::connections::{Kind, tcp_incoming};
+use portwarden_listener::tls::NodeTls;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::{
     ApplyObserver as _, ClusterCell, Dial, LocalIdentity, PeerNetwork, PeerRoutes, Raft, RaftCell,

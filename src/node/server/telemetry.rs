@@ -13,14 +13,14 @@ use metrics::{
     Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
 use openraft::ServerState;
-use portwarden_net::connections::Kind;
+use portwarden_listener::connections::Kind;
 use portwarden_raft::{ApplyObserver, Metrics, NodeId};
-use portwarden_runtime::guard;
 use portwarden_table::limits::{ALLOCATIONS_MAX, LEASES_MAX, WORKERS_MAX};
 use portwarden_table::{
     Applied, Cause, ChangeKind, Command, Departure, Event, FEATURE_LEVEL, Millis, Origin, Outcome,
     Phase, Refusal, ReleaseReason, State, StopCause, WorkerPhase,
 };
+use portwarden_util::guard;
 
 use super::Node;
 use super::health::lag::Lags;

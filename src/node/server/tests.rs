@@ -9,7 +9,7 @@ use futures::{FutureExt as _, stream};
 use openraft::ServerState;
 use openraft::raft::AppendEntriesRequest;
 use portwarden_identity::CertificateId;
-use portwarden_net::connections::Connection;
+use portwarden_listener::connections::Connection;
 use portwarden_raft::{Dial, Vote};
 use portwarden_storage::{DataDir, SimulatedDisk};
 use portwarden_table::make::{self, Ask as _};

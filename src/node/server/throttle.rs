@@ -14,10 +14,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use portwarden_identity::{Principal, is_user_name};
-use portwarden_net::caps::ACCOUNT_EVENTS_PER_SECOND_MAX;
+use portwarden_listener::caps::ACCOUNT_EVENTS_PER_SECOND_MAX;
 use portwarden_raft::ApplyObserver;
-use portwarden_runtime::{TokenBucket, guard};
 use portwarden_table::{Allocation, Applied, Command, Event, Origin};
+use portwarden_util::{TokenBucket, guard};
 use tokio::time::Instant;
 
 use crate::event_weight::Weigher;

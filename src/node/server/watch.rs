@@ -34,10 +34,10 @@ use std::time::Duration;
 use imbl::Vector;
 use itertools::Either;
 use portwarden_raft::ApplyObserver;
-use portwarden_runtime::guard;
 use portwarden_table::{
     Applied, Command, Event, Millis, Origin, Revision, Specs, State, WorkerName,
 };
+use portwarden_util::guard;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
 

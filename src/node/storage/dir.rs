@@ -26,7 +26,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 
 use super::files::{DirLock, IDENTITY, LOCK, open_or_create, sync_dir};
 use super::proposal::{self, Proposal};

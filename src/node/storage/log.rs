@@ -39,7 +39,7 @@ use std::time::{Duration, Instant};
 
 use metrics::histogram;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use tokio::sync::Notify;
 
 use super::StoreError;

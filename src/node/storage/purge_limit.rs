@@ -12,7 +12,7 @@
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
 
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 
 use super::StoreError;
 use super::codec::Position;

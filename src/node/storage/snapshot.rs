@@ -24,8 +24,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use portwarden_runtime::guard;
 use portwarden_table::State;
+use portwarden_util::guard;
 use rustix::fs::{Advice, fadvise};
 use tempfile::{NamedTempFile, TempPath};
 

@@ -7,7 +7,7 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use sled::IVec;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};

@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::LazyLock;
 
 use nix::unistd::{User, geteuid};
+use portwarden_daemon::paths;
 use portwarden_jobs::{Store, Submission};
-use portwarden_machine::paths;
 use portwarden_table::Owner;
 
 use super::error::usage;

@@ -7,8 +7,8 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use clap::ArgGroup;
-use portwarden_host::sockets::SocketState;
-use portwarden_host::{self as host, SampleRequest};
+use portwarden_probes::sockets::SocketState;
+use portwarden_probes::{self as host, SampleRequest};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_table::{InstanceName, WorkerName};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_agent::{Agent, WorkerOptions};
-use portwarden_host::Driver;
-use portwarden_host::Linux;
-use portwarden_machine::agent::{Enforcement, INTERVAL, classify};
-use portwarden_machine::logging::Logging;
-use portwarden_machine::service::{notify_ready, stop_signals};
+use portwarden_daemon::agent::{Enforcement, INTERVAL, classify};
+use portwarden_daemon::logging::Logging;
+use portwarden_daemon::service::{notify_ready, stop_signals};
+use portwarden_probes::Driver;
+use portwarden_probes::Linux;
 use portwarden_table::WorkerName;
 
 use super::error::usage;

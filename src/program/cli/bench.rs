@@ -12,10 +12,10 @@
 use std::time::Duration;
 
 use futures::{FutureExt as _, TryFutureExt as _};
-use portwarden_bench::load::{self, Report};
-pub use portwarden_bench::workload::Args;
-use portwarden_bench::workload::{Bench, leader_first};
-use portwarden_machine::service::stop_signals;
+use portwarden_daemon::service::stop_signals;
+use portwarden_loadgen::load::{self, Report};
+pub use portwarden_loadgen::workload::Args;
+use portwarden_loadgen::workload::{Bench, leader_first};
 use tokio::time::sleep;
 
 use super::error::exit_with;

@@ -4,21 +4,21 @@
 //! certificate for each node and each client. The key of the CA stays on the machine where these
 //! commands run.
 //!
-//! A cluster can also use certificates from elsewhere. `src/node/listener/tls/principal.rs` describes their
-//! fields.
+//! A cluster can also use certificates from elsewhere. `src/node/listener/tls/principal.rs`
+//! describes their fields.
 
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use portwarden_host::wall_clock_ms;
 use portwarden_identity::{Principal, Role, Scope};
-use portwarden_net::tls::{
+use portwarden_listener::tls::{
     CA_LIFETIME, CERTIFICATE_LIFETIME, CertificateAuthority, SigningError, new_key,
 };
+use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
-use portwarden_runtime::write_file;
+use portwarden_util::write_file;
 use serde::Serialize;
 use serde_json::json;
 

@@ -5,7 +5,7 @@
 //! the worker then detects the end of the instance by this handle, and not by its ports.
 
 use clap::ArgGroup;
-use portwarden_host as host;
+use portwarden_probes as probes;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 
@@ -66,7 +66,7 @@ pub(super) fn start_ticks(pid: u32) -> anyhow::Result<u64> {
     let hint = "run this command on the machine of the process, while the process runs";
     let unreadable =
         |error| with_hint(USAGE, format!("--pid: cannot read process {pid}: {error}"), hint);
-    host::start_ticks(pid).map_err(unreadable)
+    probes::start_ticks(pid).map_err(unreadable)
 }
 
 impl Args {
@@ -84,7 +84,7 @@ impl Args {
         };
         let boot_id = match &self.boot_id {
             Some(id) => id.clone(),
-            None => host::boot_id().map_err(|e| usage(format!("--boot-id: {e}")))?,
+            None => probes::boot_id().map_err(|e| usage(format!("--boot-id: {e}")))?,
         };
         Ok(Some(v1::Liveness { boot_id, handle: Some(handle) }))
     }

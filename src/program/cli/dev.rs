@@ -1,10 +1,10 @@
 //! `portwarden dev`: runs a cluster in one process, for development and first experiments.
 
 use portwarden_client::{Client, Options};
-use portwarden_machine::dev::Cluster;
-use portwarden_machine::sample::{self, Sample};
-use portwarden_machine::service::stop_signals;
-use portwarden_machine::{Settings, paths};
+use portwarden_daemon::dev::Cluster;
+use portwarden_daemon::sample::{self, Sample};
+use portwarden_daemon::service::stop_signals;
+use portwarden_daemon::{Settings, paths};
 
 use super::globals::Globals;
 use super::settings::{refused_by, with_variable};

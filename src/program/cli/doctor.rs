@@ -8,11 +8,11 @@ mod verdict;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_host::{Driver, Host as _, Linux, LocalPorts, SampleRequest};
+use portwarden_daemon::paths::is_root;
+use portwarden_daemon::up::default_ranges;
 use portwarden_identity::unix_account;
-use portwarden_machine::paths::is_root;
-use portwarden_machine::up::default_ranges;
-use portwarden_runtime::spawn_blocking;
+use portwarden_probes::{Driver, Host as _, Linux, LocalPorts, SampleRequest};
+use portwarden_util::spawn_blocking;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -114,7 +114,7 @@ fn enforcement(release: &str) -> Check {
 }
 
 fn lingering() -> anyhow::Result<Check> {
-    let caller = portwarden_host::accounts::account_of(rustix::process::getuid().as_raw())?;
+    let caller = portwarden_probes::accounts::account_of(rustix::process::getuid().as_raw())?;
     let account = unix_account(&caller).unwrap_or(caller);
     let remedy = "run `loginctl enable-linger`";
     let (verdict, text) = if portwarden_jobs::lingers(&account) {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use portwarden_machine::{down, paths};
+use portwarden_daemon::{down, paths};
 use serde_json::json;
 
 use super::error::conflict;

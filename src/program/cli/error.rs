@@ -22,11 +22,11 @@ use std::process::ExitCode;
 
 use itertools::Itertools as _;
 use portwarden_client::{ClientError, Refused};
+use portwarden_daemon::MachineError;
+use portwarden_daemon::terminal::Escaping;
+pub use portwarden_daemon::{conflict, not_found, timed_out, usage};
 use portwarden_grpc::error_json;
 use portwarden_jobs::JobError;
-use portwarden_machine::MachineError;
-use portwarden_machine::terminal::Escaping;
-pub use portwarden_machine::{conflict, not_found, timed_out, usage};
 use portwarden_proto::{Precondition, Reason};
 use serde_json::Value;
 use tonic::{Code, Status};

@@ -5,8 +5,8 @@
 
 use itertools::Itertools as _;
 use portwarden_client::Client;
+use portwarden_daemon::logging::{LogFormat, log_to_stderr};
 use portwarden_jobs::{State, Status, Submission};
-use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 use serde::Serialize;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clap::Args;
 use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME};
+use portwarden_daemon::agent::worker_of_host;
+use portwarden_daemon::client_config::ClientConfig;
+use portwarden_daemon::paths;
 use portwarden_jobs::Connection;
-use portwarden_machine::agent::worker_of_host;
-use portwarden_machine::client_config::ClientConfig;
-use portwarden_machine::paths;
-use portwarden_net::host_of;
+use portwarden_listener::host_of;
 use portwarden_table::WorkerName;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};

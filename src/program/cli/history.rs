@@ -6,7 +6,7 @@ use itertools::Itertools as _;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Timestamp, civil};
 use portwarden_client::Client;
-use portwarden_host::wall_clock_ms;
+use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
 use portwarden_proto::v1::sum_history_request::Group;
 use portwarden_table::{InstanceName, WorkerName};

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_daemon::logging::{LogFormat, log_to_stderr};
 use portwarden_jobs::{State, Status, Submission, Update, View, free_elsewhere, resume};
-use portwarden_machine::logging::{LogFormat, log_to_stderr};
 
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name, Optional, Remark, Wide};

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use portwarden_host::wall_clock_ms;
+use portwarden_daemon::join;
 use portwarden_identity::Role;
-use portwarden_machine::join;
+use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
 use portwarden_table::{JOIN_TOKENS, WORKER_JOIN_TOKENS, WorkerName};
 

@@ -16,7 +16,7 @@
 use clap::ValueEnum;
 use console::{Alignment, measure_text_width, pad_str, truncate_str};
 use itertools::Itertools as _;
-use portwarden_machine::terminal::printable;
+use portwarden_daemon::terminal::printable;
 
 /// The maximum width of a default table, in terminal columns.
 pub const WIDTH: usize = 100;

@@ -10,7 +10,7 @@
 //! - Flag values are parsed and checked in `parse.rs`, so that an error names the flag and its
 //!   limit.
 //! - The file of `--config` is translated into flags in `config_file.rs`.
-//! - Subcommands that start nodes or touch their data leave this to the crate `machine`.
+//! - Subcommands that start nodes or touch their data leave this to the crate `daemon`.
 //! - Errors become an exit code and a text with a hint in `error.rs`.
 //!
 //! Scripts can decide by the exit code whether to retry:

@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
+use portwarden_daemon::logging::{LogFormat, log_to_stderr};
 use portwarden_jobs::{Marked, Record, State, Submission, resume};
-use portwarden_machine::logging::{LogFormat, log_to_stderr};
 
 use super::error::exit_with;
 use super::globals::Globals;

@@ -13,10 +13,10 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, RangedU64ValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use itertools::Itertools as _;
-pub use portwarden_bench::workload::up_to;
 use portwarden_client::TOKEN_PREFIX;
+pub use portwarden_daemon::parse::*;
 use portwarden_identity::Role;
-pub use portwarden_machine::parse::*;
+pub use portwarden_loadgen::workload::up_to;
 pub use portwarden_proto::ms;
 use portwarden_proto::v1::{self, port_request::Ports};
 use portwarden_table::{

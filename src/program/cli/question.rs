@@ -2,7 +2,7 @@
 
 use std::io::{IsTerminal as _, Write as _};
 
-use portwarden_machine::terminal::Escaping;
+use portwarden_daemon::terminal::Escaping;
 
 use super::error::usage;
 

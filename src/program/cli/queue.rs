@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use portwarden_client::{Client, ClientError, Keeper, WaitError};
-use portwarden_machine::service::stop_signals;
+use portwarden_daemon::service::stop_signals;
 use portwarden_proto::v1::stop_request::Kind;
 use portwarden_proto::{Precondition, v1};
 use portwarden_run::{GrantSpec, rank_name, report_places};

@@ -11,9 +11,9 @@
 
 use std::path::PathBuf;
 
-use portwarden_machine::parse::InitialCluster;
-use portwarden_machine::paths;
-use portwarden_machine::restore::{Created, NewCluster, Survivor};
+use portwarden_daemon::parse::InitialCluster;
+use portwarden_daemon::paths;
+use portwarden_daemon::restore::{Created, NewCluster, Survivor};
 
 use super::globals::Globals;
 use super::output;

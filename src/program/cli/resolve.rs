@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Filter, Follow};
+use portwarden_daemon::service::stop_signals;
 use portwarden_identity::is_user_name;
-use portwarden_machine::service::stop_signals;
 use portwarden_proto::v1;
 use portwarden_table::{InstanceName, PortName, Revision};
 use serde::Serialize;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
 use portwarden_client::Client;
+use portwarden_daemon::logging::{LogFormat, log_to_stderr};
 use portwarden_jobs::{JobError, LogSettings, Plan, Spec, free_elsewhere, run_attached};
-use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{PRIVATE_LABEL, v1};
 use portwarden_run::{

@@ -1,7 +1,7 @@
 //! `portwarden serve`: runs one node of a cluster until it is stopped.
 
-use portwarden_machine::{Settings, serve};
-use portwarden_net::tls::TlsFiles;
+use portwarden_daemon::{Settings, serve};
+use portwarden_listener::tls::TlsFiles;
 
 use super::error::usage;
 use super::globals::Globals;

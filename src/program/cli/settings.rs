@@ -6,8 +6,8 @@ use std::path::{self, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
-use portwarden_machine::agent::Enforcement;
-use portwarden_machine::{Settings, serve};
+use portwarden_daemon::agent::Enforcement;
+use portwarden_daemon::{Settings, serve};
 
 use super::error::usage;
 

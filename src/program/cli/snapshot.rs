@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use itertools::Itertools as _;
 use portwarden_client::{BackupError, BackupSummary};
-use portwarden_machine::paths;
-use portwarden_machine::restore::{Created, NewCluster, Summary};
+use portwarden_daemon::paths;
+use portwarden_daemon::restore::{Created, NewCluster, Summary};
 use portwarden_proto::v1;
 use tempfile::NamedTempFile;
 

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use portwarden_client::{Client, ClientError, Options, TOKEN_PREFIX};
-use portwarden_host::wall_clock_ms;
+use portwarden_daemon::paths::{self, BOOTSTRAP_SECRET};
 use portwarden_identity::Role;
-use portwarden_machine::paths::{self, BOOTSTRAP_SECRET};
+use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use serde::Serialize;

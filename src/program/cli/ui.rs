@@ -2,7 +2,7 @@
 
 use portwarden_client::Client;
 use portwarden_console::Console;
-use portwarden_machine::service::stop_signals;
+use portwarden_daemon::service::stop_signals;
 use serde_json::json;
 
 use super::globals::Globals;

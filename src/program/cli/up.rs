@@ -1,7 +1,7 @@
 //! `portwarden up`: runs portwarden on one machine, or on several that form a cluster.
 
-use portwarden_machine::Settings;
-use portwarden_machine::up::{self, Event, Installed, Ready};
+use portwarden_daemon::Settings;
+use portwarden_daemon::up::{self, Event, Installed, Ready};
 use serde_json::json;
 
 use super::globals::Globals;

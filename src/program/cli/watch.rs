@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use portwarden_client::ClientError;
-use portwarden_machine::service::stop_signals;
+use portwarden_daemon::service::stop_signals;
 use portwarden_proto::v1;
 use portwarden_table::WorkerName;
 use serde::Serialize;

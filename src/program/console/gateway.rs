@@ -23,7 +23,7 @@ use portwarden_client::{Client, ClientError, Watch, WatchUpdate};
 use portwarden_grpc::{Defaults, REQUEST_MAX_BYTES, decode_response, encode_request, error_json};
 use portwarden_proto::methods::{self, MethodInfo};
 use portwarden_proto::v1;
-use portwarden_runtime::spawn_blocking;
+use portwarden_util::spawn_blocking;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tonic::Status;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use portwarden_agent::AgentError;
+use portwarden_dialer::hosts;
 use portwarden_enforce::Scope;
-use portwarden_host::host_name;
-use portwarden_transport::hosts;
+use portwarden_probes::host_name;
 
 use crate::error::{conflict, not_found};
 

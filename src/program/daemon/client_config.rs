@@ -10,8 +10,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use portwarden_client::Client;
-use portwarden_runtime::write_file;
 use portwarden_table::WorkerName;
+use portwarden_util::write_file;
 use serde::{Deserialize, Serialize};
 
 use crate::error::usage;

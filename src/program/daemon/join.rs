@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use portwarden_client::{Client, ClientTls, Options, TOKEN_PREFIX, TokenFile, read_token};
-use portwarden_net::host_of;
-use portwarden_net::tls::{MachineCertificates, MachineRequest, find_authority, fingerprint};
+use portwarden_listener::host_of;
+use portwarden_listener::tls::{MachineCertificates, MachineRequest, find_authority, fingerprint};
 use portwarden_proto::v1;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;

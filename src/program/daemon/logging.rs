@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use tokio::time::Instant;
 use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;

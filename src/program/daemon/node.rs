@@ -12,12 +12,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::{LocalBoxFuture, join_all, select_all, try_join_all};
+use portwarden_dialer::hosts::resolve_blocking;
 use portwarden_grpc::WebAccess;
 use portwarden_grpc::startup::{Listeners, Server, find_cluster};
-use portwarden_net::tls::NodeTls;
+use portwarden_listener::tls::NodeTls;
 use portwarden_server::{ClusterStart, NodeConfig};
 use portwarden_storage::{FATAL_EXIT, exit_at_once};
-use portwarden_transport::hosts::resolve_blocking;
 use tracing::{info, warn};
 
 use crate::error::usage;

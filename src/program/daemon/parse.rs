@@ -12,7 +12,7 @@ use std::time::Duration;
 use derive_more::Display;
 use itertools::Itertools as _;
 use portwarden_grpc::check_host_port;
-use portwarden_net::host_of;
+use portwarden_listener::host_of;
 use portwarden_server::NodeId;
 use portwarden_table::{Invalid, limits};
 use tokio_rustls::rustls::pki_types::ServerName;

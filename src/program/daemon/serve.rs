@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::builder::BoolishValueParser;
 use clap::value_parser;
 use portwarden_client::read_token;
-use portwarden_net::tls::{NodeTls, TlsFiles};
+use portwarden_listener::tls::{NodeTls, TlsFiles};
 use portwarden_server::formation::Seeds;
 use portwarden_server::{ClusterStart, NodeId};
 use portwarden_storage::DataDir;

@@ -4,8 +4,8 @@
 //! and `agent`. The command also writes `client.toml`, so that other commands need no flags either.
 //!
 //! The first machine bootstraps a cluster. It listens on loopback, or with `--address` on a real
-//! address, and always uses TLS (`src/node/server/credentials.rs`). Local users connect to a Unix socket
-//! instead (`up/socket.rs`).
+//! address, and always uses TLS (`src/node/server/credentials.rs`). Local users connect to a Unix
+//! socket instead (`up/socket.rs`).
 //!
 //! Further machines join it with a join token (`join.rs`). With a token for workers, they run no
 //! node (`up/worker.rs`). Later starts need no flags, because the data directory has their settings
@@ -29,9 +29,9 @@ use std::time::Duration;
 
 use portwarden_agent::AgentError;
 use portwarden_client::Client;
-use portwarden_host::gpus::NoGpus;
-use portwarden_host::probe::describe_owner;
-use portwarden_host::{Host as _, Linux, boot_id};
+use portwarden_probes::gpus::NoGpus;
+use portwarden_probes::probe::describe_owner;
+use portwarden_probes::{Host as _, Linux, boot_id};
 use portwarden_proto::v1;
 use portwarden_storage::DataDir;
 use tokio::time::{Instant, sleep};

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::Context as _;
-use portwarden_runtime::write_file;
 use portwarden_server::Credentials;
+use portwarden_util::write_file;
 use serde::{Deserialize, Serialize};
 
 use crate::error::usage;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use portwarden_client::Client;
 use portwarden_enforce::{Enforcer, Observation, Owner, Scope};
-use portwarden_host::{
+use portwarden_probes::{
     GpuUsers, Host, LocalPorts, SampleRequest, Seen, local_process, pid_namespace, start_ticks,
 };
 use portwarden_proto::v1;
@@ -129,7 +129,7 @@ pub fn observation(
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::gpus::{GpuSeen, Look};
+    use portwarden_probes::gpus::{GpuSeen, Look};
 
     use super::*;
 

@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use portwarden_host::gpus::GpuSeen;
-use portwarden_host::sockets::SocketState;
-use portwarden_host::{Host, SampleRequest, Seen};
+use portwarden_probes::gpus::GpuSeen;
+use portwarden_probes::sockets::SocketState;
+use portwarden_probes::{Host, SampleRequest, Seen};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 
@@ -123,9 +123,9 @@ fn find(
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::Process;
-    use portwarden_host::gpus::Look;
-    use portwarden_host::sockets::Socket;
+    use portwarden_probes::Process;
+    use portwarden_probes::gpus::Look;
+    use portwarden_probes::sockets::Socket;
 
     use super::*;
 

@@ -20,7 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portwarden_host::gpus::{GpuSeen, Look};
+use portwarden_probes::gpus::{GpuSeen, Look};
 use portwarden_proto::v1;
 use portwarden_table::GpuLinks;
 use portwarden_table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX};

@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools as _;
-use portwarden_host::answers::NO_SLICES;
-use portwarden_host::gpus::{AMD, DriverError, GpuSeen, Look, NVIDIA, gpu_of_slice};
-use portwarden_host::{GpuUsers, MPS_SERVER, Seen, Use};
+use portwarden_probes::answers::NO_SLICES;
+use portwarden_probes::gpus::{AMD, DriverError, GpuSeen, Look, NVIDIA, gpu_of_slice};
+use portwarden_probes::{GpuUsers, MPS_SERVER, Seen, Use};
 use portwarden_proto::v1;
 use portwarden_table::limits::REASON_MAX_BYTES;
 
@@ -251,8 +251,8 @@ fn index_in_driver(gpu: &v1::GpuSpec) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::gpus::LateAnswer;
-    use portwarden_host::{GpuProgram, Process};
+    use portwarden_probes::gpus::LateAnswer;
+    use portwarden_probes::{GpuProgram, Process};
     use portwarden_proto::v1::liveness::Handle;
 
     use super::*;

@@ -28,7 +28,7 @@
 //! - If a probe fails, the report proves nothing that depends on it. If that lasts, `status` shows
 //!   the reason.
 //! - A user's slow processes cannot hold a report back, and its allocations cannot crowd others out
-//!   of it ([`portwarden_host`], [`worker_view`]).
+//!   of it ([`portwarden_probes`], [`worker_view`]).
 //! - An agent on another boot or in another network namespace can take a worker over only after the
 //!   previous agent has been silent for `--worker-lost-after`. Until then the new agent waits.
 //! - If the worker is removed, or another agent takes it over, the agent exits with an error. It
@@ -59,10 +59,10 @@ use std::time::Duration;
 use futures::future::{FutureExt as _, OptionFuture, join};
 use portwarden_client::{Client, ClientError};
 use portwarden_enforce::{Enforcer, Scope};
-use portwarden_host::gpus::Look;
-use portwarden_host::{Host, LocalPorts, Seen, loopback};
+use portwarden_probes::gpus::Look;
+use portwarden_probes::{Host, LocalPorts, Seen, loopback};
 use portwarden_proto::{Precondition, Reason, v1};
-use portwarden_runtime::{REPEAT_WARNING_AFTER, RepeatedWarning, guard, spawn_blocking};
+use portwarden_util::{REPEAT_WARNING_AFTER, RepeatedWarning, guard, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;

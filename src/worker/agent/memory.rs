@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use portwarden_host::Host;
-use portwarden_host::memory::pause_after;
+use portwarden_probes::Host;
+use portwarden_probes::memory::pause_after;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
-use portwarden_runtime::spawn_blocking;
+use portwarden_util::spawn_blocking;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 

@@ -15,7 +15,7 @@
 //! the record of another machine, unless it was started with `--take-over`.
 
 use portwarden_client::{Client, ClientError};
-use portwarden_host::Capacity;
+use portwarden_probes::Capacity;
 use portwarden_proto::{Precondition, Reason, v1};
 use tonic::Code;
 use tracing::{info, warn};

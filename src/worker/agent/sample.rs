@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::RangeInclusive;
 
-use portwarden_host::gpus::DriverError;
-use portwarden_host::loopback::Listeners;
-use portwarden_host::sockets::SocketState;
-use portwarden_host::{LocalPorts, MASTER_PORT, SampleRequest, Seen, is_instance};
+use portwarden_probes::gpus::DriverError;
+use portwarden_probes::loopback::Listeners;
+use portwarden_probes::sockets::SocketState;
+use portwarden_probes::{LocalPorts, MASTER_PORT, SampleRequest, Seen, is_instance};
 use portwarden_proto::v1;
 use prost::Message as _;
 
@@ -360,9 +360,9 @@ fn describe_users(pids: &BTreeSet<u32>) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use portwarden_host::Process;
-    use portwarden_host::gpus::{GpuSeen, Look};
-    use portwarden_host::sockets::Socket;
+    use portwarden_probes::Process;
+    use portwarden_probes::gpus::{GpuSeen, Look};
+    use portwarden_probes::sockets::Socket;
     use portwarden_proto::v1::liveness::Handle;
 
     use super::*;

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portwarden_host::gpus::{LateAnswer, Look};
+use portwarden_probes::gpus::{LateAnswer, Look};
 use portwarden_proto::v1;
 use tokio::time::Instant;
 
@@ -51,7 +51,7 @@ impl SlowGpus {
 mod tests {
     use std::time::Duration;
 
-    use portwarden_host::gpus::GpuSeen;
+    use portwarden_probes::gpus::GpuSeen;
 
     use super::*;
 

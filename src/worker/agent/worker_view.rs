@@ -20,7 +20,7 @@ use portwarden_client::{Client, ClientError, Listing};
 use portwarden_enforce::{AllocationKey, Enforcer, USER_LABEL};
 use portwarden_proto::v1::stop::Cause;
 use portwarden_proto::{PRIVATE_LABEL, v1};
-use portwarden_runtime::RepeatedWarning;
+use portwarden_util::RepeatedWarning;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use tokio::sync::Semaphore;
 
 /// Maximum number of jobs of one account on a machine, and of its connections to the agent.

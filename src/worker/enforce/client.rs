@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use portwarden_proto::v1;
-use portwarden_runtime::spawn_blocking;
+use portwarden_util::spawn_blocking;
 use rustix::io::retry_on_intr;
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags};
 use tokio::time::{Instant, sleep};

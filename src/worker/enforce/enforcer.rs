@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use portwarden_proto::v1;
-use portwarden_runtime::{guard, spawn_blocking};
+use portwarden_util::{guard, spawn_blocking};
 use rustix::process::{self, Resource::Nofile, Rlimit};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use portwarden_proto::v1;
-use portwarden_runtime::{guard, spawn_blocking};
+use portwarden_util::{guard, spawn_blocking};
 use rustix::net::SendFlags;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};

@@ -65,7 +65,7 @@ pub fn lock() -> io::Result<File> {
 
 /// Replaces a file atomically. All users can read it, whatever the umask is.
 pub fn write(name: &str, text: &str) -> io::Result<()> {
-    portwarden_runtime::write_file(&path(name), text, 0o644, true)
+    portwarden_util::write_file(&path(name), text, 0o644, true)
         .and_then(|()| fs::set_permissions(path(name), Permissions::from_mode(0o644)))
         .map_err(cannot(format!("write {DIR}/{name}")))
 }

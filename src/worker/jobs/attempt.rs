@@ -274,7 +274,7 @@ impl Submission {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::own_runner;
+    use portwarden_probes::own_runner;
 
     use super::*;
     use crate::spec::Spec;

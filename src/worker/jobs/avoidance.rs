@@ -244,7 +244,7 @@ fn failing_places(trials: &[Trial<'_>]) -> Vec<FailingPlace> {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::own_runner;
+    use portwarden_probes::own_runner;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{env, io};
 
-use portwarden_host::NAME_VARIABLE;
+use portwarden_probes::NAME_VARIABLE;
 use portwarden_run::{host, inherited_port_variables};
 use procfs::process::{Process, Status};
 use rustix::fs::Mode;

@@ -15,15 +15,14 @@ pub fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
 
 /// Creates a private file atomically and durably. Fails if it exists.
 pub fn create(file: &Path, value: &impl Serialize) -> io::Result<()> {
-    portwarden_runtime::write_file(file, &serde_json::to_string(value)?, 0o600, false)
+    portwarden_util::write_file(file, &serde_json::to_string(value)?, 0o600, false)
         .map_err(at(file))?;
     sync_parent(file)
 }
 
 /// Replaces a private file atomically.
 pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
-    portwarden_runtime::write_file(file, &serde_json::to_string(value)?, 0o600, true)
-        .map_err(at(file))
+    portwarden_util::write_file(file, &serde_json::to_string(value)?, 0o600, true).map_err(at(file))
 }
 
 /// Like [`create`], but stores the value as the target of a symbolic link. Below 60 bytes, that

@@ -19,7 +19,7 @@ use portwarden_run::signals::{Signals, TERMINATING};
 use portwarden_run::{
     Grant, Halt, Machine as _, Membership, ThisMachine, rank_name, rank_of, unless_signalled,
 };
-use portwarden_runtime::{RepeatedWarning, spawn_blocking};
+use portwarden_util::{RepeatedWarning, spawn_blocking};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

@@ -235,7 +235,7 @@ impl Start {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::own_runner;
+    use portwarden_probes::own_runner;
 
     use super::*;
 

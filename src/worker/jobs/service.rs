@@ -37,7 +37,7 @@ pub fn resume(store: &Store, submissions: &[Submission], here: &str, account: &s
 }
 
 fn check_outside_run() -> io::Result<()> {
-    match std::env::var_os(portwarden_host::TOKEN_VARIABLE) {
+    match std::env::var_os(portwarden_probes::TOKEN_VARIABLE) {
         None => Ok(()),
         Some(_) => Err(io::Error::other(
             "this command is inside a `portwarden run`, whose end would kill the jobs; use another \
@@ -130,7 +130,7 @@ impl Service {
         let host = files::host_name()?;
         let unit = format!(include_str!("scheduler.service"), host = host, line = line);
         let file = self.path().with_extension("service");
-        portwarden_runtime::write_file(&file, &unit, 0o644, true)?;
+        portwarden_util::write_file(&file, &unit, 0o644, true)?;
         // `start` would do nothing while a scheduler without its lock is still exiting.
         for (verb, unit) in [("enable", file.as_os_str()), ("restart", self.name.as_ref())] {
             let output = Command::new("systemctl").args(["--user", verb]).arg(unit).output()?;

@@ -220,7 +220,7 @@ fn explain_failure(submission: &Submission, record: &Record) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::own_runner;
+    use portwarden_probes::own_runner;
 
     use super::*;
     use crate::record::Start;

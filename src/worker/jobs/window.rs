@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn jobs_leave_a_quarter_of_each_cap_of_an_account() {
-        use portwarden_net::caps::ACCOUNT_CONNECTIONS_MAX;
+        use portwarden_listener::caps::ACCOUNT_CONNECTIONS_MAX;
         use portwarden_table::limits::{
             ACCOUNT_CLAIMS_MAX, ACCOUNT_LEASES_MAX, ACCOUNT_SHAPES_MAX,
         };

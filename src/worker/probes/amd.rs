@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use itertools::Itertools as _;
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 
 use super::absence::{GONE, absent_if};
 use super::gpus::{

@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 
 use super::accounts::find_range;
 use crate::process_tree::Process;

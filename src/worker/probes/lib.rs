@@ -8,7 +8,7 @@
 //! of users have limits of size and time ([`bounded`]).
 //!
 //! The probes block, because they read `/proc` and wait for the kernel. Asynchronous callers use
-//! `portwarden_runtime::spawn_blocking`.
+//! `portwarden_util::spawn_blocking`.
 
 #![expect(clippy::disallowed_types, reason = "this crate is the adapter to the host")]
 #![cfg_attr(test, expect(clippy::disallowed_methods, reason = "a test polls the GPU driver"))]
@@ -56,7 +56,7 @@ use std::time::{Duration, Instant};
 
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use rustix::process::{Pid, Signal, kill_process};
 
 pub use self::absence::{GONE, absent_if};

@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use nix::sys::signal::{SIGCHLD, SigSet};
 use portwarden_enforce::client::Call;
-use portwarden_host::processes::{self, AllocationId};
-use portwarden_host::{Process, Processes, UNKNOWN_START};
+use portwarden_probes::processes::{self, AllocationId};
+use portwarden_probes::{Process, Processes, UNKNOWN_START};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use rustix::io::Errno;

@@ -21,14 +21,14 @@ use std::{fs, io};
 
 use futures::TryFutureExt as _;
 use portwarden_enforce::{Action, CONTAINER_CGROUPS_MAX, cgroup_root, client};
-use portwarden_host::cgroups::dirs_of;
-use portwarden_host::{
+use portwarden_probes::cgroups::dirs_of;
+use portwarden_probes::{
     GONE, Host, Processes, SampleRequest, absent_if, liveness_of, signal_contained,
 };
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
-use portwarden_runtime::{RepeatedWarning, spawn_blocking};
 use portwarden_table::limits::{CONTAINER_ID_MAX_BYTES, CONTAINER_ID_MIN_BYTES};
+use portwarden_util::{RepeatedWarning, spawn_blocking};
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 use tokio::task::JoinSet;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_proto::v1;
-use portwarden_runtime::spawn_blocking;
+use portwarden_util::spawn_blocking;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

@@ -18,10 +18,10 @@
 use itertools::Itertools as _;
 use portwarden_client::Client;
 use portwarden_enforce::VisibleGpus;
-use portwarden_host::Driver;
-use portwarden_host::gpus::{Gpus as _, Look};
+use portwarden_probes::Driver;
+use portwarden_probes::gpus::{Gpus as _, Look};
 use portwarden_proto::v1;
-use portwarden_runtime::spawn_blocking;
+use portwarden_util::spawn_blocking;
 use tracing::{info, warn};
 
 /// The places in which a program gets indexes instead of UUIDs.
@@ -112,7 +112,7 @@ fn compare(record: &[v1::GpuSpec], look: &Look, highest: u32, is_contained: bool
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::gpus::{AMD, GpuSeen};
+    use portwarden_probes::gpus::{AMD, GpuSeen};
 
     use super::*;
 

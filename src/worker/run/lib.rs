@@ -72,7 +72,7 @@ use std::time::Duration;
 use portwarden_client::Client;
 use portwarden_enforce::client::wait_for_rules;
 use portwarden_enforce::{USER_LABEL, is_enforced};
-use portwarden_host::TOKEN_VARIABLE;
+use portwarden_probes::TOKEN_VARIABLE;
 use portwarden_proto::v1;
 use rustix::process::Signal;
 use tokio::time::timeout;

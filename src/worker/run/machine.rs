@@ -5,10 +5,10 @@ use std::io;
 use std::sync::Arc;
 
 use portwarden_client::{Client, Clock};
-use portwarden_host::gpus::NoGpus;
-use portwarden_host::{Host, Linux, boot_clock, own_runner};
+use portwarden_probes::gpus::NoGpus;
+use portwarden_probes::{Host, Linux, boot_clock, own_runner};
 use portwarden_proto::v1;
-use portwarden_runtime::spawn_blocking;
+use portwarden_util::spawn_blocking;
 use tracing::debug;
 
 use super::error::RunError;

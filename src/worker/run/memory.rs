@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::{fs, io};
 
-use portwarden_host::memory::{self, descendants, pause_after};
-use portwarden_runtime::spawn_blocking;
+use portwarden_probes::memory::{self, descendants, pause_after};
+use portwarden_util::spawn_blocking;
 use tokio::time::{Duration, Instant, sleep};
 use tracing::{debug, info, warn};
 

@@ -20,12 +20,12 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Watch};
-use portwarden_host::gpus::NoGpus;
-use portwarden_host::{Host as _, Linux, SampleRequest, boot_id, start_ticks};
+use portwarden_probes::gpus::NoGpus;
+use portwarden_probes::{Host as _, Linux, SampleRequest, boot_id, start_ticks};
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_proto::{Reason, ms, v1};
-use portwarden_runtime::{RepeatedWarning, spawn_blocking};
 use portwarden_table::{Revision, limits};
+use portwarden_util::{RepeatedWarning, spawn_blocking};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Code;

@@ -13,12 +13,12 @@ use std::time::Duration;
 use portwarden_client::{Client, StartAttempt};
 use portwarden_enforce::VisibleGpus;
 use portwarden_enforce::client::wait_for_rules;
-use portwarden_host::probe::{Probe, probe_each};
-use portwarden_host::sockets::{SocketState, loopback_clients, sockets};
+use portwarden_probes::probe::{Probe, probe_each};
+use portwarden_probes::sockets::{SocketState, loopback_clients, sockets};
 use portwarden_proto::v1;
 use portwarden_proto::v1::error::Reason;
 use portwarden_proto::v1::port_request::Ports;
-use portwarden_runtime::RepeatedWarning;
+use portwarden_util::RepeatedWarning;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 

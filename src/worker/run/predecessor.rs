@@ -7,9 +7,9 @@
 
 use std::io;
 
-use portwarden_host::Driver;
-use portwarden_host::gpus::Gpus as _;
-use portwarden_host::{
+use portwarden_probes::Driver;
+use portwarden_probes::gpus::Gpus as _;
+use portwarden_probes::{
     Host, SampleRequest, Seen, describe_process, is_instance, local_process, own_runner,
     read_starts, sees_other_users,
 };
@@ -127,8 +127,8 @@ fn read_gpus(seen: &mut Seen) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::Linux;
-    use portwarden_host::gpus::NoGpus;
+    use portwarden_probes::Linux;
+    use portwarden_probes::gpus::NoGpus;
 
     use super::*;
 

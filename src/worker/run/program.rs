@@ -29,8 +29,8 @@ use std::path::Path;
 use std::{env, io};
 
 use itertools::Itertools as _;
-use portwarden_host::gpus::AMD;
-use portwarden_host::{NAME_VARIABLE, TOKEN_VARIABLE};
+use portwarden_probes::gpus::AMD;
+use portwarden_probes::{NAME_VARIABLE, TOKEN_VARIABLE};
 use portwarden_proto::v1;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -199,7 +199,7 @@ fn threads(held: &v1::Allocation) -> Option<usize> {
 /// Explains how to reach a private program from another computer.
 pub fn tunnel_advice(held: &v1::Allocation) -> Option<String> {
     let port = held.ports.first().filter(|_| held.is_private())?.number;
-    let is_loopback = held.address.parse().is_ok_and(portwarden_host::sockets::is_loopback);
+    let is_loopback = held.address.parse().is_ok_and(portwarden_probes::sockets::is_loopback);
     let host = if is_loopback { &held.worker } else { &held.address };
     Some(format!("from another computer, first run `ssh -L {port}:127.0.0.1:{port} {host}`"))
 }

@@ -8,7 +8,7 @@
 //! alice/train.rank1  4 GPUs
 //! ```
 
-pub use portwarden_host::MASTER_PORT;
+pub use portwarden_probes::MASTER_PORT;
 use portwarden_proto::v1;
 
 /// The label with the number of a rank. A name alone could also be that of an unrelated job.

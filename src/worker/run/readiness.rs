@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_host::loopback::Listeners;
-use portwarden_host::sockets::SocketState;
-use portwarden_host::{Host, SampleRequest, Seen, describe_process, is_port_proxy};
+use portwarden_probes::loopback::Listeners;
+use portwarden_probes::sockets::SocketState;
+use portwarden_probes::{Host, SampleRequest, Seen, describe_process, is_port_proxy};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
-use portwarden_runtime::spawn_blocking;
+use portwarden_util::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
@@ -203,9 +203,9 @@ impl ReadinessCheck {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_host::gpus::NoGpus;
-    use portwarden_host::sockets::Socket;
-    use portwarden_host::{Linux, Process};
+    use portwarden_probes::gpus::NoGpus;
+    use portwarden_probes::sockets::Socket;
+    use portwarden_probes::{Linux, Process};
 
     use super::*;
 

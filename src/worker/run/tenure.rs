@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_client::{Client, ClientError, Holding, Keeper, LeaseStatus};
-use portwarden_host::loopback;
+use portwarden_probes::loopback;
 use portwarden_proto::v1;
-use portwarden_runtime::RepeatedWarning;
+use portwarden_util::RepeatedWarning;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Code;

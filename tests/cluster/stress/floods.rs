@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use portwarden_net::caps::ACCOUNT_WORST_CASE_BYTES;
+use portwarden_listener::caps::ACCOUNT_WORST_CASE_BYTES;
 
 use crate::spawned::Spawned;
 use crate::support::{number_from_env, wait_for};

@@ -19,7 +19,7 @@ use axum::http::header::{
 use axum::http::uri::Authority;
 use axum::http::{HeaderValue, Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
-use portwarden_net::connections::ConnectInfo;
+use portwarden_listener::connections::ConnectInfo;
 use tonic::Status;
 use tonic::body::Body;
 

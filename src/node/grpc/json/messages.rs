@@ -6,7 +6,7 @@
 
 use std::fmt::Display;
 
-use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
+use portwarden_listener::budget::UNCOUNTED_MAX_BYTES;
 use portwarden_server::{CallError, Deadline};
 use prost::Message as _;
 use prost::bytes::Bytes;

@@ -29,8 +29,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use http_body::Body as _;
-use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
-use portwarden_net::connections::ConnectInfo;
+use portwarden_listener::budget::UNCOUNTED_MAX_BYTES;
+use portwarden_listener::connections::ConnectInfo;
 use portwarden_proto::methods;
 use prost::bytes::Bytes;
 use tokio::time::{Instant, timeout};

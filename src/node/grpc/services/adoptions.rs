@@ -28,11 +28,11 @@ use std::time::Duration;
 
 use portwarden_identity::{Principal, Role};
 use portwarden_proto::v1;
-use portwarden_runtime::guard;
 use portwarden_table::{
     self as table, Actor, Claim, Command, GpuChoice, GpuShare, Millis, Origin, Outcome, Placement,
     Port, PortRequest, Ports, Refusal, State, WorkerName,
 };
+use portwarden_util::guard;
 use tokio::time::Instant;
 use tonic::Status;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures::future;
 use portwarden_identity::Principal;
-use portwarden_net::caps::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
+use portwarden_listener::caps::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
 use portwarden_proto::batch::Size;
 use portwarden_proto::{methods, v1};
 use portwarden_server::{CallError, Table, Written};

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use itertools::Itertools as _;
-use portwarden_net::tls::{MachineCertificates, MachineRequest};
+use portwarden_listener::tls::{MachineCertificates, MachineRequest};
 use portwarden_proto::{methods, v1};
 use portwarden_server::{CertifyError, Node};
 use portwarden_table::{CertificateRecord, Command, State, TokenHash, WorkerName};

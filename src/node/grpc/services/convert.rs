@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_identity::{Principal, Role};
-use portwarden_net::connections::Caller;
+use portwarden_listener::connections::Caller;
 use portwarden_proto::v1;
 use portwarden_server::Node;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};

@@ -34,7 +34,7 @@ pub mod workers;
 use std::sync::Arc;
 
 use portwarden_identity::{CertificateId, Principal};
-use portwarden_net::connections::Caller;
+use portwarden_listener::connections::Caller;
 use portwarden_proto::methods;
 use portwarden_server::{Deadline, LocalCalls};
 use prost::bytes::Bytes;

@@ -20,10 +20,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_net::caps::ACCOUNT_VIEWS_MAX;
-use portwarden_runtime::{BackgroundDrop, guard};
+use portwarden_listener::caps::ACCOUNT_VIEWS_MAX;
 use portwarden_server::NodeId;
 use portwarden_table::{Invalid, Revision, State};
+use portwarden_util::{BackgroundDrop, guard};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::Status;

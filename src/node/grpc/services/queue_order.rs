@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use portwarden_runtime::guard;
 use portwarden_table::{Request, Revision, State};
+use portwarden_util::guard;
 use tokio::time::Instant;
 
 /// The waiting requests of one revision, in their expected order.

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_net::connections::Caller;
+use portwarden_listener::connections::Caller;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::{methods, v1};
 use portwarden_server::watch::{

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use itertools::Itertools as _;
+use portwarden_dialer::tls::{TlsError, invalid, read, read_certificates, read_own};
 use portwarden_identity::{CertificateId, KeyFingerprint, Principal, Role, Scope};
-use portwarden_transport::tls::{TlsError, invalid, read, read_certificates, read_own};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateSigningRequestParams,
     DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,

@@ -21,7 +21,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub use portwarden_transport::tls::{ClientTls, Socket, TlsError};
+pub use portwarden_dialer::tls::{ClientTls, Socket, TlsError};
 
 pub use self::authority::{
     CA_LIFETIME, CERTIFICATE_LIFETIME, CertificateAuthority, MachineCertificates, MachineRequest,

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use portwarden_identity::{CertificateId, Principal, Role};
-use portwarden_transport::reloaded::Reloaded;
-use portwarden_transport::tls::{
+use portwarden_dialer::reloaded::Reloaded;
+use portwarden_dialer::tls::{
     ClientTls, TUNNEL_PROTOCOL, TlsError, invalid, provider, read_own, read_roots, tls13,
 };
+use portwarden_identity::{CertificateId, Principal, Role};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

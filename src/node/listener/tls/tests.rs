@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::join;
+use portwarden_dialer::reloaded::CHECK_INTERVAL;
 use portwarden_identity::{Principal, Role, Scope};
-use portwarden_transport::reloaded::CHECK_INTERVAL;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair,
     date_time_ymd,

@@ -4,9 +4,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use portwarden_dialer::error::{is_connect_error, nobody_listens};
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::peer_client::PeerClient as Rpc;
-use portwarden_transport::error::{is_connect_error, nobody_listens};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 
 use crate::types::NodeId;
 

@@ -16,13 +16,13 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes};
+use portwarden_dialer::error::{causes, is_connect_error};
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::append_response::Result as AppendResult;
 use portwarden_proto::peer::peer_client::PeerClient as Rpc;
 use portwarden_proto::peer::transfer_response::Refusal;
-use portwarden_runtime::guard;
 use portwarden_storage::{SnapshotFile, codec};
-use portwarden_transport::error::{causes, is_connect_error};
+use portwarden_util::guard;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::snapshot_request::Part;
-use portwarden_runtime::spawn_blocking;
 use portwarden_storage::{SnapshotFile, fatal};
+use portwarden_util::spawn_blocking;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 

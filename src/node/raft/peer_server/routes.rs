@@ -8,10 +8,10 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use portwarden_net::connections::{Caller, ConnectInfo};
+use portwarden_listener::connections::{Caller, ConnectInfo};
 use portwarden_proto::peer::peer_server::PeerServer;
-use portwarden_runtime::guard;
 use portwarden_storage::{LogStore, SnapshotStore};
+use portwarden_util::guard;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};

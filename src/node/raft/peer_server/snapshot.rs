@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::snapshot_request::Part;
-use portwarden_runtime::spawn_blocking;
 use portwarden_storage::codec::SnapshotHead;
 use portwarden_storage::{SnapshotFile, SnapshotStore, StoreError};
+use portwarden_util::spawn_blocking;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 use tracing::info;

@@ -44,14 +44,14 @@ use std::time::Duration;
 
 use fail::fail_point;
 use futures::future::{LocalBoxFuture, join_all};
-use portwarden_net::connections::{Kind, tcp_incoming};
-use portwarden_net::tls::NodeTls;
+use portwarden_listener::connections::{Kind, tcp_incoming};
+use portwarden_listener::tls::NodeTls;
 use portwarden_proto::peer::{self, peer_server::PeerServer};
 use portwarden_raft::{
     CALL_MAX_BYTES, ClusterCell, Dial, LocalIdentity, PeerNetwork, peer_transport,
 };
-use portwarden_runtime::guard;
 use portwarden_storage::{DataDir, Proposal, StoreError};
+use portwarden_util::guard;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use futures::stream::BoxStream;
 use portwarden_proto::peer::{self, peer_server::Peer};
 use portwarden_raft::LocalIdentity;
-use portwarden_runtime::guard;
 use portwarden_storage::Proposal;
 use portwarden_table::FEATURE_LEVEL;
+use portwarden_util::guard;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::bootstrap::listed;

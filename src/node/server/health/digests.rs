@@ -10,11 +10,11 @@ use std::time::Duration;
 use metrics::{counter, gauge, histogram};
 use portwarden_proto::peer;
 use portwarden_raft::{ApplyObserver, CommandAt, NodeId};
-use portwarden_runtime::{BackgroundDrop, guard, spawn_blocking};
 use portwarden_storage::exit_at_once;
 use portwarden_table::{
     Applied, Checkpoint, Command, Digest, Event, Origin, Revision, State, digest,
 };
+use portwarden_util::{BackgroundDrop, guard, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use metrics::gauge;
-use portwarden_runtime::spawn_blocking;
+use portwarden_util::spawn_blocking;
 use tokio::time::Instant;
 
 use super::disk_space::DiskSpace;

@@ -25,9 +25,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use portwarden_raft::NodeId;
-use portwarden_runtime::guard;
 use portwarden_storage::Reserve;
 use portwarden_table::{Command, Growth, Properties, State, Target};
+use portwarden_util::guard;
 use tokio::time::Instant;
 
 /// Time without a response after which a member no longer counts as having space.

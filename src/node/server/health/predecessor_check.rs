@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use metrics::gauge;
-use portwarden_net::tls::{id_of, unverified_chain};
+use portwarden_listener::tls::{id_of, unverified_chain};
 use portwarden_table::PredecessorNode;
 
 use crate::Node;

@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use portwarden_raft::{NodeId, TableView};
-use portwarden_runtime::guard;
 use portwarden_table::Predecessor;
+use portwarden_util::guard;
 use tokio::time::Instant;
 
 /// How long a node reports that a client has refused its cluster.

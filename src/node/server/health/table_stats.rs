@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use metrics::gauge;
 use portwarden_proto::v1;
-use portwarden_runtime::spawn_blocking;
 use portwarden_table::{
     Gpu, Pool, Quarantine, Revision, Source, State, Usage, WorkerName, WorkerPhase,
 };
+use portwarden_util::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 

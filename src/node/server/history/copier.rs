@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use portwarden_proto::peer;
 use portwarden_raft::NodeId;
-use portwarden_runtime::spawn_blocking;
 use portwarden_table::Revision;
+use portwarden_util::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{debug, info};
 

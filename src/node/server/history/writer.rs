@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use metrics::gauge;
 use portwarden_history::{Error, Record, Span, Store, is_damage};
-use portwarden_runtime::{guard, spawn_blocking};
 use portwarden_storage::free_bytes;
+use portwarden_util::{guard, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 

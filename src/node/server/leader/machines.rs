@@ -15,7 +15,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use openraft::ChangeMembers;
 use portwarden_identity::Principal;
-use portwarden_net::host_of;
+use portwarden_listener::host_of;
 use portwarden_raft::{Member, NodeId};
 use portwarden_table::{
     Actor, CertificateRecord, Certificates, Command, Outcome, RecordKey, WorkerName, WorkerPhase,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use portwarden_raft::NodeId;
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use tokio::time::Instant;
 use tracing::warn;
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::ApplyObserver;
-use portwarden_runtime::guard;
 use portwarden_table::{
     Actor, Allocation, Applied, Command, Event, InstanceName, Leader, Lease, LeaseId, Millis,
     Origin, Phase, Port, ReclaimReason, Revision, Source, State, Worker, WorkerName, WorkerPhase,
 };
+use portwarden_util::guard;
 use tokio::time::Instant;
 
 use crate::config::Lifecycle;

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::{mem, thread};
 
 use portwarden_planted::{self as planted, Bug};
-use portwarden_runtime::blocking_threads_disabled;
-use portwarden_runtime::guard;
 use portwarden_table::{
     Allocation, FEATURE_LEVEL, FEATURE_LEVEL_MIN, Header, Record, State, StateBuilder,
 };
+use portwarden_util::blocking_threads_disabled;
+use portwarden_util::guard;
 
 use super::value::{CodecError, Kind, append, decode_part};
 

@@ -47,7 +47,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use itertools::{EitherOrBoth, Itertools as _};
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 use sled::IVec;
 
 use self::files::{Journal, Sizes};

@@ -2,10 +2,10 @@
 
 use std::io;
 
-use portwarden_host::answers::{NO_SLICES, Query};
-use portwarden_host::devices::nvidia_cards;
-use portwarden_host::gpus::{AMD, GpuSeen, Look};
-use portwarden_host::{GpuUsers, Seen};
+use portwarden_probes::answers::{NO_SLICES, Query};
+use portwarden_probes::devices::nvidia_cards;
+use portwarden_probes::gpus::{AMD, GpuSeen, Look};
+use portwarden_probes::{GpuUsers, Seen};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
-use portwarden_host::Seen;
-use portwarden_host::answers::{Answers, ListedProcess, Query};
-use portwarden_host::gpus::DriverError;
+use portwarden_probes::Seen;
+use portwarden_probes::answers::{Answers, ListedProcess, Query};
+use portwarden_probes::gpus::DriverError;
 use serde::Serialize;
 
 #[derive(Serialize)]

@@ -5,8 +5,8 @@
 
 use console::{Alignment, measure_text_width, pad_str, style, truncate_str};
 use itertools::Itertools as _;
-use portwarden_host::wall_clock_ms;
-use portwarden_machine::terminal::printable;
+use portwarden_daemon::terminal::printable;
+use portwarden_probes::wall_clock_ms;
 
 use super::{ForeignProcess, Gpu, Holder, Overview};
 use crate::layout::Kind::Fixed;

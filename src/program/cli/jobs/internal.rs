@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use portwarden_daemon::logging::{LogFormat, log_to_stderr};
 use portwarden_jobs::{Order, Service, deliver, schedule};
-use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_run::RunError;
 
 use crate::account;

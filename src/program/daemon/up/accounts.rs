@@ -10,9 +10,9 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use portwarden_host::accounts::{account_of, administers};
-use portwarden_net::caps::{ACCOUNT_CONNECTIONS_MAX, ACCOUNT_SENT_PER_SECOND_MAX_BYTES};
-use portwarden_runtime::{TokenBucket, guard};
+use portwarden_listener::caps::{ACCOUNT_CONNECTIONS_MAX, ACCOUNT_SENT_PER_SECOND_MAX_BYTES};
+use portwarden_probes::accounts::{account_of, administers};
+use portwarden_util::{TokenBucket, guard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};

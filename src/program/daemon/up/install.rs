@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
-use portwarden_runtime::write_file;
+use portwarden_util::write_file;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 use tracing::warn;

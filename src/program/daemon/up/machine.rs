@@ -11,16 +11,16 @@ use anyhow::Context as _;
 use itertools::Itertools as _;
 use portwarden_agent::{Agent, AgentError, WorkerOptions};
 use portwarden_client::Client;
+use portwarden_dialer::hosts::resolve_blocking;
 use portwarden_grpc::startup::Server;
-use portwarden_host::Driver;
-use portwarden_host::Linux;
-use portwarden_net::host_of;
-use portwarden_net::tls::{ClientTls, MachineCertificates, NodeTls, TlsFiles};
+use portwarden_listener::host_of;
+use portwarden_listener::tls::{ClientTls, MachineCertificates, NodeTls, TlsFiles};
+use portwarden_probes::Driver;
+use portwarden_probes::Linux;
 use portwarden_proto::{ms, v1};
 use portwarden_server::formation::Seeds;
 use portwarden_server::{ClusterStart, Credentials};
 use portwarden_storage::DataDir;
-use portwarden_transport::hosts::resolve_blocking;
 use tracing::warn;
 
 use super::options::Options;
@@ -596,7 +596,7 @@ mod tests {
         assert_eq!((again.host(), &*again.worker()), ("127.65.0.1", "gpu1"));
         let chain = |machine: &Machine| {
             let files = machine.credentials.of_node();
-            let tls = portwarden_net::tls::ServerTls::load(files.clone()).unwrap();
+            let tls = portwarden_listener::tls::ServerTls::load(files.clone()).unwrap();
             (tls.name(), fs::read_to_string(files.cert).unwrap())
         };
         let before = chain(&first);

@@ -7,8 +7,8 @@
 //!
 //! - The node in this process serves it, if that node accepts changes or has last served the agent
 //!   of the machine.
-//! - Otherwise it becomes a [tunnel](portwarden_net::relay) to the node that has last served the
-//!   agent.
+//! - Otherwise it becomes a [tunnel](portwarden_listener::relay) to the node that has last served
+//!   the agent.
 //!
 //! When its node no longer qualifies, the socket closes the connection, and the client connects
 //! again.
@@ -25,12 +25,12 @@ use anyhow::{Context as _, bail, ensure};
 use nix::unistd::Uid;
 use portwarden_client::{Client, ClientTls};
 use portwarden_enforce::{accept_in_turn, listen_for_all_users};
-use portwarden_host::accounts::administers;
 use portwarden_identity::{CertificateId, Principal, Role, Scope};
-use portwarden_net::caps::ACCOUNT_SENT_PER_SECOND_MAX_BYTES;
-use portwarden_net::connections::{Entrance, raise_file_limit};
-use portwarden_net::refusal::refuse;
-use portwarden_net::relay::{ByteStream, Tunnels};
+use portwarden_listener::caps::ACCOUNT_SENT_PER_SECOND_MAX_BYTES;
+use portwarden_listener::connections::{Entrance, raise_file_limit};
+use portwarden_listener::refusal::refuse;
+use portwarden_listener::relay::{ByteStream, Tunnels};
+use portwarden_probes::accounts::administers;
 use portwarden_server::Node;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, duplex, split};
 use tokio::net::{UnixListener, UnixStream};

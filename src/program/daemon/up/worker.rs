@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use portwarden_client::Client;
-use portwarden_net::tls::MachineCertificates;
+use portwarden_listener::tls::MachineCertificates;
 use portwarden_proto::v1;
 use portwarden_server::Credentials;
 use tokio::time::sleep;

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
-use portwarden_runtime::guard;
+use portwarden_util::guard;
 
 use self::answers::Answers;
 use self::links::Links;

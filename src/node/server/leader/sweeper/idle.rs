@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use humantime::format_duration;
 use itertools::Itertools as _;
-use portwarden_runtime::spawn_blocking;
 use portwarden_table::{Allocation, Command, InstanceName, Leader, State};
+use portwarden_util::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 

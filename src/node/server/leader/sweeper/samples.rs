@@ -7,8 +7,8 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use metrics::gauge;
 use portwarden_raft::ApplyObserver;
-use portwarden_runtime::guard;
 use portwarden_table::{Applied, Command, Event, InstanceName, Leader, Origin, WorkerName};
+use portwarden_util::guard;
 
 use super::evidence::{Drift, SampleContext, WorkerEvidence, attributed_gpus};
 use super::usage::{Measurement, Measurements};
