@@ -8,7 +8,7 @@ use portwarden_daemon::paths;
 use portwarden_jobs::{Store, Submission};
 use portwarden_table::Owner;
 
-use super::error::usage;
+use crate::error::usage;
 
 static NAME: LazyLock<Option<String>> =
     LazyLock::new(|| Some(User::from_uid(geteuid()).ok()??.name));

@@ -17,7 +17,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use itertools::Itertools as _;
 use toml::{Spanned, Value};
 
-use super::error::usage;
+use crate::error::usage;
 
 /// The flags that are not settings.
 const NOT_KEYS: [&str; 5] = ["config", "help", "install", "restore", "replace"];

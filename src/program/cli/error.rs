@@ -31,7 +31,7 @@ use portwarden_proto::{Precondition, Reason};
 use serde_json::Value;
 use tonic::{Code, Status};
 
-use super::output::Format;
+use crate::output::Format;
 
 /// An error with an exit code of its own.
 #[derive(Debug, thiserror::Error)]
@@ -145,7 +145,7 @@ fn failed_call(error: &anyhow::Error) -> Option<(&ClientError, Option<&str>)> {
     }
 }
 
-pub(super) fn exit_code(error: &anyhow::Error) -> u8 {
+pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     match (error.downcast_ref(), error.downcast_ref(), error.downcast_ref()) {
         (Some(Failure { code, .. }), ..) => *code,
         (_, Some(MachineError::Usage(_)), _) => USAGE,
@@ -159,7 +159,7 @@ pub(super) fn exit_code(error: &anyhow::Error) -> u8 {
 }
 
 /// Returns the text of an error for people. `verbose` adds the raw fields of a refusal.
-pub(super) fn describe(error: &anyhow::Error, verbose: bool) -> String {
+pub(crate) fn describe(error: &anyhow::Error, verbose: bool) -> String {
     if let Some(hint) = error.downcast_ref::<Hint>() {
         return format!("error: {error}\nhint: {hint}");
     }
@@ -180,7 +180,7 @@ pub(super) fn describe(error: &anyhow::Error, verbose: bool) -> String {
 /// Returns an error as JSON: `{"code", "message", "details"}`. If the outcome is unknown,
 /// `repeat_with` in the metadata of the `ErrorInfo` has the flags with which the command can be
 /// retried safely.
-pub(super) fn to_json(error: &anyhow::Error) -> Value {
+pub(crate) fn to_json(error: &anyhow::Error) -> Value {
     let message = format!("{error:#}");
     if let Some((call, repeat_with)) = failed_call(error) {
         return error_json(&call.to_status(message, repeat_with));

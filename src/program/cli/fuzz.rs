@@ -5,7 +5,9 @@ use std::sync::LazyLock;
 
 use clap::{CommandFactory as _, Parser as _};
 
-use super::{Cli, allocate, config_file, parse, worker};
+use crate::operator::worker;
+use crate::scheduler::allocate;
+use crate::{Cli, config_file, parse};
 
 /// Parses a command line, split at white space.
 pub fn command_line(text: &str) -> bool {

@@ -14,9 +14,9 @@ use portwarden_table::WorkerName;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::error::usage;
-use super::output::Format;
-use super::{output, parse};
+use crate::error::usage;
+use crate::output::Format;
+use crate::{output, parse};
 
 pub const GLOBAL_HEADING: &str = "Global options";
 pub const TLS_HEADING: &str = "Global options for TLS";

@@ -16,7 +16,7 @@ use clap::builder::Styles;
 use clap::{Arg, Command};
 use itertools::Itertools as _;
 
-use super::globals::{GLOBAL_HEADING, TLS_HEADING};
+use crate::globals::{GLOBAL_HEADING, TLS_HEADING};
 
 /// The width of the root `-h`, and that of its left column with the titles of the groups.
 const SCREEN_COLUMNS: usize = 80;

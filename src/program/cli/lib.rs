@@ -1,9 +1,9 @@
 //! The command line interface of the `portwarden` binary.
 //!
-//! Each subcommand has its own file with two items: a type `Args`, whose doc comments are the help
-//! texts of the flags, and a function `run`, which executes the subcommand. Most subcommands are
-//! thin: they parse flags into a request, send it with [`portwarden_client::Client`], and print the
-//! response.
+//! The folders are the groups of the help. In them, each subcommand has its own file with two
+//! items: a type `Args`, whose doc comments are the help texts of the flags, and a function `run`,
+//! which executes the subcommand. Most subcommands are thin: they parse flags into a request, send
+//! it with [`portwarden_client::Client`], and print the response.
 //!
 //! - Results go to stdout, as a table (`layout.rs`) or as JSON (`output.rs`). Logs, notes and
 //!   errors go to stderr.
@@ -32,65 +32,27 @@
 //! test parses every example. `help.rs` says which parts `-h` shows.
 
 mod account;
-mod adopt;
-mod agent;
-mod allocate;
-mod attach;
-mod bench;
-mod certs;
-mod completion;
 mod config_file;
-mod confirm;
-pub mod demo;
-pub mod dev;
-mod doctor;
-mod down;
 mod error;
-mod explain;
+mod everyday;
 #[doc(hidden)]
 pub mod fuzz;
-mod get;
 mod globals;
-mod gpus;
 mod help;
-mod history;
-mod hold;
-mod jobs;
-mod join_token;
 mod layout;
-mod lease;
-mod list;
-mod logs;
-mod man;
-mod member;
 mod names;
+mod operator;
 mod output;
 mod parse;
 mod question;
-mod queue;
-mod quota;
-mod recover;
-mod release;
-mod report_conflict;
-mod resolve;
-mod run;
 mod runtime;
-pub mod serve;
+mod scheduler;
 mod settings;
-mod snapshot;
-mod status;
-mod stop;
-mod submit;
 mod targets;
 #[cfg(test)]
 mod tests;
-mod token;
-mod ui;
-mod unenforce;
-mod up;
-mod update;
-mod watch;
-mod worker;
+mod trial;
+mod user;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -137,7 +99,9 @@ Examples:
 /// flags would then replace the description of the subcommand, so these structs have plain
 /// comments.
 macro_rules! commands {
-    ($($group:ident $title:literal { $($(#[$about:meta])+ $name:ident: $module:ident,)* })*) => {
+    ($($group:ident $title:literal in $folder:ident {
+        $($(#[$about:meta])+ $name:ident: $module:ident,)*
+    })*) => {
         #[derive(Debug, Subcommand)]
         pub enum Command {
             $(#[command(flatten)] $group($group),)*
@@ -146,7 +110,7 @@ macro_rules! commands {
         $(#[derive(Debug, Subcommand)]
         #[command(defer = true)]
         pub enum $group {
-            $($(#[$about])+ $name(Box<$module::Args>),)*
+            $($(#[$about])+ $name(Box<$folder::$module::Args>),)*
         })*
 
         fn groups() -> Vec<Group> {
@@ -155,7 +119,9 @@ macro_rules! commands {
 
         async fn dispatch(command: Command, globals: Globals) -> anyhow::Result<()> {
             match command {
-                $($(Command::$group($group::$name(args)) => $module::run(*args, globals).await,)*)*
+                $($(Command::$group($group::$name(args)) => {
+                    $folder::$module::run(*args, globals).await
+                })*)*
             }
         }
     };
@@ -163,7 +129,7 @@ macro_rules! commands {
 
 // `-h` describes the commands of the first group, and only names the others.
 commands! {
-    Everyday "Every day" {
+    Everyday "Every day" in everyday {
         /// Start portwarden on this machine: a node and an agent
         Up: up,
         /// Run a program on ports and GPUs of its own
@@ -185,7 +151,7 @@ commands! {
         /// Show the health of the cluster and its nodes
         Status: status,
     }
-    User "For users" {
+    User "For users" in user {
         /// Hold GPUs without a program, and print their variables
         Hold: hold,
         /// Change the time limit or the priority of a job
@@ -205,7 +171,7 @@ commands! {
         /// Write the man pages to a directory
         Man: man,
     }
-    Scheduler "For schedulers" {
+    Scheduler "For schedulers" in scheduler {
         /// Allocate ports and GPUs to an instance, or to a gang
         Allocate: allocate,
         /// Confirm that an instance is running (RESERVED to BOUND)
@@ -224,7 +190,7 @@ commands! {
         /// Show which workers a claim fits on, and what others lack
         Explain: explain,
     }
-    Operator "For operators" {
+    Operator "For operators" in operator {
         /// Stop what `up` has started; programs keep running
         Down: down,
         /// Manage workers: the machines that run the instances
@@ -257,7 +223,7 @@ commands! {
         /// Remove the rules of --enforce from this machine
         Unenforce: unenforce,
     }
-    Trial "To try it out" {
+    Trial "To try it out" in trial {
         /// Show that concurrent schedulers never get the same port
         Demo: demo,
         /// Run a whole cluster in one process
@@ -310,8 +276,9 @@ fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
 
     let mut program = Cli::command();
     let given = program.try_get_matches_from_mut(&words);
-    let mut given =
-        given.map_err(|error| print(run::with_tip(with_help(error, &words), &program, &words)))?;
+    let mut given = given.map_err(|error| {
+        print(everyday::run::with_tip(with_help(error, &words), &program, &words))
+    })?;
     let mut cli = Cli::from_arg_matches(&given).map_err(print)?;
     let format = cli.globals.output;
 

@@ -11,10 +11,10 @@ use portwarden_run::rank_of;
 use portwarden_table::InstanceName;
 use tonic::Code;
 
-use super::account;
-use super::error::not_found;
-use super::globals::Globals;
-use super::queue::{self, Named};
+use crate::account;
+use crate::error::not_found;
+use crate::everyday::queue::{self, Named};
+use crate::globals::Globals;
 
 /// The user who runs this command.
 pub struct User {
@@ -156,7 +156,7 @@ pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow:
         if jobs.is_none() {
             return Err(not_found(format!("{} does not exist; {advice}", own.name)));
         }
-        super::output::note(&advice);
+        crate::output::note(&advice);
     }
 
     Ok(if jobs.is_some() { own } else { literal })
@@ -176,7 +176,7 @@ pub async fn explain_absence(client: &Client, user: &User, name: &str) -> anyhow
         && user.is_unix_user
         && user.own(job) != name
     {
-        super::output::note(&format!(
+        crate::output::note(&format!(
             "a job that waits outside the queue, as with --after, is only in its owner's files; \
              see `sudo -iu {account} portwarden jobs`"
         ));
@@ -195,7 +195,7 @@ pub fn ambiguous<'a>(
     name: &str,
     mut full_names: impl Iterator<Item = &'a String>,
 ) -> anyhow::Error {
-    super::error::conflict(format!(
+    crate::error::conflict(format!(
         "several users have a {name}; type the full name: {}",
         full_names.join(" or ")
     ))

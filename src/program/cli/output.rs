@@ -20,9 +20,9 @@ use portwarden_proto::v1::liveness::Handle;
 use portwarden_table::{Millis, Sizing};
 use serde::Serialize;
 
-pub use super::layout::Format;
-use super::layout::Kind::{Elastic, Endpoint, Fixed, Name, Optional, Remark, Wide};
-use super::layout::{Table, wrap};
+pub use crate::layout::Format;
+use crate::layout::Kind::{Elastic, Endpoint, Fixed, Name, Optional, Remark, Wide};
+use crate::layout::{Table, wrap};
 
 /// Writes to stdout. It is not an error if the reader has closed the pipe, as in
 /// `portwarden list | head`.
@@ -124,7 +124,7 @@ macro_rules! json_objects {
         }
     )*};
 }
-pub(super) use json_objects;
+pub(crate) use json_objects;
 
 json_objects! {
     Allocation(a: v1::Allocation) {

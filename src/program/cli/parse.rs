@@ -23,7 +23,7 @@ use portwarden_table::{
     InstanceName, LabelKey, LabelValue, Link, Port, PortName, RangeName, Selector, limits,
 };
 
-use super::error::usage;
+use crate::error::usage;
 
 /// The longest time that a command can be told to wait.
 const WAIT_MAX: Duration = DAY.saturating_mul(365);

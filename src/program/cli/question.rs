@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, Write as _};
 
 use portwarden_daemon::terminal::Escaping;
 
-use super::error::usage;
+use crate::error::usage;
 
 /// Asks a question on the terminal. Returns an error unless the answer is `y` or `yes`.
 ///

@@ -9,7 +9,7 @@ use clap::{Arg, ArgMatches, Args, Command};
 use portwarden_daemon::agent::Enforcement;
 use portwarden_daemon::{Settings, serve};
 
-use super::error::usage;
+use crate::error::usage;
 
 /// The flags without a variable. `run` sets `PORTWARDEN_ADDRESS` and `PORTWARDEN_WORKER` for its
 /// programs, and the others request an action that must not be repeated at each start.

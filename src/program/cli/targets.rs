@@ -8,15 +8,16 @@ use portwarden_jobs::{State, Submission};
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 
-use super::globals::Globals;
-use super::list::{SELECTION, Selection};
-use super::names::{self, User};
-use super::output::Format;
-use super::{account, output, parse, question, queue};
+use crate::everyday::list::{SELECTION, Selection};
+use crate::everyday::queue;
+use crate::globals::Globals;
+use crate::names::{self, User};
+use crate::output::Format;
+use crate::{account, output, parse, question};
 
 // Names or a selection, for commands that change both waiting requests and allocations.
 #[derive(Debug, clap::Args)]
-pub(super) struct Targets {
+pub(crate) struct Targets {
     /// Names of instances, jobs or arrays
     #[arg(
         value_name = "NAME",
@@ -36,7 +37,7 @@ pub(super) struct Targets {
 }
 
 #[derive(Default)]
-pub(super) struct Found {
+pub(crate) struct Found {
     pub waiting: Vec<v1::WaitingRequest>,
     pub held: Vec<v1::Allocation>,
     /// The user's submissions, each with only its selected and active jobs. These need not be in

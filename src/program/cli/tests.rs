@@ -19,12 +19,12 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use super::error::{self, repeat_with, to_json, usage};
-use super::globals::{DEFAULT_TIMEOUT, Globals};
-use super::layout::Kind::Fixed;
-use super::layout::Table;
-use super::output::Format;
-use super::{Cli, config_file, groups, help, output};
+use crate::error::{self, repeat_with, to_json, usage};
+use crate::globals::{DEFAULT_TIMEOUT, Globals};
+use crate::layout::Kind::Fixed;
+use crate::layout::Table;
+use crate::output::Format;
+use crate::{Cli, config_file, groups, help, output};
 
 /// Parses a command line. The command then ignores the `client.toml` of this machine.
 fn parse(line: &str) -> Result<Cli, clap::Error> {
@@ -241,7 +241,7 @@ fn from_config_file(line: &str, text: &str) -> Result<String, String> {
     let line = format!("portwarden {line} --config {}", file.display());
     let given = Cli::command().try_get_matches_from(line.split_whitespace()).unwrap();
     let added = config_file::arguments(Cli::command(), &given).map_err(|e| e.to_string())?;
-    super::parse_command_line(line.split_whitespace().map(Into::into).collect()).unwrap();
+    crate::parse_command_line(line.split_whitespace().map(Into::into).collect()).unwrap();
     Ok(added.join(" "))
 }
 
@@ -318,7 +318,7 @@ async fn broken_client_toml_stops_only_commands_that_need_the_cluster() {
     let run = async |line: &str| {
         let line = format!("--client-config {} {line}", file.display());
         let cli = Cli::try_parse_from(std::iter::once("portwarden").chain(line.split_whitespace()));
-        super::run(cli.unwrap()).await
+        crate::run(cli.unwrap()).await
     };
     assert_eq!(run("list").await, 2.into());
     assert_eq!(run("run a --ports 1 -- true").await, 2.into());
@@ -500,8 +500,9 @@ fn first_token_of_each_help_page_names_its_kind() {
 
 #[test]
 fn demo_suggests_valid_commands() {
-    let lines =
-        super::demo::NEXT_STEPS.lines().filter_map(|line| line.strip_prefix("  portwarden "));
+    let lines = crate::trial::demo::NEXT_STEPS
+        .lines()
+        .filter_map(|line| line.strip_prefix("  portwarden "));
     let commands: Vec<_> = lines.map(|line| line.split('#').next().unwrap().trim()).collect();
     assert!(
         !commands.is_empty() && commands.iter().all(|line| parse(line).is_ok()),
@@ -929,8 +930,8 @@ fn tables_for_operators_fit_into_100_columns() {
     let (tokens, certificates, members): (Vec<_>, Vec<_>, Vec<_>) =
         serde_json::from_value(listings).unwrap();
     for text in [
-        super::token::table(&tokens, Format::Table),
-        super::certs::table(&certificates, Format::Table),
+        crate::operator::token::table(&tokens, Format::Table),
+        crate::operator::certs::table(&certificates, Format::Table),
         output::members_table(&members, Format::Table),
     ] {
         assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
@@ -961,7 +962,7 @@ async fn certificates_connect_a_client_to_a_node() {
         ("certs node n1 10.0.0.2 --force", 0),
     ] {
         let cli = parse(&format!("{line} --dir {}", dir.path().display())).unwrap();
-        assert_eq!(super::run(cli).await, code.into(), "{line}");
+        assert_eq!(crate::run(cli).await, code.into(), "{line}");
     }
     let path = |name: &str| dir.path().join(name);
     for name in ["ca.key", "n1.key", "s1.key"] {
@@ -1048,10 +1049,10 @@ async fn each_subcommand_returns_its_exit_code() {
         ("allocate -f /nonexistent", 2),
     ] {
         let cli = parse(&format!("--endpoints {address} {line}")).unwrap();
-        assert_eq!(super::run(cli).await, code.into(), "{line}");
+        assert_eq!(crate::run(cli).await, code.into(), "{line}");
     }
     let cli = parse("--endpoints 127.0.0.1:1 --timeout 100ms get a").unwrap();
-    assert_eq!(super::run(cli).await, 6.into());
+    assert_eq!(crate::run(cli).await, 6.into());
 }
 
 #[tokio::test]
@@ -1060,7 +1061,7 @@ async fn new_token_is_written_to_a_private_file() {
     let path = |name: &str| dir.path().join(name);
     for line in ["init", "node n1 127.0.0.1", "client admin --role admin"] {
         let cli = parse(&format!("certs {line} --dir {}", dir.path().display())).unwrap();
-        assert_eq!(super::run(cli).await, 0.into(), "{line}");
+        assert_eq!(crate::run(cli).await, 0.into(), "{line}");
     }
     let files = TlsFiles { ca: path("ca.crt"), cert: path("n1.crt"), key: path("n1.key") };
     let (node, address) = node_with(Some(ServerTls::load(files).unwrap())).await;
@@ -1082,7 +1083,7 @@ async fn new_token_is_written_to_a_private_file() {
     ] {
         // The flags can also stand on both sides of the subcommand.
         let cli = parse(&format!("--endpoints {address} {flags} token {line}")).unwrap();
-        assert_eq!(super::run(cli).await, code.into(), "{line}");
+        assert_eq!(crate::run(cli).await, code.into(), "{line}");
     }
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let token = read_token(&file).unwrap();
@@ -1102,7 +1103,7 @@ async fn tls_mismatch_is_not_reported_as_an_outage() {
     for dir in [&own, &other] {
         for line in ["init", "node n1 127.0.0.1", "client a --role admin"] {
             let cli = parse(&format!("certs {line} --dir {}", dir.path().display())).unwrap();
-            assert_eq!(super::run(cli).await, 0.into(), "{line}");
+            assert_eq!(crate::run(cli).await, 0.into(), "{line}");
         }
     }
     let [ca, cert, key] = ["ca.crt", "n1.crt", "n1.key"].map(|name| own.path().join(name));
@@ -1133,7 +1134,7 @@ async fn benchmark_removes_its_workers_and_allocations() {
     let (node, address) = node().await;
     for mode in ["--hot", "--workers 2"] {
         let line = format!("--endpoints {address} bench --clients 4 --seconds 1 {mode}");
-        assert_eq!(super::run(parse(&line).unwrap()).await, 0.into());
+        assert_eq!(crate::run(parse(&line).unwrap()).await, 0.into());
     }
     let state = node.state();
     assert_eq!((state.worker_count(), state.allocation_count()), (1, 1));

@@ -1,0 +1,53 @@
+//! The processes that submitted jobs consist of: the scheduler, and the receiver and the executor
+//! of an order.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use portwarden_daemon::logging::{LogFormat, log_to_stderr};
+use portwarden_jobs::{Order, Service, deliver, schedule};
+use portwarden_run::RunError;
+
+use crate::account;
+use crate::error::{self, usage};
+use crate::everyday::run::{start_log, to_exit_code};
+use crate::globals::Globals;
+use crate::output::Format;
+
+pub const SCHEDULE: &str = "schedule";
+
+pub async fn run(role: &Path, file: &Path, globals: Globals) -> anyhow::Result<()> {
+    match role.to_str() {
+        Some(SCHEDULE) => {
+            log_to_stderr("warn", LogFormat::Text)?;
+            let service = Service::at(file);
+            let Some(connection) = service.connection()? else { return Ok(()) };
+            let globals = globals.with_connection(connection);
+            globals.wait_for_up(Duration::MAX).await?;
+            schedule(service, globals.patient_client()?, account::prefix(), Box::new(deliver))
+                .await?;
+        }
+        Some("receive") => Order::receive(file, account::name())?,
+        // The sender shows the last line, so the error must have no hint.
+        Some("execute") => execute(file, globals).await.map_err(|error| anyhow!("{error:#}"))?,
+        _ => return Err(usage("--internal: the role must be schedule, receive or execute")),
+    }
+    Ok(())
+}
+
+async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
+    let (order, submission) = Order::read(file)?;
+    start_log(&submission.spec.log)?;
+    let connection = &submission.spec.connection;
+    let connection = if order.is_remote { connection.elsewhere() } else { connection.clone() };
+    let client = globals.with_connection(connection).patient_client()?;
+    Ok(portwarden_jobs::execute(client, order, submission, report).await?)
+}
+
+fn report(error: RunError) -> u8 {
+    to_exit_code(error).unwrap_or_else(|error| {
+        error::report(&error, Format::Table, false);
+        error::exit_code(&error)
+    })
+}

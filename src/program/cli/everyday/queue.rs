@@ -1,0 +1,251 @@
+//! `portwarden queue`: lists the waiting requests. The file also has what other commands need for
+//! the queue.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use portwarden_client::{Client, ClientError, Keeper, WaitError};
+use portwarden_daemon::service::stop_signals;
+use portwarden_proto::v1::stop_request::Kind;
+use portwarden_proto::{Precondition, v1};
+use portwarden_run::{GrantSpec, rank_name, report_places};
+use portwarden_table::WorkerName;
+use tokio::time::Instant;
+use tonic::Code;
+
+use crate::error::{conflict, failure, not_granted};
+use crate::globals::Globals;
+use crate::layout::Kind::{Elastic, Fixed, Name, Optional, Remark, Wide};
+use crate::layout::{Format, Table};
+use crate::output::{self, json_objects};
+use crate::parse;
+
+/// The exit code that a shell shows after Ctrl-C.
+const INTERRUPTED: u8 = 130;
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  portwarden queue
+  portwarden queue --worker gpu1 -o json
+
+A higher priority goes first. At equal priority, the owner on the fewest GPUs
+goes first. The position is an estimate: a request can pass those that need
+other ports and GPUs. STARTS IN is an estimate too, from the time limits of the
+jobs in the way. An array is one row, except with -o wide. Only the next jobs of
+a large array are in the queue; `portwarden jobs` shows all of yours.
+
+`portwarden stop NAME` takes a request out of the queue.")]
+pub struct Args {
+    /// Only requests that name this worker
+    #[arg(long, value_parser = parse::name::<WorkerName>)]
+    worker: Option<String>,
+    /// Only requests with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    #[arg(long, value_parser = parse::selector)]
+    selector: Option<String>,
+}
+
+// The flags that decide when a request is granted, and for how long.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RankFlags {
+    /// Time limit from the grant, such as 4h or 4:00:00 (1s to 3650d); a short one can start
+    /// earlier [default: that of your quota, or none]
+    #[arg(long, value_name = "DURATION", value_parser = parse::time)]
+    pub time: Option<Duration>,
+    /// Priority in the queue, -1000 to 1000; a higher one goes first
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        allow_negative_numbers = true,
+        value_parser = parse::priority,
+        help_heading = "Queue"
+    )]
+    pub priority: i32,
+    /// Use what is idle, also beyond your quota, and end when another request needs it
+    #[arg(long, help_heading = "Queue")]
+    pub preemptible: bool,
+}
+
+impl RankFlags {
+    pub fn grant(
+        &self,
+        claim: v1::Claim,
+        wait: Option<Duration>,
+        lease_ttl: Duration,
+    ) -> GrantSpec {
+        let v1::AllocateRequest { priority, preemptible, time_ms, .. } = self.request(Vec::new());
+        GrantSpec { claim, priority, preemptible, time_ms, wait, lease_ttl, nodes: None }
+    }
+
+    pub fn request(&self, claims: Vec<v1::Claim>) -> v1::AllocateRequest {
+        let &RankFlags { time, priority, preemptible } = self;
+        let time_ms = time.map_or(0, parse::ms);
+        v1::AllocateRequest { claims, priority, preemptible, time_ms, ..Default::default() }
+    }
+}
+
+json_objects! {
+    Request(r: v1::WaitingRequest) {
+        name: r.name(),
+        position: std::num::NonZero::new(r.position),
+        owner, priority,
+        reason: output::non_empty(&r.reason),
+        names, uid, ticket, preemptible, lease, queued_at_ms, gpus, ports, cpus, memory_bytes,
+        time_ms: std::num::NonZero::new(r.time_ms),
+        starts_in_ms,
+    }
+}
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
+    let request = v1::ListQueueRequest {
+        worker: args.worker.unwrap_or_default(),
+        selector: args.selector.unwrap_or_default(),
+        ..Default::default()
+    };
+    let requests = globals.client()?.queue(request).await?.items;
+    let json: Vec<_> = requests.iter().map(Request).collect();
+    let rows = if globals.output == Format::Wide { requests.clone() } else { rows(&requests) };
+    output::print(globals.output, &json, || table(&rows).render(globals.output))
+}
+
+/// Merges the requests of each array into its first one, which then has all their names.
+pub(crate) fn rows(requests: &[v1::WaitingRequest]) -> Vec<v1::WaitingRequest> {
+    let mut rows = Vec::<v1::WaitingRequest>::new();
+    let mut arrays = BTreeMap::new();
+    for request in requests {
+        let array = request.array();
+        let row = array.map(|array| *arrays.entry((array, request.lease)).or_insert(rows.len()));
+        match row.and_then(|row| rows.get_mut(row)) {
+            Some(row) => row.names.extend_from_slice(&request.names),
+            None => rows.push(request.clone()),
+        }
+    }
+    rows
+}
+
+pub(crate) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingRequest> {
+    let name = |r: &v1::WaitingRequest| {
+        let ranks =
+            (0..).zip(&r.names).take_while(|(rank, name)| **name == rank_name(r.name(), *rank));
+        match (r.names.len(), ranks.count(), r.array()) {
+            (0 | 1, ..) => r.name().to_string(),
+            (count, ranks, _) if count == ranks => format!("{} ({ranks} machines)", r.name()),
+            (count, ranks, Some(array)) => format!("{array} ({} jobs)", count / ranks),
+            (count, _, None) => format!("{} (+{})", r.name(), count - 1),
+        }
+    };
+
+    Table::of(requests)
+        .column(Name, "NAME", name)
+        .column(Fixed, "POSITION", |r| r.position)
+        .column(Elastic, "OWNER", |r| &r.owner)
+        .column(Fixed, "NEEDS", |r| {
+            output::amounts(r.gpus.into(), r.ports.into(), r.cpus.into(), r.memory_bytes)
+        })
+        .column(Fixed, "PRIORITY", |r| r.priority)
+        .column(Wide, "PREEMPTIBLE", |r| if r.preemptible { "yes" } else { "no" })
+        .column(Wide, "TIME LIMIT", |r| output::time_limit(r.time_ms))
+        .column(Fixed, "WAITING", |r| output::since(r.queued_at_ms))
+        .column(Optional, "STARTS IN", |r| r.starts_in_ms.map(output::duration).unwrap_or_default())
+        .column(Remark, "REASON", |r| &r.reason)
+}
+
+/// Waits in the queue for at most `wait`, and shows the place on stderr. The request leaves the
+/// queue after an error and after a signal.
+pub(crate) async fn wait_for_grant(
+    client: &Client,
+    request: v1::AllocateRequest,
+    wait: Option<Duration>,
+) -> anyhow::Result<Vec<v1::Allocation>> {
+    let interrupted = stop_signals(1)?;
+    let mut waiter = Keeper::start(client.clone()).wait_for(request);
+    let show = report_places(output::note);
+    let deadline = wait.map(|wait| Instant::now() + wait);
+    let granted = tokio::select! {
+        granted = waiter.granted_before(deadline, show) => granted.map_err(to_cli_error),
+        () = interrupted => Err(failure(INTERRUPTED, "stopped by a signal".into())),
+    };
+    tokio::select! {
+        left = waiter.cancel() => if let (Err(error), Err(_)) = (left, &granted) {
+            output::note(&format!("the request leaves the queue when its lease expires: {error}"));
+        },
+        () = stop_signals(2)? => {}
+    }
+    granted
+}
+
+fn to_cli_error(error: WaitError) -> anyhow::Error {
+    match error {
+        WaitError::Call(error) => error.into(),
+        WaitError::TimedOut(_) => not_granted(error.to_string()),
+        WaitError::Removed(_) | WaitError::Lost => conflict(error.to_string()),
+    }
+}
+
+/// The allocation or the waiting request that has a name.
+pub(crate) enum Named {
+    Granted(Box<v1::Allocation>),
+    Waiting(Box<v1::WaitingRequest>),
+}
+
+/// Returns the allocation or the waiting request with this name.
+pub(crate) async fn look_up(client: &Client, name: &str) -> Result<Named, ClientError> {
+    loop {
+        let refused = match client.get(name, None).await {
+            Err(ClientError::Refused(refused)) => refused,
+            found => return Ok(Named::Granted(Box::new(found?.allocation.unwrap_or_default()))),
+        };
+        let Some((uid, _)) = refused.waiting_request() else {
+            return Err(ClientError::Refused(refused));
+        };
+        let claim = v1::ClaimId { name: name.into(), uid: uid.into() };
+        // If the request has left the queue in the meantime, the loop looks the name up again.
+        if let Some(request) = client.await_request(&[claim], Duration::ZERO).await?.waiting {
+            return Ok(Named::Waiting(Box::new(request)));
+        }
+    }
+}
+
+/// Takes requests out of the queue. Returns the names of the removed ones, and the allocations of
+/// those that were granted before they could be removed. `kind_for` takes the array of a request.
+pub(crate) async fn remove(
+    client: &Client,
+    requests: &[v1::WaitingRequest],
+    reason: &str,
+    kind_for: impl Fn(Option<&str>) -> Kind,
+) -> Result<(Vec<String>, Vec<v1::Allocation>), ClientError> {
+    let (mut removed, mut granted) = (Vec::new(), Vec::new());
+    // Remove the requests from the back. If the first one left first, the next would be granted its
+    // reserved GPUs.
+    for request in requests.iter().rev() {
+        let kind = kind_for(request.array());
+        match client.stop_as(kind, request.name(), request.ticket, reason).await {
+            Ok(_) => removed.extend(request.names.iter().cloned()),
+            Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => {
+                granted.extend(allocations_of(client, request).await?);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok((removed, granted))
+}
+
+/// Returns the allocations of a request that has left the queue.
+pub(crate) async fn allocations_of(
+    client: &Client,
+    request: &v1::WaitingRequest,
+) -> Result<Vec<v1::Allocation>, ClientError> {
+    let mut found = Vec::new();
+    for name in &request.names {
+        match client.get(name, None).await {
+            Err(error) if error.code() == Some(Code::NotFound) => {}
+            response => found.extend(response?.allocation),
+        }
+    }
+    // Another request may have taken these names since. The uid identifies the first allocation of
+    // this request, and the other allocations of its gang have the same token.
+    let token =
+        found.first().filter(|first| first.uid == request.uid).map(|first| first.first_token);
+    found.retain(|held| Some(held.first_token) == token);
+    Ok(found)
+}

@@ -1,0 +1,14 @@
+//! The subcommands for the operators of a cluster.
+
+pub mod agent;
+pub mod certs;
+pub mod down;
+pub mod join_token;
+pub mod member;
+pub mod quota;
+pub mod recover;
+pub mod serve;
+pub mod snapshot;
+pub mod token;
+pub mod unenforce;
+pub mod worker;

@@ -1,0 +1,222 @@
+//! `portwarden snapshot`: saves backups, inspects them, and creates a new cluster from one.
+//!
+//! A backup is one file with the complete state of the cluster: workers, allocations and leases.
+//! `restore` does not change a running cluster. It writes a data directory, from which the first
+//! node of a new cluster starts.
+
+use std::fs::File;
+use std::io::BufWriter;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use itertools::Itertools as _;
+use portwarden_client::{BackupError, BackupSummary};
+use portwarden_daemon::paths;
+use portwarden_daemon::restore::{Created, NewCluster, Summary};
+use portwarden_proto::v1;
+use tempfile::NamedTempFile;
+
+use crate::error::usage;
+use crate::globals::Globals;
+use crate::output;
+
+#[derive(Debug, clap::Subcommand)]
+#[command(after_long_help = "Examples:
+  portwarden snapshot save backup.snap
+  portwarden snapshot inspect backup.snap
+  portwarden snapshot restore backup.snap --data-dir ./n1 --id 1 \\
+    --initial-cluster 1=10.0.0.1:7701")]
+pub enum Args {
+    /// Save a backup of the running cluster to a file
+    #[command(after_long_help = "Examples:
+  portwarden snapshot save backup.snap
+  portwarden snapshot save backup.snap --history
+
+The backup contains every change that was acknowledged before the command
+started. Any node can serve it. The file appears under its name only after it is
+complete and checked.")]
+    Save {
+        /// Path of the backup file
+        file: PathBuf,
+        /// Include the history
+        #[arg(long)]
+        history: bool,
+    },
+    /// Check a backup, and show a summary of its contents
+    #[command(after_long_help = "Examples:
+  portwarden snapshot inspect backup.snap
+  portwarden snapshot inspect backup.snap -o json")]
+    Inspect {
+        /// Path of the backup file
+        file: PathBuf,
+    },
+    /// Create the data directory of the first node of a new cluster from a backup
+    #[command(override_usage = RESTORE_USAGE, after_long_help = RESTORE_HELP)]
+    Restore {
+        /// Backup file, from `snapshot save` or `--backup-dir`
+        file: PathBuf,
+        #[command(flatten)]
+        cluster: NewCluster,
+        /// Replace the old cluster; clients of the new one then refuse it. Omit this for a
+        /// rehearsal
+        #[arg(long)]
+        replace: bool,
+    },
+}
+
+const RESTORE_USAGE: &str = "\
+portwarden snapshot restore [OPTIONS] --data-dir <DIR> --id <ID>
+         --initial-cluster <LIST> <FILE>";
+
+const RESTORE_HELP: &str = "\
+Examples:
+  # A new cluster of one node
+  portwarden snapshot restore backup.snap --data-dir ./n1 --id 1 \\
+    --initial-cluster 1=127.0.0.1:7701
+  portwarden serve --id 1 --data-dir ./n1 --initial-cluster 1=127.0.0.1:7701
+
+  # A new cluster of three nodes: restore the node with the lowest id; start the
+  # others with the same list and empty directories
+  portwarden snapshot restore backup.snap --data-dir ./n1 --id 1 \\
+    --initial-cluster 1=10.0.0.1:7701,2=10.0.0.2:7701,3=10.0.0.3:7701
+
+The backup does not contain allocations that were made after it. So every worker
+is UNVERIFIED at first: it keeps its allocations, but gets no new ones until its
+agent has reported, or until `portwarden worker verify`.
+
+The new cluster refuses the fencing tokens of the old one. To get its new token,
+an instance retries its allocate request with the same uid. Access tokens are not
+restored either: begin with `portwarden token bootstrap`.
+
+If the new cluster takes over, stop the old one permanently, and pass --replace.
+Without it, the restore is a rehearsal, and clients accept both clusters.
+
+For a cluster of `portwarden up`, use `portwarden up --restore FILE` instead.";
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
+    match args {
+        Args::Save { file, history } => save(&file, history, globals).await,
+        Args::Inspect { file } => {
+            let summary = Summary::read(&file)?;
+            output::print(globals.output, &summary, || text(&summary))
+        }
+        Args::Restore { file, cluster, replace } => {
+            print_created(&cluster, &cluster.restore(&file, replace)?, globals)
+        }
+    }
+}
+
+/// Downloads a backup into a temporary file next to `file`, checks it, and renames it.
+///
+/// If the connection breaks, the client starts again with another node and a new temporary file.
+async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()> {
+    let dir = paths::parent(file);
+    let cannot = |error: std::io::Error| usage(format!("{}: {error}", file.display()));
+    if file.is_dir() {
+        return Err(usage(format!("{}: is a directory", file.display())));
+    }
+    // A rename needs the same file system. Check that the directory is writable before the download
+    // starts.
+    NamedTempFile::new_in(dir).map_err(cannot)?;
+
+    let bar = output::progress_bar("saving {bytes} ({bytes_per_sec})", 0);
+    let fresh = || NamedTempFile::new_in(dir).map(BufWriter::new);
+    let progress = |copied: BackupSummary| bar.set_position(copied.bytes);
+    let saved = globals.client()?.backup(v1::SnapshotRequest { history }, fresh, progress).await;
+    bar.finish_and_clear();
+    let (out, _) = saved.map_err(|error| match error {
+        BackupError::Client(error) => error.into(),
+        BackupError::Write(error) => anyhow::anyhow!("{}: {error}", file.display()),
+    })?;
+
+    let temp = out.into_inner().map_err(|error| error.into_error())?;
+    temp.as_file().sync_all()?;
+    // This detects an incomplete or damaged file now, and not when somebody needs it.
+    let summary = Summary::read(temp.path())?;
+    temp.persist(file)?;
+    File::open(dir)?.sync_all()?;
+
+    output::print(globals.output, &summary, || {
+        format!("saved {} at revision {}\n\n{}", file.display(), summary.revision, text(&summary))
+    })
+}
+
+/// Tells the operator what a new cluster means for the old one.
+pub(crate) fn note_old_cluster(created: &Created) {
+    output::note(&match &created.replaces {
+        Some(old) => format!(
+            "the nodes of the old cluster {old} must stay off: move their data directories away \
+             before they can start. Clients and agents refuse them after their first response from \
+             the new cluster, but nothing can keep a majority of the old nodes from granting the \
+             same ports and GPUs to other clients"
+        ),
+        None => "this restore is a rehearsal, so clients still accept the old cluster; if the new \
+                 one is to take over, restore it with --replace instead"
+            .into(),
+    });
+}
+
+/// Prints a new cluster, and the commands for the next steps.
+pub(crate) fn print_created(
+    cluster: &NewCluster,
+    created: &Created,
+    globals: Globals,
+) -> anyhow::Result<()> {
+    note_old_cluster(created);
+    output::print(globals.output, created, || {
+        let NewCluster { data_dir, id, initial_cluster } = cluster;
+        let Created { cluster_id, workers, allocations, .. } = created;
+        let dir = data_dir.display();
+        let peer = &initial_cluster.0[id];
+
+        // If the peer address is not on loopback, suggest to listen for clients on the same host,
+        // with TLS.
+        let host = peer.rsplit_once(':').map_or(peer.as_str(), |(host, _)| host);
+        let addr = peer.parse::<SocketAddr>();
+        let here = host == "localhost" || addr.is_ok_and(|addr| addr.ip().is_loopback());
+        let beyond = if here {
+            String::new()
+        } else {
+            format!(" --listen {host}:7601 --ca ca.crt --cert NAME.crt --key NAME.key")
+        };
+        let start = if cluster.is_of_up() {
+            format!("up --data-dir {dir}")
+        } else {
+            format!(
+                "serve --id {id} --data-dir {dir} --listen-peer {peer}{beyond} --initial-cluster \
+                 {initial_cluster}"
+            )
+        };
+
+        format!(
+            "created cluster {cluster_id} in {dir}, with {workers} workers and {allocations} \
+             allocations\n\nNext:\n  portwarden {start}\n  portwarden worker verify --all    # not \
+             needed for workers with an agent\n\nWorkers accept no new allocations until they are \
+             verified."
+        )
+    })
+}
+
+fn text(summary: &Summary) -> String {
+    let Summary { cluster_id, revision, log_index, workers, allocations, leases, .. } = summary;
+    let members = summary.members.iter().map(|m| format!("{}={}", m.id, m.peer)).join(",");
+    let history = Some(summary.history_bytes).filter(|bytes| *bytes > 0).map(output::bytes);
+
+    format!(
+        "cluster:      {cluster_id}\n\
+         members:      {members}\n\
+         revision:     {revision}\n\
+         log index:    {log_index}\n\
+         workers:      {workers}\n\
+         allocations:  {allocations}\n\
+         leases:       {leases}\n\
+         history:      {}\n\
+         format:       {}, feature level {}\n\
+         size:         {}\n\
+         checksums and invariants hold",
+        history.unwrap_or("none".into()),
+        summary.format,
+        summary.feature_level,
+        output::bytes(summary.bytes),
+    )
+}

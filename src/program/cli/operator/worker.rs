@@ -1,0 +1,723 @@
+//! `portwarden worker`: registers workers, changes them, and takes them out of service.
+//!
+//! A worker is a machine (or a network namespace) with ranges of ports and a list of GPUs.
+//! `register` and `apply -f` replace its whole description, `apply NAME` only the fields that have
+//! a flag. Allocations on the worker stay in both cases.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::ArgGroup;
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError, Filter};
+use portwarden_grpc::worker_spec;
+use portwarden_proto::v1;
+use portwarden_proto::v1::WorkerPhase::{Cordoned, Draining, Ready, Unverified};
+use portwarden_table::{WorkerName, limits};
+use serde::Deserialize;
+use tokio::time::{Instant, timeout_at};
+
+use crate::error::{repeatable, timed_out, usage};
+use crate::everyday::queue;
+use crate::everyday::stop;
+use crate::globals::Globals;
+use crate::output::{Format, json_objects};
+use crate::scheduler::allocate::{list_or_key, read};
+use crate::{output, parse, question};
+
+#[derive(Debug, clap::Subcommand)]
+#[command(after_long_help = "Examples:
+  portwarden worker register w1 --address 10.0.0.1 --range service=40000-40063
+  portwarden worker apply -f workers.yaml
+  portwarden worker list")]
+pub enum Args {
+    /// Add a worker, or replace its spec; its allocations stay
+    Register(Register),
+    /// Register the workers of a file, or change one worker
+    Apply(Apply),
+    /// List workers
+    List(List),
+    /// Show one worker, with its quarantines, GPU holders and GPU links
+    #[command(after_long_help = "Examples:
+  portwarden worker get w1
+  portwarden worker get w1 -o json")]
+    Get(Named),
+    /// Accept no new allocations on a worker; existing ones stay
+    #[command(after_long_help = "Examples:
+  portwarden worker cordon w1")]
+    Cordon(Named),
+    /// Accept allocations on a cordoned or draining worker again
+    #[command(after_long_help = "Examples:
+  portwarden worker uncordon w1")]
+    Uncordon(Named),
+    /// Accept allocations on a restored (UNVERIFIED) worker
+    Verify(Verify),
+    /// Cordon a worker, and show or await the end of its allocations
+    Drain(Drain),
+    /// Remove a worker without allocations
+    Remove(Remove),
+    /// Exclude busy or broken ports or GPUs from allocation
+    Quarantine(Quarantine),
+    /// End the quarantine of ports or GPUs
+    Lift(Lift),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    group(ArgGroup::new("which").args(["name", "all"]).required(true)),
+    after_long_help = "Examples:
+  portwarden worker verify w1
+  portwarden worker verify --all
+
+A restored cluster does not contain allocations that were made after the backup.
+Before you verify a worker, check which ports are in use on it. Quarantine those
+that `portwarden list --worker` does not show. On a worker with an agent you
+need not do this: the agent reports the ports, and the cluster does the rest."
+)]
+pub struct Verify {
+    /// Name of the worker
+    #[arg(value_parser = parse::name::<WorkerName>)]
+    name: Option<String>,
+    /// Verify every worker that is UNVERIFIED
+    #[arg(long)]
+    all: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Named {
+    /// Name of the worker
+    #[arg(value_parser = parse::name::<WorkerName>)]
+    name: String,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  portwarden worker drain w1
+  portwarden worker drain w1 --evict --reason 'new driver' --wait --timeout 10m
+
+Allocations stay until their owners release them. --evict asks all of them to
+end within the grace of their quota. Jobs with --requeue then wait again, and
+waiting jobs stay in the queue.
+
+With --wait, the exit code is 6 if any are left after --timeout; the worker
+stays in the phase DRAINING. `portwarden worker uncordon` ends it.")]
+pub struct Drain {
+    /// Name of the worker
+    #[arg(value_parser = parse::name::<WorkerName>)]
+    name: String,
+    /// Ask its programs to end; those with --requeue wait again
+    #[arg(long, requires = "reason")]
+    evict: bool,
+    /// Reason for --evict, which the users see
+    #[arg(long, requires = "evict")]
+    reason: Option<String>,
+    /// Wait until the worker has no allocations, for up to --timeout
+    #[arg(long)]
+    wait: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  portwarden worker remove w1
+  portwarden worker remove w1 --force --yes --reason 'host was scrapped'
+
+The command succeeds if the worker does not exist any more. A worker that still
+holds allocations is not removed (exit code 4). With --force these allocations
+are released too, although their programs may still run. The command asks before
+it does that; scripts must give --yes.")]
+pub struct Remove {
+    /// Name of the worker
+    #[arg(value_parser = parse::name::<WorkerName>)]
+    name: String,
+    /// Release its allocations too, although their programs may still run
+    #[arg(long)]
+    force: bool,
+    /// Reason for --force; the cluster records it
+    #[arg(long, requires = "force", default_value = "")]
+    reason: String,
+    /// Do not ask before --force releases allocations
+    #[arg(long, requires = "force")]
+    yes: bool,
+}
+
+// The flags that describe a worker, for `worker register`, `worker apply` and `agent`.
+#[derive(Debug, clap::Args)]
+#[command(mut_args(parse::with_negative_numbers))]
+pub(crate) struct SpecFlags {
+    /// Host name or IP address of the worker
+    #[arg(long)]
+    pub address: Option<String>,
+    /// Host name or IP address at which clients reach its ports, if it differs from --address (''
+    /// removes it)
+    #[arg(long, value_name = "ADDRESS", help_heading = "Advanced")]
+    pub advertise: Option<String>,
+    /// A range of ports to allocate from; may be repeated, and the first is the default range
+    #[arg(long, value_name = "NAME=FIRST-LAST", value_parser = parse::range)]
+    pub range: Vec<v1::PortRange>,
+    /// Ports in these ranges that are never allocated; may be repeated
+    #[arg(
+        long,
+        value_name = "PORT[-PORT]",
+        value_parser = parse::port_span,
+        help_heading = "Advanced"
+    )]
+    pub reserve: Vec<parse::PortSpan>,
+    /// A GPU, such as memory=24GiB,model=RTX4090; the form is
+    /// `memory=SIZE[,model=M][,uuid=U][,index=I]`. May be repeated; without an index, GPUs are
+    /// numbered in this order
+    #[arg(long, value_name = "SPEC", value_parser = parse::gpu)]
+    pub gpu: Vec<parse::GpuFlag>,
+    /// The link between each pair of these GPUs, as `nvidia-smi topo -m` shows it, such as NV12=0,2
+    /// or PHB=0-3. May be repeated; a pair gets the nearest of its links, or else SYS
+    #[arg(
+        long,
+        value_name = "LINK=GPUS",
+        value_parser = parse::linked_gpus,
+        help_heading = "Advanced"
+    )]
+    pub gpu_link: Vec<parse::LinkedGpus>,
+    /// Grant more memory of each GPU than it has: 150 grants 36 GiB of 24 GiB [default: 100]
+    #[arg(
+        long,
+        value_name = "PERCENT",
+        value_parser = clap::value_parser!(u32)
+            .range(100..=i64::from(limits::GPU_OVERCOMMIT_MAX_PERCENT)),
+        help_heading = "Advanced"
+    )]
+    pub gpu_overcommit: Option<u32>,
+    /// Number of CPUs that instances can reserve [default: as the agent detects them]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u32).range(0..=limits::CPUS_MAX as i64),
+        help_heading = "Advanced"
+    )]
+    pub cpus: Option<u32>,
+    /// Host memory that instances can reserve, such as 64GiB [default: as the agent detects it]
+    #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "Advanced")]
+    pub memory: Option<u64>,
+    /// Label of the worker, for selectors; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
+    pub label: Vec<(String, String)>,
+}
+
+impl SpecFlags {
+    pub fn spec(self) -> anyhow::Result<v1::WorkerSpec> {
+        Ok(v1::WorkerSpec {
+            address: self.address.unwrap_or_default(),
+            advertise_address: self.advertise.unwrap_or_default(),
+            labels: parse::labels(self.label)?,
+            ranges: self.range,
+            reserved: parse::expand(&self.reserve),
+            gpus: number_gpus(self.gpu),
+            gpu_links: self.gpu_link.concat(),
+            gpu_overcommit_percent: self.gpu_overcommit.unwrap_or_default(),
+            cpus: self.cpus.unwrap_or_default(),
+            memory_bytes: self.memory.unwrap_or_default(),
+            identity: None,
+        })
+    }
+
+    /// Names of the fields of the spec that have a flag on the command line.
+    pub fn fields(&self, cleared: &Cleared) -> Vec<String> {
+        let named = [
+            ("address", self.address.is_some()),
+            ("labels", !self.label.is_empty() || cleared.no_labels),
+            ("ranges", !self.range.is_empty()),
+            ("reserved", !self.reserve.is_empty() || cleared.no_reserve),
+            ("gpus", !self.gpu.is_empty() || cleared.no_gpus),
+            ("gpu_links", !self.gpu_link.is_empty()),
+            ("advertise_address", self.advertise.is_some()),
+            ("gpu_overcommit_percent", self.gpu_overcommit.is_some()),
+            ("cpus", self.cpus.is_some()),
+            ("memory_bytes", self.memory.is_some()),
+        ];
+        named.into_iter().filter(|(_, given)| *given).map(|(field, _)| field.into()).collect()
+    }
+}
+
+/// Gives each GPU without an index the lowest index that is not used yet.
+fn number_gpus(gpus: Vec<parse::GpuFlag>) -> Vec<v1::GpuSpec> {
+    let given: BTreeSet<u32> = gpus.iter().filter_map(|gpu| gpu.index).collect();
+    let mut unused = (0..).filter(|index| !given.contains(index));
+    let number = |parse::GpuFlag { index, spec }| v1::GpuSpec {
+        index: index.or_else(|| unused.next()).unwrap_or_default(),
+        ..spec
+    };
+    gpus.into_iter().map(number).collect()
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    mut_arg("address", |arg| arg.required(true)),
+    after_long_help = "Examples:
+  portwarden worker register w1 --address 10.0.0.1 \\
+    --range service=40000-40063 --range ray=41000-41999
+  portwarden worker register w2 --address 10.0.0.2 \\
+    --range service=40000-40063 --reserve 40010-40012 --label zone=a \\
+    --gpu memory=24GiB,model=RTX4090 --gpu memory=24GiB,model=RTX4090"
+)]
+pub struct Register {
+    /// Name of the worker
+    #[arg(value_parser = parse::name::<WorkerName>)]
+    name: String,
+    #[command(flatten)]
+    spec: SpecFlags,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    group(ArgGroup::new("target").args(["name", "file"]).required(true)),
+    after_long_help = "Examples:
+  portwarden worker apply -f workers.yaml
+  # Replace the labels, and keep everything else
+  portwarden worker apply w1 --label zone=b
+  portwarden worker apply w1 --no-labels
+
+A file contains a list of workers, either directly or under the key `workers`:
+  workers:
+  - name: w1
+    address: 10.0.0.1
+    labels: {zone: a}
+    ranges: [{name: service, first: 40000, last: 40063}]
+    reserved: [40010]
+    gpus: [{index: 0, memory: 24GiB, model: RTX4090, uuid: GPU-1}]
+    gpu_links: ['NV12=0,2', PHB=0-3]   # optional
+    memory: 64GiB              # of the host; optional
+    advertise: gpu1.example    # optional
+    gpu_overcommit: 150        # optional"
+)]
+pub struct Apply {
+    /// Name of the worker to change
+    #[arg(value_parser = parse::name::<WorkerName>)]
+    name: Option<String>,
+    /// Read workers from a YAML or JSON file (`-`: stdin)
+    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["SpecFlags", "Cleared"])]
+    file: Option<String>,
+    #[command(flatten)]
+    spec: SpecFlags,
+    #[command(flatten)]
+    cleared: Cleared,
+}
+
+/// Flags that remove a setting. `worker apply NAME` keeps each setting that has no flag.
+#[derive(Debug, Default, clap::Args)]
+pub struct Cleared {
+    /// Remove all labels
+    #[arg(long, conflicts_with = "label", help_heading = "Advanced")]
+    pub no_labels: bool,
+    /// Remove all port reservations
+    #[arg(long, conflicts_with = "reserve", help_heading = "Advanced")]
+    pub no_reserve: bool,
+    /// Remove all GPUs; refused while one is allocated
+    #[arg(long, conflicts_with = "gpu", help_heading = "Advanced")]
+    pub no_gpus: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  portwarden worker list -o wide    # also addresses, labels, free GPU memory
+  portwarden worker list --selector zone=a -o json")]
+pub struct List {
+    /// Only workers with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    #[arg(long, value_parser = parse::selector, default_value = "")]
+    selector: String,
+    /// Read from any replica; the result may be stale
+    #[arg(long)]
+    stale: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    override_usage = "portwarden worker quarantine [OPTIONS] <--port|--gpu> <NAME>",
+    after_long_help = "Examples:
+  portwarden worker quarantine w1 --port 40010 --port 40020-40022 \\
+    --reason 'node exporter'
+  portwarden worker quarantine w1 --gpu 2 --reason 'memory errors'
+
+An instance on a quarantined GPU keeps it. These quarantines last until `worker
+lift`. The cluster also quarantines GPUs that fail or that other programs use,
+as the agent reports them, until they can be used again."
+)]
+pub struct Quarantine {
+    /// Name of the worker
+    #[arg(value_parser = parse::name::<WorkerName>)]
+    name: String,
+    #[command(flatten)]
+    resources: PortsOrGpus,
+    /// Reason for the quarantine; `worker get` shows it
+    #[arg(long, default_value = "")]
+    reason: String,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  portwarden worker lift w1 --port 40010
+  portwarden worker lift w1 --gpu 2")]
+pub struct Lift {
+    /// Name of the worker
+    #[arg(value_parser = parse::name::<WorkerName>)]
+    name: String,
+    #[command(flatten)]
+    resources: PortsOrGpus,
+}
+
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = false)]
+#[command(mut_args(parse::with_negative_numbers))]
+pub struct PortsOrGpus {
+    /// A port or contiguous ports; may be repeated
+    #[arg(long, value_name = "PORT[-PORT]", value_parser = parse::port_span)]
+    port: Vec<parse::PortSpan>,
+    /// A GPU, by its index; may be repeated
+    #[arg(long, value_name = "INDEX", value_delimiter = ',', value_parser = parse::gpu_index)]
+    gpu: Vec<u32>,
+}
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
+    let client = globals.client()?;
+    let response = match args {
+        Args::Register(Register { name, spec }) => {
+            client.worker_register(&name, spec.spec()?).await
+        }
+        Args::Apply(Apply { name: Some(name), spec, cleared, .. }) => {
+            let fields = spec.fields(&cleared);
+            if fields.is_empty() {
+                return Err(usage("nothing to change: pass a flag such as --label or --range"));
+            }
+            client.worker_update(&name, spec.spec()?, fields).await
+        }
+        Args::Apply(Apply { file, .. }) => {
+            return apply_file(&client, &file.unwrap_or_default(), globals.output).await;
+        }
+        Args::Verify(Verify { name: None, .. }) => {
+            return verify_all(&client, globals.output).await;
+        }
+        Args::Verify(Verify { name: Some(name), .. }) => client.worker_verify(&name).await,
+        Args::List(List { selector, stale }) => {
+            let read = Some(v1::ReadOptions { stale, min_revision: 0 });
+            let request = v1::ListWorkersRequest { selector, read, ..Default::default() };
+            return print_all(&client.worker_list(request).await?.items, globals.output);
+        }
+        Args::Remove(args) => return remove(&client, args, globals.output).await,
+        Args::Drain(args) => return drain(&client, args, &globals).await,
+        Args::Get(Named { name }) => client.worker_get(&name, None).await,
+        Args::Cordon(Named { name }) => client.worker_set_phase(&name, Cordoned).await,
+        Args::Uncordon(Named { name }) => client.worker_set_phase(&name, Ready).await,
+        Args::Quarantine(Quarantine { name: worker, resources, reason }) => {
+            let ports = parse::expand(&resources.port);
+            let gpus = resources.gpu;
+            let request = v1::QuarantineRequest { worker, ports, reason, gpus };
+            client.worker_quarantine(request).await
+        }
+        Args::Lift(Lift { name: worker, resources }) => {
+            let ports = parse::expand(&resources.port);
+            let gpus = resources.gpu;
+            let request = v1::LiftQuarantineRequest { worker, ports, gpus };
+            client.worker_lift_quarantine(request).await
+        }
+    };
+
+    let worker = response.map_err(repeatable)?.worker.unwrap_or_default();
+    let text = || output::worker_text(&worker, globals.output);
+    output::print(globals.output, &output::Worker(&worker), text)
+}
+
+fn print_all(workers: &[v1::Worker], format: Format) -> anyhow::Result<()> {
+    let table = || output::workers(workers).render(format);
+    output::print(format, &workers.iter().map(output::Worker).collect_vec(), table)
+}
+
+async fn verify_all(client: &Client, format: Format) -> anyhow::Result<()> {
+    let mut workers = Vec::new();
+    for worker in client.worker_list(v1::ListWorkersRequest::default()).await?.items {
+        if worker.phase() == Unverified {
+            let response = client.worker_verify(&worker.name).await.map_err(repeatable)?;
+            workers.push(response.worker.unwrap_or_default());
+        }
+    }
+    print_all(&workers, format)
+}
+
+json_objects! {
+    /// The JSON of `worker remove`. `held` has the names of the allocations that `--force`
+    /// released.
+    Removed(r: v1::RemoveResponse, held: [String]) { removed, revision, held: held }
+
+    /// The JSON of `worker drain`: the worker, and the allocations that are left on it.
+    Drained(worker: v1::Worker, left: [v1::Allocation]) {
+        worker: output::Worker(worker),
+        left: left.iter().map(output::Allocation).collect_vec(),
+    }
+}
+
+async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result<()> {
+    let Remove { name, force, reason, yes } = args;
+    let mut held = Vec::new();
+    let response = if force {
+        held = allocations_on(client, &name).await?.into_iter().map(|a| a.name).collect();
+        if !yes && !held.is_empty() {
+            let count = held.len();
+            let names = first_names(&held);
+            let what = format!("worker {name} has {count} allocations ({names})");
+            question::ask(&what, "Remove the worker and release them?")?;
+        }
+        client.worker_force_remove(&name, &reason).await?
+    } else {
+        client.worker_remove(&name).await.map_err(repeatable)?
+    };
+
+    output::print(format, &Removed(&response, &held), || {
+        if !response.removed {
+            format!("worker {name} does not exist")
+        } else if held.is_empty() {
+            format!("removed worker {name}")
+        } else {
+            let count = held.len();
+            let names = first_names(&held);
+            format!("removed worker {name}, and released its {count} allocations: {names}")
+        }
+    })
+}
+
+async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Result<()> {
+    let Drain { name, evict, reason, wait } = args;
+    let deadline = Instant::now() + globals.timeout();
+    client.worker_set_phase(&name, Draining).await.map_err(repeatable)?;
+    if evict {
+        let held = allocations_on(client, &name).await?;
+        let reason = reason.unwrap_or_default();
+        stop::mark(client, &held, &reason, |_| v1::stop_request::Kind::Evict)
+            .await
+            .map_err(repeatable)?;
+    }
+
+    let request = v1::ListQueueRequest { worker: name.clone(), ..Default::default() };
+    let waiting = queue::rows(&client.queue(request).await?.items);
+    if !waiting.is_empty() {
+        let table = queue::table(&waiting).render(globals.output);
+        output::note(&format!("these requests wait for {name} until `worker uncordon`:\n{table}"));
+    }
+
+    let left = if wait {
+        wait_until_empty(client, &name, deadline).await?
+    } else {
+        allocations_on(client, &name).await?
+    };
+
+    let worker = client.worker_get(&name, None).await?.worker.unwrap_or_default();
+    output::print(globals.output, &Drained(&worker, &left), || {
+        let worker = output::workers([&worker]).render(globals.output);
+        match left.as_slice() {
+            [] => format!("{worker}\n\nno allocations are left"),
+            left => format!(
+                "{worker}\n\nallocations left:\n{}",
+                output::allocations(left).render(globals.output)
+            ),
+        }
+    })?;
+
+    if wait && !left.is_empty() {
+        return Err(still_held(&name, &left));
+    }
+    Ok(())
+}
+
+/// The error if a draining worker has allocations left after the timeout.
+pub(crate) fn still_held(worker: &str, left: &[v1::Allocation]) -> anyhow::Error {
+    let count = left.len();
+    let names = left.iter().map(|held| &held.name).join(", ");
+    timed_out(format!(
+        "timed out: worker {worker} still has {count} allocations: {names}; it is still draining, \
+         and --timeout waits longer"
+    ))
+}
+
+async fn allocations_on(client: &Client, worker: &str) -> Result<Vec<v1::Allocation>, ClientError> {
+    let request = v1::ListRequest { worker: worker.into(), ..Default::default() };
+    Ok(client.list(request).await?.items)
+}
+
+/// Waits until a worker has no allocations, or until `deadline`. Returns the allocations that are
+/// left.
+///
+/// Follows the changes of the worker, and prints the remaining allocations on stderr when their
+/// number changes.
+pub(crate) async fn wait_until_empty(
+    client: &Client,
+    worker: &str,
+    deadline: Instant,
+) -> Result<Vec<v1::Allocation>, ClientError> {
+    let mut held = client.follow(Filter { worker: worker.into(), ..Filter::default() });
+    held.next().await?;
+
+    let mut printed = None;
+    while !held.allocations().is_empty() {
+        let left = held.allocations().len();
+        if printed.replace(left) != Some(left) {
+            let names = first_names(&held.allocations().keys().cloned().collect_vec());
+            output::note(&format!("allocations left on worker {worker}: {left} ({names})"));
+        }
+
+        let Ok(change) = timeout_at(deadline, held.next()).await else { break };
+        change?;
+    }
+
+    Ok(held.allocations().values().cloned().collect())
+}
+
+/// Joins the first five names, and adds `, …` if there are more.
+fn first_names(names: &[String]) -> String {
+    const SHOWN: usize = 5;
+    let more = if names.len() > SHOWN { ", …" } else { "" };
+    names[..names.len().min(SHOWN)].join(", ") + more
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WorkerInFile {
+    name: String,
+    address: String,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    #[serde(default)]
+    ranges: Vec<RangeInFile>,
+    #[serde(default)]
+    reserved: Vec<u32>,
+    #[serde(default)]
+    gpus: Vec<GpuInFile>,
+    #[serde(default)]
+    gpu_links: Vec<String>,
+    #[serde(default)]
+    cpus: u32,
+    memory: Option<String>,
+    #[serde(default)]
+    advertise: String,
+    #[serde(default)]
+    gpu_overcommit: u32,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RangeInFile {
+    name: String,
+    first: u32,
+    last: u32,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct GpuInFile {
+    index: Option<u32>,
+    memory: Option<String>,
+    memory_bytes: Option<u64>,
+    model: String,
+    uuid: String,
+    vendor: String,
+}
+
+/// Registers the workers of a file, one after the other. An invalid file is rejected before the
+/// first of them.
+async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Result<()> {
+    let specs = read(file, parse_workers)?;
+    if specs.is_empty() {
+        return Err(usage(format!("{file}: the file contains no workers")));
+    }
+    let all = specs.len();
+    let mut workers = Vec::with_capacity(all);
+    for (name, spec) in specs {
+        let response = client.worker_register(&name, spec).await.map_err(repeatable);
+        let response = response.inspect_err(|_| {
+            let done = workers.len();
+            output::note(&format!(
+                "{file}: workers[{done}] ({name}) failed; {done} of {all} workers are registered"
+            ));
+        })?;
+        workers.push(response.worker.unwrap_or_default());
+    }
+    print_all(&workers, format)
+}
+
+pub(crate) fn parse_workers(text: &str) -> Result<Vec<(String, v1::WorkerSpec)>, String> {
+    parse::each("workers", list_or_key(text, "workers")?, worker_from_file)
+}
+
+fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), String> {
+    let gpu = |GpuInFile { index, model, uuid, vendor, memory, memory_bytes }| {
+        let memory_bytes = match (memory, memory_bytes) {
+            (Some(text), None) => parse::field(".memory", Some(text), parse::memory)?,
+            (None, Some(bytes)) => bytes,
+            _ => return Err(": must have memory or memory_bytes".into()),
+        };
+        let spec = v1::GpuSpec { uuid, model, memory_bytes, vendor, ..Default::default() };
+        Ok(parse::GpuFlag { index, spec })
+    };
+    let link = |text: String| parse::linked_gpus(&text).map_err(|why| format!(": {text:?} {why}"));
+    let range = |r: RangeInFile| v1::PortRange { name: r.name, first: r.first, last: r.last };
+
+    let spec = v1::WorkerSpec {
+        address: worker.address,
+        labels: worker.labels,
+        ranges: worker.ranges.into_iter().map(range).collect(),
+        reserved: worker.reserved,
+        gpus: number_gpus(parse::each(".gpus", worker.gpus, gpu)?),
+        gpu_links: parse::each(".gpu_links", worker.gpu_links, link)?.concat(),
+        cpus: worker.cpus,
+        memory_bytes: parse::field(".memory", worker.memory, parse::host_memory)?,
+        advertise_address: worker.advertise,
+        gpu_overcommit_percent: worker.gpu_overcommit,
+        identity: None,
+    };
+
+    // The same checks as on the server, so that an invalid file changes nothing.
+    WorkerName::parse(&worker.name).map_err(|why| format!(".{why}"))?;
+    worker_spec(Some(&spec)).map_err(|why| format!(" ({}): {}", worker.name, why.message()))?;
+    Ok((worker.name, spec))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gpus_without_an_index_get_unused_ones() {
+        let gpus =
+            ["memory=1GiB", "memory=1GiB,index=0", "memory=1GiB"].map(|t| parse::gpu(t).unwrap());
+        let indexes: Vec<_> = number_gpus(gpus.into()).into_iter().map(|g| g.index).collect();
+        assert_eq!(indexes, [1, 0, 2]);
+    }
+
+    #[test]
+    fn workers_file_means_the_same_in_yaml_and_json() {
+        let yaml = "
+            - name: w1
+              address: h
+              labels: {zone: a, 1: true}
+              ranges: [{name: service, first: 1, last: 9}]
+              reserved: [2]
+              gpus:
+                - {index: 0, memory: 24GiB, model: A100, uuid: GPU-1, vendor: nvidia}
+                - {memory_bytes: 9}
+              gpu_links: [NV12=0-1]
+              memory: 64GiB
+              advertise: gpu1.example
+              gpu_overcommit: 150";
+        let value: serde_norway::Value = serde_norway::from_str(yaml).unwrap();
+        let json = serde_json::to_string(&value).unwrap();
+        assert_eq!(parse_workers(&json), Ok(parse_workers(yaml).unwrap()), "{json}");
+    }
+
+    #[test]
+    fn workers_file_is_parsed_and_errors_name_the_field() {
+        let text = "workers:\n- name: w1\n  address: h\n  ranges: [{name: service, first: 1, last: \
+                    9}]\n  gpus: [{memory: 24GiB}]\n";
+        let workers = parse_workers(text).unwrap();
+        assert_eq!(workers[0].0, "w1");
+        assert_eq!(workers[0].1.gpus[0].memory_bytes, 24 << 30);
+        let error = parse_workers("- {name: w, address: h, gpus: [{}]}").unwrap_err();
+        assert!(error.contains("workers[0].gpus[0]"), "{error}");
+        let two = "- {name: a, address: h}\n- {name: b, address: h, ranges: [{name: s, first: \
+                   70000, last: 9}]}";
+        let error = parse_workers(two).unwrap_err();
+        assert!(error.starts_with("workers[1] (b): spec.ranges[0].first"), "{error}");
+    }
+}

@@ -1,0 +1,448 @@
+//! `portwarden resolve`: prints the endpoints of instances, or keeps a file with them current
+//! (`resolve/template.rs`).
+//!
+//! [`v1::Allocation::discoverable_port`] decides which instances are listed. The list changes only
+//! after a successful read from the cluster, so an outage never empties it. Neither does a restore
+//! ([`RestoreGrace`]).
+
+mod template;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError, Filter, Follow};
+use portwarden_daemon::service::stop_signals;
+use portwarden_identity::is_user_name;
+use portwarden_proto::v1;
+use portwarden_table::{InstanceName, PortName, Revision};
+use serde::Serialize;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
+
+use self::template::Template;
+use crate::error::{not_found, timed_out};
+use crate::everyday::queue::{self, Named};
+use crate::globals::Globals;
+use crate::names::{InCluster, User};
+use crate::{account, output, parse};
+
+/// Pause after a failed read.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A new address of a worker is no event of its allocations. So they are listed again after this
+/// time.
+const RELIST_INTERVAL: Duration = Duration::from_secs(60);
+/// After a restore, `run` has this time to claim its allocation again before its instance leaves
+/// the list.
+const RESTORE_GRACE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, clap::Args)]
+#[command(
+    override_usage = "portwarden resolve [OPTIONS] <NAME|--selector <SELECTOR>> [-- <CMD>...]",
+    after_long_help = "Examples:
+  portwarden resolve --selector app=llm --owner unix:alice --port http
+  portwarden resolve web --wait --timeout 10m
+  portwarden resolve --selector app=llm --template llm.conf.j2 --to llm.conf \\
+    -- nginx -s reload
+
+The command prints HOST:PORT of each instance that is BOUND and was not asked
+to stop, in order of name. A NAME such as web means your own instance, or that
+of a scheduler. That of another user is bob/web. Every user can set any label,
+so use --owner with --selector on a shared cluster.
+
+It leaves out private instances, and ports that listen only on loopback while
+the worker has another address. This is no health check: a program that hangs
+is printed too.
+
+With --template, it follows the changes until SIGTERM or Ctrl-C. It renders the
+template, replaces the file atomically, and runs CMD: at the start, and whenever
+the text changes. It retries a CMD that fails or takes over 30 s. While the
+cluster is unreachable, the file stays as it is.
+
+The template has the syntax of Jinja. Its variable `instances` is the list that
+-o json prints:
+  {% for i in instances %}server {{ i.endpoint }};{% endfor %}
+
+Exit code 3: there is no such instance. Exit code 6: --timeout is over."
+)]
+pub struct Args {
+    #[command(flatten)]
+    query: Query,
+    /// Wait for the first instance; only --timeout limits the time
+    #[arg(long)]
+    wait: bool,
+    /// Render this template after each change
+    #[arg(long, value_name = "FILE", requires = "to")]
+    template: Option<PathBuf>,
+    /// Regular file to replace with the result
+    #[arg(long, value_name = "FILE", requires = "template")]
+    to: Option<PathBuf>,
+    /// Command to run after the file was replaced
+    #[arg(last = true, value_name = "CMD", requires = "template")]
+    command: Vec<OsString>,
+}
+
+/// A discoverable instance, as `-o json` prints it and a template receives it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+struct Instance {
+    name: String,
+    /// `address:port`.
+    endpoint: String,
+    address: String,
+    port: u32,
+    worker: String,
+    owner: String,
+    labels: BTreeMap<String, String>,
+    /// The indexes of its GPUs.
+    gpus: Vec<u32>,
+}
+
+// The flags that select the instances and their port.
+#[derive(Debug, Clone, clap::Args)]
+struct Query {
+    /// Name of the instance
+    #[arg(
+        value_parser = parse::name::<InstanceName>,
+        required_unless_present = "selector",
+        conflicts_with = "selector"
+    )]
+    name: Option<String>,
+    /// All instances with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    #[arg(long, value_parser = parse::selector, default_value = "", hide_default_value = true)]
+    selector: String,
+    /// Only instances of this owner, exactly as `list -o wide` shows it: unix:alice, @ml, or the
+    /// name of an access token
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    owner: Option<String>,
+    /// Name of the port; instances without it are left out [default: the first port]
+    #[arg(long, value_name = "NAME", value_parser = parse::name::<PortName>)]
+    port: Option<String>,
+    /// The Unix user who asks for a bare name. Other ordinary users could allocate that name to
+    /// take its traffic.
+    #[arg(skip)]
+    asked_by: Option<String>,
+}
+
+impl Query {
+    /// The queries for which a bare name can stand, in order of precedence: for the instance of
+    /// this user or of `--owner`, and for that of a scheduler.
+    fn meanings(self, user: &User) -> Vec<Query> {
+        let Some(name) = self.name.clone().filter(|name| !name.contains('/')) else {
+            return vec![self];
+        };
+        let named = |name| Query { name: Some(name), ..self.clone() };
+        match &self.owner {
+            Some(owner) if is_user_name(owner) => {
+                vec![named(account::qualify_for(owner, &name)), self]
+            }
+            // A job has precedence even before it is in the queue.
+            _ if account::find_jobs(&name).is_ok_and(|jobs| jobs.is_active()) => {
+                vec![named(account::qualify(&name))]
+            }
+            _ if user.is_unix_user => {
+                vec![named(user.own(&name)), Query { asked_by: Some(user.caller.clone()), ..self }]
+            }
+            _ => vec![self],
+        }
+    }
+
+    fn follow(&self, client: &Client) -> Follow {
+        let selector = self.selector.clone();
+        let name_prefix = self.name.clone().unwrap_or_default();
+        client.follow(Filter { selector, name_prefix, ..Filter::default() })
+    }
+
+    fn instances(&self, copy: &Follow) -> Vec<Instance> {
+        copy.allocations().values().filter_map(|held| self.instance(held)).collect()
+    }
+
+    fn accepts_owner(&self, held: &v1::Allocation) -> bool {
+        let by = &held.granted_by;
+        match (&self.owner, &self.asked_by) {
+            (Some(owner), _) => *owner == held.owner,
+            (None, Some(user)) => by == user || by == "unix:root" || !is_user_name(by),
+            (None, None) => true,
+        }
+    }
+
+    fn instance(&self, held: &v1::Allocation) -> Option<Instance> {
+        let is_named = self.name.as_ref().is_none_or(|name| *name == held.name);
+        let port = held.discoverable_port(self.port.as_deref());
+        let port = port.filter(|_| is_named && self.accepts_owner(held))?;
+        Some(Instance {
+            name: held.name.clone(),
+            endpoint: held.endpoint(port),
+            address: held.address.clone(),
+            port: port.number,
+            worker: held.worker.clone(),
+            owner: held.owner.clone(),
+            labels: held.labels.clone(),
+            gpus: held.gpus.iter().map(|gpu| gpu.index).collect(),
+        })
+    }
+
+    /// Explains why the copy has no discoverable instance.
+    fn describe_absence(&self, copy: &Follow) -> String {
+        let port =
+            self.port.as_ref().map_or("a port".into(), |port| format!("a port named {port}"));
+        let Some(name) = &self.name else {
+            let of = self.owner.as_ref().map_or(String::new(), |owner| format!(" of {owner}"));
+            return format!("no BOUND instance{of} with {port} matches {}", self.selector);
+        };
+
+        match copy.allocations().get(name) {
+            None => format!("there is no allocation {name}"),
+            Some(held) if !self.accepts_owner(held) => format!("{name} belongs to {}", held.owner),
+            Some(v1::Allocation { stop: Some(stop), .. }) => format!("{name} was {stop}"),
+            Some(held) if held.is_private() => format!("{name} is private"),
+            Some(held) if !held.loopback_ports.is_empty() => {
+                format!(
+                    "{name} lacks {port} that listens at {}, and not only on loopback",
+                    held.address
+                )
+            }
+            Some(held) if held.phase() == v1::Phase::Bound => format!("{name} lacks {port}"),
+            Some(held) => format!("{name} is {}, and not BOUND", held.phase().as_str_name()),
+        }
+    }
+}
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
+    let Args { query, wait, template, to, command } = args;
+    let template = template.zip(to).map(|(from, to)| Template::load(&from, to, command));
+    let template = template.transpose()?;
+
+    if template.is_none() && !wait {
+        let client = globals.client()?;
+        let meanings = query.meanings(&User::of(&globals, &client).await?);
+        // Without an instance, the error describes the name as it was typed.
+        let query = choose(&client, &meanings).await?.unwrap_or(&meanings[meanings.len() - 1]);
+        return print(&look_up(&client, query).await?, &globals);
+    }
+
+    let limit = globals.timeout.filter(|_| wait).unwrap_or(Duration::MAX);
+    let started = Instant::now();
+    globals.wait_for_up(limit).await?;
+    let client = globals.patient_client()?;
+    let meanings = query.meanings(&User::of(&globals, &client).await?);
+
+    let (publisher, mut current) = watch::channel(None);
+    let consume = async {
+        let first = wait_for_first(&mut current, wait, started, limit).await?;
+        let Some(template) = template else { return print(&first, &globals) };
+        tokio::select! {
+            error = template.keep_current(current) => Err(error),
+            () = stop_signals(1)? => Ok(()),
+        }
+    };
+    tokio::select! {
+        error = publish_chosen(&client, &meanings, &publisher) => Err(error.into()),
+        ended = consume => ended,
+    }
+}
+
+fn print(instances: &[Instance], globals: &Globals) -> anyhow::Result<()> {
+    let lines = || instances.iter().map(|instance| &instance.endpoint).join("\n");
+    output::print(globals.output, &instances, lines)
+}
+
+/// Returns the first of several meanings of a name that has an allocation.
+async fn choose<'a>(
+    client: &Client,
+    meanings: &'a [Query],
+) -> Result<Option<&'a Query>, ClientError> {
+    if let [only] = meanings {
+        return Ok(Some(only));
+    }
+    for (rank, query) in meanings.iter().enumerate() {
+        match queue::look_up(client, query.name.as_deref().unwrap_or_default()).await {
+            Ok(Named::Granted(held)) if query.accepts_owner(&held) => return Ok(Some(query)),
+            // The user's own instance is meant also while it waits.
+            Ok(Named::Waiting(_)) if rank == 0 => return Ok(Some(query)),
+            Err(error) if error.code() != Some(Code::NotFound) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(None)
+}
+
+/// Like [`publish`]. The list is empty until one of the meanings exists, and then follows only that
+/// one.
+async fn publish_chosen(
+    client: &Client,
+    meanings: &[Query],
+    to: &watch::Sender<Instances>,
+) -> ClientError {
+    loop {
+        match choose(client, meanings).await {
+            Ok(Some(query)) => return publish(client, query, to).await,
+            Ok(None) if to.borrow().is_none() => drop(to.send_replace(Some(Vec::new()))),
+            Err(error @ ClientError::Refused(_)) if to.borrow().is_none() => return error,
+            Ok(None) | Err(_) => {}
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Returns the current instances. It is an error if there is none.
+async fn look_up(client: &Client, query: &Query) -> anyhow::Result<Vec<Instance>> {
+    let mut copy = query.follow(client);
+    copy.next().await?;
+    let found = query.instances(&copy);
+    if !found.is_empty() {
+        return Ok(found);
+    }
+
+    let mut why = query.describe_absence(&copy);
+    if let Some(name) = &query.name
+        && let Ok(Named::Waiting(request)) = queue::look_up(client, name).await
+    {
+        why = request.to_string();
+    }
+    if let Some(name) = query.name.as_ref().filter(|name| !copy.allocations().contains_key(*name)) {
+        let others = InCluster::of_all_users(client, name).await?;
+        let others = others.iter().map(|other| &other.name).join(" or ");
+        if !others.is_empty() {
+            why = format!("{why}; for that of another user, type the full name: {others}");
+        }
+    }
+    Err(not_found(format!("{why}; --wait waits for an instance")))
+}
+
+/// The current instances. `None` until the first successful listing.
+type Instances = Option<Vec<Instance>>;
+
+/// Waits for the first listing, or with `needs_instance` for the first one that is not empty. The
+/// `limit` counts from `started`.
+async fn wait_for_first(
+    current: &mut watch::Receiver<Instances>,
+    needs_instance: bool,
+    started: Instant,
+    limit: Duration,
+) -> anyhow::Result<Vec<Instance>> {
+    let is_ready =
+        |found: &Instances| found.as_ref().is_some_and(|f| !(needs_instance && f.is_empty()));
+    let remaining = limit.saturating_sub(started.elapsed());
+    let found = timeout(remaining, current.wait_for(is_ready)).await.map_err(|_| {
+        let limit = humantime::format_duration(limit);
+        timed_out(format!("found no BOUND instance within --timeout {limit}"))
+    })?;
+    Ok(found?.clone().unwrap_or_default())
+}
+
+/// Keeps instances in the list after a restore. The backup lacks those that were started after it,
+/// although they still run.
+#[derive(Default)]
+struct RestoreGrace {
+    /// The revision of the last list, and its instances.
+    last: (Revision, Vec<Instance>),
+    /// The instances from before the restore that the new cluster has not listed yet, and when they
+    /// expire.
+    missing: Option<(Vec<Instance>, Instant)>,
+}
+
+impl RestoreGrace {
+    /// Adds the missing instances to those that the cluster has at a revision. They replace
+    /// instances with the same name.
+    fn complete(&mut self, revision: Revision, found: Vec<Instance>) -> Vec<Instance> {
+        if revision.is_restored_since(self.last.0) {
+            self.missing = Some((self.last.1.clone(), Instant::now() + RESTORE_GRACE));
+        }
+        self.missing.take_if(|(_, until)| *until <= Instant::now());
+
+        let mut all: BTreeMap<_, _> =
+            found.into_iter().map(|instance| (instance.name.clone(), instance)).collect();
+        if let Some((missing, _)) = &mut self.missing {
+            missing.retain(|old| all.get(&old.name).is_none_or(|new| new.endpoint != old.endpoint));
+            all.extend(missing.iter().map(|old| (old.name.clone(), old.clone())));
+        }
+
+        self.last = (revision, all.into_values().collect());
+        self.last.1.clone()
+    }
+}
+
+/// Publishes each change of the instances, and retries after errors. Returns only if the cluster
+/// refuses the first listing, which means that the flags or the credentials are wrong.
+async fn publish(client: &Client, query: &Query, to: &watch::Sender<Instances>) -> ClientError {
+    let mut copy = query.follow(client);
+    let mut listed_at = Instant::now();
+    let mut is_failing = false;
+    let mut grace = RestoreGrace::default();
+
+    loop {
+        if listed_at.elapsed() > RELIST_INTERVAL {
+            copy = query.follow(client);
+            listed_at = Instant::now();
+        }
+
+        match copy.next().await {
+            Ok(_) => {
+                if std::mem::take(&mut is_failing) {
+                    output::note("the cluster responds again");
+                }
+                let found = Some(grace.complete(Revision(copy.revision()), query.instances(&copy)));
+                if *to.borrow() != found {
+                    to.send_replace(found);
+                }
+            }
+            Err(error)
+                if to.borrow().is_none() && !matches!(error, ClientError::Unavailable { .. }) =>
+            {
+                return error;
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    output::note(&format!("cannot read the instances; retrying: {error}"));
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use portwarden_table::RESTORE_GAP;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_includes_the_wait_for_up() {
+        let (_publisher, mut current) = watch::channel(None);
+        let (started, limit) = (Instant::now(), Duration::from_secs(10));
+        tokio::time::advance(Duration::from_secs(7)).await;
+        let error = wait_for_first(&mut current, true, started, limit).await.unwrap_err();
+        assert!(error.to_string().contains("within --timeout 10s"), "{error}");
+        assert_eq!(started.elapsed().as_secs(), 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn instances_that_a_backup_lacks_stay_until_they_return_or_expire() {
+        let mut grace = RestoreGrace::default();
+        // The first letter of an endpoint is the name of its instance.
+        let mut list = |revision, endpoints: &str| {
+            let instance = |at: &str| Instance {
+                name: at[..1].into(),
+                endpoint: at.into(),
+                ..Instance::default()
+            };
+            let found = endpoints.split_whitespace().map(instance).collect();
+            grace
+                .complete(Revision(revision), found)
+                .iter()
+                .map(|instance| &instance.endpoint)
+                .join(" ")
+        };
+        assert_eq!(list(8, "a2 b1 c1 d1"), "a2 b1 c1 d1");
+        assert_eq!(list(9, "a2 b1 c1"), "a2 b1 c1");
+        assert_eq!(list(RESTORE_GAP, "a1"), "a2 b1 c1");
+        assert_eq!(list(RESTORE_GAP + 1, "a2 b1 e1"), "a2 b1 c1 e1");
+        assert_eq!(list(RESTORE_GAP + 2, "a2"), "a2 c1", "b has returned, and then ended");
+        tokio::time::advance(RESTORE_GRACE).await;
+        assert_eq!(list(RESTORE_GAP + 2, "a2"), "a2");
+    }
+}

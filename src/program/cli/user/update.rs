@@ -1,0 +1,167 @@
+//! `portwarden update`: changes the time limit or the priority of waiting requests and allocations.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::ArgGroup;
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError};
+use portwarden_jobs::{State, Update};
+use portwarden_proto::{Precondition, v1};
+use serde_json::json;
+
+use crate::error::{CONFLICT, with_hint};
+use crate::everyday::queue;
+use crate::globals::Globals;
+use crate::targets::{Found, Targets};
+use crate::{output, parse};
+
+#[derive(Debug, clap::Args)]
+#[command(
+    group(ArgGroup::new("change").args(["time", "priority"]).required(true).multiple(true)),
+    override_usage = "portwarden update [OPTIONS] [NAME]...",
+    after_long_help = "Examples:
+  portwarden update train-7 --time 8h
+  portwarden update --selector batch=sweep --priority 5 --yes
+
+The time still counts from the grant, so a limit that has already passed stops
+the program. The first limit of a running program counts from now. Your quota
+limits both values, unless you are an operator.
+
+Without a name, the command changes every allocation and request that matches
+the other flags. It shows them and asks first; scripts must pass --yes. If some
+changes are refused, the others still take effect, and the command fails."
+)]
+pub struct Args {
+    /// New time limit, such as 8h (1s to 3650d)
+    #[arg(long, value_name = "DURATION", value_parser = parse::time)]
+    time: Option<Duration>,
+    /// New priority, -1000 to 1000
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse::priority)]
+    priority: Option<i32>,
+    #[command(flatten)]
+    targets: Targets,
+}
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
+    let client = globals.client()?;
+    let mut found = args.targets.find(&client, "Update them?", &globals).await?;
+
+    // The records change first, so that the scheduler does not mistake this command for that of an
+    // operator.
+    let (recorded, mut errors) = update_records(&client, &mut found, &args).await;
+    let (jobs, unchanged): (Vec<_>, Vec<_>) =
+        found.unqueued().into_iter().partition(|name| recorded.contains(name));
+
+    let mut results = Vec::new();
+    for request in &found.waiting {
+        results.extend(update_request(&client, request, &args).await);
+    }
+    for held in &found.held {
+        results.push(client.update(&held.name, held.token, args.time, args.priority).await);
+    }
+    let (updated, refusals): (Vec<_>, Vec<_>) = results.into_iter().partition_result();
+    errors.extend(refusals.into_iter().map(anyhow::Error::from));
+
+    if !updated.is_empty() || !jobs.is_empty() || errors.is_empty() {
+        print(globals.output, &updated, &jobs)?;
+    }
+
+    // Only one error can be returned, so the others are printed here.
+    let last = errors.pop();
+    for error in errors {
+        output::note(&error.to_string());
+    }
+    if let Some(error) = last {
+        return Err(error);
+    }
+
+    if let Some(first) = unchanged.first() {
+        let count = unchanged.len();
+        let text = format!(
+            "started jobs whose allocation was not found are unchanged: {count}, from {first} on"
+        );
+        return Err(with_hint(CONFLICT, text, "check them with `portwarden jobs`, and try again"));
+    }
+    Ok(())
+}
+
+/// Prints the updated requests and allocations. `jobs` are the updated jobs that have neither.
+fn print(
+    format: output::Format,
+    updated: &[v1::UpdateAllocationResponse],
+    jobs: &[String],
+) -> anyhow::Result<()> {
+    let allocations =
+        updated.iter().flat_map(|response| &response.allocation).unique_by(|held| &held.name);
+    let requests = updated.iter().flat_map(|response| &response.waiting);
+    let json = json!({
+        "allocations": allocations.clone().map(output::Allocation).collect_vec(),
+        "waiting": requests.clone().map(queue::Request).collect_vec(),
+        "jobs": jobs,
+    });
+
+    output::print(format, &json, || {
+        let requests =
+            requests.map(|request| line(request.name(), request.priority, request.time_ms, None));
+        let held = allocations
+            .map(|held| line(&held.name, held.priority, held.time_ms, held.remaining_ms));
+        let mut lines = requests.chain(held).collect_vec();
+        match jobs {
+            [] => {}
+            [name] => lines.push(format!("updated {name}, which is not in the queue yet")),
+            _ => lines.push(format!("updated {} jobs that are not in the queue yet", jobs.len())),
+        }
+        if lines.is_empty() { "no allocation is selected".into() } else { lines.join("\n") }
+    })
+}
+
+/// Updates the records of the user's jobs that have no grant yet. Returns their names, and the
+/// errors.
+async fn update_records(
+    client: &Client,
+    found: &mut Found,
+    args: &Args,
+) -> (BTreeSet<String>, Vec<anyhow::Error>) {
+    let update = Update { priority: args.priority, time_ms: args.time.map(parse::ms) };
+    let granted: BTreeSet<_> = found.held.iter().map(|held| &held.name).collect();
+
+    let mut names = BTreeSet::new();
+    let mut errors = Vec::new();
+    for submission in &mut found.submitted {
+        let mut waiting = submission.in_state(State::Waiting);
+        waiting.retain(|index| !granted.contains(&submission.spec.name_of(*index)));
+        match submission.update(client, &waiting, update).await {
+            Ok(updated) => {
+                names.extend(updated.iter().map(|index| submission.spec.name_of(*index)))
+            }
+            Err(error) => errors.push(error.into()),
+        }
+    }
+    (names, errors)
+}
+
+/// Updates a waiting request, or its allocations if it was granted in the meantime.
+async fn update_request(
+    client: &Client,
+    request: &v1::WaitingRequest,
+    &Args { time, priority, .. }: &Args,
+) -> Vec<Result<v1::UpdateAllocationResponse, ClientError>> {
+    let first = client.update(request.name(), request.ticket, time, priority).await;
+    if matches!(&first, Err(ClientError::Refused(why)) if why.is_for(Precondition::Token))
+        && let Ok(granted) = queue::allocations_of(client, request).await
+        && !granted.is_empty()
+    {
+        let updates =
+            granted.iter().map(|held| client.update(&held.name, held.token, time, priority));
+        return futures::future::join_all(updates).await;
+    }
+    vec![first]
+}
+
+fn line(name: &str, priority: i32, time_ms: u64, remaining_ms: Option<u64>) -> String {
+    let time = (time_ms > 0).then(|| format!("time limit {}", output::duration(time_ms)));
+    let left = remaining_ms.map(|ms| format!("{} left", output::duration(ms)));
+    let values = [Some(format!("priority {priority}")), time, left];
+    format!("updated {name}: {}", values.into_iter().flatten().join(", "))
+}
