@@ -40,6 +40,7 @@ use portwarden_proto::batch::BATCH_COMMANDS_MAX;
 use portwarden_proto::v1::batch_command::Command;
 use portwarden_proto::v1::batch_result::Answer;
 use portwarden_proto::v1::{self, BatchCommand, BatchRequest, BatchResponse, BatchResult};
+use portwarden_runner::Process;
 use prost::Message;
 use rustix::process::Signal;
 use tokio::net::{TcpListener, TcpStream};
@@ -55,7 +56,6 @@ use tonic_prost::ProstCodec;
 
 use super::etcd::call;
 use super::processes::{end_with_parent, free_ports};
-use super::runner::Process;
 
 const CALL: &str = "/bare/Call";
 const FORWARD: &str = "/bare/Forward";

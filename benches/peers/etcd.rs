@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use portwarden_dialer::coalesce;
 use portwarden_loadgen::load::{Caller, Done};
+use portwarden_runner::Process;
 use prost::Message;
 use rustix::process::Signal;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -16,7 +17,6 @@ use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::processes::{end_with_parent, free_ports};
-use super::runner::Process;
 
 #[derive(Clone, PartialEq, Message)]
 struct Header {

@@ -17,13 +17,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
+use portwarden_runner::{Process, poll_within};
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::time::sleep;
 
 use super::processes::{end_with_parent, free_ports, output};
 use super::report::median;
-use super::runner::{Process, poll_within};
 use super::{Effort, in_turns};
 
 const GPUS: usize = 4;

@@ -21,11 +21,6 @@ mod postgres;
 mod processes;
 mod queue;
 mod report;
-#[allow(dead_code)] // the tests use the rest
-#[path = "../../tests/runner/mod.rs"]
-mod runner;
-#[path = "../../src/program/cli/runtime.rs"]
-mod runtime;
 mod versions;
 
 use std::fmt;
@@ -305,7 +300,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let args = Args::parse();
     let runtime = if args.serve_bare.is_wanted() {
-        runtime::build()
+        portwarden_util::runtime::build()
     } else {
         tokio::runtime::Builder::new_multi_thread().enable_all().build()
     };

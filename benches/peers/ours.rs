@@ -9,11 +9,11 @@ use portwarden_client::{Client, Options};
 use portwarden_loadgen::load::{Caller, Report};
 use portwarden_loadgen::workload::{Args, Bench, Workload, leader_first};
 use portwarden_proto::v1;
+use portwarden_runner::{Node, PEER_PORT, http_get, loopback_addresses, metric};
 use rustix::process::Signal;
 
 use super::Effort;
 use super::processes::{end_with_parent, output};
-use super::runner::{Node, PEER_PORT, http_get, loopback_addresses, metric};
 
 pub const MIB: f64 = 1_048_576.0;
 

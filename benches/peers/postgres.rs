@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use portwarden_loadgen::load::{Caller, Done};
+use portwarden_runner::Process;
 use rustix::process::{Signal, geteuid};
 use tokio_postgres::{Client, NoTls, Statement};
 
 use super::processes::{end_with_parent, free_ports, output};
-use super::runner::Process;
 
 const WORKERS: i32 = 20;
 const PORTS: i32 = 1024;

@@ -7,8 +7,6 @@
 
 mod baselines;
 mod plot;
-#[path = "../svg.rs"]
-mod svg;
 mod workload;
 
 use portwarden_table::make::{self, Ask as _, ORIGIN};

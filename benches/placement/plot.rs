@@ -1,9 +1,9 @@
 //! Draws the refused demand of each policy as SVG.
 
 use itertools::Itertools as _;
+use portwarden_svg::{BLUE, GRAY, ORANGE, document, text};
 
 use crate::Curve;
-use crate::svg::{BLUE, GRAY, ORANGE, document, text};
 
 const COLORS: [&str; 3] = [GRAY, ORANGE, BLUE];
 /// The percentage at the top of the plot.

@@ -14,8 +14,6 @@
 mod cluster;
 mod easy;
 mod plot;
-#[path = "../svg.rs"]
-mod svg;
 mod workload;
 
 use itertools::{Itertools as _, iproduct};

@@ -1,6 +1,7 @@
 //! Draws the mean wait under each rule as SVG, with one panel of bars for each fleet.
 
-use crate::svg::{BLUE, GRAY, ORANGE, document, text};
+use portwarden_svg::{BLUE, GRAY, ORANGE, document, text};
+
 use crate::{FLEETS, Rule, Waits};
 
 /// The left edge of the bars of each panel.

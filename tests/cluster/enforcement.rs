@@ -6,10 +6,10 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
+use portwarden_probes::stand_in::StandIn;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::gpus::stand_in::StandIn;
 use crate::spawned::{Spawned, is_running};
 use crate::support::{BINARY, CliOutput, Cluster, wait_for};
 

@@ -3,16 +3,13 @@
 
 use std::process::Command;
 
+use portwarden_probes::stand_in::StandIn;
 use portwarden_proto::v1;
 use serde_json::{Value, json};
 
-use self::stand_in::StandIn;
 use crate::run::worker_here;
 use crate::spawned::Spawned;
 use crate::support::{BINARY, Cluster, connect_client, wait_for};
-
-#[path = "../../src/worker/probes/stand_in.rs"]
-pub mod stand_in;
 
 /// Starts a cluster, a worker `w`, and its agent, which reads the simulated GPUs once a second.
 fn cluster_with_gpus(library: &StandIn) -> (Cluster, Spawned) {

@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
+use portwarden_probes::stand_in::StandIn;
 use serde_json::Value;
 
-use crate::gpus::stand_in::StandIn;
 use crate::spawned::Spawned;
 use crate::support::{CliOutput, Cluster, wait_for};
 use crate::tls::{self, Certificates};

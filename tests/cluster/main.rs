@@ -34,7 +34,6 @@ mod json;
 mod leases;
 mod lifecycle;
 mod load;
-mod lossy_fs;
 mod machines;
 mod members;
 mod monitoring;

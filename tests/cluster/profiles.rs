@@ -6,10 +6,10 @@
 use std::process::Command;
 use std::{fs, thread};
 
+use portwarden_probes::stand_in::StandIn;
 use serde_json::{Value, json};
 
 use crate::enforcement::Machine;
-use crate::gpus::stand_in::StandIn;
 use crate::support::{BINARY, CliOutput, wait_for};
 
 /// The number of machines that run at the same time. They mostly wait for the reports of their

@@ -18,9 +18,6 @@
 //! - Dropping the [`Cluster`] kills its nodes. If the test is panicking, it also prints the end of
 //!   their logs.
 
-#[path = "../runner/mod.rs"]
-mod runner;
-
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -28,14 +25,13 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use portwarden_client::{Client, Options};
+pub use portwarden_runner::{Node, PROCESSES_MAX, http_get, process_number};
+use portwarden_runner::{PEER_PORT, loopback_addresses, metric, poll_within};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
-
-pub use self::runner::{Node, PROCESSES_MAX, http_get, process_number};
-use self::runner::{PEER_PORT, loopback_addresses, metric, poll_within};
 
 /// The time after which [`wait_for`] panics. It is long enough for a busy machine: no test measures
 /// speed.

@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
+use portwarden_probes::stand_in::StandIn;
 use serde_json::{Value, json};
 
-use crate::gpus::stand_in::StandIn;
 use crate::gpus::{wait_until, with_agent};
 use crate::run::{child_of, get, run_server, wait_until_bound};
 use crate::spawned::{Spawned, free_ports, is_running, send};

@@ -13,18 +13,18 @@ use std::time::Duration;
 use futures::future::join_all;
 use portwarden_client::{Client, Options};
 use portwarden_grpc::replay::Request;
+use portwarden_harness::caller::{Caller, Credentials};
+use portwarden_harness::history::{Record, Recorder};
+use portwarden_harness::watcher::Watcher;
+use portwarden_harness::workload::{self, Actor, WORKLOADS};
+use portwarden_runner::{Node, PEER_PORT, loopback_addresses};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
-use crate::caller::{Caller, Credentials};
-use crate::history::{Record, Recorder};
 use crate::leaders;
 use crate::linearizability::Verdict;
 use crate::run::{AVAILABLE_WITHIN, header};
-use crate::runner::{Node, PEER_PORT, loopback_addresses};
-use crate::watcher::Watcher;
-use crate::workload::{self, Actor, WORKLOADS};
 
 /// The number of changes before the crash, while the former leader is down, and after its restart.
 const CHANGES_PER_PHASE: u64 = 150;

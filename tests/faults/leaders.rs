@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use portwarden_harness::caller::Endpoints;
+use portwarden_harness::history::{Record, Recorder};
 use portwarden_proto::v1;
 use tokio::time::{sleep, timeout};
 use v1::cluster_client::ClusterClient;
-
-use crate::caller::Endpoints;
-use crate::history::{Record, Recorder};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(300);
 /// A node responds only after it has tried to reach the other members.

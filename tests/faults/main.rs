@@ -4,47 +4,38 @@
 //! A run has five phases ([`run`]):
 //!
 //! 1. It creates hosts, disks and certificates for all nodes ([`rig`]), and starts the cluster.
-//! 2. Clients execute random workloads ([`workload`]) and watches follow the table ([`watcher`]).
-//!    Every request, response and event goes into a history file ([`history`]).
+//! 2. Clients execute random workloads ([`portwarden_harness::workload`]) and watches follow the
+//!    table ([`portwarden_harness::watcher`]). Every request, response and event goes into a
+//!    history file ([`portwarden_harness::history`]).
 //! 3. Meanwhile the run injects faults ([`nemesis`]): killed and paused processes, partitions, slow
 //!    or full disks, power cuts.
 //! 4. All faults end. The cluster must recover in time, and the run releases everything that is
 //!    still allocated.
-//! 5. Two independent checkers read the history ([`checker`], [`linearizability`]). Their verdicts
-//!    and the charts of the run go into one HTML file ([`report`]).
+//! 5. Two independent checkers read the history ([`portwarden_harness::checker`],
+//!    [`linearizability`]). Their verdicts and the charts of the run go into one HTML file
+//!    ([`report`]).
 //!
 //! `scripts/faults` starts a run with arguments; `.ci/run full` executes a few short ones, and
 //! `cargo test` has [`leader_crash`]. docs/internals/testing.md explains the faults and the results
 //! so far.
 
-mod caller;
-mod checker;
-mod history;
 mod leader_crash;
 mod leaders;
 mod linearizability;
-#[allow(dead_code)] // the tests in `cluster` use the rest
-#[path = "../cluster/lossy_fs.rs"]
-mod lossy_fs;
 mod nemesis;
 mod real;
 mod recovery;
 mod report;
 mod rig;
 mod run;
-#[allow(dead_code)] // the other tests use the rest
-#[path = "../runner/mod.rs"]
-mod runner;
 mod verdicts;
-mod watcher;
-mod workload;
 
 use std::path::{Path, PathBuf};
 
 use clap::Parser as _;
 use itertools::Itertools as _;
+use portwarden_harness::history::History;
 
-use self::history::History;
 use self::linearizability::Verdict;
 use self::nemesis::{Kind, Needs};
 use self::run::{Plan, command_line};

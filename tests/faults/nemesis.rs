@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_harness::history::Record;
+use portwarden_runner::lossy_fs::Cut;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::history::Record;
-use crate::lossy_fs::Cut;
 use crate::rig::net::{Blocked, block, cut, lose};
 use crate::rig::{NODE_PORTS, NodeState, Rig};
 

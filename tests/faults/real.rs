@@ -17,16 +17,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use portwarden_harness::checker::inspect::SCHEDULER;
+use portwarden_harness::history::{Record, Recorder};
+use portwarden_harness::workload::REAL_WORKERS;
+use portwarden_runner::Process;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rustix::process::Signal;
 
-use crate::checker::inspect::SCHEDULER;
-use crate::history::{Record, Recorder};
 use crate::rig::certificates::Certificates;
 use crate::rig::net::{Host, Net};
-use crate::runner::Process;
-use crate::workload::REAL_WORKERS;
 
 /// Environment variable with the path of the Unix socket of the test process.
 pub const SOCKET: &str = "PORTWARDEN_FAULTS_SOCKET";

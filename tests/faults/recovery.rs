@@ -17,14 +17,14 @@ use std::time::{Duration, Instant};
 use futures::future::try_join_all;
 use portwarden_client::{Client, Options};
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_harness::caller::{Credentials, LibraryCaller};
+use portwarden_harness::history::Record;
+use portwarden_harness::workload::{HOT, hot_claim, release};
 use portwarden_proto::v1;
 use tokio::time::sleep;
 
-use crate::caller::{Credentials, LibraryCaller};
-use crate::history::Record;
 use crate::rig::Rig;
 use crate::run::{AVAILABLE_WITHIN, Plan};
-use crate::workload::{HOT, hot_claim, release};
 
 pub const NAME: &str = "recover";
 const PHASES: u32 = 5;

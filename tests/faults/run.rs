@@ -8,6 +8,12 @@ use std::time::{Duration, Instant};
 
 use portwarden_client::{self as client, Client};
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_harness::caller::{Caller, Credentials};
+use portwarden_harness::checker;
+use portwarden_harness::checker::inspect::{ADMIN, SCHEDULER};
+use portwarden_harness::history::{Header, Record, Recorder};
+use portwarden_harness::watcher::Watcher;
+use portwarden_harness::workload::{self, Actor, REAL_WORKLOADS, WORKLOADS, Workload, queue};
 use portwarden_planted::CHOSEN;
 use portwarden_proto::v1;
 use rand::rngs::StdRng;
@@ -15,18 +21,13 @@ use rand::{Rng as _, SeedableRng as _};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
-use crate::caller::{Caller, Credentials};
-use crate::checker::inspect::{ADMIN, SCHEDULER};
-use crate::history::{Header, Record, Recorder};
 use crate::nemesis::{self, Clients, End, Kind, Length, Needs, Planned};
 use crate::real::{self, Site};
 use crate::rig::certificates::TOKEN;
 use crate::rig::disk::Disk;
 use crate::rig::net::Host;
 use crate::rig::{NodeState, Options, Rig};
-use crate::watcher::Watcher;
-use crate::workload::{self, Actor, REAL_WORKLOADS, WORKLOADS, Workload, queue};
-use crate::{checker, leaders, recovery};
+use crate::{leaders, recovery};
 
 /// How long the cluster may take to serve again after the last fault. Elections and the replay of
 /// the log take a few seconds; the rest is reserve for busy machines.
@@ -465,11 +466,11 @@ impl Run {
         let began = Instant::now();
         while began.elapsed() < AVAILABLE_WITHIN {
             match self.operator.call(request.clone()).await {
-                crate::caller::Ended::Ok(response) => return Ok(response),
-                crate::caller::Ended::Refused(status) => {
+                portwarden_harness::caller::Ended::Ok(response) => return Ok(response),
+                portwarden_harness::caller::Ended::Refused(status) => {
                     return Err(format!("{request:?}: {status}"));
                 }
-                crate::caller::Ended::Lost => {
+                portwarden_harness::caller::Ended::Lost => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }

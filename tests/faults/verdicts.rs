@@ -1,9 +1,9 @@
 //! The results of both checkers for one history.
 
 use itertools::Itertools as _;
+use portwarden_harness::checker::{self, Report};
+use portwarden_harness::history::{History, Record};
 
-use crate::checker::{self, Report};
-use crate::history::{History, Record};
 use crate::linearizability::{self, Anomaly, Partition, SEARCH_TIMEOUT, Verdict};
 
 pub struct Verdicts<'a> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use portwarden_client::Client;
 use portwarden_grpc::replay::Request;
+use portwarden_harness::caller::{Caller, Ended};
 use portwarden_proto::v1;
 use portwarden_server::NodeId;
 use rand::rngs::StdRng;
@@ -12,7 +13,6 @@ use rand::seq::IteratorRandom as _;
 use tokio::time::sleep;
 use tonic::Code;
 
-use crate::caller::{Caller, Ended};
 use crate::cluster::NodeState;
 use crate::sim::{BackgroundTask, Failure, Sim};
 use crate::site::{self, Supervisor};

@@ -7,12 +7,12 @@
 use std::time::Duration;
 
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_harness::workload::hot_claim;
 use portwarden_proto::v1;
 
 use crate::background::until_answered;
 use crate::plan::AVAILABLE_WITHIN;
 use crate::sim::{Failure, Sim};
-use crate::workload::hot_claim;
 
 const WORKER: &str = "backlog";
 /// Each request has its own shape, so each grant moves the turns of all others. The grants need

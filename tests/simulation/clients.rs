@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::future::{LocalBoxFuture, join_all};
+use portwarden_harness::caller::{Caller, Credentials, Endpoints};
+use portwarden_harness::checker::inspect;
+use portwarden_harness::watcher::Watcher;
+use portwarden_harness::workload::{Actor, HOT, WORKLOADS, queue};
 use portwarden_listener::connections;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::caller::{Caller, Credentials, Endpoints};
-use crate::checker::inspect;
 use crate::notebooks;
 use crate::sim::Sim;
-use crate::watcher::Watcher;
-use crate::workload::{Actor, HOT, WORKLOADS, queue};
 use crate::world::HostId;
 
 const CLIENT_HOSTS: u32 = 3;

@@ -16,6 +16,7 @@ use hyper_util::rt::TokioIo;
 use portwarden_client::Client;
 use portwarden_grpc::WebAccess;
 use portwarden_grpc::startup::Server;
+use portwarden_harness::caller::Endpoints;
 use portwarden_raft::{self as raft, Dial, NodeId};
 use portwarden_server::{ClusterStart, Lifecycle, Node, NodeConfig, Retention, Upkeep};
 use portwarden_storage::{DataDir, SimulatedDisk};
@@ -24,7 +25,6 @@ use tokio::sync::Notify;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::caller::Endpoints;
 use crate::world::{HostId, Net, World};
 
 /// The reason with which the process of a node ends after a request to stop.

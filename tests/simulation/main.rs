@@ -6,7 +6,7 @@
 //! requests, the faults, and the delay of each message. So a failure can be repeated exactly, with
 //! more log lines if necessary. After every simulated millisecond the test checks the invariants of
 //! Raft and of the table ([`invariants`]). At the end it applies the history checker of the fault
-//! runs ([`checker`]).
+//! runs ([`portwarden_harness::checker`]).
 //!
 //! | module | content |
 //! |---|---|
@@ -34,18 +34,9 @@
 
 mod background;
 mod backlog;
-#[allow(dead_code)] // the part for real sockets
-#[path = "../faults/caller.rs"]
-mod caller;
-#[allow(dead_code, unused_imports)] // its tests run in `tests/faults`
-#[path = "../faults/checker/mod.rs"]
-mod checker;
 mod clients;
 mod cluster;
 mod entropy;
-#[allow(dead_code)] // the part for the report
-#[path = "../faults/history.rs"]
-mod history;
 mod hunt;
 mod invariants;
 mod jobs;
@@ -62,11 +53,6 @@ mod sim;
 mod site;
 mod spares;
 mod trace;
-#[path = "../faults/watcher.rs"]
-mod watcher;
-#[allow(dead_code)] // the workloads for real workers
-#[path = "../faults/workload/mod.rs"]
-mod workload;
 mod world;
 
 use std::process::ExitCode;

@@ -4,11 +4,10 @@
 use std::time::Duration;
 
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_harness::caller::Caller;
+use portwarden_harness::workload::queue::{wait_for_grant, wait_for_stop};
 use portwarden_proto::v1;
 use tokio::time::sleep;
-
-use crate::caller::Caller;
-use crate::workload::queue::{wait_for_grant, wait_for_stop};
 
 pub const OWNERS: [&str; 2] = ["dave", "erin"];
 /// The model of the GPU. No other client requests it.

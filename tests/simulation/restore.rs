@@ -11,13 +11,13 @@ use std::future::Future;
 use std::time::Duration;
 
 use portwarden_client::{Client, ClientError};
+use portwarden_harness::workload::HOT;
 use portwarden_proto::v1;
 use portwarden_table::{Allocation, Millis, State};
 
 use crate::cluster::Cluster;
 use crate::plan::AVAILABLE_WITHIN;
 use crate::sim::{Failure, Sim};
-use crate::workload::HOT;
 
 /// Id of the first node of the new cluster. The old cluster never uses such high ids.
 const FIRST_ID: u64 = 101;

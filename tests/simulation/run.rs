@@ -8,21 +8,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_harness::caller::{Caller, Ended};
+use portwarden_harness::checker::{self, Report};
+use portwarden_harness::history::{ClusterSize, Header, History, Record, Recorder};
+use portwarden_harness::workload;
 use portwarden_proto::v1;
 use portwarden_table as table;
 
 use crate::background::until_answered;
-use crate::caller::{Caller, Ended};
-use crate::checker::{self, Report};
 use crate::clients::{self, WatcherProgress};
 use crate::cluster::NodeState;
-use crate::history::{ClusterSize, Header, History, Record, Recorder};
 use crate::nemesis;
 use crate::notebooks;
 use crate::plan::{AVAILABLE_WITHIN, Plan};
 use crate::sim::{Failure, Sim};
 use crate::site::{Kernel, Site};
-use crate::workload;
 
 /// How long the cluster may take to free resources that nobody uses any more.
 pub const FREED_WITHIN: Duration = Duration::from_secs(40);

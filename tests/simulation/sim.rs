@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_client::{Client, Options};
+use portwarden_harness::caller::Endpoints;
+use portwarden_harness::history::{Record, Recorder};
 use portwarden_server::DISAGREES_EXIT;
 use portwarden_storage::{FATAL_EXIT, SimulatedDisk};
 use portwarden_table::State;
@@ -18,9 +20,7 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 
 use crate::background::Pending;
-use crate::caller::Endpoints;
 use crate::cluster::{Cluster, Connector, NodeSlot, NodeState, STOPPED};
-use crate::history::{Record, Recorder};
 use crate::invariants::{Invariants, NodeView};
 use crate::plan::Plan;
 use crate::site::{self, Site};

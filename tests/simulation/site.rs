@@ -23,6 +23,9 @@ use std::time::Duration;
 use portwarden_agent::{Agent, WorkerOptions};
 use portwarden_client::{Client, Clock, Holding, Keeper, LeaseStatus, Options};
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_harness::caller::{Caller, Ended, Endpoints};
+use portwarden_harness::history::{Record, Recorder};
+use portwarden_harness::workload::queue::wait_for_grant;
 use portwarden_probes::gpus::{GpuSeen, Look};
 use portwarden_probes::sockets::{Socket, SocketState};
 use portwarden_probes::{Host, LocalPorts, Process, SampleRequest, Seen};
@@ -31,10 +34,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::caller::{Caller, Ended, Endpoints};
-use crate::history::{Record, Recorder};
 use crate::notebooks;
-use crate::workload::queue::wait_for_grant;
 use crate::world::HostId;
 
 /// The port range of each site: the first port and the number of ports.
@@ -512,7 +512,8 @@ impl Supervisor {
             claim.name = last.name;
         } else if self.rng.random_bool(0.2) {
             // Another client replaces the instance if this machine is lost.
-            claim.slot = format!("slot{}", self.rng.random_range(0..crate::workload::SLOTS));
+            claim.slot =
+                format!("slot{}", self.rng.random_range(0..portwarden_harness::workload::SLOTS));
             claim.name = format!("{}.{}", claim.slot, claim.name);
         }
         let request = v1::AllocateRequest {

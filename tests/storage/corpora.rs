@@ -1,9 +1,6 @@
 //! Runs the fuzz targets on their stored inputs (`fuzz/corpus`). This needs neither a fuzzer nor a
 //! nightly compiler.
 
-#[path = "../../fuzz/targets.rs"]
-mod targets;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -15,7 +12,7 @@ fn corpus(target: &str) -> PathBuf {
 
 /// Runs a target on an input, and on damaged copies: truncated at about 64 positions, and with one
 /// changed bit at each.
-fn run_with_damage(target: targets::Target, name: &str, bytes: &[u8]) {
+fn run_with_damage(target: portwarden_fuzzing::Target, name: &str, bytes: &[u8]) {
     let ran = std::panic::catch_unwind(|| {
         target(bytes);
         for at in (0..bytes.len()).step_by((bytes.len() / 64).max(1)) {
@@ -30,7 +27,7 @@ fn run_with_damage(target: targets::Target, name: &str, bytes: &[u8]) {
 
 #[test]
 fn targets_accept_stored_inputs() {
-    for (name, target) in targets::TARGETS {
+    for (name, target) in portwarden_fuzzing::TARGETS {
         let files: Vec<_> = fs::read_dir(corpus(name)).expect("a corpus").collect();
         assert!(!files.is_empty(), "{name} has no inputs");
         for file in files {
@@ -43,9 +40,9 @@ fn targets_accept_stored_inputs() {
 #[test]
 fn targets_accept_each_example() {
     for (name, bytes) in examples::encoded() {
-        run_with_damage(targets::log_entries, &name, &bytes);
-        run_with_damage(targets::peer_messages, &name, &seeds::peer_message(&bytes));
-        run_with_damage(targets::snapshot_blocks, &name, &bytes);
+        run_with_damage(portwarden_fuzzing::log_entries, &name, &bytes);
+        run_with_damage(portwarden_fuzzing::peer_messages, &name, &seeds::peer_message(&bytes));
+        run_with_damage(portwarden_fuzzing::snapshot_blocks, &name, &bytes);
     }
 }
 

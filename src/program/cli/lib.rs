@@ -45,7 +45,6 @@ mod operator;
 mod output;
 mod parse;
 mod question;
-mod runtime;
 mod scheduler;
 mod settings;
 mod targets;
@@ -246,7 +245,7 @@ pub fn main() -> ExitCode {
         // These subcommands run nodes or generate load, so they need all cores.
         Command::Everyday(Everyday::Up(_))
         | Command::Operator(Operator::Serve(_))
-        | Command::Trial(_) => runtime::build(),
+        | Command::Trial(_) => portwarden_util::runtime::build(),
         Command::Everyday(Everyday::Jobs(args)) if args.is_scheduler() => {
             tokio::runtime::Builder::new_current_thread().enable_all().build()
         }

@@ -4,6 +4,8 @@
 mod background;
 mod file;
 mod lock;
+#[cfg(feature = "runtime")]
+pub mod runtime;
 mod token_bucket;
 mod warning;
 

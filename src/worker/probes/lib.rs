@@ -41,8 +41,8 @@ mod proxies;
 mod ranges;
 mod runner;
 pub mod sockets;
-#[cfg(test)]
-mod stand_in;
+#[cfg(any(test, feature = "testing"))]
+pub mod stand_in;
 #[cfg(test)]
 mod testing;
 

@@ -1,5 +1,5 @@
-//! Power losses at random moments under load. Each node runs on a [`lossy_fs`](crate::lossy_fs)
-//! disk that drops unsynced data.
+//! Power losses at random moments under load. Each node runs on a
+//! [`lossy_fs`](portwarden_runner::lossy_fs) disk that drops unsynced data.
 //!
 //! Several clients allocate and release ports without pause, and record each response. After a
 //! power loss the test compares the table with these records: no acknowledged change may be lost.
@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
+use portwarden_runner::lossy_fs::{Cut, Disk};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::lossy_fs::{Cut, Disk};
 use crate::support::{Cluster, connect_client, number_from_env, wait_for};
 
 /// The default number of power losses.

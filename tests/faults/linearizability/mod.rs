@@ -16,10 +16,11 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
+use portwarden_harness::history::History;
+
 use self::model::Contradiction;
 use self::operations::Lifetimes;
 pub use self::operations::Operation;
-use crate::history::History;
 
 /// How long the search may take for one worker.
 pub const SEARCH_TIMEOUT: Duration = Duration::from_secs(120);

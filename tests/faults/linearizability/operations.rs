@@ -21,13 +21,13 @@ use std::rc::Rc;
 
 use itertools::Itertools as _;
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_harness::checker::inspect::{allocations, is_permanent, stale};
+use portwarden_harness::history::{End, History, Nanos, Op};
 use portwarden_proto::v1;
 use tonic::Code;
 use v1::release_request::Authority;
 
 use super::model::{Action, Holding};
-use crate::checker::inspect::{allocations, is_permanent, stale};
-use crate::history::{End, History, Nanos, Op};
 
 /// An action that takes effect at one moment between two times.
 #[derive(Debug, Clone)]

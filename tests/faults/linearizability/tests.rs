@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_harness::history::{End, Nanos, Op};
 use portwarden_proto::v1;
 
 use super::Verdict::{Invalid, Unknown, Valid};
 use super::*;
-use crate::history::{End, Nanos, Op};
 
 type Call = (Request, End);
 

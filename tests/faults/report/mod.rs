@@ -12,11 +12,11 @@ use std::ops::Range;
 use itertools::Itertools as _;
 use minijinja::value::Serde;
 use plotters::style::RGBColor;
+use portwarden_harness::checker::Rule;
+use portwarden_harness::history::{History, Nanos, Record};
 use serde_json::{Value, json};
 
 use self::charts::{Bar, Series, Timeline, VIOLATION, css};
-use crate::checker::Rule;
-use crate::history::{History, Nanos, Record};
 use crate::linearizability::model::Action;
 use crate::linearizability::{Anomaly, Operation, Partition, Verdict};
 use crate::verdicts::Verdicts;

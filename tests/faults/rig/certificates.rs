@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use portwarden_client::ClientTls;
+use portwarden_harness::caller::Credentials;
+use portwarden_harness::checker::inspect::{ADMIN, SCHEDULER};
+use portwarden_harness::workload::queue::OWNERS;
 
 use super::LIBFAKETIME;
-use crate::caller::Credentials;
-use crate::checker::inspect::{ADMIN, SCHEDULER};
-use crate::workload::queue::OWNERS;
 
 /// The text of the access token.
 pub const TOKEN: &str = "pwt_faults";

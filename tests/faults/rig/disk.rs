@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::lossy_fs::{Cut, Disk as LossyDisk};
+use portwarden_runner::lossy_fs::{Cut, Disk as LossyDisk};
 
 /// The disk of a node. Faults for another kind of disk have no effect.
 pub enum Disk {

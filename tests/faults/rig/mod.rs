@@ -13,6 +13,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_harness::checker::inspect::ADMIN;
+use portwarden_harness::history::{Record, Recorder};
+use portwarden_runner::lossy_fs::Cut;
+use portwarden_runner::{self as runner, CLIENT_PORT, PEER_PORT};
 use rustix::process::Signal;
 use rustix::thread::{CapabilitySet, capabilities};
 
@@ -20,11 +24,7 @@ use self::certificates::Certificates;
 use self::disk::Disk;
 use self::net::{Host, Net};
 use self::proxy::Proxy;
-use crate::checker::inspect::ADMIN;
-use crate::history::{Record, Recorder};
-use crate::lossy_fs::Cut;
 use crate::real::Site;
-use crate::runner::{self, CLIENT_PORT, PEER_PORT};
 
 /// How long a node may take to stop after SIGTERM. A leader first transfers its leadership and
 /// answers requests in flight.

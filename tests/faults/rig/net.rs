@@ -17,8 +17,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use itertools::Itertools as _;
-
-use crate::runner::loopback_addresses;
+use portwarden_runner::loopback_addresses;
 
 /// The directory of the namespaces that `ip netns` created.
 const NAMESPACES: &str = "/run/netns";

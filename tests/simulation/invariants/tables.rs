@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use portwarden_harness::checker::inspect;
 use portwarden_proto::v1;
 use portwarden_server::NodeId;
 use portwarden_storage::LogRecord;
@@ -16,7 +17,6 @@ use portwarden_table::{self as table, Command, State, check_invariants};
 use super::commits::Commits;
 use super::ends::Ends;
 use super::{NodeView, fencing, idleness, queue};
-use crate::checker::inspect;
 use crate::entropy::simulated_now;
 
 /// Number of earlier reference tables. The check skips nodes that are further behind.

@@ -1,5 +1,4 @@
-//! The async runtime of the program. The bare programs of `benches/peers` include this file, so it
-//! uses no other module.
+//! The async runtime of a node, which the bare programs of `benches/peers` also use.
 
 /// Builds the tokio runtime, with one worker thread less than there are cores.
 ///

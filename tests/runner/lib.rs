@@ -1,9 +1,11 @@
 //! Runs nodes (`portwarden serve`) as real processes. The cluster tests, the fault runs and the
-//! benchmark `peers` share this module.
+//! benchmark `peers` share this crate.
 //!
 //! [`Node::new_cluster`] creates the nodes of a cluster. The caller starts each one with a command
 //! of its own, so that it can add flags, or run the node in a network namespace or under another
 //! program.
+
+pub mod lossy_fs;
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};

@@ -1,0 +1,10 @@
+//! The clients and the checker that the fault runs and the simulation share.
+//!
+//! A [`workload`] sends requests through a [`caller`], and a [`watcher`] follows the table. Both
+//! record everything in a [`history`], which the [`checker`] reads after the run.
+
+pub mod caller;
+pub mod checker;
+pub mod history;
+pub mod watcher;
+pub mod workload;
