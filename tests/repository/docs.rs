@@ -2,11 +2,8 @@
 //! dependencies, methods and tests.
 
 use std::collections::BTreeSet;
-use std::fs;
 
-fn read(path: &str) -> String {
-    fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
-}
+use crate::sources::read;
 
 /// The cells of the rows of all tables on a page, without backticks. The first two rows of each
 /// table are its header.

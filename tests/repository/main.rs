@@ -3,4 +3,6 @@
 
 mod api_docs;
 mod docs;
+mod imports;
+mod sources;
 mod tidy;

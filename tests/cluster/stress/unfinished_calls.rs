@@ -1,8 +1,8 @@
 //! Clients that open calls, and do not read or finish them.
 //!
 //! Each test checks that the node still serves others, and that its memory stays small. Without the
-//! limits in `src/node/listener/budget.rs` and `src/node/listener/connections.rs`, it would need far more, or refuse
-//! everybody else.
+//! limits in `src/node/listener/budget.rs` and `src/node/listener/connections.rs`, it would need
+//! far more, or refuse everybody else.
 
 use std::time::Duration;
 
