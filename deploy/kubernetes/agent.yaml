@@ -20,7 +20,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: agent
-          image: portwarden:0.4.0
+          image: portwarden:0.5.0-dev
           args:
             - agent
             - --worker=$(NODE_NAME)

@@ -67,7 +67,7 @@ spec:
                 matchLabels: {app: portwarden}
       containers:
         - name: portwarden
-          image: portwarden:0.4.0
+          image: portwarden:0.5.0-dev
           args:
             - serve
             - --data-dir=/var/lib/portwarden
