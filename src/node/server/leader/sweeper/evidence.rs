@@ -79,9 +79,6 @@
 //! - A sample leads to at most [`RECLAIMS_MAX`] reclaims for each owner, and [`COMMANDS_MAX`]
 //!   commands of each other kind.
 
-#[cfg(test)]
-mod old;
-
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
