@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import time
@@ -18,6 +19,9 @@ from typing import Any, TypeVar
 import pytest
 
 from ._command import find_binary
+from ._link import Link
+
+__all__ = ["READY_TIMEOUT", "Cluster", "Link", "portwarden_cluster"]
 
 C = TypeVar("C", bound="Cluster")
 
@@ -56,6 +60,8 @@ class Cluster:
         self._peers = {id: self._reserve_address() for id in range(1, size + 1)}
         self._serve_flags = {id: list(serve_flags) for id in self._peers}
         self._nodes: dict[int, subprocess.Popen[bytes]] = {}
+        self._paused: set[int] = set()
+        self._links: list[Link] = []
         self.endpoints = [self._reserve_address() for _ in self._peers]
         self.client_flags = [f"--endpoints={','.join(self.endpoints)}"]
 
@@ -71,6 +77,8 @@ class Cluster:
 
     def __exit__(self, *exception: object) -> None:
         self.kill_all()
+        for link in self._links:
+            link._close()
         for reserved in self._reserved:
             reserved.close()
 
@@ -91,6 +99,7 @@ class Cluster:
         node = self._nodes.pop(id)
         node.kill()
         node.wait()
+        self._paused.discard(id)
 
     def kill_all(self) -> None:
         for id in list(self._nodes):
@@ -102,11 +111,29 @@ class Cluster:
         self.kill(leader)
         return leader
 
+    def pause(self, id: int) -> None:
+        """Freezes a node with SIGSTOP. Its ports still accept connections, but nothing responds."""
+        node = self._nodes[id]
+        node.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, node.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        self._paused.add(id)
+
+    def resume(self, id: int) -> None:
+        """Lets a paused node continue."""
+        self._nodes[id].send_signal(signal.SIGCONT)
+        self._paused.discard(id)
+
+    def link(self) -> Link:
+        """Returns new endpoints for one client, whose network the test can then break."""
+        link = Link(self.endpoints)
+        self._links.append(link)
+        return link
+
     def wait_for_leader(self) -> int:
-        """Waits until a running node leads, and returns its id."""
+        """Waits until a node leads that is neither killed nor paused, and returns its id."""
         deadline = time.monotonic() + READY_TIMEOUT
-        while (leader := self.run("status")["leader"]) not in self._nodes:
-            self._pause(deadline, "the nodes elect no leader")
+        while (leader := self.run("status")["leader"]) not in self._nodes.keys() - self._paused:
+            self._wait_to_retry(deadline, "the nodes elect no leader")
         return int(leader)
 
     def wait_until_healthy(self) -> None:
@@ -114,9 +141,9 @@ class Cluster:
         deadline = time.monotonic() + READY_TIMEOUT
         check = [*self.client_flags, "--timeout=2s", "status", "--check", "--members"]
         while self._spawn("status", *check).wait() != 0:
-            self._pause(deadline, "the cluster does not become healthy")
+            self._wait_to_retry(deadline, "the cluster does not become healthy")
 
-    def _pause(self, deadline: float, problem: str) -> None:
+    def _wait_to_retry(self, deadline: float, problem: str) -> None:
         for id, node in self._nodes.items():
             if node.poll() is not None:
                 log = (self.directory / f"node{id}.log").read_text()
