@@ -117,6 +117,7 @@ def test_responses_are_as_described(http: httpx.Client) -> None:
     call(http, "Allocator/Explain", {"claims": [CLAIM]})
     [held] = call(http, "Allocator/Allocate", {"claims": [CLAIM]})["allocations"]
     assert held["gpus"][0]["index"] == 0
+    assert call(http, "Allocator/Ensure", {"claims": [CLAIM]})["created"]
     own = {"name": "a", "token": held["token"]}
     call(http, "Allocator/ReportConflict", {**own, "port": held["ports"][0]["number"]})
     call(http, "Allocator/Confirm", {**own, "lease": lease})

@@ -46,6 +46,18 @@ impl Client {
         decode(method.info, response)
     }
 
+    /// Like [`Client::call`]. Also returns whether an earlier attempt may still be in flight.
+    pub(super) async fn call_tracked<Req: Message, Res: Message + Default>(
+        &self,
+        method: Method<Req, Res>,
+        request: Req,
+    ) -> Result<(Res, bool)> {
+        let request = Payload::alone(request.encode_to_vec().into());
+        let mut uncertain = None;
+        let response = self.call_encoded(method.info, request, &mut uncertain).await?;
+        Ok((decode(method.info, response)?, uncertain.is_some()))
+    }
+
     /// Like [`Client::call`], for a method whose concurrent calls can share a request.
     pub(super) async fn call_command<Req, Res: Message + Default>(
         &self,
@@ -61,13 +73,13 @@ impl Client {
         &self,
         method: Method<Req, Res>,
         command: Command,
-        uncertain: Option<String>,
+        mut uncertain: Option<String>,
     ) -> Result<Res> {
         let mut request = Payload::of(&command);
         if !self.shared.combines_calls {
             request = Payload::alone(request.unary);
         }
-        decode(method.info, self.call_encoded(method.info, request, uncertain).await?)
+        decode(method.info, self.call_encoded(method.info, request, &mut uncertain).await?)
     }
 
     /// Calls a unary method with an encoded request, and returns the encoded response. It is for
@@ -78,16 +90,17 @@ impl Client {
     ///
     /// The refusals of `method`, or a [common error](Client#common-errors).
     pub async fn relay(&self, method: MethodInfo, request: Bytes) -> Result<Bytes> {
-        self.call_encoded(method, Payload::alone(request), None).await
+        self.call_encoded(method, Payload::alone(request), &mut None).await
     }
 
     /// Makes all attempts of a call. The messages are encoded, so that the compiler generates this
-    /// function only once for all methods.
+    /// function only once for all methods. It sets `uncertain` after an attempt whose outcome is
+    /// unknown.
     async fn call_encoded(
         &self,
         method: MethodInfo,
         request: Payload,
-        mut uncertain: Option<String>,
+        uncertain: &mut Option<String>,
     ) -> Result<Bytes> {
         let MethodInfo { path, effect, .. } = method;
         let deadline = Instant::now() + self.timeout;
@@ -114,7 +127,7 @@ impl Client {
                             // The retry needs ample time: if it timed out, its outcome would be
                             // unknown.
                             Some(delay) if self.has_time(2 * delay, deadline) => sleep(delay).await,
-                            _ => return Err(resolve_refusal(effect, uncertain, refused)),
+                            _ => return Err(resolve_refusal(effect, uncertain.clone(), refused)),
                         }
                         continue;
                     }
@@ -143,7 +156,7 @@ impl Client {
                             Effect::Read => {}
                             Effect::Once => return Err(ClientError::OutcomeUnknown { why }),
                             Effect::Fenced | Effect::Expiring | Effect::Idempotent => {
-                                uncertain = Some(why);
+                                *uncertain = Some(why);
                             }
                         }
                         None
@@ -166,7 +179,7 @@ impl Client {
         }
 
         let errors = rotation.errors();
-        Err(match uncertain {
+        Err(match uncertain.clone() {
             Some(uncertain) => ClientError::OutcomeUnknown { why: uncertain },
             None if errors.is_empty() => {
                 let why = "the timeout is too short for a single attempt".into();

@@ -59,6 +59,40 @@ impl Client {
         }
     }
 
+    /// Calls `Allocator.Ensure`, for a caller that has chosen a new uid and shares it with nobody.
+    /// Unlike [`Client::ensure`], it reports `created` to every retry with that uid.
+    ///
+    /// Set `is_retry` if an earlier call may have sent this request.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::ensure`]. The call is unavailable while the leader runs 0.4.0.
+    pub async fn ensure_with_own_uid(
+        &self,
+        request: v1::AllocateRequest,
+        is_retry: bool,
+    ) -> Result<Ensured> {
+        let deadline = Instant::now() + self.timeout;
+        let ids: Vec<_> = request.claims.iter().map(v1::ClaimId::from).collect();
+
+        let (response, was_retried) = self.call_tracked(methods::ENSURE, request).await?;
+        let v1::EnsureResponse { allocation: Some(allocation), created, revision } = response
+        else {
+            let why = "the response lacks the allocation".into();
+            return Err(ClientError::OutcomeUnknown { why });
+        };
+        self.record_revision(revision);
+
+        // A delayed copy of the request would be granted once the other allocation has ended.
+        if !created && (is_retry || was_retried) {
+            self.until(deadline).cancel(&ids).await.map_err(|error| {
+                let why = format!("cannot withdraw an earlier attempt: {error}");
+                ClientError::OutcomeUnknown { why }
+            })?;
+        }
+        Ok(Ensured { allocation, created })
+    }
+
     /// Makes the caller the holder of an allocation that has no lease, for example because its
     /// replica has died. Returns the allocation on `lease`, with a new token.
     ///

@@ -100,6 +100,7 @@ macro_rules! methods {
 methods! {
     ALLOCATE: Idempotent, Normal, Scheduler, "Allocator/Allocate",
         AllocateRequest => AllocateResponse;
+    ENSURE: Idempotent, Normal, Scheduler, "Allocator/Ensure", AllocateRequest => EnsureResponse;
     CONFIRM: Fenced, Urgent, Scheduler, "Allocator/Confirm", ConfirmRequest => ConfirmResponse;
     ATTACH: Fenced, Urgent, Scheduler, "Allocator/Attach", AttachRequest => AttachResponse;
     // A refused retry proves nothing: the first attempt may itself have replaced the token.

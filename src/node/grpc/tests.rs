@@ -499,6 +499,47 @@ async fn allocation_has_address_and_revision() {
 }
 
 #[tokio::test]
+async fn ensure_reports_created_only_to_the_holder_of_the_uid() {
+    let services = services().await;
+    let ensure = async |name: &str, uid: &str| {
+        let claims = vec![v1::Claim { uid: uid.into(), slot: "web".into(), ..claim(name) }];
+        call(&services, methods::ENSURE, v1::AllocateRequest { claims, ..Default::default() }).await
+    };
+
+    let first = ensure("web.1", "own").await.unwrap();
+    assert!(first.created);
+    for (name, uid) in [("web.1", "own"), ("web.1", "other"), ("web.2", "other")] {
+        let later = ensure(name, uid).await.unwrap();
+        assert_eq!((&later.allocation, later.created), (&first.allocation, uid == "own"));
+        assert!(later.revision >= first.revision);
+    }
+
+    let grant = v1::GrantRequest { ttl_ms: 3_600_000 };
+    let lease = call(&services, methods::LEASE_GRANT, grant).await.unwrap().lease.unwrap().id;
+    let v1::Allocation { name, token, .. } = first.allocation.unwrap();
+    let takeover = v1::TakeOverRequest { name, token, lease, force: false };
+    call(&services, methods::TAKE_OVER, takeover).await.unwrap();
+    for name in ["web.1", "web.2"] {
+        assert_eq!(reason_of(&ensure(name, "own").await.unwrap_err()), Some(Reason::NameTaken));
+    }
+}
+
+#[tokio::test]
+async fn ensure_refuses_gangs_adoptions_dry_runs_and_waiting() {
+    let services = services().await;
+    let adoption = v1::Claim { adopt: Some(v1::Liveness::default()), ..claim("b") };
+    for request in [
+        v1::AllocateRequest { claims: vec![claim("b"), claim("c")], ..Default::default() },
+        v1::AllocateRequest { claims: vec![adoption], ..Default::default() },
+        v1::AllocateRequest { dry_run: true, ..allocate("b") },
+        v1::AllocateRequest { wait_lease: 7, ..allocate("b") },
+    ] {
+        let status = call(&services, methods::ENSURE, request).await.unwrap_err();
+        assert!(status.message().contains("for Ensure"), "{status}");
+    }
+}
+
+#[tokio::test]
 async fn dry_run_and_explain_have_no_token_for_new_allocations() {
     let node = TestNode::start().await;
     let (services, before) = (node.services.clone(), node.state());

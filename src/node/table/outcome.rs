@@ -21,9 +21,14 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// The workers of the allocations in the outcome.
+    /// The workers of the allocations in the outcome, or of the one that has caused a refusal.
     pub fn workers(&self) -> impl Iterator<Item = &WorkerName> {
-        self.outcome.iter().flat_map(Outcome::allocations).map(|held| &held.worker)
+        let rival = match &self.outcome {
+            Err(Refusal::NameTaken { holder, .. }) => Some(&holder.worker),
+            Err(Refusal::SlotFilled { occupant, .. }) => Some(&occupant.worker),
+            _ => None,
+        };
+        self.outcome.iter().flat_map(Outcome::allocations).map(|held| &held.worker).chain(rival)
     }
 }
 
@@ -193,7 +198,8 @@ pub enum Event {
     Quota(Option<Owner>),
     /// The cluster clock advanced to this value.
     Tick(Millis),
-    /// The time limit, the priority, the notice or `worker_lost` of an allocation changed.
+    /// The time limit, the priority, the notice or `worker_lost` of an allocation changed, or a
+    /// part of its worker's spec that the API shows with it.
     Updated(Arc<Allocation>),
 }
 

@@ -53,6 +53,26 @@ async fn one_of_racing_replicas_creates_the_allocation() {
 }
 
 #[tokio::test]
+async fn lost_response_keeps_the_winner_and_fences_the_loser() {
+    let (proxy, address) = proxied().await;
+    let options = Options { timeout: PATIENT, ..Options::default() };
+    let client = Client::connect(vec![address], options).unwrap();
+    let ensure = async |uid: &str, lost_responses| {
+        *proxy.lost_responses.lock().unwrap() = lost_responses;
+        let claims = vec![Claim::new("web").port("http").uid(uid).into()];
+        let request = v1::AllocateRequest { claims, ..Default::default() };
+        client.ensure_with_own_uid(request, false).await
+    };
+
+    let winner = ensure("winner", 1).await.unwrap();
+    assert!(winner.created);
+    assert!(!ensure("loser", 1).await.unwrap().created);
+
+    client.release("web", winner.allocation.token).await.unwrap();
+    assert_eq!(ensure("loser", 0).await.unwrap_err().reason(), Some(Reason::UidExpired));
+}
+
+#[tokio::test]
 async fn takeover_fences_the_former_holder() {
     let (_, address) = node().await;
     let client = patient(&address);

@@ -114,7 +114,9 @@ fn is_json(headers: &HeaderMap) -> bool {
 /// Returns true if the request or the response can be large, so that converting it takes long. Such
 /// a call counts against the limit of its caller on large responses.
 pub(super) fn is_large(path: &str, body: &Body) -> bool {
-    let has_many_parts = [methods::ALLOCATE.info.path, methods::BATCH.info.path].contains(&path);
+    let has_many_parts =
+        [methods::ALLOCATE.info.path, methods::ENSURE.info.path, methods::BATCH.info.path]
+            .contains(&path);
     has_many_parts || !is_small(body)
 }
 

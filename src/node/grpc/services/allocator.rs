@@ -2,7 +2,7 @@
 //!
 //! Most methods only convert between messages and commands. `Explain` and dry runs apply an
 //! allocation to a copy of the table, which costs little because the copy shares its data. The
-//! other methods of this service are in [`super::watch`] and [`super::batch`].
+//! other methods of this service are in [`super::ensure`], [`super::watch`] and [`super::batch`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub(crate) struct Allocate;
 /// A parsed `Allocate` request.
 #[derive(Clone)]
 pub(crate) struct Claims {
-    claims: ClaimList,
+    pub(super) claims: ClaimList,
     /// See [`convert::oldest_known_revision`].
     known: Revision,
     terms: Terms,

@@ -171,14 +171,23 @@ pub(crate) fn denial_of(command: &Command, caller: &Principal) -> Option<&'stati
 pub(super) async fn propose<R>(
     node: &Node,
     command: Command,
-    Context { caller, deadline, .. }: &Context,
+    context: &Context,
     answer: Answer<R>,
 ) -> Result<R, Failure> {
+    respond(node, commit(node, command, context).await?, answer)
+}
+
+/// Proposes a command on this node, and waits until it is applied.
+pub(super) async fn commit(
+    node: &Node,
+    command: Command,
+    Context { caller, deadline, .. }: &Context,
+) -> Result<Written, Failure> {
     let results = node.propose_all(vec![command], caller.principal(), *deadline).await;
     let written = results.into_iter().next().expect("one result for one command")?;
     let applied = &written.applied;
     tracing::debug!(revision = applied.revision.0, refused = applied.outcome.is_err(), "applied");
-    respond(node, written, answer)
+    Ok(written)
 }
 
 /// Creates the response to an applied command. A refusal by the table is an error.

@@ -1,9 +1,9 @@
 //! The methods of all services, and the list of their handlers.
 //!
-//! Each service has a file with its name. Some of its methods have their own files: [`batch`] and
-//! [`watch`] belong to `Allocator`, [`quotas`] to `Queue`, [`usage`] to `Workers`, and
-//! [`certificates`] to `Cluster`. The methods share the traits in [`mod@method`], the [`state`],
-//! and the conversions in [`convert`].
+//! Each service has a file with its name. Some of its methods have their own files: [`batch`],
+//! [`ensure`] and [`watch`] belong to `Allocator`, [`quotas`] to `Queue`, [`usage`] to `Workers`,
+//! and [`certificates`] to `Cluster`. The methods share the traits in [`mod@method`], the
+//! [`state`], and the conversions in [`convert`].
 //!
 //! A new unary method needs a row in [`methods`], a type in the file of its service, and a line in
 //! [`HANDLERS`]. The two streams `Watch` and `Snapshot` have no handler, because peers do not
@@ -15,6 +15,7 @@ mod batch;
 mod certificates;
 pub mod cluster;
 pub mod convert;
+mod ensure;
 mod filter;
 mod freshness;
 mod history;
@@ -61,6 +62,7 @@ pub(crate) const SERVICES: [&str; 7] = [
 /// The handlers of all unary methods for clients.
 const HANDLERS: &[Handler<Services>] = &[
     method::<allocator::Allocate>(),
+    method::<ensure::Ensure>(),
     method::<batch::Batch>(),
     write::<allocator::Confirm>(),
     write::<allocator::Attach>(),

@@ -342,6 +342,24 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn ensure_returns_neither_a_waiting_request_nor_the_token_of_another_user() {
+        let node = TestNode::start().await;
+        let ensure = async |user: &str, claim: v1::Claim| {
+            let claims = vec![v1::Claim { uid: user.into(), ..claim }];
+            let request = v1::AllocateRequest { claims, ..Default::default() };
+            call(&node, user, methods::ENSURE, request).await
+        };
+        let in_slot = |name: &str| v1::Claim { slot: "web".into(), ..claim(name) };
+
+        ensure("alice", in_slot("web.1")).await.unwrap();
+        assert_eq!(ensure("bob", in_slot("web.1")).await.unwrap_err().code(), Code::AlreadyExists);
+        assert_eq!(ensure("bob", in_slot("web.2")).await.unwrap().allocation.unwrap().token, 0);
+
+        submit(&node, "alice", busy("job")).await;
+        assert_eq!(ensure("alice", busy("job")).await.unwrap_err().code(), Code::AlreadyExists);
+    }
+
+    #[tokio::test]
     async fn other_users_neither_cancel_a_request_nor_see_the_token_of_its_grant() {
         let node = TestNode::start().await;
         let claims = vec![v1::ClaimId::from(&submit(&node, "alice", busy("b")).await.claims[0])];

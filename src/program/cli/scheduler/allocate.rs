@@ -14,7 +14,7 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use clap::{ArgGroup, ValueEnum};
-use portwarden_client::ClientError;
+use portwarden_client::{ClientError, Ensured};
 use portwarden_proto::v1::gpu_request::Share;
 use portwarden_proto::v1::port_request::Ports;
 use portwarden_proto::{Precondition, Reason, v1};
@@ -41,6 +41,10 @@ pub struct Args {
     /// Lease whose end releases the allocation
     #[arg(long, value_name = "ID", conflicts_with = "file", value_parser = parse::id())]
     lease: Option<u64>,
+    /// Leave the instance to `portwarden run NAME --grant TOKEN` on the granted worker; without
+    /// that, the grant ends after 1m
+    #[arg(long, conflicts_with_all = ["lease", "bound"], help_heading = "Advanced")]
+    handover: bool,
     /// Wait this long in the queue (0s to 365d); then the exit code is 5
     #[arg(
         long,
@@ -56,6 +60,18 @@ pub struct Args {
     /// Show what would be granted, without changing anything
     #[arg(long, help_heading = "Advanced")]
     dry_run: bool,
+    /// Succeed also if another allocation has the name or fills the slot, and show that one; start
+    /// the instance only if `created` is true
+    #[arg(long, conflicts_with_all = ["file", "wait", "dry_run"], help_heading = "Replicas")]
+    ensure: bool,
+    /// Slot that the instance fills; NAME must begin with it, and should be new for each start
+    #[arg(
+        long,
+        conflicts_with_all = ["file", "wait"],
+        value_parser = parse::name::<InstanceName>,
+        help_heading = "Replicas"
+    )]
+    slot: Option<String>,
 }
 
 // The flags for one claim, or a file with claims.
@@ -204,6 +220,7 @@ Examples:
   portwarden allocate train --gpus 4 --gpu-model A100,H100 --gpu-linked
   portwarden allocate qwen-0 --worker w1 --ports 1 --lease 7 --confirm-within 2m
   portwarden allocate qwen-0 --worker w1 --ports 1 --dry-run
+  portwarden allocate qwen-3.a81f --slot qwen-3 --ensure --ports 1 -o json
   portwarden allocate -f gang.yaml -o json
   portwarden allocate -f gang.yaml --wait 1h --priority 10
 
@@ -230,7 +247,8 @@ A file contains a list of claims, either directly or under the key `claims`:
 
 If the outcome is unknown (exit code 6), retry the command with the --uid and
 the --known-revision that the error names. A uid whose allocation has ended is
-not granted again.";
+not granted again. With --ensure, `created` means that the allocation has the
+uid of this command, so never give two callers the same --uid.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -256,11 +274,19 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             claim.uid = uid.clone();
             claim.known_revision = known;
         }
+        claim.holder = args.handover.then_some(v1::Holder::HANDOVER);
         if !gang {
             claim.lease = args.lease.unwrap_or(0);
+            claim.slot = args.slot.clone().unwrap_or_default();
         }
     }
     let mut request = v1::AllocateRequest { dry_run: args.dry_run, ..args.rank.request(claims) };
+    let repeatable = |error| repeat_with(error, format!("--uid {uid} --known-revision {known}"));
+
+    if args.ensure {
+        let ensured = client.ensure_with_own_uid(request, has_own_uid).await.map_err(repeatable)?;
+        return print_ensured(globals.output, &ensured);
+    }
 
     // The first attempt does not join the queue. If the user retries a command that was granted,
     // this attempt returns its allocations. A waiting request would release them if it were
@@ -276,9 +302,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             }
             queue::wait_for_grant(&client, request, Some(args.wait)).await?
         }
-        Err(error) => {
-            return Err(repeat_with(error, format!("--uid {uid} --known-revision {known}")));
-        }
+        Err(error) => return Err(repeatable(error)),
     };
 
     let allocations: Vec<_> = granted.iter().map(output::Allocation).collect();
@@ -290,6 +314,21 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         [only] if !gang => output::print(globals.output, only, table),
         all => output::print(globals.output, &all, table),
     }
+}
+
+fn print_ensured(format: output::Format, ensured: &Ensured) -> anyhow::Result<()> {
+    #[derive(serde::Serialize)]
+    struct Json<'a> {
+        #[serde(flatten)]
+        allocation: output::Allocation<'a>,
+        created: bool,
+    }
+
+    let Ensured { allocation, created } = ensured;
+    let json = Json { allocation: output::Allocation(allocation), created: *created };
+    output::print(format, &json, || {
+        format!("{}\ncreated: {created}", output::grants([allocation]).render(format))
+    })
 }
 
 /// Whether a request that was refused with this error may be granted later.
