@@ -5,17 +5,14 @@ PORTWARDEN_BINARY in the environment is the path of `portwarden`.
 
 from __future__ import annotations
 
-import json
 import os
-import ssl
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection, HTTPSConnection
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from portwarden_client import testing
+from portwarden_client import Client, testing
 
 BINARY = os.environ.get("PORTWARDEN_BINARY", "")
 READY_TIMEOUT = testing.READY_TIMEOUT
@@ -31,6 +28,9 @@ class Cluster(testing.Cluster):
     @property
     def token_file(self) -> Path:
         return self.directory / "token"
+
+    def pid(self, id: int) -> int:
+        return self._nodes[id].pid
 
     def enable_tls(self) -> None:
         """Creates a CA, a certificate for each node, and the access token of an operator."""
@@ -53,17 +53,9 @@ class Cluster(testing.Cluster):
 
     def unlist(self, name: str) -> None:
         """Takes an instance out of service discovery, as `run` does after SIGTERM."""
-        request = {"name": name, "token": str(self.run("get", name)["token"])}
-        headers = {"Content-Type": "application/json"}
-        node = HTTPConnection(self.endpoints[0])
-        if self.ca.exists():
-            context = ssl.create_default_context(cafile=self.ca)
-            node = HTTPSConnection(self.endpoints[0], context=context)
-            headers["Authorization"] = f"Bearer {self.token_file.read_text()}"
-        with closing(node):
-            node.request("POST", "/portwarden.v1.Allocator/Unlist", json.dumps(request), headers)
-            response = node.getresponse()
-            assert response.status == 200, response.read()
+        ca, token_file = (self.ca, self.token_file) if self.ca.exists() else (None, None)
+        with Client(self.endpoints, ca=ca, token_file=token_file, timeout=READY_TIMEOUT) as pw:
+            pw.unlist(pw.get(name))
 
     def start_agent(self, *flags: str) -> subprocess.Popen[bytes]:
         """Starts an agent, which the caller must stop."""

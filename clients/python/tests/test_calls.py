@@ -67,6 +67,12 @@ def test_claims_of_a_gang_have_one_token(node: Fake, pw: Client) -> None:
     assert len(node.methods()) == 2, "the revision, and one request for both claims"
 
 
+@pytest.mark.parametrize("code", ["aborted", "resource_exhausted"])
+def test_error_of_a_proxy_is_no_refusal(node: Fake, pw: Client, code: str) -> None:
+    node.answers["Allocator/Allocate"].append(problem(code))
+    assert pw.allocate(WEB).name == WEB.name
+
+
 @pytest.mark.parametrize("lost", [LOST_REQUEST, LOST_RESPONSE])
 def test_lost_response_is_repeated_with_the_same_uid(node: Fake, pw: Client, lost: str) -> None:
     node.answers["Allocator/Allocate"].append(lost)

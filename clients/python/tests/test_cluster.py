@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import subprocess
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -24,6 +25,7 @@ from portwarden_client import (
     Client,
     Gpus,
     HistoryFilter,
+    Liveness,
     NoCapacity,
     OwnerQuota,
     PermissionDenied,
@@ -205,10 +207,35 @@ def test_holder_sees_a_stop(cluster: Cluster) -> None:
 
 def test_unlisted_instance_is_not_asked_to_end(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as pw, pw.hold(claim("unlisted")) as held:
-        cluster.unlist("unlisted")
+        pw.unlist(held.allocation, "draining")
+        mark = pw.get("unlisted").stop
+        assert mark and (mark.cause, mark.reason) == ("UNLISTED", "draining")
         assert not held.stopping.wait(1)
         pw.stop(held.allocation)
         assert held.stopping.wait(60)
+
+
+def test_allocation_shows_its_handle(cluster: Cluster) -> None:
+    files = ["/proc/sys/kernel/random/boot_id", f"/proc/{os.getpid()}/stat"]
+    own = Liveness.from_proc(subprocess.check_output(["cat", *files], text=True))
+    with Client(cluster.endpoints) as pw, pw.hold(claim("handled")) as held:
+        assert held.allocation.liveness is None
+        assert held.confirm(pid=os.getpid()).liveness == own
+        for handle in [Liveness("b", cgroup="/web"), Liveness("b", container="ab" * 6), own]:
+            held.confirm(liveness=handle)
+            assert pw.get("handled").liveness == handle
+
+
+def test_client_without_tls_names_the_cause(tmp_path: Path) -> None:
+    async def in_asyncio(endpoints: list[str]) -> None:
+        async with AsyncClient(endpoints, timeout=2) as pw:
+            await pw.allocate(claim("plain"))
+
+    with running(tmp_path, 1, tls=True) as cluster, Client(cluster.endpoints, timeout=2) as pw:
+        with pytest.raises(Unavailable, match="the node needs TLS"):
+            pw.allocate(claim("plain"))
+        with pytest.raises(Unavailable, match="the node needs TLS"):
+            asyncio.run(in_asyncio(cluster.endpoints))
 
 
 def job(name: str) -> Claim:
@@ -335,11 +362,18 @@ def test_running_process_is_adopted(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("program")
+@pytest.mark.parametrize(
+    "test", ["test_port_survives_the_leader", "test_replica_is_fenced_after_a_cut"]
+)
 def test_code_of_the_readme(
-    cluster: Cluster, portwarden_cluster: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    test: str,
+    cluster: Cluster,
+    portwarden_cluster: object,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     names = run_readme(f"http://{cluster.endpoints[0]}", tmp_path, monkeypatch)
-    names["test_port_survives_the_leader"](portwarden_cluster)
+    names[test](portwarden_cluster)
 
 
 @pytest.mark.usefixtures("program")

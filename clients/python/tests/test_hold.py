@@ -11,8 +11,18 @@ import warnings
 import pytest
 from fake import LOST_REQUEST, Fake, reason
 
-from portwarden_client import AsyncClient, Claim, Client, Gpus, NoCapacity, Ports, StaleToken
-from portwarden_client._liveness import HANDLES_MAX, Handles, Instance, liveness
+from portwarden_client import (
+    AsyncClient,
+    Claim,
+    Client,
+    Gpus,
+    Liveness,
+    NoCapacity,
+    Ports,
+    Process,
+    StaleToken,
+)
+from portwarden_client._liveness import HANDLES_MAX, Handles, Instance, local_handle
 
 TTL = 3.0
 WEB = Claim("web", ports=[Ports("http"), Ports("ray-gcs", 2)], gpus=Gpus(2, memory="8GiB"))
@@ -83,7 +93,7 @@ def test_agent_checks_containers_and_the_handles_of_other_clients(node: Fake, pw
 
 
 def test_oldest_handle_is_forgotten_above_the_limit() -> None:
-    handles, own = Handles(), liveness(os.getpid(), None) or {}
+    handles, own = Handles(), local_handle(os.getpid(), None) or {}
     for token in range(HANDLES_MAX):
         handles.record("web", token, own)
     assert handles.check("web", 0) is Instance.ENDED
@@ -215,3 +225,19 @@ def test_async_hold_is_released_when_its_task_is_cancelled(node: Fake) -> None:
 
     asyncio.run(main())
     assert not node.held
+
+
+def test_handle_of_another_machine_is_not_checked_here(node: Fake, pw: Client) -> None:
+    with pw.hold(WEB) as held:
+        # On this machine, the pid has another start time, so the process would count as ended.
+        held.confirm(liveness=Liveness("other-boot", Process(os.getpid(), 1)))
+    [release] = [request for method, request in node.requests if method.endswith("Release")]
+    assert not release["now"]
+
+
+def test_handle_is_parsed_only_from_complete_output() -> None:
+    output = "boot\n42 (a) (b) S " + "0 " * 18 + "12345 0 0\n"
+    assert Liveness.from_proc(output) == Liveness("boot", Process(42, 12345))
+    for incomplete in ["", "boot\n", output.partition("345")[0], output.removeprefix("boot\n")]:
+        with pytest.raises(ValueError, match="must be a boot id"):
+            Liveness.from_proc(incomplete)

@@ -40,6 +40,17 @@ def pw(portwarden_cluster: Cluster) -> Iterator[Client]:
         yield client
 
 
+def test_run_collects_and_releases_a_handover(pw: Client, portwarden_cluster: Cluster) -> None:
+    claim = Claim(slot="web", ports=[Ports("http")], handover=True)
+    grant, created = pw.ensure(claim)
+    assert (created, grant.uncollected) == (True, True)
+    assert pw.ensure(claim) == (grant, False)
+
+    command = ["run", grant.name, f"--grant={grant.token}", "--", "echo", "{port}"]
+    assert portwarden_cluster.run(*command) in range(40000, 40200)
+    assert pw.ensure(claim).created
+
+
 def test_former_holder_cannot_free_the_gpu(pw: Client) -> None:
     claim = Claim("qwen", gpus=Gpus(1), uid="start-1")
     with pw.lease() as lease:
@@ -67,6 +78,15 @@ def test_one_of_racing_replicas_creates(portwarden_cluster: Cluster, pw: Client)
             results = list(pool.map(pw.ensure, [claim] * 8))
             assert [result.created for result in results].count(True) == 1
             assert len({result.allocation.uid for result in results}) == 1
+
+
+def test_scripts_and_the_library_share_a_slot(portwarden_cluster: Cluster, pw: Client) -> None:
+    flags = ["--ensure", "--slot=api", "--ports=1"]
+    first = portwarden_cluster.run("allocate", "api.1", *flags)
+    assert first["created"]
+    assert portwarden_cluster.run("allocate", "api.1", *flags, f"--uid={first['uid']}") == first
+    assert portwarden_cluster.run("allocate", "api.2", *flags) == {**first, "created": False}
+    assert pw.ensure(replace(WEB, name="", slot="api")) == (pw.get("api.1"), False)
 
 
 def test_cancelled_calls_leak_nothing(portwarden_cluster: Cluster, pw: Client) -> None:

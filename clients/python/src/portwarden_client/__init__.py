@@ -8,6 +8,7 @@
 
 from ._client import AsyncClient, Client, Held
 from ._core import AsyncHeld
+from ._discovery import discover
 from ._follow import AsyncFollow, Follow
 from ._leases import Lease
 from ._watch import AsyncWatch, Watch
@@ -42,10 +43,12 @@ from .types import (
     HistoryRecord,
     HistorySum,
     Listing,
+    Liveness,
     OwnerQuota,
     Port,
     PortPeriod,
     Ports,
+    Process,
     Quota,
     Stop,
     WaitingRequest,
@@ -77,6 +80,7 @@ __all__ = [
     "InvalidRequest",
     "Lease",
     "Listing",
+    "Liveness",
     "NameTaken",
     "NoCapacity",
     "NotFound",
@@ -87,6 +91,7 @@ __all__ = [
     "PortPeriod",
     "Ports",
     "PortwardenError",
+    "Process",
     "Quota",
     "Refused",
     "RequestEnded",
@@ -98,4 +103,5 @@ __all__ = [
     "Watch",
     "Worker",
     "WorkerNotReady",
+    "discover",
 ]

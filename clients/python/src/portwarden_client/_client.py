@@ -130,6 +130,7 @@ class Client:
     confirm = blocking(Core.confirm)
     release = blocking(Core.release)
     stop = blocking(Core.stop)
+    unlist = blocking(Core.unlist)
     update = blocking(Core.update)
     report_conflict = blocking(Core.report_conflict)
     attach = blocking(Core.attach)

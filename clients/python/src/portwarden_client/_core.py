@@ -24,7 +24,7 @@ from ._credentials import Credentials, File, Sources
 from ._endpoints import Endpoints, parse_endpoints
 from ._follow import AsyncFollow
 from ._leases import E, Keeper, Lease, clock
-from ._liveness import Handles, Instance, liveness
+from ._liveness import Handles, Instance, local_handle
 from ._queue import Forgotten, Queue
 from ._replaced import ReplacedClusters
 from ._saved_members import SavedMembers
@@ -41,6 +41,7 @@ from .types import (
     HistoryRecord,
     HistorySum,
     Listing,
+    Liveness,
     OwnerQuota,
     Quota,
     Stop,
@@ -295,7 +296,7 @@ class Core(Generic[E]):
         that is found keeps its holder and its lease, so call `take_over` before you change it.
         Without a uid in the claim, it can have other ports and GPUs, and be in any phase.
 
-        An allocation fills its slot until it ends, is asked to end, or has `worker_lost`. So with a
+        An allocation fills its slot until it ends, is asked to end, or is `out_of_contact`. With a
         slot, this call also starts the one replacement for an instance on a lost worker.
 
         A claim with a uid finds only that start of the instance. Replicas may share such a uid, so
@@ -336,26 +337,37 @@ class Core(Generic[E]):
         return taken
 
     async def confirm(
-        self, allocation: Allocation, *, pid: int | None = None, container: str | None = None
+        self,
+        allocation: Allocation,
+        *,
+        pid: int | None = None,
+        container: str | None = None,
+        liveness: Liveness | None = None,
     ) -> Allocation:
         """Reports that the instance runs and listens on its ports.
 
         Without this, the allocation ends after some time.
 
-        `pid` or `container` identifies the instance on this machine. The agent of the worker then
-        notices when the instance has ended.
+        `pid` or `container` identifies the instance on this machine, and `liveness` on any machine.
+        The agent of the worker then notices when the instance has ended.
 
         Raises `StaleToken` if the allocation has ended: then stop the instance. Raises
-        `InvalidRequest` if the worker is another machine.
+        `InvalidRequest` if the handle is from another machine or boot than the worker's agent.
         """
+        if liveness and (pid is not None or container is not None):
+            raise ValueError("pass only one of pid, container and liveness")
+
         request = {**_holder(allocation), "lease": str(allocation.lease)}
-        handle = liveness(pid, container)
+        handle = liveness._message() if liveness else local_handle(pid, container)
         if handle is None:
             return await self._confirm(allocation, request)
+
         # If the call fails, the cluster may have the old handle or the new one.
         self._handles.forget(allocation.name, allocation.token)
         confirmed = await self._confirm(allocation, {**request, "liveness": handle})
-        self._handles.record(allocation.name, allocation.token, handle)
+        # The pid of another machine would look like an ended process here.
+        if liveness is None:
+            self._handles.record(allocation.name, allocation.token, handle)
         return confirmed
 
     async def _confirm(self, allocation: Allocation, request: dict[str, Any]) -> Allocation:
@@ -397,8 +409,8 @@ class Core(Generic[E]):
     ) -> bool:
         """Ends an allocation after its instance has ended. Returns false if it did not exist.
 
-        If the allocation was confirmed with a `pid` or a `container`, its GPUs are free at once
-        only if this client has confirmed it, and the process has ended or is the caller itself.
+        If the allocation was confirmed with a handle, its GPUs are free at once only if this
+        client has confirmed it with `pid`, and the process has ended or is the caller itself.
         Otherwise the allocation lingers until the worker's agent has seen the instance end.
 
         On a worker with an agent, the ports can be granted again after the agent has seen them
@@ -438,6 +450,14 @@ class Core(Generic[E]):
         request leaves the queue.
         """
         await self._caller.call(calls.STOP, {**_target(allocation), "reason": reason})
+
+    async def unlist(self, allocation: Allocation, reason: str = "") -> None:
+        """Takes an instance out of service discovery for good, without asking it to end.
+
+        Call it before you stop a server, so that proxies can drain it. The allocation keeps its
+        ports, its GPUs and its slot.
+        """
+        await self._caller.call(calls.UNLIST, {**_target(allocation), "reason": reason})
 
     async def update(
         self,
@@ -869,9 +889,17 @@ class AsyncHeld(Generic[E]):
         """Returns the environment of the instance: see `Allocation.env`."""
         return self.allocation.env(base)
 
-    async def confirm(self, *, pid: int | None = None, container: str | None = None) -> Allocation:
+    async def confirm(
+        self,
+        *,
+        pid: int | None = None,
+        container: str | None = None,
+        liveness: Liveness | None = None,
+    ) -> Allocation:
         """Reports that the instance runs and listens on its ports: see `confirm` of the client."""
-        self.allocation = await self._core.confirm(self.allocation, pid=pid, container=container)
+        self.allocation = await self._core.confirm(
+            self.allocation, pid=pid, container=container, liveness=liveness
+        )
         return self.allocation
 
     async def report_conflict(self, port: int, *, or_keep: bool = False) -> Allocation:

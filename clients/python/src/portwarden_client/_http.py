@@ -31,10 +31,16 @@ else:
 CONNECT_TIMEOUT = 1.0
 """Time limit for the TCP handshake with one address. TLS gets the same time again."""
 READ_MAX_BYTES = 1 << 16
+TLS_ALERT = b"\x15\x03"
+"""A TLS server begins its response to a request in plain text with these bytes."""
+NEEDS_TLS = (
+    "the node needs TLS: pass ca= and a credential to the client; it reads PORTWARDEN_CA and "
+    "client.toml only if you pass no endpoints"
+)
 
 
 class NotSent(Exception):
-    """The request was certainly not sent."""
+    """The request was certainly not sent, or the server could not read it."""
 
 
 class Broken(Exception):
@@ -112,6 +118,8 @@ class Connection(abc.ABC):
     async def _advance(self, request: bytes = b"") -> None:
         try:
             received = await self._exchange(request, self._limit)
+            if request and received.startswith(TLS_ALERT):
+                raise NotSent(NEEDS_TLS)
             self._parser.feed_data(received)
         except socket.timeout as error:
             raise Broken("no response in time") from error

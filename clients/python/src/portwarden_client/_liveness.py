@@ -47,7 +47,7 @@ class Handles:
         try:
             # With `hidepid`, /proc lacks the processes of other users, but `kill` finds them.
             os.kill(process["pid"], 0)
-            stat = _Stat(process["pid"])
+            stat = _read_stat(process["pid"])
         except ProcessLookupError:
             return Instance.ENDED
         except OSError:
@@ -57,7 +57,7 @@ class Handles:
         return Instance.ENDED if has_ended else Instance.RUNNING
 
 
-def liveness(pid: int | None, container: str | None) -> dict[str, Any] | None:
+def local_handle(pid: int | None, container: str | None) -> dict[str, Any] | None:
     """Returns the `Liveness` of a process or container on this machine.
 
     None: there is nothing that an agent could check, so it can only look at the ports and GPUs.
@@ -71,18 +71,21 @@ def liveness(pid: int | None, container: str | None) -> dict[str, Any] | None:
         return {"bootId": boot_id.read_text().strip(), "container": container}
     if _in_time_namespace():
         return None
-    process = {"pid": pid, "startTicks": str(_Stat(pid).start_ticks)}
+    process = {"pid": pid, "startTicks": str(_read_stat(pid).start_ticks)}
     return {"bootId": boot_id.read_text().strip(), "process": process}
 
 
-class _Stat:
+def _read_stat(pid: int | None) -> Stat:
+    try:
+        return Stat((PROC / str(pid) / "stat").read_text(errors="replace"))
+    except FileNotFoundError:
+        raise ProcessLookupError(f"process {pid} has ended") from None
+
+
+class Stat:
     """The fields of /proc/PID/stat that identify a process, and show its end."""
 
-    def __init__(self, pid: int | None) -> None:
-        try:
-            stat = (PROC / str(pid) / "stat").read_text(errors="replace")
-        except FileNotFoundError:
-            raise ProcessLookupError(f"process {pid} has ended") from None
+    def __init__(self, stat: str) -> None:
         # The name of the program is in parentheses, and can contain spaces and parentheses.
         fields = stat.rpartition(")")[2].split()
         # A later process with the same pid has another start time.

@@ -83,6 +83,9 @@ def classify(problem: dict[str, Any], has_token: bool) -> NotDone | Uncertain | 
         return NotDone(_NOT_SERVED)
     if reason == "OUTCOME_UNKNOWN" or (code in _UNCERTAIN and reason != "PORTS_CLOSING"):
         return Uncertain(text.removeprefix("outcome unknown: "))
+    # A node sends these codes only with a reason.
+    if code in ("aborted", "resource_exhausted") and not reason:
+        return Uncertain(text)
 
     # Every other status is a refusal.
     violations = details.get("PreconditionFailure", {}).get("violations", [])

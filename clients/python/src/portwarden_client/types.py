@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, is_dataclass
 from datetime import datetime
 from typing import Any, Generic, NamedTuple, Optional, TypeVar
 
-from ._liveness import liveness
+from ._liveness import Stat, local_handle
 
 T = TypeVar("T")
 
@@ -140,6 +140,9 @@ class Claim:
     GPU 2 of `w1`, and all of `w2`."""
     cpus: int = 0
     """The number of CPUs to reserve. They are counted, and nothing is pinned."""
+    handover: bool = False
+    """Leaves the instance to `portwarden run NAME --grant TOKEN`, which the caller starts on the
+    granted worker within a minute. The claim cannot have `lease`, `bound` or `adopt`."""
 
     def _message(self, revision: int) -> dict[str, Any]:
         """`revision` is one that the client received before it chose the uid, or 0."""
@@ -164,8 +167,9 @@ class Claim:
             **({"cpus": self.cpus} if self.cpus else {}),
             **({"exclude": exclude} if exclude else {}),
             **({"slot": self.slot} if self.slot else {}),
+            **({"holder": {"handover": {}}} if self.handover else {}),
             **({"distinctWorker": True} if self.distinct_worker else {}),
-            **({"adopt": liveness(self.adopt, None) or {}} if self.adopt else {}),
+            **({"adopt": local_handle(self.adopt, None) or {}} if self.adopt else {}),
         }
 
 
@@ -237,6 +241,50 @@ class Stop:
 
 
 @dataclass(frozen=True)
+class Process:
+    """A process of a worker, as its agent sees it."""
+
+    pid: int = 0
+    start_ticks: int = 0
+    """Field 22 of `/proc/PID/stat`. A later process with the same pid has another value."""
+
+
+@dataclass(frozen=True)
+class Liveness:
+    """A handle by which the worker's agent notices the end of an instance.
+
+    It has exactly one of `process`, `cgroup` and `container`.
+    """
+
+    boot_id: str = ""
+    """The content of `/proc/sys/kernel/random/boot_id` on the worker, without the newline."""
+    process: Optional[Process] = None
+    cgroup: str = ""
+    """A path below the root of the cgroup file system."""
+    container: str = ""
+    """The id of a container: 12 to 64 hexadecimal digits."""
+
+    @classmethod
+    def from_proc(cls, text: str) -> Liveness:
+        """Parses the output of `cat /proc/sys/kernel/random/boot_id /proc/PID/stat` on a worker.
+
+        Run that command outside containers, which have other pids than the agent. Raises
+        `ValueError` if the output is incomplete, for example because the process has ended.
+        """
+        # One more field must follow the start time, which could otherwise be truncated.
+        match = re.fullmatch(r"(\S+)\s+((\d+) \(.*\)( [^\s)]+){21,})\s*", text, re.DOTALL)
+        if match is None:
+            raise ValueError(f"{text!r} must be a boot id, and then the line of /proc/PID/stat")
+        return cls(match[1], Process(int(match[3]), Stat(match[2]).start_ticks))
+
+    def _message(self) -> dict[str, Any]:
+        handles: dict[str, Any] = {"cgroup": self.cgroup, "container": self.container}
+        if process := self.process:
+            handles["process"] = {"pid": process.pid, "startTicks": str(process.start_ticks)}
+        return {"bootId": self.boot_id, **{kind: one for kind, one in handles.items() if one}}
+
+
+@dataclass(frozen=True)
 class Allocation:
     """The ports and GPUs that an instance holds."""
 
@@ -280,6 +328,23 @@ class Allocation:
     slot: str = ""
     worker_lost: bool = False
     """The worker is `LOST`: the instance may have died with its machine, or may still run."""
+    liveness: Optional[Liveness] = None
+    """The handle from `confirm`. After a takeover, it identifies the instance to supervise."""
+    uncollected: bool = False
+    """The grant still waits for its `portwarden run`, so no program uses it."""
+    supervised: bool = False
+    """The lease belongs to a `portwarden run` on the worker, so that machine is alive."""
+    lease_ended: bool = False
+    """The allocation is `LINGERING` only because its lease has ended."""
+    loopback_ports: list[int] = field(default_factory=list)
+    """The ports on which the instance listens, but not at `address`."""
+    holder: dict[str, Any] = field(default_factory=dict)
+    """The API's `Holder`, such as `{"hold": {}}`. Empty if a scheduler supervises the instance."""
+
+    @property
+    def out_of_contact(self) -> bool:
+        """Whether neither the worker's agent nor a `run` shows that the machine is alive."""
+        return self.worker_lost and not self.supervised
 
     @property
     def must_end(self) -> bool:
@@ -289,7 +354,7 @@ class Allocation:
     @property
     def fills_slot(self) -> bool:
         """Whether the cluster refuses other claims for the slot of this allocation."""
-        return bool(self.slot) and not self.worker_lost and not self.must_end
+        return bool(self.slot) and not self.out_of_contact and not self.must_end
 
     def port(self, name: str | None = None) -> int:
         """Returns the first port with this name, or the first of all ports."""
