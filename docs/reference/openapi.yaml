@@ -221,6 +221,42 @@ paths:
           $ref: '#/components/responses/Failure'
       tags:
       - Allocator
+  /portwarden.v1.Allocator/Ensure:
+    post:
+      description: |-
+        Like Allocate, but if an allocation with another uid has the name or fills the slot, the call returns that one. So of
+        several racing replicas of a scheduler, only one starts the instance. The request must have one claim, and none of
+        `dry_run`, `wait_lease` and `adopt`.
+
+        Choose a new uid for each call, and keep it for the retries. Two callers with the same uid would both get `created`.
+
+        NAME_TAKEN: the name belongs to a waiting request or to another Unix user. Or the allocation has this uid, but another
+        claim, or it was taken over.
+
+        UNIMPLEMENTED: this node or the leader runs version 0.4.0. The call had no effect.
+
+        Role: `scheduler`.
+      operationId: Allocator_Ensure
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/AllocateRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/EnsureResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
   /portwarden.v1.Allocator/Confirm:
     post:
       description: |-
@@ -321,8 +357,8 @@ paths:
   /portwarden.v1.Allocator/Collect:
     post:
       description: |-
-        Records that a process is about to start the program of a `run` or a job (see Claim.holder), and moves the grant to its
-        lease. Other schedulers do not need this call. Idempotent by name, token, runner and lease.
+        Records that a process is about to start the program of a `run`, a job or a handover (see Claim.holder), and moves the
+        grant to its lease. Schedulers do not need this call. Idempotent by name, token, runner and lease.
 
         The program must not start before the call has succeeded. So an `uncollected` grant never lingers. It ends with its lease,
         and after 60 s or a shorter `confirm_within_ms`. The confirm deadline starts again with this call.
@@ -397,7 +433,7 @@ paths:
         With the `ticket` of a waiting request as its token, the call removes that request from the queue.
 
         The cluster remembers the stop of a submitted job, and refuses its further claims with JOB_STOPPED. If the grant of such
-        a job is `uncollected`, it ends at once.
+        a job or of a handover is `uncollected`, it ends at once.
 
         Idempotent by name and token: the first mark stays. The call also succeeds if the allocation does not exist.
 
@@ -2088,6 +2124,8 @@ components:
       - firstToken
       - uncollected
       - cpus
+      - supervised
+      - leaseEnded
       properties:
         name:
           type: string
@@ -2196,8 +2234,8 @@ components:
             type: integer
           type: array
           description: |-
-            The ports on which the instance listens only at a loopback address, although `address` is another one. Clients
-            cannot connect to them there.
+            The ports that clients cannot reach at `address`, because the instance listens only on loopback or at another address
+            of its machine.
         timeMs:
           format: uint64
           pattern: ^[0-9]+$
@@ -2245,6 +2283,14 @@ components:
           minimum: 0
           type: integer
           description: The number of CPUs that are reserved for the instance.
+        supervised:
+          type: boolean
+          description: The lease belongs to a `portwarden run` on the worker. So the machine is alive, even with `worker_lost`.
+        leaseEnded:
+          type: boolean
+          description: |-
+            The allocation is LINGERING only because its lease has ended, which says nothing about the instance. A restore
+            clears this.
     AttachRequest:
       type: object
       additionalProperties: false
@@ -2593,12 +2639,13 @@ components:
             slots to start exactly one replacement while the old allocation keeps its ports and GPUs. `name` must begin with the
             slot, and should be new for each start. A claim with a slot cannot wait in the queue. Empty: no slot.
 
-            An allocation fills its slot until it ends, is asked to end, or has `worker_lost`. Until then, other claims for the
-            slot fail with NAME_TAKEN. A grant that replaces an allocation on a LOST worker also asks that one to end.
+            An allocation fills its slot until it ends, is asked to end, or has `worker_lost` without `supervised`. Until then,
+            other claims for the slot fail with NAME_TAKEN. A grant that replaces an allocation on a LOST worker also asks that
+            one to end.
         holder:
           allOf:
           - $ref: '#/components/schemas/Holder'
-          description: Absent for the claims of schedulers. A retry may have another one, which is ignored.
+          description: Absent for a scheduler that supervises its instances itself. A retry may have another one, which is ignored.
         exclude:
           items:
             $ref: '#/components/schemas/Exclusion'
@@ -2768,9 +2815,28 @@ components:
       description: |-
         How the worker differs from the data of the cluster.
 
-        - `BOUND_BUT_CLOSED`: An allocation is BOUND, but no process listens on its port, or only at a loopback address that is not published.
+        - `BOUND_BUT_CLOSED`: An allocation is BOUND, but no process listens on its port, or only at an address that is not published.
         - `OPEN_BUT_UNKNOWN`: A managed port is in use, but no allocation holds it.
         - `HELD_BY_ANOTHER`: A port of an allocation is in use by a process that does not belong to the allocation.
+    EnsureResponse:
+      type: object
+      required:
+      - created
+      - revision
+      properties:
+        allocation:
+          allOf:
+          - $ref: '#/components/schemas/Allocation'
+          description: |-
+            Without `created`, it can have other ports and GPUs than the claim, and be in any phase. It keeps its holder and its
+            lease, so call TakeOver before you change it.
+        created:
+          type: boolean
+          description: The allocation has the uid of the claim, so the caller must start its instance. A retry gets it too.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
     Exclusion:
       type: object
       description: A worker, or some of its GPUs, that a claim must not get.
@@ -3567,7 +3633,7 @@ components:
           description: '`gpu_ms` includes an allocation whose end is an upper bound (HistoryEnd.is_upper_bound).'
     Holder:
       type: object
-      description: The command of portwarden that has made a claim.
+      description: The command of portwarden that holds a claim.
       properties:
         run:
           allOf:
@@ -3575,15 +3641,26 @@ components:
           description: |-
             The `portwarden run` that waits for the grant.
 
-            One of `run`, `hold`, `job`. Exactly one must be set. The grant of a `run` or a `job` needs Allocator.Collect.
+            One of `run`, `hold`, `job`, `handover`. Exactly one must be set. Each grant but that of a `hold` needs Allocator.Collect.
         hold:
           allOf:
           - $ref: '#/components/schemas/Holder.Hold'
-          description: One of `run`, `hold`, `job`. Exactly one must be set. The grant of a `run` or a `job` needs Allocator.Collect.
+          description: One of `run`, `hold`, `job`, `handover`. Exactly one must be set. Each grant but that of a `hold` needs Allocator.Collect.
         job:
           allOf:
           - $ref: '#/components/schemas/SubmittedJob'
-          description: One of `run`, `hold`, `job`. Exactly one must be set. The grant of a `run` or a `job` needs Allocator.Collect.
+          description: One of `run`, `hold`, `job`, `handover`. Exactly one must be set. Each grant but that of a `hold` needs Allocator.Collect.
+        handover:
+          allOf:
+          - $ref: '#/components/schemas/Holder.Handover'
+          description: One of `run`, `hold`, `job`, `handover`. Exactly one must be set. Each grant but that of a `hold` needs Allocator.Collect.
+    Holder.Handover:
+      type: object
+      description: |-
+        The scheduler starts `portwarden run NAME --grant TOKEN` on the granted worker, which supervises the program, and
+        confirms and releases the allocation. The scheduler must not start the program in any other way, and ends it with
+        Allocator.Stop. The claim cannot have `lease`, `bound` or `adopt`. It needs feature level 8.
+      properties: {}
     Holder.Hold:
       type: object
       description: An allocation of `portwarden hold` is meant to be unused at times. It ends only after a stop mark, a release or a boot.
@@ -5690,8 +5767,8 @@ components:
 
             - Allocations: allocated, confirmed, swapped (a port was replaced), attached, taken_over, seen_open (the agent has
               seen a port of an allocation without a handle in use), stopping (its instance was asked to end), overdue (it has
-              not ended in time), loopback (its `loopback_ports` have changed), updated (its time limit, priority, `notice` or
-              `worker_lost` has changed), lingering, released, reclaimed.
+              not ended in time), loopback (its `loopback_ports` have changed), updated (its time limit, priority, `notice`,
+              `worker_lost`, `address` or the vendor of a GPU has changed), lingering, released, reclaimed.
             - The queue: queued, dequeued (`reason` is "granted" or the cause of its end), queue_changed (it has a reservation,
               or exceeds a quota, or no longer does, or its rank or time limit has changed), cancelled (`reason` has a name that
               was not in the queue, or that of a stopped job or array), quota (`reason` has the owner).

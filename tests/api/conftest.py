@@ -34,7 +34,11 @@ def compiled(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Compiles the API with protoc, into Python modules and `descriptors.bin`."""
     out = tmp_path_factory.mktemp("compiled")
     flags = [f"--python_out={out}", f"--grpc_python_out={out}"]
-    flags += [f"--descriptor_set_out={out}/descriptors.bin", f"--proto_path={ROOT}/proto"]
-    files = ROOT.glob("proto/portwarden/v1/*.proto")
-    subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *flags, *files], check=True)
+    protoc = [sys.executable, "-m", "grpc_tools.protoc", f"--proto_path={ROOT}/proto"]
+    protoc += ROOT.glob("proto/portwarden/v1/*.proto")
+    subprocess.run([*protoc, *flags], check=True)
+
+    # Python has a package with the details of errors, so only the descriptors include them.
+    flags = [f"--descriptor_set_out={out}/descriptors.bin", "--include_imports"]
+    subprocess.run([*protoc, *flags, *ROOT.glob("proto/google/rpc/*.proto")], check=True)
     return out

@@ -216,6 +216,10 @@ pub(super) fn classify(status: Status) -> AttemptError {
         | Code::DeadlineExceeded
         | Code::Unavailable
         | Code::DataLoss => AttemptError::Uncertain { why: format!("{:?}: {why}", status.code()) },
+        // A node sends these codes only with a reason.
+        Code::Aborted | Code::ResourceExhausted if own_reason(&details).is_none() => {
+            AttemptError::Uncertain { why: format!("{:?}: {why}", status.code()) }
+        }
         // The endpoint may be another listener of a node, or not a portwarden node at all.
         Code::Unimplemented => AttemptError::NotDone { why: NOT_SERVED.into(), pause: None },
         _ => AttemptError::Refused(Box::new(Refused { status, details })),
@@ -223,7 +227,7 @@ pub(super) fn classify(status: Status) -> AttemptError {
 }
 
 const NOT_SERVED: &str = "the server does not implement this method; check that the endpoint is \
-                          the `serve --listen` address of a node, and that the node is not older \
+                          the `serve --listen` address of a node, and that no node is older \
                           than this client";
 
 #[cfg(test)]
@@ -248,6 +252,8 @@ mod tests {
         assert!(not_done(Status::unimplemented("")), "the endpoint is another listener");
         assert!(uncertain(sent(Code::Unavailable, Reason::NotReady, "a proxy")));
         assert!(uncertain(Status::unavailable("a proxy's")));
+        assert!(uncertain(Status::aborted("a proxy's")));
+        assert!(uncertain(Status::resource_exhausted("a proxy's")));
         assert!(uncertain(Status::deadline_exceeded("")));
         assert!(uncertain(Status::cancelled("Timeout expired")));
         assert!(uncertain(Status::internal("Missing response message.")));

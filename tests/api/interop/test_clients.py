@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from nodes import Cluster
+from nodes import Cluster, running
 from pages import ROOT, blocks
 
 HERE = Path(__file__).parent
@@ -57,6 +57,27 @@ def test_connect_node(cluster: Cluster, compiled: Path) -> None:
     ]
     environment = {**os.environ, "NODE_EXTRA_CA_CERTS": str(cluster.ca)}
     subprocess.run(["node", HERE / "grpc.js", *arguments], env=environment, check=True, timeout=60)
+
+
+@needs_node
+def test_client_of_the_guide_survives_a_killed_leader(tmp_path: Path, compiled: Path) -> None:
+    with running(tmp_path, 3, tls=True) as cluster:
+        cluster.run("worker", "register", "gpu1", "--address=10.0.0.7", "--range=web=40000-40063")
+        leader = cluster.wait_for_leader()
+        urls = [f"https://{endpoint}" for endpoint in cluster.endpoints]
+        urls.insert(0, urls.pop(leader - 1))
+
+        files = [HERE / "failover.js", compiled / "descriptors.bin", cluster.ca, cluster.token_file]
+        subprocess.run(["node", *files, str(cluster.pid(leader)), *urls], check=True, timeout=180)
+        assert cluster.wait_for_leader() != leader
+
+
+@needs("protoc-gen-go")
+def test_go_command_of_the_documentation(tmp_path: Path) -> None:
+    [command] = blocks((ROOT / "docs/guides/grpc.md").read_text(), "bash")
+    (tmp_path / "proto").symlink_to(ROOT / "proto")
+    subprocess.run(["sh", "-ec", command], cwd=tmp_path, check=True)
+    assert "\npackage portwardenv1\n" in (tmp_path / "portwarden/v1/allocator.pb.go").read_text()
 
 
 @needs_node
