@@ -2,12 +2,16 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::process::Command;
 
 use serde_json::json;
 
+use crate::agent::{allocate, confirm};
 use crate::run::{get, wait_until_bound, worker_here};
-use crate::spawned::{Spawned, foreign_listener, free_ports};
-use crate::support::{CliOutput, Cluster, port, wait_for};
+use crate::spawned::{Spawned, foreign_listener, free_ports, send};
+use crate::support::{BINARY, CliOutput, Cluster, port, wait_for};
+use crate::up::Host;
+use crate::users::Machine;
 
 /// Runs a command line whose words have no spaces.
 fn cli(cluster: &Cluster, line: &str) -> CliOutput {
@@ -179,4 +183,125 @@ fn agent_hides_the_loopback_port_of_any_client_and_accepts_a_private_one() {
     let mut resolve = Spawned::cli(&cluster, &["resolve", "a", "--wait"]);
     assert_eq!((resolve.ended(), resolve.stdout()), (0, format!("10.0.0.2:{number}\n")));
     wait_for("the end of the drift", || (!problems().contains("drift")).then_some(()));
+}
+
+#[test]
+#[ignore = "slow"]
+fn list_follows_the_servers_when_their_scheduler_and_their_agent_fail() {
+    let (cluster, first) = (Cluster::start_with(1, &["--worker-lost-after", "10s"]), free_ports(3));
+    let range = format!("--range=s={first}-{}", first + 2);
+    let agent = ["agent", "--worker=w", "--address=127.0.0.1", "--interval=1s", &range];
+    let mut agent = Spawned::cli(&cluster, &agent);
+    wait_for("the worker", || (cli(&cluster, "worker get w").code() == 0).then_some(()));
+    let listed = || {
+        let instances = cli(&cluster, "resolve --selector !other -o json").ok();
+        let instances = instances.as_array().expect("a list");
+        Vec::from_iter(instances.iter().map(|instance| instance["name"].clone()))
+    };
+
+    let mut run = run_stubborn_server(&cluster, "--lease-ttl 1h");
+    let lease = cli(&cluster, "lease grant --ttl 1h -o json").ok()["id"].to_string();
+    let pid = std::process::id().to_string();
+    confirm(&cluster, &allocate(&cluster, "bound", &["--ports=1"]), &["--pid", &pid]);
+    confirm(
+        &cluster,
+        &allocate(&cluster, "orphaned", &["--ports=1", "--lease", &lease]),
+        &["--pid", &pid],
+    );
+    cluster.cli(&["lease", "revoke", &lease]).ok();
+    assert_eq!(listed(), ["a", "bound", "orphaned"]);
+
+    agent.kill();
+    wait_for("the loss of the worker", || (listed() == ["a"]).then_some(()));
+    cli(&cluster, "resolve orphaned").refused(3, "its worker w is LOST");
+
+    run.signal("USR1");
+    assert_eq!(run.ended(), 3);
+    assert_eq!(listed(), ["bound"]);
+}
+
+/// `run` may not signal the orphan, which has another user.
+#[test]
+#[ignore = "needs root and setpriv"]
+fn failed_server_is_not_listed_while_its_orphan_keeps_the_allocation() {
+    const SCRIPT: &str = "setpriv --reuid 65534 sleep 120 & echo $!
+        while kill -0 $!; do sleep 0.1; done; exit 1";
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 1);
+    let mut command = Command::new("setpriv");
+    command.args(["--bounding-set", "-kill", BINARY, "--endpoints", &cluster.endpoints()]);
+    command.args("run a --worker w --ports 1 --stop-timeout 1s --lease-ttl 1h".split(' '));
+    command.args(["--", "sh", "-c", SCRIPT]);
+
+    let mut run = Spawned::start(&cluster, "run".into(), command);
+    assert_eq!(run.ended(), 1, "{}", run.stderr());
+    cli(&cluster, "resolve a").refused(3, "its `run` has ended");
+    send(run.stdout().trim().parse().expect("a pid"), "KILL");
+}
+
+/// Starts a Python program as a user. With `run`, these are the flags of `portwarden run`.
+fn python_of(machine: &Machine, user: &str, run: Option<&str>, arguments: &str) -> Spawned {
+    let run = run.map_or(String::new(), |flags| format!("portwarden run {flags} --"));
+    let line = format!("exec {run} python3 -u {arguments}");
+    Spawned::start(&machine.host.files, line.clone(), machine.command(user, &line))
+}
+
+/// Field failure jupyterhub-432: another user took the port of a notebook while that was starting.
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn jupyterhub_432() {
+    /// The program loads until `/tmp/loaded` exists, and survives a failed bind.
+    const NOTEBOOK: &str = r#"-c 'import contextlib, os, socket, time
+print(port := int(os.environ["PORT"]))
+while not os.path.exists("/tmp/loaded"): time.sleep(0.05)
+with contextlib.suppress(OSError): server = socket.create_server(("", port))
+time.sleep(3600)'"#;
+    let machine = Machine::new(Host::new(), 43_200);
+    let _up = machine.up("root", "");
+    let port_of_start = |run: &Spawned, start| {
+        wait_for("a start", || {
+            let output = run.stdout();
+            output.split_inclusive('\n').nth(start)?.strip_suffix('\n').map(String::from)
+        })
+    };
+    let listen = |user, port: &str| {
+        let server = format!("s = socket.create_server((str(), {port})); time.sleep(3600)");
+        python_of(&machine, user, None, &format!("-c 'import socket, time; {server}'"))
+    };
+
+    let notebook = python_of(&machine, "alice", Some("notebook --ports 1"), NOTEBOOK);
+    let _stranger = listen("carol", &port_of_start(&notebook, 0));
+    let replacement = port_of_start(&notebook, 1);
+
+    // Root's listener may be the proxy of a container that the program has started.
+    let mut proxy = listen("root", &replacement);
+    notebook.wait_for_stderr(&format!("user 0 listens on port {replacement}"));
+    proxy.kill();
+
+    machine.sh("root", "touch /tmp/loaded").ok();
+    let found = machine.cli("alice", "resolve notebook --wait --timeout 60s").stdout();
+    assert_eq!(found, format!("127.0.0.1:{replacement}\n"));
+    assert_eq!(notebook.stdout().lines().count(), 2);
+}
+
+#[test]
+#[ignore = "needs root, ip and nft"]
+fn server_at_another_address_is_listed_only_while_a_rule_forwards_to_it() {
+    const SERVER: &str = r#"-c 'import socket, time
+server = socket.create_server(("172.17.0.1", 20000))
+time.sleep(3600)'"#;
+    let machine = Machine::new(Host::new(), 43_210);
+    machine.sh("root", "ip address add 10.0.0.7 dev lo && ip address add 172.17.0.1 dev lo").ok();
+    let _up = machine.up("root", "--address 10.0.0.7");
+
+    // Alice cannot read the firewall rules, so only the agent can hide the port.
+    let run = python_of(&machine, "alice", Some("web --port 20000"), SERVER);
+    run.wait_for_stderr("only at 172.17.0.1");
+    let is_hidden = || machine.cli("alice", "resolve web").stderr().contains("at another address");
+    wait_for("the port to be hidden", || is_hidden().then_some(()));
+
+    let chain = "type nat hook prerouting priority 0; tcp dport 20000 dnat to 172.17.0.1;";
+    machine.sh("root", &format!("nft 'table ip t {{ chain c {{ {chain} }}; }}'")).ok();
+    let found = machine.cli("alice", "resolve web --wait --timeout 60s").stdout();
+    assert_eq!(found, "10.0.0.7:20000\n");
 }

@@ -27,7 +27,7 @@ use portwarden_harness::caller::{Caller, Ended, Endpoints};
 use portwarden_harness::history::{Record, Recorder};
 use portwarden_harness::workload::queue::wait_for_grant;
 use portwarden_probes::gpus::{GpuSeen, Look};
-use portwarden_probes::sockets::{Socket, SocketState};
+use portwarden_probes::sockets::Socket;
 use portwarden_probes::{Host, LocalPorts, Process, SampleRequest, Seen};
 use portwarden_proto::v1;
 use rand::rngs::StdRng;
@@ -330,11 +330,10 @@ impl Host for Kernel {
         let sockets = machine.processes.iter().flat_map(|(pid, process)| {
             let ports = process.ports.iter().filter(|port| is_wanted(port));
             ports.map(|port| {
-                let (state, inode) =
-                    (SocketState::Listening, u64::from(*pid) << 16 | u64::from(*port));
+                let inode = u64::from(*pid) << 16 | u64::from(*port);
                 // The agent records these ports in the table.
-                let loopback = pid.is_multiple_of(4);
-                (Socket { port: *port, state, udp: false, loopback, inode }, BTreeSet::from([*pid]))
+                let address = if pid.is_multiple_of(4) { [127, 0, 0, 1] } else { [0; 4] }.into();
+                (Socket { address, inode, ..Socket::listener(*port) }, BTreeSet::from([*pid]))
             })
         });
         let alive = |handle: &v1::liveness::Handle| match handle {

@@ -128,7 +128,7 @@ use portwarden_dialer::coalesce::{channel_to, unix_channel};
 pub use portwarden_dialer::tls::{ClientTls, TlsError};
 use portwarden_proto::methods;
 pub use portwarden_proto::v1::Policy;
-pub use portwarden_proto::{Reason, v1};
+pub use portwarden_proto::{Reason, discover, v1};
 use portwarden_util::guard;
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
@@ -729,7 +729,7 @@ impl Client {
         self.release_with(request).await
     }
 
-    /// Replaces the ports on which an instance listens only at a loopback address. Service
+    /// Replaces the ports on which an instance does not listen at its worker's address. Service
     /// discovery leaves them out.
     ///
     /// # Errors

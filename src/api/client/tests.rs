@@ -673,6 +673,23 @@ async fn copy_follows_changes_and_is_listed_again_after_a_restore() {
 }
 
 #[tokio::test]
+async fn copy_equals_the_listing_after_a_worker_has_moved() {
+    let (node, address) = node().await;
+    let client = patient(&address);
+    // With this filter, the watch has no events of workers.
+    let mut copy = client.follow(Filter { name_prefix: "a".into(), ..Filter::default() });
+    copy.next().await.unwrap();
+
+    let patch = table::WorkerPatch { address: Some("10.0.0.8".into()), ..Default::default() };
+    node.apply(table::Command::UpdateWorker { name: "w".parse().unwrap(), patch }).await;
+    let listing = client.list(v1::ListRequest::default()).await.unwrap();
+    while copy.revision() < listing.revision {
+        copy.next().await.unwrap();
+    }
+    assert_eq!(Vec::from_iter(copy.allocations().values().cloned()), listing.items);
+}
+
+#[tokio::test]
 async fn start_replaces_ports_in_use() {
     let (_, address) = node().await;
     let client = patient(&address);

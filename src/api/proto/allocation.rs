@@ -13,9 +13,14 @@ impl Allocation {
         port.number.try_into().ok()
     }
 
+    /// Whether neither the worker's agent nor a `run` shows that the machine is alive.
+    pub fn is_out_of_contact(&self) -> bool {
+        self.worker_lost && !self.supervised
+    }
+
     /// Whether the cluster refuses other claims for the slot of this allocation.
     pub fn fills_slot(&self) -> bool {
-        !self.slot.is_empty() && !self.worker_lost && self.request_to_end().is_none()
+        !self.slot.is_empty() && !self.is_out_of_contact() && self.request_to_end().is_none()
     }
 
     /// Removes the fencing tokens, for a caller that cannot change the allocation.

@@ -18,7 +18,7 @@ mod stop;
 pub use v1::error::{Precondition, Reason};
 
 pub use self::bytes_codec::BytesCodec;
-pub use self::discovery::PRIVATE_LABEL;
+pub use self::discovery::{PRIVATE_LABEL, discover};
 
 pub mod v1 {
     tonic::include_proto!("portwarden.v1");

@@ -9,7 +9,7 @@ use imbl::OrdMap;
 use strum::{IntoStaticStr, VariantArray};
 
 use super::claim::Claim;
-use super::holder::Runner;
+use super::holder::{Holder, Runner};
 use super::limits::{
     ADDRESS_MAX_BYTES, CGROUP_MAX_BYTES, COLLECT_MAX_MS, CONTAINER_ID_MAX_BYTES,
     CONTAINER_ID_MIN_BYTES,
@@ -71,8 +71,8 @@ pub struct Allocation {
     /// The token that the last takeover has replaced. `None` while the allocation has its first
     /// holder.
     pub taken_from: Option<Token>,
-    /// Whether the worker is `Lost`. It is stored here too, so that a watch of the allocation shows
-    /// each change.
+    /// Whether the worker is `Lost`, or `Unverified` with a silent agent. It is stored here too, so
+    /// that a watch of the allocation shows each change.
     pub worker_lost: bool,
     /// The revision of the last change.
     pub version: Revision,
@@ -120,8 +120,8 @@ pub struct Allocation {
     pub waited: Millis,
     /// The ports that were replaced after conflicts, oldest first, for the history.
     pub replaced: Box<[Replacement]>,
-    /// The ports that clients cannot reach, because the instance listens only at a loopback
-    /// address. They are in the order of `ports`.
+    /// The ports that clients cannot reach, because the instance listens only on loopback or at
+    /// another unpublished address. They are in the order of `ports`.
     pub loopback_ports: Box<[u16]>,
     /// The cluster clock at the grant, from which the queue computes the age. It is accurate to a
     /// minute.
@@ -164,6 +164,18 @@ impl Allocation {
     /// The slot of the claim, until the instance is asked to end.
     pub fn occupied_slot(&self) -> Option<&InstanceName> {
         self.claim.slot.as_ref().filter(|_| self.request_to_end().is_none())
+    }
+
+    /// Whether the lease belongs to a `run` on the worker, and so shows that the machine is alive.
+    /// The lease of a scheduler or of an uncollected grant can be renewed from anywhere.
+    pub fn is_supervised(&self) -> bool {
+        self.lease.is_some() && self.claim.holder != Holder::Scheduler && !self.uncollected
+    }
+
+    /// Whether the allocation lingers only because its lease has ended. A restore forgets that.
+    pub fn has_lease_ended(&self) -> bool {
+        let lease_ended = ChangeKind::Lingered { cause: Cause::LeaseEnded };
+        self.last_change.as_ref().is_some_and(|last| last.kind == lease_ended)
     }
 
     /// The time for which this version of the allocation may stay `Reserved`.

@@ -142,7 +142,7 @@ mod tests {
         };
         let listener = |(port, pid)| {
             let state = SocketState::Listening;
-            (Socket { port, state, udp: false, loopback: false, inode: 1 }, [pid].into())
+            (Socket { state, inode: 1, ..Socket::listener(port) }, [pid].into())
         };
         let gpu = GpuSeen { processes: [(51, 900), (90, 1)].into(), ..GpuSeen::default() };
         let inner = Process { inner_pids: vec![51], ..process((70, 1)) };

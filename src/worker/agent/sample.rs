@@ -14,7 +14,7 @@ use std::io;
 use std::ops::RangeInclusive;
 
 use portwarden_probes::gpus::DriverError;
-use portwarden_probes::loopback::Listeners;
+use portwarden_probes::loopback::{Listeners, Reach};
 use portwarden_probes::sockets::SocketState;
 use portwarden_probes::{LocalPorts, MASTER_PORT, SampleRequest, Seen, is_instance};
 use portwarden_proto::v1;
@@ -263,7 +263,7 @@ pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
 
 /// Lists the differences between the table and the host, for operators:
 ///
-/// - a port of a `BOUND` allocation that is closed, or open only at a loopback address without
+/// - a port of a `BOUND` allocation that is closed, or open only at an unpublished address without
 ///   being private,
 /// - a port of an allocation that a foreign process uses,
 /// - a port in use that no allocation holds.
@@ -294,7 +294,7 @@ fn drift_of_held_port(
     number: u16,
     port: Option<&PortUse>,
     seen: &Seen,
-    listeners: &Listeners,
+    listeners: &Listeners<'_>,
 ) -> Option<v1::Drift> {
     let closed = |detail: String| {
         let bound = allocation.phase() == v1::Phase::Bound;
@@ -315,11 +315,12 @@ fn drift_of_held_port(
         return Some(drift_entry(v1::DriftKind::HeldByAnother, &allocation.name, number, detail));
     }
 
-    if !listeners.is_only_local(number.into(), allocation)? {
+    if listeners.reach(number.into(), allocation)? != Reach::Unreachable {
         return None;
     }
     let address = &allocation.address;
-    closed(format!("the port is open only at a loopback address, and not at {address}"))
+    let bound = listeners.describe(number.into());
+    closed(format!("the port is open only at {bound}, and not at {address}"))
 }
 
 /// Describes the use of a held port by a process that does not belong to the allocation.
@@ -397,10 +398,7 @@ mod tests {
     }
 
     fn tcp(port: u16, state: SocketState, pids: &[u32]) -> (Socket, BTreeSet<u32>) {
-        (
-            Socket { port, state, udp: false, loopback: false, inode: 1 },
-            pids.iter().copied().collect(),
-        )
+        (Socket { state, inode: 1, ..Socket::listener(port) }, pids.iter().copied().collect())
     }
 
     fn process(pid: u32, parent: u32) -> Process {
@@ -430,18 +428,8 @@ mod tests {
 
     #[test]
     fn udp_socket_on_an_ephemeral_port_does_not_count_as_listening() {
-        let udp = |port| {
-            (
-                Socket {
-                    port,
-                    state: SocketState::Listening,
-                    udp: true,
-                    loopback: false,
-                    inode: 1,
-                },
-                BTreeSet::new(),
-            )
-        };
+        let udp =
+            |port| (Socket { udp: true, inode: 1, ..Socket::listener(port) }, BTreeSet::new());
         let seen = Seen { sockets: vec![udp(20001), udp(40000)], ..Seen::default() };
         let report = report_of(&view([]), &seen);
         let listening: Vec<_> = report.ports.iter().map(|port| port.listening).collect();
@@ -539,7 +527,7 @@ mod tests {
     #[test]
     fn port_that_is_open_only_at_a_loopback_address_is_drift() {
         let wildcard = tcp(20001, SocketState::Listening, &[]);
-        let local = (Socket { loopback: true, ..wildcard.0 }, BTreeSet::new());
+        let local = (Socket { address: [127, 0, 0, 1].into(), ..wildcard.0 }, BTreeSet::new());
         for (address, sockets, is_drift) in [
             ("10.0.0.2", vec![local.clone()], true),
             ("gpu1", vec![local.clone()], true),

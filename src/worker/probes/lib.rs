@@ -104,6 +104,11 @@ pub struct Seen {
     pub sockets: Vec<(Socket, BTreeSet<u32>)>,
     /// Not all file descriptors were read, so a socket without processes may have some.
     pub may_miss_owners: bool,
+    /// The addresses that this host certainly has. They are read only if a socket listens at one
+    /// specific address other than loopback.
+    pub addresses: Vec<IpAddr>,
+    /// Not all firewall rules are readable. It is set together with `addresses`.
+    pub may_miss_forwarding: bool,
     /// For each requested handle, whether it is alive; `None` if that cannot be determined on this
     /// host.
     pub alive: Vec<Option<bool>>,
@@ -355,6 +360,7 @@ impl Host for Linux {
         });
 
         self.add_sockets(sockets, &mut seen);
+        add_addresses(&mut seen);
         let owners = add_containers(published, &mut seen);
         seen.read_gpu_programs();
 
@@ -378,13 +384,28 @@ impl Host for Linux {
     }
 }
 
+/// Adds the addresses of this host to a sample, if [`loopback::Listeners`] needs them.
+fn add_addresses(seen: &mut Seen) {
+    let is_specific = |Socket { state, address, .. }: &Socket| {
+        *state == SocketState::Listening && !address.is_unspecified() && !address.is_loopback()
+    };
+    if !seen.sockets.iter().any(|(socket, _)| is_specific(socket)) {
+        return;
+    }
+
+    seen.may_miss_forwarding = firewall::blind_spot().is_some();
+    match proxies::addresses(std::process::id(), usize::MAX) {
+        Ok(addresses) => seen.addresses = addresses,
+        Err(error) => tracing::debug!(%error, "cannot read the addresses of this host"),
+    }
+}
+
 /// Adds the ports that firewall rules publish to a sample, and links the port proxies to their
 /// containers. Returns all processes behind the ports of the sample.
 fn add_containers(published: Vec<(u16, Option<IpAddr>)>, seen: &mut Seen) -> BTreeSet<u32> {
     let containers = Containers::of(&seen.processes);
-    let state = SocketState::Listening;
     for (port, to) in published {
-        let socket = Socket { port, state, udp: false, loopback: false, inode: 0 };
+        let socket = Socket::listener(port);
         seen.sockets.push((socket, containers.behind(to.map(Target::Address))));
     }
     let mut owners = seen.sockets.iter().flat_map(|(_, pids)| pids).copied().collect();

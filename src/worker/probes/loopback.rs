@@ -1,10 +1,12 @@
-//! Keeps ports out of service discovery that listen only at a loopback address, while the worker
-//! has another one.
+//! Keeps ports out of service discovery that clients cannot reach at the worker's address. They are
+//! called loopback ports after the usual case, but a server that binds only Docker's 172.17.0.1 has
+//! one too.
 //!
 //! The table stores these ports for each allocation. `run` records them before it confirms its
 //! allocation. The agent corrects them after each sample, for the allocations of all clients.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use portwarden_client::Client;
@@ -18,36 +20,70 @@ use crate::sockets::{SocketState, is_loopback};
 /// the method, and the client retries it there until the timeout.
 pub const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The ports of a sample that have a listener, each with whether all its listeners are at a
-/// loopback address.
-pub struct Listeners(BTreeMap<u32, bool>);
+/// Whether connections to the published address of an allocation arrive at one of its ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    /// They do, or the address leads through DNS or NAT, which this host cannot check.
+    Plausible,
+    /// They do only if a firewall rule forwards them, and the rules are unreadable.
+    Doubtful,
+    Unreachable,
+}
 
-impl Listeners {
-    pub fn of(seen: &Seen) -> Self {
-        let mut ports = BTreeMap::new();
+/// The listeners of a sample.
+pub struct Listeners<'a> {
+    seen: &'a Seen,
+    by_port: BTreeMap<u32, Vec<IpAddr>>,
+}
+
+impl<'a> Listeners<'a> {
+    pub fn of(seen: &'a Seen) -> Self {
+        let mut by_port = BTreeMap::<u32, Vec<_>>::new();
         for (socket, _) in &seen.sockets {
             if socket.state == SocketState::Listening {
-                *ports.entry(socket.port.into()).or_insert(true) &= socket.loopback;
+                by_port.entry(socket.port.into()).or_default().push(socket.address);
             }
         }
-        Listeners(ports)
+        Listeners { seen, by_port }
     }
 
-    /// Whether a port listens only at a loopback address, although the cluster publishes another
-    /// address for it. It publishes none for a private allocation. `None` if the port has no
-    /// listener.
-    pub fn is_only_local(&self, port: u32, held: &v1::Allocation) -> Option<bool> {
-        let is_local = held.is_private()
-            || held.address == "localhost"
-            || held.address.parse().is_ok_and(is_loopback);
-        self.0.get(&port).map(|on_loopback| *on_loopback && !is_local)
+    /// Returns `None` if the port has no listener. A private allocation has no published address
+    /// that its listeners could miss.
+    pub fn reach(&self, port: u32, held: &v1::Allocation) -> Option<Reach> {
+        let bound = self.by_port.get(&port)?;
+        let published = held.address.parse::<IpAddr>().ok();
+        let is_local = held.address == "localhost" || published.is_some_and(is_loopback);
+        let covers = |address: &IpAddr| {
+            address.is_unspecified()
+                || Some(*address) == published
+                || (is_local && address.is_loopback())
+        };
+
+        if held.is_private() || bound.iter().any(covers) {
+            return Some(Reach::Plausible);
+        }
+        if bound.iter().all(IpAddr::is_loopback) {
+            return Some(Reach::Unreachable);
+        }
+        if !published.is_some_and(|address| self.seen.addresses.contains(&address)) {
+            return Some(Reach::Plausible);
+        }
+        Some(if self.seen.may_miss_forwarding { Reach::Doubtful } else { Reach::Unreachable })
+    }
+
+    /// Describes where a port listens, for messages.
+    pub fn describe(&self, port: u32) -> String {
+        let mut bound = self.by_port.get(&port).into_iter().flatten();
+        let other = bound.find(|address| !address.is_loopback());
+        other.map_or("a loopback address".into(), IpAddr::to_string)
     }
 
     /// Returns the loopback ports of an allocation. A port without a listener keeps its state,
     /// because the sample may be older than the start of the program.
     pub fn loopback_ports(&self, held: &v1::Allocation) -> Vec<u32> {
-        let is_hidden = |port: &u32| {
-            self.is_only_local(*port, held).unwrap_or_else(|| held.loopback_ports.contains(port))
+        let is_hidden = |port: &u32| match self.reach(*port, held) {
+            Some(reach) => reach == Reach::Unreachable,
+            None => held.loopback_ports.contains(port),
         };
         held.ports.iter().map(|port| port.number).filter(is_hidden).collect()
     }
@@ -67,14 +103,42 @@ mod tests {
     use super::*;
     use crate::sockets::Socket;
 
+    fn listening(sockets: &[(u16, &str)]) -> Seen {
+        let listener = |&(port, address): &(u16, &str)| {
+            (
+                Socket { address: address.parse().unwrap(), ..Socket::listener(port) },
+                Default::default(),
+            )
+        };
+        let addresses = vec![[10, 0, 0, 7].into(), [172, 17, 0, 1].into()];
+        Seen { sockets: sockets.iter().map(listener).collect(), addresses, ..Seen::default() }
+    }
+
+    #[test]
+    fn listener_at_another_address_is_unreachable_only_if_that_is_certain() {
+        let reach = |seen: &Seen, published: &str| {
+            let held = v1::Allocation { address: published.into(), ..Default::default() };
+            Listeners::of(seen).reach(1, &held).unwrap()
+        };
+
+        let on_bridge = listening(&[(1, "172.17.0.1")]);
+        assert_eq!(reach(&on_bridge, "10.0.0.7"), Reach::Unreachable);
+        for published in ["172.17.0.1", "gpu1", "203.0.113.9"] {
+            assert_eq!(reach(&on_bridge, published), Reach::Plausible, "{published}");
+        }
+        for second in ["10.0.0.7", "0.0.0.0", "::"] {
+            let covered = listening(&[(1, "172.17.0.1"), (1, second)]);
+            assert_eq!(reach(&covered, "10.0.0.7"), Reach::Plausible, "{second}");
+        }
+
+        let unprivileged = Seen { may_miss_forwarding: true, ..on_bridge };
+        assert_eq!(reach(&unprivileged, "10.0.0.7"), Reach::Doubtful);
+    }
+
     #[test]
     fn only_a_listener_changes_the_state_of_a_port() {
-        let listener = |(port, loopback)| {
-            let state = SocketState::Listening;
-            (Socket { port, state, udp: false, loopback, inode: 1 }, Default::default())
-        };
-        let sockets = [(1, true), (2, false), (3, true), (3, false)].map(listener).to_vec();
-        let listeners = Listeners::of(&Seen { sockets, ..Seen::default() });
+        let seen = listening(&[(1, "127.0.0.1"), (2, "::"), (3, "::1"), (3, "10.0.0.7")]);
+        let listeners = Listeners::of(&seen);
         let held = v1::Allocation {
             address: "gpu1".into(),
             ports: (1..=5).map(|number| v1::Port { number, ..Default::default() }).collect(),

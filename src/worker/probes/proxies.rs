@@ -101,7 +101,8 @@ fn index(all: &Processes) -> BTreeMap<Target, Vec<u32>> {
     }
 
     // All processes of a namespace see the same addresses.
-    for (pid, found) in read_each(all.select(members.values().map(|pids| &pids[0])), addresses) {
+    let read = |pid| addresses(pid, TARGETS_MAX);
+    for (pid, found) in read_each(all.select(members.values().map(|pids| &pids[0])), read) {
         targets.extend(found.into_iter().map(|ip| (Target::Address(ip), namespaces[&pid])));
     }
     for mount in mounts().unwrap_or_default() {
@@ -134,14 +135,14 @@ fn namespace_of(pid: u32) -> io::Result<u64> {
 }
 
 /// The addresses of the network namespace that a process is in.
-fn addresses(pid: u32) -> io::Result<Vec<IpAddr>> {
+pub fn addresses(pid: u32, count_max: usize) -> io::Result<Vec<IpAddr>> {
     let ipv4 = ipv4_addresses(&String::from_utf8_lossy(&read_file(pid, "net/fib_trie")?));
     let ipv6 = absent_if(&[GONE], read_file(pid, "net/if_inet6"))?; // the kernel may lack IPv6
     let ipv6 = String::from_utf8_lossy(ipv6.as_deref().unwrap_or_default());
     let first_words = ipv6.lines().filter_map(|line| line.split_whitespace().next());
     let parsed = first_words.filter_map(|digits| u128::from_str_radix(digits, 16).ok());
     let ipv6 = parsed.map(|bits| IpAddr::from(Ipv6Addr::from(bits)));
-    Ok(ipv4.into_iter().chain(ipv6).take(TARGETS_MAX).collect())
+    Ok(ipv4.into_iter().chain(ipv6).take(count_max).collect())
 }
 
 /// Parses the local addresses from `fib_trie`, the kernel's routing table. Each address is on a
@@ -163,7 +164,9 @@ mod tests {
                       link BROADCAST\n";
         let expected: [IpAddr; 2] = ["127.0.0.1".parse().unwrap(), "172.17.0.2".parse().unwrap()];
         assert_eq!(ipv4_addresses(routes), expected.into());
-        assert!(addresses(std::process::id()).unwrap().contains(&[127, 0, 0, 1].into()));
+        assert!(
+            addresses(std::process::id(), usize::MAX).unwrap().contains(&[127, 0, 0, 1].into())
+        );
     }
 
     #[test]

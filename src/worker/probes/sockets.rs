@@ -14,7 +14,7 @@
 //! needs SO_REUSEADDR, which servers usually set.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use itertools::{Itertools as _, iproduct};
@@ -45,10 +45,20 @@ pub struct Socket {
     pub port: u16,
     pub state: SocketState,
     pub udp: bool,
-    /// The local address is a loopback address.
-    pub loopback: bool,
+    /// The local address. An IPv4-mapped address appears as IPv4.
+    pub address: IpAddr,
+    /// The user who created the socket. Unlike its processes, this is visible to every user.
+    pub uid: u32,
     /// The inode number; 0 if no process has the socket open.
     pub inode: u64,
+}
+
+impl Socket {
+    /// A TCP listener of the kernel at all addresses, which is how a forwarded port appears.
+    pub fn listener(port: u16) -> Socket {
+        let address = Ipv4Addr::UNSPECIFIED.into();
+        Socket { port, state: SocketState::Listening, udp: false, address, uid: 0, inode: 0 }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,7 +84,7 @@ struct Entry {
 
 /// Lists the sockets on these ports, including those of the kernel itself.
 pub fn sockets(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
-    let socket = |Entry { local, remote, tcp_state, inode, .. }| {
+    let socket = |Entry { local, remote, tcp_state, uid, inode }| {
         let state = match tcp_state {
             None if remote.port() == 0 => SocketState::Listening,
             Some(TCP_LISTEN) => SocketState::Listening,
@@ -82,8 +92,8 @@ pub fn sockets(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
             Some(state) if inode == 0 && state != TCP_CLOSE => SocketState::Closing,
             _ => SocketState::Other,
         };
-        let loopback = is_loopback(local.ip());
-        Socket { port: local.port(), state, udp: tcp_state.is_none(), loopback, inode }
+        let address = local.ip().to_canonical();
+        Socket { port: local.port(), state, udp: tcp_state.is_none(), address, uid, inode }
     };
     Ok(entries(ports)?.into_iter().map(socket).sorted_unstable().dedup().collect())
 }

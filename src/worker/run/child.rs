@@ -366,7 +366,7 @@ impl Child {
     }
 
     /// The living processes of the program.
-    fn members<'a>(&'a self, all: &'a Processes) -> impl Iterator<Item = &'a Process> {
+    pub fn members<'a>(&'a self, all: &'a Processes) -> impl Iterator<Item = &'a Process> {
         let below = all.descendants(std::process::id());
         let living =
             all.iter().filter(move |process| !process.dead && below.contains(&process.pid));

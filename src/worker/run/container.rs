@@ -9,6 +9,7 @@
 //! - The allocation is released only after the container has ended. If the engine cannot be asked,
 //!   the container may still run, so `run` keeps the allocation and asks again.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -22,8 +23,10 @@ use std::{fs, io};
 use futures::TryFutureExt as _;
 use portwarden_enforce::{Action, CONTAINER_CGROUPS_MAX, cgroup_root, client};
 use portwarden_probes::cgroups::dirs_of;
+use portwarden_probes::memory::descendants;
 use portwarden_probes::{
-    GONE, Host, Processes, SampleRequest, absent_if, liveness_of, signal_contained,
+    GONE, Host, Process, Processes, SampleRequest, absent_if, liveness_of, sees_other_users,
+    signal_contained,
 };
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
@@ -182,6 +185,13 @@ fn container(id: &str) -> Option<Handle> {
 fn engine(program: &OsStr) -> OsString {
     let name = Path::new(program).file_name().and_then(OsStr::to_str).unwrap_or_default();
     if ENGINES.contains(&name) { program.into() } else { ENGINES[0].into() }
+}
+
+/// With `hidepid`, a process that has changed its user appears only among its parent's children.
+fn may_have_hidden_descendant(all: &Processes) -> bool {
+    let are_visible =
+        |pids: BTreeSet<u32>| !pids.is_empty() && all.select(&pids).count() == pids.len();
+    !sees_other_users() && !descendants(std::process::id()).is_ok_and(are_visible)
 }
 
 /// A running program, and its container if it has one.
@@ -367,6 +377,23 @@ impl Running {
     /// engine usually belong to root.
     pub fn hides_sockets(&self, all: &Processes) -> bool {
         (self.is_contained() && !geteuid().is_root()) || self.process.hides_sockets(all)
+    }
+
+    /// Whether the program may have a socket of another user. Root's may be the port proxy of a
+    /// container. A container can run as any user, even one that the job has not declared.
+    pub fn may_listen_as(&self, uid: u32, all: &Processes) -> bool {
+        let is_in_container =
+            |process: &Process| process.uid == uid && !process.inner_pids.is_empty();
+        let acts_as_other = |member: &Process| {
+            member.uid != geteuid().as_raw()
+                || ENGINES.iter().any(|engine| member.name.starts_with(engine))
+        };
+
+        uid == 0
+            || self.is_contained()
+            || all.iter().any(is_in_container)
+            || self.process.members(all).any(acts_as_other)
+            || may_have_hidden_descendant(all)
     }
 
     pub fn has_ended(&self) -> bool {

@@ -2,17 +2,18 @@
 //! so the check polls with exponential backoff.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use itertools::Itertools as _;
-use portwarden_probes::loopback::Listeners;
-use portwarden_probes::sockets::SocketState;
+use portwarden_probes::loopback::{Listeners, Reach};
+use portwarden_probes::sockets::{Socket, SocketState};
 use portwarden_probes::{Host, SampleRequest, Seen, describe_process, is_port_proxy};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_util::spawn_blocking;
+use rustix::process::geteuid;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
@@ -34,8 +35,25 @@ pub enum Stage {
     /// A foreign process listens on one of the ports.
     Foreign {
         port: u16,
-        pid: u32,
+        owner: Owner,
     },
+}
+
+/// The owner of a listening socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Owner {
+    Process(u32),
+    /// Only root can see which process of another user has a socket open.
+    User(u32),
+}
+
+impl fmt::Display for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Owner::Process(pid) => write!(f, "process {pid}"),
+            Owner::User(uid) => write!(f, "user {uid}"),
+        }
+    }
 }
 
 pub struct ReadinessCheck {
@@ -43,7 +61,7 @@ pub struct ReadinessCheck {
     ready: Ready,
     ports: Vec<u16>,
     held: v1::Allocation,
-    /// The ports on which the program listened only at a loopback address when it became ready.
+    /// The ports on which the program did not listen at the worker's address when it became ready.
     pub loopback_ports: Vec<u32>,
     /// The time until the next check.
     pub pause: Duration,
@@ -51,6 +69,8 @@ pub struct ReadinessCheck {
     used: BTreeSet<u16>,
     warn_of_unused_at: Option<Instant>,
     previous: Stage,
+    /// The ports with a warning that the listener may be foreign.
+    doubted: BTreeSet<u16>,
 }
 
 impl ReadinessCheck {
@@ -65,6 +85,7 @@ impl ReadinessCheck {
             used: BTreeSet::new(),
             warn_of_unused_at: None,
             previous: Stage::Waiting,
+            doubted: BTreeSet::new(),
         }
     }
 
@@ -102,11 +123,11 @@ impl ReadinessCheck {
             // A container engine opens a published port before the listener can be traced to the
             // container. So it is not reported as a conflict; if the port really is taken, the
             // engine fails by itself.
-            Stage::Foreign { port, pid } if child.is_contained() => {
-                debug!(port, pid, "the listener is not known to work for the container");
+            Stage::Foreign { port, owner } if child.is_contained() => {
+                debug!(port, %owner, "the listener is not known to work for the container");
                 Stage::Waiting
             }
-            Stage::Foreign { port, pid } if is_port_proxy(pid) => {
+            Stage::Foreign { port, owner: Owner::Process(pid) } if is_port_proxy(pid) => {
                 if !is_repeated {
                     warn!(
                         "{} publishes port {port} for a container; if the program has started it, \
@@ -119,9 +140,25 @@ impl ReadinessCheck {
             Stage::Foreign { .. } if !is_repeated || seen.processes.unread.is_some() => {
                 Stage::Waiting
             }
+            Stage::Foreign { port, owner: Owner::User(uid) }
+                if seen.may_miss_owners || child.may_listen_as(uid, &seen.processes) =>
+            {
+                if self.doubted.insert(port) {
+                    warn!(
+                        "user {uid} listens on port {port}, so the allocation stays RESERVED; if \
+                         that is the program's container, add `--cidfile {{cidfile}}` to its \
+                         command or use --container, and otherwise start the program again"
+                    );
+                }
+                Stage::Waiting
+            }
             Stage::Ready => {
-                self.loopback_ports = Listeners::of(&seen).loopback_ports(&self.held);
-                self.warn_of_loopback();
+                let listeners = Listeners::of(&seen);
+                self.loopback_ports = listeners.loopback_ports(&self.held);
+                self.warn_of_address(&listeners);
+                if hides_sockets && !child.is_contained() {
+                    warn_of_other_user(&seen, child);
+                }
                 stage
             }
             _ => {
@@ -149,8 +186,8 @@ impl ReadinessCheck {
 
     /// Evaluates one sample. `is_the_programs` receives the owners of a listening socket.
     ///
-    /// A socket without a living owner is not foreign either. The owner may have exited and passed
-    /// the socket to a child that is not visible yet.
+    /// A socket without a living owner is foreign only if it is another user's. The owner may have
+    /// exited and passed the socket to a child that is not visible yet.
     fn stage(&mut self, seen: &Seen, is_the_programs: impl Fn(&BTreeSet<u32>) -> bool) -> Stage {
         let listeners =
             seen.sockets.iter().filter(|(socket, _)| socket.state == SocketState::Listening);
@@ -165,7 +202,7 @@ impl ReadinessCheck {
         for (socket, pids) in others.iter().filter(|(socket, _)| !self.used.contains(&socket.port))
         {
             if let Some(pid) = pids.iter().find(|pid| seen.processes.lives(**pid)) {
-                return Stage::Foreign { port: socket.port, pid: *pid };
+                return Stage::Foreign { port: socket.port, owner: Owner::Process(*pid) };
             }
         }
 
@@ -174,7 +211,20 @@ impl ReadinessCheck {
             Ready::Any => self.ports.iter().any(|port| listening.contains(port)),
             _ => self.ports.iter().all(|port| listening.contains(port)),
         };
-        if is_ready { Stage::Ready } else { Stage::Waiting }
+        if is_ready {
+            return Stage::Ready;
+        }
+
+        // This may be only a doubt, which must not hold back a program that is ready.
+        let of_other_user = others.iter().find(|(socket, pids)| {
+            pids.is_empty() && socket.uid != geteuid().as_raw() && !self.used.contains(&socket.port)
+        });
+        match of_other_user {
+            Some((socket, _)) => {
+                Stage::Foreign { port: socket.port, owner: Owner::User(socket.uid) }
+            }
+            None => Stage::Waiting,
+        }
     }
 
     /// Warns once if the program has listened on only some of its ports for a while.
@@ -189,22 +239,44 @@ impl ReadinessCheck {
         }
     }
 
-    fn warn_of_loopback(&self) {
-        let address = &self.held.address;
-        if let Some(port) = self.loopback_ports.first() {
-            warn!(
-                "the program listens on port {port} only at a loopback address, so clients cannot \
-                 reach it at {address}; add --private if that is intended, or else pass the server \
-                 `--host {{address}}`"
-            );
-        }
+    /// Warns of the first port that does not listen at the worker's address.
+    fn warn_of_address(&self, listeners: &Listeners<'_>) {
+        let warning = |port: &v1::Port| match listeners.reach(port.number, &self.held)? {
+            Reach::Plausible => None,
+            Reach::Doubtful => Some((port.number, "need a firewall rule to")),
+            Reach::Unreachable => Some((port.number, "cannot")),
+        };
+        let Some((port, cannot)) = self.held.ports.iter().find_map(warning) else { return };
+
+        let (bound, address) = (listeners.describe(port), &self.held.address);
+        warn!(
+            "the program listens on port {port} only at {bound}, so clients {cannot} reach it at \
+             {address}; add --private if that is intended, or else pass the server `--host \
+             {{address}}`"
+        );
+    }
+}
+
+/// Any listener counts for a program that hides its sockets, as below `sudo`. This warns if none of
+/// the program's processes has the listener's user.
+fn warn_of_other_user(seen: &Seen, child: &Running) {
+    let members = child.process.members(&seen.processes);
+    let users: BTreeSet<_> = members.map(|member| member.uid).chain([0]).collect();
+    let unexplained = seen.sockets.iter().find(|(socket, pids)| {
+        socket.state == SocketState::Listening && pids.is_empty() && !users.contains(&socket.uid)
+    });
+
+    if let Some((Socket { uid, port, .. }, _)) = unexplained {
+        warn!(
+            "user {uid} listens on port {port}, which counts as the program's listener; if it is \
+             not, start the program again"
+        );
     }
 }
 
 #[cfg(test)]
 mod tests {
     use portwarden_probes::gpus::NoGpus;
-    use portwarden_probes::sockets::Socket;
     use portwarden_probes::{Linux, Process};
 
     use super::*;
@@ -218,7 +290,7 @@ mod tests {
     /// Processes 50 and 51 are the program's, 90 is a foreign one, and all others have ended.
     fn stage(check: &mut ReadinessCheck, sockets: &[(u16, SocketState, u32)]) -> Stage {
         let socket = |&(port, state, pid): &(u16, SocketState, u32)| {
-            (Socket { port, state, udp: false, loopback: false, inode: 1 }, BTreeSet::from([pid]))
+            (Socket { state, inode: 1, ..Socket::listener(port) }, BTreeSet::from([pid]))
         };
         let process = |pid| Process { pid, ..Process::default() };
         let seen = Seen {
@@ -248,7 +320,10 @@ mod tests {
     #[test]
     fn foreign_listener_is_reported_and_never_counts_as_the_program() {
         let foreign = [(1, SocketState::Listening, 50), (2, SocketState::Listening, 90)];
-        assert_eq!(stage(&mut check(Ready::All), &foreign), Stage::Foreign { port: 2, pid: 90 });
+        assert_eq!(
+            stage(&mut check(Ready::All), &foreign),
+            Stage::Foreign { port: 2, owner: Owner::Process(90) }
+        );
         let has_ended = [(1, SocketState::Listening, 91), (2, SocketState::Listening, 51)];
         assert_eq!(stage(&mut check(Ready::All), &has_ended), Stage::Waiting);
     }
@@ -259,5 +334,16 @@ mod tests {
         assert_eq!(stage(&mut check, &[(1, SocketState::Listening, 50)]), Stage::Waiting);
         assert_eq!(stage(&mut check, &[(1, SocketState::Listening, 90)]), Stage::Waiting);
         assert_eq!(check.unused(), [2]);
+    }
+
+    #[test]
+    fn listener_without_a_visible_process_is_foreign_only_if_its_user_is() {
+        let own = geteuid().as_raw();
+        let foreign = Stage::Foreign { port: 1, owner: Owner::User(own + 1) };
+        for (uid, expected) in [(own, Stage::Waiting), (own + 1, foreign)] {
+            let sockets = vec![(Socket { uid, ..Socket::listener(1) }, BTreeSet::new())];
+            let seen = Seen { sockets, ..Seen::default() };
+            assert_eq!(check(Ready::All).stage(&seen, |_| false), expected);
+        }
     }
 }

@@ -205,6 +205,8 @@ impl<'a> Supervisor<'a> {
         self.end_all(child, tenure, was_ready).await;
         self.exit_code = child.process.exit_code();
         if self.processes_left {
+            tenure.retire().await;
+
             // The remaining processes run as another user, as below `sudo`, or wait for a device.
             // The oldest becomes the handle, so the allocation stays after `run` has exited.
             let oldest = child.process.oldest_process();
@@ -330,8 +332,8 @@ impl<'a> Supervisor<'a> {
                 () = &mut healthy, if listens => break,
                 () = sleep(readiness.pause), if !listens => match readiness.run(child).await {
                     Ok(Stage::Ready) => listens = true,
-                    Ok(Stage::Foreign { port, pid }) => {
-                        let why = format!("process {pid} listens on it");
+                    Ok(Stage::Foreign { port, owner }) => {
+                        let why = format!("{owner} listens on it");
                         let conflict = Conflict { port, why, is_tolerable: false };
                         return Ok(Some(Outcome::PortTaken(conflict)));
                     }

@@ -40,6 +40,8 @@ use super::spec::{JobSpec, OnLeaseLost};
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Longest wait for the cluster before a suspended program continues or is killed.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait for the cluster in [`Tenure::retire`].
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The remaining time at which the program receives SIGTERM, and at which it receives SIGKILL.
 const TERM_MARGIN: Margin = Margin { fraction: 3, unconfirmed_max: Duration::from_secs(30) };
 const KILL_MARGIN: Margin = Margin { fraction: 10, unconfirmed_max: Duration::from_secs(10) };
@@ -353,6 +355,25 @@ impl Tenure {
         Ok(())
     }
 
+    /// Takes an allocation that outlasts its program out of service discovery and out of its slot.
+    /// The end of the lease does neither. A hold stays usable for its next program.
+    pub async fn retire(&self) {
+        let v1::Allocation { name, token, slot, ports, .. } = &self.held;
+        if self.held.is_hold() || (slot.is_empty() && ports.is_empty()) {
+            return;
+        }
+
+        let (client, reason) = (self.client.with_timeout(RETIRE_TIMEOUT), "its `run` has ended");
+        let marked = if slot.is_empty() {
+            client.unlist(name, *token, reason).await.map(drop)
+        } else {
+            client.stop(name, *token, reason).await.map(drop)
+        };
+        if let Err(error) = marked {
+            warn!(%error, "{name} may stay in service discovery until `portwarden stop {name}`");
+        }
+    }
+
     /// Releases the allocation and its lease. The caller ensures that the program has ended.
     /// Returns the stop mark that the allocation had at its end.
     ///
@@ -376,7 +397,9 @@ impl Tenure {
             }
             Err(why) => {
                 warn!("{why}; {} keeps its GPUs until the agent sees them unused", held.name);
-                find_again(client, held).await.ok().flatten()
+                let last = find_again(client, held).await.ok().flatten();
+                self.retire().await;
+                last
             }
         };
 
@@ -431,8 +454,24 @@ pub async fn find_again(
     client: &Client,
     held: &v1::Allocation,
 ) -> Result<Option<v1::Allocation>, ClientError> {
-    let found = client.get(&held.name, None).await?.allocation;
-    Ok(found.filter(|found| is_same_allocation(held, found)))
+    let Some(found) = client.get(&held.name, None).await?.allocation else { return Ok(None) };
+    Ok(is_same_or_adopted(client, held, &found).await?.then_some(found))
+}
+
+/// Like [`is_same_allocation`], but also accepts this client's adoption of `held` after a restore.
+/// The original has another creator if a scheduler has handed it over, or if the client has new
+/// credentials.
+pub async fn is_same_or_adopted(
+    client: &Client,
+    held: &v1::Allocation,
+    found: &v1::Allocation,
+) -> Result<bool, ClientError> {
+    if is_same_allocation(held, found) {
+        return Ok(true);
+    }
+    let may_be_adopted =
+        (&held.name, &held.uid) == (&found.name, &found.uid) && !found.granted_by.is_empty();
+    Ok(may_be_adopted && found.granted_by == client.caller().await?)
 }
 
 /// Whether two records describe the same allocation. The token cannot tell, because a restore

@@ -69,7 +69,7 @@ fn parse(uri: &Uri) -> Result<(v1::ListRequest, Option<String>), Status> {
         return Err(errors::invalid(Invalid::new("query", unknown, "selector or port")));
     }
     port.as_deref().map(PortName::parse).transpose().map_err(errors::invalid)?;
-    Ok((v1::ListRequest { selector, phase: v1::Phase::Bound.into(), ..Default::default() }, port))
+    Ok((v1::ListRequest { selector, ..Default::default() }, port))
 }
 
 /// JSON objects with commas between them.

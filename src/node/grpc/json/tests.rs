@@ -395,6 +395,29 @@ async fn prometheus_gets_the_discoverable_instances_of_all_pages() {
 }
 
 #[tokio::test]
+async fn prometheus_keeps_the_target_on_a_dead_machine() {
+    let (node, address) = node().await;
+    let mut spec = make::spec(&[("s", 1, 1)], &[]);
+    spec.identity = Some(make::booted("b9"));
+    node.apply(make::register("x", spec)).await;
+    node.apply(make::grant_lease(600_000)).await;
+    let lease = portwarden_table::LeaseId(node.state().revision.0);
+    let claim = json!({"name": "llm", "uid": "u", "worker": "x", "ports": [{"count": 1}]});
+    post(&address, methods::ALLOCATE.info.path, &json!({"claims": [claim]}).to_string()).await;
+    let token = node.state().allocation(&make::instance("llm")).unwrap().token;
+
+    let confirm = make::confirm_with("llm", token, 0, make::process("b9", 7), Some(lease));
+    let (phase, by) =
+        (portwarden_table::WorkerPhase::Lost, portwarden_table::Actor::Leader(node.leader()));
+    let lose = portwarden_table::Command::SetWorkerPhase { name: make::worker("x"), phase, by };
+    for command in [confirm, lose, make::revoke(lease)] {
+        node.apply(command).await;
+        let targets = request(&address, &format!("GET {TARGETS_PATH}"), "", "").await.body;
+        assert_eq!(targets[0]["labels"]["instance"], "llm");
+    }
+}
+
+#[tokio::test]
 async fn prometheus_gets_an_error_and_no_empty_list_without_a_leader() {
     let address = TestNode::without_leader().await.listen().await;
     let start = format!("GET {TARGETS_PATH}");

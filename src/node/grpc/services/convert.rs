@@ -620,6 +620,8 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         first_token: held.first_token.0,
         slot: claim.slot.as_ref().map_or("", InstanceName::as_str).into(),
         worker_lost: held.worker_lost,
+        supervised: held.is_supervised(),
+        lease_ended: held.has_lease_ended(),
         version: held.version.0,
         phase: phase(held.phase).into(),
         lease: held.lease.map_or(0, |id| id.0),

@@ -30,9 +30,10 @@ use portwarden_planted::{self as planted, Bug};
 use super::access::{Target, check_access};
 use super::allocations::{check_not_on_other_lease, lingers};
 use super::change::Change;
-use crate::allocation::{Allocation, Cause, ChangeKind, LastChange, Phase, StopCause};
+use crate::allocation::{Allocation, ChangeKind, LastChange, Phase, StopCause};
 use crate::claim::Claim;
 use crate::holder::Holder;
+use crate::levels::SERVICES_LEVEL;
 use crate::name::{InstanceName, Invalid, LeaseId, Token};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
@@ -64,9 +65,7 @@ impl Change<'_> {
         // The other causes of lingering suggest that the instance does not run. Replicas that take
         // over everything without a lease would revive such an allocation again and again. A
         // restore forgets the cause.
-        let lease_ended = ChangeKind::Lingered { cause: Cause::LeaseEnded };
-        let has_other_cause =
-            held.last_change.as_ref().is_some_and(|last| last.kind != lease_ended);
+        let has_other_cause = held.last_change.is_some() && !held.has_lease_ended();
         if held.phase == Phase::Lingering && has_other_cause {
             return Err(lingers(&held));
         }
@@ -97,12 +96,14 @@ impl Change<'_> {
         Ok(Outcome::TakenOver(taken))
     }
 
-    /// Refuses claims whose slots have an occupant, unless its worker is lost and the caller may
-    /// ask it to end.
+    /// Refuses claims whose slots have an occupant, unless its machine may be dead and the caller
+    /// may ask it to end.
     pub(super) fn check_slots(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
         for slot in claims.iter().filter_map(|claim| claim.slot.as_ref()) {
             let Some(occupant) = self.state.occupant(slot) else { continue };
-            if !occupant.worker_lost {
+            let is_supervised =
+                self.state.feature_level >= SERVICES_LEVEL && occupant.is_supervised();
+            if !occupant.worker_lost || is_supervised {
                 return Err(Refusal::SlotFilled { slot: slot.clone(), occupant: occupant.clone() });
             }
             if let Some(caller) = self.caller {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::change::{Actor, Change, PORTS_PER_UNIT, check_room};
 use crate::allocation::{Allocation, Cause, Phase, ReleaseReason};
+use crate::levels::SERVICES_LEVEL;
 use crate::limits::WORKERS_MAX;
 use crate::name::{Invalid, WorkerName};
 use crate::outcome::{Event, Outcome};
@@ -37,12 +38,33 @@ impl Change<'_> {
     fn set_spec(&mut self, name: &WorkerName, spec: WorkerSpec) -> Result<Outcome, Refusal> {
         let spec = self.restrict_agent(name, spec)?;
         let label_keys = self.new_operator_labels(name, &spec)?;
-        let outcome = match self.state.worker(name) {
-            Some(_) => self.replace_spec(name, spec)?,
+        let outcome = match self.state.worker(name).cloned() {
+            Some(old) => {
+                let outcome = self.replace_spec(name, spec)?;
+                self.announce_spec(&old);
+                outcome
+            }
             None => self.add_worker(name, spec)?,
         };
         self.state.operator_labels.extend(label_keys);
         Ok(outcome)
+    }
+
+    /// The API shows an allocation with the address and the GPU vendors of its worker. If these
+    /// differ from `old`, each allocation gets an event, so that watchers update their copies.
+    fn announce_spec(&mut self, old: &Worker) {
+        let Some(new) = self.state.worker(&old.name) else { return };
+        let has_other_vendor = |gpu: &GpuSpec| {
+            old.spec.gpus.iter().any(|was| was.index == gpu.index && was.vendor != gpu.vendor)
+        };
+        let differs = new.spec.client_address() != old.spec.client_address()
+            || new.spec.gpus.iter().any(has_other_vendor);
+
+        if differs && self.state.feature_level >= SERVICES_LEVEL {
+            for held in new.allocations.keys().filter_map(|name| self.state.allocation(name)) {
+                self.events.push(Event::Updated(held.clone()));
+            }
+        }
     }
 
     fn add_worker(&mut self, name: &WorkerName, spec: WorkerSpec) -> Result<Outcome, Refusal> {
@@ -152,8 +174,9 @@ impl Change<'_> {
     /// Sets the phase of a worker, or the phase that it returns to.
     ///
     /// An operator's phase takes effect immediately, except on a `Lost` or `Unverified` worker,
-    /// where it is stored in `phase_before`. The leader switches between `Lost` and `phase_before`,
-    /// and does not change an `Unverified` worker.
+    /// where it is stored in `phase_before`. The leader switches between `Lost` and `phase_before`.
+    /// An `Unverified` worker keeps its phase, so that it can still rejoin: the leader only
+    /// switches `worker_lost` of its allocations.
     pub(crate) fn set_phase(
         &mut self,
         name: &WorkerName,
@@ -172,6 +195,9 @@ impl Change<'_> {
             Actor::Operator if away => (worker.phase, asked),
             Actor::Operator => (asked, asked),
             Actor::Leader(_) if worker.phase == WorkerPhase::Unverified => {
+                if self.state.feature_level >= SERVICES_LEVEL {
+                    self.set_worker_lost(&worker, asked == WorkerPhase::Lost);
+                }
                 (worker.phase, worker.phase_before)
             }
             Actor::Leader(_) if asked == WorkerPhase::Lost => (asked, worker.phase_before),
@@ -203,7 +229,8 @@ impl Change<'_> {
         let outcome =
             self.put_worker(Worker { phase, phase_before, version, ..Worker::clone(worker) });
         let is_lost = phase == WorkerPhase::Lost;
-        if is_lost != (worker.phase == WorkerPhase::Lost) {
+        let is_verified = worker.phase == WorkerPhase::Unverified && phase != worker.phase;
+        if is_verified || is_lost != (worker.phase == WorkerPhase::Lost) {
             self.set_worker_lost(worker, is_lost);
         }
         outcome
@@ -213,7 +240,9 @@ impl Change<'_> {
     /// part in this.
     fn set_worker_lost(&mut self, worker: &Worker, worker_lost: bool) {
         for name in worker.allocations.keys() {
-            if let Some(held) = self.state.allocation(name) {
+            if let Some(held) = self.state.allocation(name)
+                && held.worker_lost != worker_lost
+            {
                 let changed = Allocation { worker_lost, ..Allocation::clone(held) };
                 self.events.push(Event::Updated(self.state.put_allocation(changed)));
             }

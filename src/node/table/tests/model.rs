@@ -88,6 +88,8 @@ pub struct Held {
     pub uncollected: bool,
     pub runner: Option<Arc<Runner>>,
     pub loopback: BTreeSet<u16>,
+    /// Its worker is unverified, and the leader has found the agent silent.
+    pub silent: bool,
 }
 
 /// The result of a command as a short word, or the name of the refusal. [`shown`](Model::shown)
@@ -129,6 +131,7 @@ impl Model {
         for held in self.held.values_mut() {
             (held.token, held.version, held.last) = (self.revision, self.revision, None);
             held.first_token = self.revision;
+            held.silent = false;
             held.uncollected = false;
         }
     }
@@ -165,6 +168,7 @@ impl Model {
                 if host.phase == WorkerPhase::Unverified {
                     host.phase = host.wanted;
                 }
+                self.set_silent(name, false);
                 Ok("worker")
             }
             Command::RemoveWorker { name, force } => {
@@ -229,7 +233,8 @@ impl Model {
                 if next == held {
                     return Ok("attached");
                 }
-                if held.runner.is_some() || held.phase != Phase::Reserved {
+                let is_spent = held.claim.holder == Holder::Handover && !held.uncollected;
+                if held.runner.is_some() || held.phase != Phase::Reserved || is_spent {
                     return Err("Collected");
                 }
                 self.change(Held { lease: None, ..held }, next, 0, ChangeKind::Attached, "attached")
@@ -274,6 +279,9 @@ impl Model {
             Command::Stop { name, .. } if !self.held.contains_key(name) => Ok("stopping false"),
             Command::Stop { name, token, .. } => {
                 let held = self.owned(name, token.0)?;
+                if held.uncollected && held.claim.holder == Holder::Handover {
+                    return self.drop(name, "released", "stopping false");
+                }
                 if matches!(held.stop, None | Some(StopCause::Unlisted)) {
                     held.stop = Some(StopCause::Requested);
                 }
@@ -487,13 +495,15 @@ impl Model {
         Ok("taken")
     }
 
-    /// Asks the allocation in the slot of a claim to end if its worker is lost. Otherwise the claim
-    /// is refused.
+    /// Asks the allocation in the slot of a claim to end if its machine may be dead. Otherwise the
+    /// claim is refused.
     fn vacate_slot(&mut self, claim: &Claim) -> Result<(), &'static str> {
         for held in self.held.values_mut() {
             let is_wanted = matches!(held.stop, None | Some(StopCause::Unlisted));
             if is_wanted && claim.slot.is_some() && held.claim.slot == claim.slot {
-                if self.workers[&held.worker].phase != WorkerPhase::Lost {
+                let has_run = held.claim.holder != Holder::Scheduler && !held.uncollected;
+                let is_lost = held.silent || self.workers[&held.worker].phase == WorkerPhase::Lost;
+                if !is_lost || (has_run && held.lease.is_some()) {
                     return Err("SlotFilled");
                 }
                 held.stop = Some(StopCause::Requested);
@@ -607,8 +617,16 @@ impl Model {
         }
         if host.phase != WorkerPhase::Unverified && (ready || by != Actor::Operator) {
             host.phase = if phase == WorkerPhase::Lost { phase } else { host.wanted };
+        } else if by != Actor::Operator {
+            self.set_silent(name, phase == WorkerPhase::Lost);
         }
         Ok("worker")
+    }
+
+    fn set_silent(&mut self, worker: &WorkerName, silent: bool) {
+        for held in self.held.values_mut().filter(|held| held.worker == *worker) {
+            held.silent = silent;
+        }
     }
 
     /// Quarantines ports. Only an operator can lift the quarantine of an operator.
@@ -1002,6 +1020,7 @@ impl Model {
             uncollected: claim.holder != Holder::Scheduler,
             runner: None,
             loopback: BTreeSet::new(),
+            silent: false,
         };
         self.held.insert(claim.name.clone(), held);
         self.gone.remove(&claim.name);

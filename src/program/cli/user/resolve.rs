@@ -1,7 +1,7 @@
 //! `portwarden resolve`: prints the endpoints of instances, or keeps a file with them current
 //! (`resolve/template.rs`).
 //!
-//! [`v1::Allocation::discoverable_port`] decides which instances are listed. The list changes only
+//! [`discover`] decides which instances are listed. The list changes only
 //! after a successful read from the cluster, so an outage never empties it. Neither does a restore
 //! ([`RestoreGrace`]).
 
@@ -16,7 +16,7 @@ use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Filter, Follow};
 use portwarden_daemon::service::stop_signals;
 use portwarden_identity::is_user_name;
-use portwarden_proto::v1;
+use portwarden_proto::{discover, v1};
 use portwarden_table::{InstanceName, PortName, Revision};
 use serde::Serialize;
 use tokio::sync::watch;
@@ -32,8 +32,8 @@ use crate::{account, output, parse};
 
 /// Pause after a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A new address of a worker is no event of its allocations. So they are listed again after this
-/// time.
+/// Below feature level 8, a new address of a worker is no event of its allocations. So they are
+/// listed again after this time.
 const RELIST_INTERVAL: Duration = Duration::from_secs(60);
 /// After a restore, `run` has this time to claim its allocation again before its instance leaves
 /// the list.
@@ -48,14 +48,15 @@ const RESTORE_GRACE: Duration = Duration::from_secs(60);
   portwarden resolve --selector app=llm --template llm.conf.j2 --to llm.conf \\
     -- nginx -s reload
 
-The command prints HOST:PORT of each instance that is BOUND and was not asked
+The command prints HOST:PORT of each instance that is ready and was not asked
 to stop, in order of name. A NAME such as web means your own instance, or that
 of a scheduler. That of another user is bob/web. Every user can set any label,
 so use --owner with --selector on a shared cluster.
 
-It leaves out private instances, and ports that listen only on loopback while
-the worker has another address. This is no health check: a program that hangs
-is printed too.
+It leaves out private instances, and ports that do not listen at the address of
+their worker. An instance on a LOST worker stays while its `run` has a lease, or
+if it is BOUND and no other is left. This is no health check: a program that
+hangs is printed too.
 
 With --template, it follows the changes until SIGTERM or Ctrl-C. It renders the
 template, replaces the file atomically, and runs CMD: at the start, and whenever
@@ -98,6 +99,21 @@ struct Instance {
     labels: BTreeMap<String, String>,
     /// The indexes of its GPUs.
     gpus: Vec<u32>,
+}
+
+impl Instance {
+    fn new(held: &v1::Allocation, port: &v1::Port) -> Instance {
+        Instance {
+            name: held.name.clone(),
+            endpoint: held.endpoint(port),
+            address: held.address.clone(),
+            port: port.number,
+            worker: held.worker.clone(),
+            owner: held.owner.clone(),
+            labels: held.labels.clone(),
+            gpus: held.gpus.iter().map(|gpu| gpu.index).collect(),
+        }
+    }
 }
 
 // The flags that select the instances and their port.
@@ -156,7 +172,12 @@ impl Query {
     }
 
     fn instances(&self, copy: &Follow) -> Vec<Instance> {
-        copy.allocations().values().filter_map(|held| self.instance(held)).collect()
+        let is_named =
+            |held: &v1::Allocation| self.name.as_ref().is_none_or(|name| *name == held.name);
+        let service =
+            copy.allocations().values().filter(|held| is_named(held) && self.accepts_owner(held));
+        let servers = discover(service, self.port.as_deref());
+        servers.into_iter().map(|(held, port)| Instance::new(held, port)).collect()
     }
 
     fn accepts_owner(&self, held: &v1::Allocation) -> bool {
@@ -166,22 +187,6 @@ impl Query {
             (None, Some(user)) => by == user || by == "unix:root" || !is_user_name(by),
             (None, None) => true,
         }
-    }
-
-    fn instance(&self, held: &v1::Allocation) -> Option<Instance> {
-        let is_named = self.name.as_ref().is_none_or(|name| *name == held.name);
-        let port = held.discoverable_port(self.port.as_deref());
-        let port = port.filter(|_| is_named && self.accepts_owner(held))?;
-        Some(Instance {
-            name: held.name.clone(),
-            endpoint: held.endpoint(port),
-            address: held.address.clone(),
-            port: port.number,
-            worker: held.worker.clone(),
-            owner: held.owner.clone(),
-            labels: held.labels.clone(),
-            gpus: held.gpus.iter().map(|gpu| gpu.index).collect(),
-        })
     }
 
     /// Explains why the copy has no discoverable instance.
@@ -200,11 +205,19 @@ impl Query {
             Some(held) if held.is_private() => format!("{name} is private"),
             Some(held) if !held.loopback_ports.is_empty() => {
                 format!(
-                    "{name} lacks {port} that listens at {}, and not only on loopback",
+                    "{name} lacks {port} that listens at {}, and not only on loopback or at \
+                     another address",
                     held.address
                 )
             }
-            Some(held) if held.phase() == v1::Phase::Bound => format!("{name} lacks {port}"),
+            Some(held) if held.worker_lost && held.lease_ended => {
+                format!("the lease of {name} has ended, and its worker {} is LOST", held.worker)
+            }
+            Some(held)
+                if held.phase() == v1::Phase::Bound || held.discoverable_port(None).is_some() =>
+            {
+                format!("{name} lacks {port}")
+            }
             Some(held) => format!("{name} is {}, and not BOUND", held.phase().as_str_name()),
         }
     }
