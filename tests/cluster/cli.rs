@@ -67,7 +67,7 @@ fn allocation() -> Value {
         "changed_at_ms": "number", "changed_by": "string?",
         "program": "string?", "stop": "object?", "preemptible": "bool",
         "priority": "number", "time_ms": "number?", "remaining_ms": "number?", "notice": "string?",
-        "slot": "string?", "worker_lost": "bool",
+        "slot": "string?", "worker_lost": "bool", "uncollected": "bool",
         "confirm_within_ms": "number", "swaps": "number", "cpus": "number",
         "memory_bytes": "number",
     })

@@ -24,6 +24,7 @@ mod enforcement;
 mod field_failures;
 mod gpus;
 mod grpc;
+mod handover;
 mod history;
 mod hostile_processes;
 mod identity;

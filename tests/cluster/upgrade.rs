@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use itertools::Itertools as _;
-use portwarden_table::FEATURE_LEVEL;
+use portwarden_table::{FEATURE_LEVEL, SERVICES_LEVEL};
 use serde_json::Value;
 
 use crate::backup::{restored, same_holdings};
@@ -240,12 +240,16 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
         let level = FEATURE_LEVEL.to_string();
         let raise = ["member", "set-feature-level", &level];
         cluster.cli(&raise).refused(4, "supports feature levels up to");
+        let handover = ["allocate", "b", "--worker", "w", "--ports", "1", "--handover"];
+        for node in &cluster.nodes {
+            let refused = cluster.cli_at(&node.client(), &handover);
+            assert!([2, 4].contains(&refused.code()), "{}", refused.stderr());
+        }
         assert_eq!(cluster.terminate(old_at), Some(0));
         cluster.spawn(old_at);
         wait_for("all members to support the level", || {
             (cluster.cli(&raise).code() == 0).then_some(())
         });
-        // The log now has a command that the last release cannot read.
         cluster.cli(&["member", "size", "--voters", "3"]).ok();
         cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1"]).ok();
         wait_for("the watch to print the allocation", || {
@@ -265,12 +269,30 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
         let joining = cluster.add_joining(4);
         assert_refused(&mut cluster, joining, &old);
         assert_eq!(cluster.list().len(), 1);
+
+        cluster.cli(&handover).ok();
+        wait_for("the watch to print an allocation with an unknown holder", || {
+            watch.json_lines().iter().any(|event| event["name"] == "b").then_some(())
+        });
     }
 
     // A cluster that begins with this version has the new level from its first log entry on.
     let mut cluster = Cluster::start(1);
     assert_eq!(cluster.terminate(0), Some(0));
     assert_refused(&mut cluster, 0, &old);
+
+    // 0.4.0 decodes its log before it applies the level, so a handover gives another message.
+    cluster.spawn(0);
+    cluster.leader();
+    cluster.worker("w", 40_063);
+    cluster.cli(&["allocate", "b", "--ports", "1", "--handover"]).ok();
+    assert_eq!(cluster.terminate(0), Some(0));
+    start(&mut cluster, 0, &old);
+    assert_eq!(cluster.ended(0), Some(1));
+    assert!(cluster.log(0).contains("cannot be read: UnexpectedVariant"), "{}", cluster.log(0));
+    cluster.spawn(0);
+    cluster.leader();
+    assert_eq!(cluster.list().len(), 1);
 }
 
 /// Starts a node with the last release, which must exit and name the reason.
@@ -371,8 +393,11 @@ fn continue_with_data(mut cluster: Cluster) {
     cluster.spawn(0);
     cluster.leader();
     assert_kept(&cluster);
+    let next = ["allocate", "next", "--worker", "w", "--ports", "1", "--handover", "-o", "json"];
+    if status(&cluster)["feature_level"].as_u64() < Some(SERVICES_LEVEL.into()) {
+        cluster.cli(&next).refused(4, &format!("needs feature level {SERVICES_LEVEL}"));
+    }
     cluster.cli(&["member", "set-feature-level", &FEATURE_LEVEL.to_string()]).ok();
-    let next = ["allocate", "next", "--worker", "w", "--ports", "1", "-o", "json"];
     let next = cluster.cli(&next).ok();
     cluster.kill(0);
     cluster.spawn(0);

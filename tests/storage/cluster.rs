@@ -244,6 +244,7 @@ async fn restarted_follower_catches_up() {
         first = write(&nodes, &[command]).await;
     }
     let mut expected = samples::state_of(&samples::plain());
+    expected.feature_level = table::FEATURE_LEVEL;
     for node in &nodes {
         expected.remember_member(node.id, &node.incarnation);
     }

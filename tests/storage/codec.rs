@@ -178,7 +178,7 @@ fn unsupported_format_version_is_an_error() {
 #[test]
 fn unsupported_feature_level_is_an_error() {
     let mut blocks = blocks(&samples::state());
-    assert_eq!(blocks[0][2..4], [0, FEATURE_LEVEL as u8], "the header, and its level");
+    assert_eq!(blocks[0][2..4], [0, FEATURE_LEVEL_MIN as u8], "the header, and its level");
     let (found, known) = (FEATURE_LEVEL + 1, FEATURE_LEVEL);
     blocks[0][3] = found as u8;
     assert_eq!(decode(&blocks).unwrap_err(), CodecError::FeatureLevel { found, known });

@@ -75,7 +75,12 @@ fn other_commands() -> Vec<Command> {
         make::allocate(&[make::claim("a", "w").specific(1).adopts("b")]),
         make::collect("a", Token(7), LeaseId(8), 9),
         make::allocate(&holders.map(|holder| Claim { holder, ..make::claim("a", "w") })),
+        handover(),
     ]
+}
+
+fn handover() -> Command {
+    make::allocate(&[Claim { holder: Holder::Handover, ..make::claim("a", "w").count(1) }])
 }
 
 fn record_certificates() -> Command {
@@ -154,6 +159,7 @@ pub fn tables() -> Vec<(&'static str, State)> {
         ("table-time-limits", with_time_limits()),
         ("table-overdue-victim", with_overdue_victim()),
         ("table-members", with_members()),
+        ("table-handover", with_handover()),
     ]
 }
 
@@ -165,7 +171,7 @@ fn with_gpu_choice() -> State {
 
 fn with_foreign_use() -> State {
     let register = make::register("w", make::spec(&[], &[8, 8]));
-    let mut state = State::default();
+    let mut state = samples::empty_state();
     for command in [register, make::mark_foreign_use("w", &[1])] {
         portwarden_table::apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
     }
@@ -251,7 +257,7 @@ fn with_replaced_ports() -> State {
 
 fn with_kept_ports() -> State {
     let spec = make::spec(&[("s", 1, 9)], &[]);
-    let mut state = State::default();
+    let mut state = samples::empty_state();
     for command in [
         make::register("w", WorkerSpec { identity: Some(make::booted("b")), ..spec }),
         make::allocate(&[make::claim("a", "w").count(2)]),
@@ -269,7 +275,7 @@ fn with_kept_ports() -> State {
 fn with_time_limits() -> State {
     let gpus = |name, count| [make::claim(name, "w").gpus_alone(count)];
     let timed = |ms| Terms { time: Some(Millis(ms)), ..make::waiting(LeaseId(2)) };
-    let mut state = State::default();
+    let mut state = samples::empty_state();
     let mut run = |command: &dyn Fn(&State) -> Command| {
         let command = command(&state);
         portwarden_table::apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
@@ -306,6 +312,16 @@ fn with_members() -> State {
     state
 }
 
+fn with_handover() -> State {
+    let state = samples::state_of(&[
+        Command::SetFeatureLevel { level: portwarden_table::SERVICES_LEVEL },
+        make::register("w", make::spec(&[("s", 1, 9)], &[])),
+        handover(),
+    ]);
+    assert_eq!(state.allocation_count(), 1);
+    state
+}
+
 pub fn blocks_of(state: &State, block_bytes: usize) -> Vec<Vec<u8>> {
     let mut blocks = Vec::new();
     encode_state(state, block_bytes, |block| {
@@ -332,7 +348,7 @@ pub fn encoded() -> BTreeMap<String, Vec<u8>> {
     all.insert("snapshot-head".into(), encode_head(&head()));
     all.insert("snapshot-head-of-nothing".into(), encode_head(&SnapshotHead::default()));
     let mut file = Vec::new();
-    write_snapshot(&mut file, &head(), &State::default()).unwrap();
+    write_snapshot(&mut file, &head(), &samples::empty_state()).unwrap();
     all.insert("snapshot-file".into(), file);
     all
 }

@@ -323,9 +323,14 @@ pub fn caller() -> Arc<Principal> {
     Arc::new(Principal::new("team-a", Role::Scheduler, scope).expect("a valid name"))
 }
 
+/// An empty table of the oldest release, so that a new feature level changes no golden bytes.
+pub fn empty_state() -> State {
+    State::at_level(portwarden_table::FEATURE_LEVEL_MIN)
+}
+
 /// The table after these commands.
 pub fn state_of(commands: &[Command]) -> State {
-    let mut state = State::default();
+    let mut state = empty_state();
     for command in commands {
         apply(&mut state, &ORIGIN, command);
     }

@@ -113,6 +113,13 @@ impl Claim {
         self
     }
 
+    /// Leaves the instance to `portwarden run NAME --grant TOKEN`, which the caller starts on the
+    /// granted worker within a minute. The claim cannot have a lease, or be bound.
+    pub fn handover(mut self) -> Self {
+        self.0.holder = Some(v1::Holder::HANDOVER);
+        self
+    }
+
     /// Replaces the cluster's default for the time from the grant to the confirmation.
     pub fn confirm_within(mut self, time: Duration) -> Self {
         self.0.confirm_within_ms = ms(time);

@@ -1,10 +1,11 @@
-//! Helpers for the holder of a claim: a `run`, a hold or a submitted job.
+//! Helpers for the holder of a claim: a `run`, a hold, a submitted job or a handover.
 
-use crate::v1::holder::{Hold, Kind};
+use crate::v1::holder::{Handover, Hold, Kind};
 use crate::v1::{Allocation, Holder, Runner, SubmittedJob, WaitingRequest};
 
 impl Holder {
     pub const HOLD: Holder = Holder { kind: Some(Kind::Hold(Hold {})) };
+    pub const HANDOVER: Holder = Holder { kind: Some(Kind::Handover(Handover {})) };
 
     pub fn job(&self) -> Option<&SubmittedJob> {
         match &self.kind {
@@ -34,6 +35,10 @@ impl From<SubmittedJob> for Holder {
 impl Allocation {
     pub fn is_hold(&self) -> bool {
         self.holder == Some(Holder::HOLD)
+    }
+
+    pub fn is_handover(&self) -> bool {
+        self.holder == Some(Holder::HANDOVER)
     }
 
     pub fn job(&self) -> Option<&SubmittedJob> {

@@ -306,6 +306,13 @@ impl Claim {
         if let Holder::Run(requester) = &self.holder {
             requester.validate().map_err(|e| e.within("holder.run"))?;
         }
+        if self.holder == Holder::Handover
+            && (self.lease.is_some() || self.bound || self.adopt.is_some())
+        {
+            let limit = "used without lease, bound and adopt, because `portwarden run` confirms \
+                         the allocation on its own lease";
+            return Err(Invalid::new("holder", "handover", limit));
+        }
         if let Some(handle) = &self.adopt {
             self.validate_adoption(handle)?;
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
 
+use crate::levels::{FEATURE_LEVEL_MIN, SERVICES_LEVEL};
 use crate::limits::ADDRESS_MAX_BYTES;
 use crate::name::{InstanceName, Invalid, Uid, check_text};
 
@@ -17,17 +18,27 @@ pub enum Holder {
     /// `portwarden hold`.
     Hold,
     Job(Arc<SubmittedJob>),
+    /// A scheduler hands the grant to a `portwarden run` on the granted worker (decision 45).
+    Handover,
 }
 
 impl Holder {
     /// Whether the holder starts its program only after [`Command::Collect`](crate::Command).
     pub fn collects(&self) -> bool {
-        matches!(self, Holder::Run(_) | Holder::Job(_))
+        matches!(self, Holder::Run(_) | Holder::Job(_) | Holder::Handover)
+    }
+
+    /// The lowest feature level at which all nodes can decode this holder.
+    pub(crate) fn feature_level(&self) -> u32 {
+        match self {
+            Holder::Scheduler | Holder::Run(_) | Holder::Hold | Holder::Job(_) => FEATURE_LEVEL_MIN,
+            Holder::Handover => SERVICES_LEVEL,
+        }
     }
 
     pub(crate) fn data_bytes(&self) -> usize {
         match self {
-            Holder::Scheduler | Holder::Hold => 0,
+            Holder::Scheduler | Holder::Hold | Holder::Handover => 0,
             Holder::Run(requester) => requester.boot_id.len(),
             Holder::Job(job) => {
                 job.submission.as_str().len()

@@ -6,7 +6,11 @@
 //! on it in the rule. Until then, the rules change freely.
 
 /// The highest feature level that this build supports, and the level of a new table.
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 /// The lowest feature level whose rules this build has. A node refuses a snapshot of a lower level,
 /// and a log that begins at one.
 pub const FEATURE_LEVEL_MIN: u32 = 7;
+
+/// The level of the rules for services, such as the handover of a grant to `portwarden run`
+/// (decision 45).
+pub const SERVICES_LEVEL: u32 = 8;

@@ -151,7 +151,7 @@ json_objects! {
         remaining_ms,
         notice: non_empty(&a.notice),
         slot: non_empty(&a.slot),
-        worker_lost,
+        worker_lost, uncollected,
     }
 
     Stop(s: v1::Stop) {

@@ -166,6 +166,21 @@ impl Acquirer {
         }
     }
 
+    /// Looks up the offer that another process has requested under the name of the claim.
+    pub(super) async fn find_offer(&mut self) -> Result<v1::Allocation, RunError> {
+        loop {
+            let found = self.client.get(&self.spec.claim.name, None).await;
+            match found.map_err(RunError::Call) {
+                Ok(found) => return Ok(found.allocation.unwrap_or_default()),
+                Err(RunError::Call(error)) if error.code() == Some(Code::NotFound) => {
+                    return Err(RunError::GrantLost(error.to_string()));
+                }
+                Err(error) if is_transient(&error) => self.pause_after(error).await?,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
     /// The offers of all ranks, after [`Acquirer::wait_for_offer`] has returned that of the first
     /// one.
     pub fn offers(&self) -> &[v1::Allocation] {
@@ -227,7 +242,8 @@ impl Acquirer {
                 Ok(Some(found)) if Some(found.lease) == own_lease => {
                     release_allocation(client, &found, None).await?;
                 }
-                Ok(Some(found)) if found.uncollected => {
+                // The scheduler of a handover may have started another process for it.
+                Ok(Some(found)) if found.uncollected && !found.is_handover() => {
                     client.cancel(&[(&found).into()]).await?;
                 }
                 Err(error) if error.code() != Some(Code::NotFound) => return Err(error),

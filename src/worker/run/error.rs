@@ -72,6 +72,9 @@ pub enum RunError {
     /// it.
     #[error("the grant was lost before the start: {0}")]
     GrantLost(String),
+    /// The grant of `run --grant` has ended, is in use, or does not fit the job.
+    #[error("started no program in the grant {name}: {why}")]
+    UnusableGrant { name: String, why: String },
     #[error("cannot use this host: {0}")]
     Host(#[from] io::Error),
     /// A signal arrived while the program did not run.

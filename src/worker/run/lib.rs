@@ -27,6 +27,7 @@
 //! - The time limit is over, or the cluster stops the program for another reason: see
 //!   [`deadlines`].
 //! - Another process has waited for the allocation: step 1 is only [`Acquirer::collect`].
+//! - A scheduler has requested the allocation, and names it with `--grant`: see [`handover`].
 //! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
 //! - The program is one rank of a job on several machines: see [`gang`].
 //! - The lease is lost: see [`tenure`].
@@ -48,6 +49,7 @@ mod freeze;
 mod gang;
 mod gpu_names;
 mod gpu_warnings;
+mod handover;
 mod health;
 mod machine;
 mod memory;
@@ -107,14 +109,21 @@ const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Runs a program until it ends. Returns its exit code as a shell does: 128 plus the signal's
 /// number if a signal ended it.
 ///
+/// With `handed_over`, the program runs in the grant that has this fencing token and the name of
+/// the job.
+///
 /// The future must run on the main thread, because it takes over the signals and the children of
 /// this process.
-pub async fn run(client: Client, job: JobSpec) -> Result<u8, RunError> {
+pub async fn run(
+    client: Client,
+    mut job: JobSpec,
+    handed_over: Option<u64>,
+) -> Result<u8, RunError> {
     const CTRL_C: Received = Received { signal: Signal::INT, sender: Sender::Terminal };
     const INTERRUPTED: u8 = 128 + Signal::INT.as_raw() as u8;
     let mut signals = Signals::listen()?;
     let ended = loop {
-        match run_job(&client, &job, &mut signals).await {
+        match run_job(&client, &mut job, handed_over, &mut signals).await {
             Err(RunError::Requeue(why)) => {
                 warn!("{why}; the program starts again at its next turn")
             }
@@ -178,10 +187,21 @@ pub async fn unless_signalled<T>(
     }
 }
 
-async fn run_job(client: &Client, job: &JobSpec, signals: &mut Signals) -> Result<u8, RunError> {
+async fn run_job(
+    client: &Client,
+    job: &mut JobSpec,
+    handed_over: Option<u64>,
+    signals: &mut Signals,
+) -> Result<u8, RunError> {
     let mut acquirer =
         Acquirer::new(client, Arc::new(ThisMachine), job.grant.clone(), Launch::Here);
-    let grant = unless_signalled(acquirer.acquire(job.contained.is_some()), signals).await;
+    let acquire = async {
+        match handed_over {
+            Some(token) => handover::collect(&mut acquirer, job, token).await,
+            None => acquirer.acquire(job.contained.is_some()).await,
+        }
+    };
+    let grant = unless_signalled(acquire, signals).await;
     acquirer.abandon().await;
     run_in(client.clone(), job, signals, grant?, || {}).await
 }

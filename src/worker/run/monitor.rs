@@ -12,6 +12,7 @@
 //! |---|---|
 //! | granted | the program continues |
 //! | refused, because the uid has ended | the program must stop, except after a restore: any caller may have used the uid since |
+//! | refused, because another allocation fills the slot | `run` adopts without the slot |
 //! | refused, because another allocation has the name, a port or a GPU | the program must stop if that one is older, has the same owner, and is alive on this host; otherwise `run` retries |
 //! | refused for another reason, or without a response | `run` retries |
 
@@ -21,7 +22,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Watch};
 use portwarden_probes::gpus::NoGpus;
-use portwarden_probes::{Host as _, Linux, SampleRequest, boot_id, start_ticks};
+use portwarden_probes::{Host as _, Linux, SampleRequest, boot_id, own_runner, start_ticks};
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_proto::{Reason, ms, v1};
 use portwarden_table::{Revision, limits};
@@ -33,7 +34,7 @@ use tracing::{debug, warn};
 
 use super::deadlines::Deadlines;
 use super::error::RunError;
-use super::tenure::is_same_allocation;
+use super::tenure::{is_same_allocation, is_same_or_adopted};
 
 /// Delay after a failed watch, lookup or adoption.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -124,7 +125,13 @@ impl Monitor {
     /// which the allocation was in order, or `None` if the caller has to try again.
     async fn look_up(&mut self) -> Result<Option<u64>, RunError> {
         let missing = match self.client.get(&self.held.name, None).await {
-            Ok(v1::GetResponse { allocation: Some(found), revision }) if self.is_own(&found) => {
+            Ok(v1::GetResponse { allocation: Some(found), revision })
+                if matches!(
+                    is_same_or_adopted(&self.client, &self.held, &found).await,
+                    Ok(true)
+                ) =>
+            {
+                self.held.granted_by.clone_from(&found.granted_by);
                 self.deadlines.observe(&found);
                 if found.token != self.held.token {
                     self.held.token = found.token;
@@ -146,18 +153,19 @@ impl Monitor {
     /// lookup.
     async fn adopt(&mut self, missing: String) -> Result<(), RunError> {
         let handle = self.handle().map_err(|why| RunError::Gone(format!("{missing}; {why}")))?;
-        let claims = vec![adoption(&self.held, handle)];
-        let preemptible = self.held.preemptible;
-        let time_ms =
-            self.deadlines.remaining().map_or(0, |left| ms(left).max(limits::SPAN_MIN_MS));
-        let request = v1::AllocateRequest { claims, preemptible, time_ms, ..Default::default() };
+        let claim = adoption(&self.held, handle);
+        let mut result = self.submit(claim.clone()).await;
 
-        let mut result = self.client.submit(request.clone()).await;
-        // The quota in the backup may allow less time. Without a time, the allocation gets that
-        // maximum.
-        if result.as_ref().is_err_and(|error| error.code() == Some(Code::PermissionDenied)) {
-            result = self.client.submit(v1::AllocateRequest { time_ms: 0, ..request }).await;
+        // The slot is filled, or this caller may not replace its occupant on a lost worker. The
+        // ports and GPUs must be in the table anyway.
+        let may_lack_slot = |error: &ClientError| {
+            error.reason() == Some(Reason::NameTaken)
+                || error.code() == Some(Code::PermissionDenied)
+        };
+        if !claim.slot.is_empty() && result.as_ref().is_err_and(may_lack_slot) {
+            result = self.submit(v1::Claim { slot: String::new(), ..claim }).await;
         }
+
         let error = match result {
             Ok(mut granted) => {
                 // After a restore, this client may have a new certificate, and so another name as a
@@ -196,6 +204,23 @@ impl Monitor {
              yet: {error}"
         ));
         Ok(())
+    }
+
+    /// Requests an adoption on the terms of the allocation, with the rest of its time limit.
+    async fn submit(&self, claim: v1::Claim) -> Result<v1::AllocateResponse, ClientError> {
+        let (claims, preemptible) = (vec![claim], self.held.preemptible);
+        let time_ms =
+            self.deadlines.remaining().map_or(0, |left| ms(left).max(limits::SPAN_MIN_MS));
+        let request = v1::AllocateRequest { claims, preemptible, time_ms, ..Default::default() };
+
+        match self.client.submit(request.clone()).await {
+            // The quota in the backup may allow less time. Without a time, the allocation gets that
+            // maximum.
+            Err(error) if error.code() == Some(Code::PermissionDenied) => {
+                self.client.submit(v1::AllocateRequest { time_ms: 0, ..request }).await
+            }
+            result => result,
+        }
     }
 
     /// The handle for an adoption. The processes of a container or a cgroup do not descend from
@@ -310,10 +335,13 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
         labels: held.labels.clone(),
         program: held.program.clone(),
         // The process that has requested the grant may be on another machine.
-        holder: match held.requester() {
-            Some(_) => held.runner.clone().map(v1::Holder::from),
-            None => held.holder.clone(),
+        holder: if held.requester().is_some() || held.is_handover() {
+            let runner = held.runner.clone().or_else(|| own_runner().ok());
+            runner.map(v1::Holder::from)
+        } else {
+            held.holder.clone()
         },
+        slot: held.slot.clone(),
         adopt: Some(handle),
         ..Default::default()
     }
@@ -365,6 +393,28 @@ mod tests {
         assert!((500_000..=600_000).contains(&found.time_ms), "{}", found.time_ms);
         client.release("late", found.token).await.unwrap();
         assert!(matches!(monitor.look_up().await, Err(RunError::Gone(_))));
+    }
+
+    #[tokio::test]
+    async fn adoption_keeps_its_slot_unless_that_is_filled() {
+        let (_, client) = start_node().await;
+        let template = client.get("a", None).await.unwrap().allocation.unwrap();
+        for (name, number, expected_slot) in [("web.1", 40010, "web"), ("web.2", 40011, "")] {
+            let mut held = v1::Allocation {
+                name: name.into(),
+                slot: "web".into(),
+                holder: Some(v1::Holder::HANDOVER),
+                ..template.clone()
+            };
+            held.ports[0].number = number;
+            let mut monitor =
+                Monitor::new(client.clone(), held, Arc::default(), Deadlines::default());
+            monitor.look_up().await.unwrap();
+
+            let found = client.get(name, None).await.unwrap().allocation.unwrap();
+            assert_eq!(found.slot, expected_slot);
+            assert_eq!(found.runner, Some(own_runner().unwrap()));
+        }
     }
 
     #[tokio::test]

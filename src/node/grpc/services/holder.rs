@@ -10,9 +10,10 @@ pub fn parse(holder: Option<&v1::Holder>) -> Result<Holder, Invalid> {
     let Some(holder) = holder else { return Ok(Holder::Scheduler) };
     let in_field = |field: &str, error| Invalid { field: format!("holder.job.{field}"), ..error };
     Ok(match &holder.kind {
-        None => return Err(Invalid::new("holder", "", "one of run, hold and job")),
+        None => return Err(Invalid::new("holder", "", "one of run, hold, job and handover")),
         Some(Kind::Run(requester)) => Holder::Run(parse_runner(requester.clone())),
         Some(Kind::Hold(_)) => Holder::Hold,
+        Some(Kind::Handover(_)) => Holder::Handover,
         Some(Kind::Job(job)) => {
             let array = holder.array().map(InstanceName::parse).transpose();
             Holder::Job(Arc::new(SubmittedJob {
@@ -35,6 +36,7 @@ pub fn message(holder: &Holder) -> Option<v1::Holder> {
         Holder::Scheduler => None,
         Holder::Run(requester) => Some(runner_message(requester).into()),
         Holder::Hold => Some(v1::Holder::HOLD),
+        Holder::Handover => Some(v1::Holder::HANDOVER),
         Holder::Job(job) => Some(v1::Holder::from(v1::SubmittedJob {
             submission: job.submission.to_string(),
             array: job.array.as_ref().map(ToString::to_string).unwrap_or_default(),

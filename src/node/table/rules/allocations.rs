@@ -13,7 +13,7 @@ use crate::allocation::{
     Replacement,
 };
 use crate::claim::{PortRequest, Ports};
-use crate::holder::Runner;
+use crate::holder::{Holder, Runner};
 use crate::limits::{CONFLICTS_PER_ALLOCATION_MAX, CONFLICTS_PER_RANGE_DIVISOR, SWAPS_MAX};
 use crate::name::{InstanceName, Invalid, LeaseId, Port, Revision, Token};
 use crate::outcome::{Event, Outcome};
@@ -132,7 +132,9 @@ impl Change<'_> {
             return Ok(Outcome::Attached(held));
         }
 
-        if held.runner.is_some() || held.phase != Phase::Reserved {
+        // A backup may lack the runner. Unlike a job, a handover has no other record of its start.
+        let may_have_started = held.claim.holder == Holder::Handover && !held.uncollected;
+        if held.runner.is_some() || held.phase != Phase::Reserved || may_have_started {
             return Err(Refusal::Collected { name: name.clone() });
         }
         if held.lease != Some(lease) {

@@ -179,8 +179,8 @@ impl Change<'_> {
         self.remember_stop(&held.claim, held.granted_by.as_deref(), kind);
 
         // A waiting `run` must see the mark. The scheduler of a job may be down, and its next claim
-        // is refused anyway.
-        if held.uncollected && matches!(held.claim.holder, Holder::Job(_)) {
+        // is refused anyway. The `run` of a handover never makes a claim.
+        if held.uncollected && matches!(held.claim.holder, Holder::Job(_) | Holder::Handover) {
             self.free(&marked, ReleaseReason::ByHolder, false);
             return Ok(Outcome::Stopping(None));
         }

@@ -446,6 +446,24 @@ fn certificates() -> Vec<Command> {
     vec![Command::RecordCertificates { records }, revoke("e1"), revoke("e1"), revoke("e2")]
 }
 
+/// Three handovers: one expires, one is stopped, and one is collected. The table is at revision
+/// `now`.
+fn handovers(now: u64) -> Vec<Command> {
+    let (lease, token) = (LeaseId(now + 1), Token(now + 3));
+    let handed = |name| Claim { holder: Holder::Handover, ..claim(name, "h1").count(1) };
+    vec![
+        grant_lease(10_000),
+        register("h1", spec(&[("service", 46000, 46003)], &[])),
+        allocate(&["ha", "hb", "hc"].map(handed)),
+        unconfirmed("ha", token.0, token.0),
+        stop("hb", token, "surplus"),
+        collect("hc", token, lease, 7),
+        collect("hc", token, lease, 8),
+        take_over("hc", token, lease, true),
+        stop("hc", token, "surplus"),
+    ]
+}
+
 fn golden_identity(boot: &str) -> WorkerIdentity {
     let (machine_id, boot_id) = ("m-1".into(), boot.into());
     WorkerIdentity { machine_id, boot_id, namespace: 4026531840, cookie: 0 }
@@ -472,19 +490,28 @@ fn seen_gone(name: &str, token: u64, version: u64, seen: u64) -> Command {
 fn play(level: u32) -> String {
     let mut state = State::at_level(level);
     let mut played = String::new();
-    let groups = script().into_iter().chain(features());
-    for (group, commands) in groups {
-        writeln!(played, "# {group}").unwrap();
-        for command in commands {
-            let (applied, _) = apply(&mut state, &ORIGIN, &command);
-            check_invariants(&state).unwrap();
-            writeln!(played, "{}: {}", command.kind(), answer(&applied.outcome)).unwrap();
-            for (applied, _) in settle(&mut state, &ORIGIN) {
-                writeln!(played, "dispatch: revision {}", applied.revision).unwrap();
-            }
-        }
-        writeln!(played, "revision {} digest {}\n", state.revision, digest(&state)).unwrap();
+    for (group, commands) in script().into_iter().chain(features()) {
+        played += &play_group(&mut state, group, commands);
     }
+
+    if level >= SERVICES_LEVEL {
+        let commands = handovers(state.revision.0);
+        played += &play_group(&mut state, "handovers", commands);
+    }
+    played
+}
+
+fn play_group(state: &mut State, group: &str, commands: Vec<Command>) -> String {
+    let mut played = format!("# {group}\n");
+    for command in commands {
+        let (applied, _) = apply(state, &ORIGIN, &command);
+        check_invariants(state).unwrap();
+        writeln!(played, "{}: {}", command.kind(), answer(&applied.outcome)).unwrap();
+        for (applied, _) in settle(state, &ORIGIN) {
+            writeln!(played, "dispatch: revision {}", applied.revision).unwrap();
+        }
+    }
+    writeln!(played, "revision {} digest {}\n", state.revision, digest(state)).unwrap();
     played
 }
 

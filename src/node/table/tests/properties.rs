@@ -594,6 +594,10 @@ fn of_run(claim: Claim) -> Claim {
     Claim { name, holder: Holder::Run(crate::testing::make::runner(1)), bound: false, ..claim }
 }
 
+fn for_handover(claim: Claim) -> Claim {
+    Claim { holder: Holder::Handover, ..of_run(claim) }
+}
+
 /// Commands of clients, and the reclaims by the leader.
 fn any_holder_op() -> impl Strategy<Value = Op> {
     let lease = || proptest::option::weighted(0.6, 0..=SOME);
@@ -611,6 +615,7 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         6 => lease().prop_map(Op::FormerHolder),
         3 => (any_claim(), lease())
             .prop_map(|(claim, on)| Op::Allocate(vec![of_run(claim)], on, None)),
+        2 => any_claim().prop_map(|claim| Op::Allocate(vec![for_handover(claim)], None, None)),
         2 => (any_target(), 0..=SOME, 1..3u32)
             .prop_map(|(target, to, pid)| Op::Collect(target, to, pid)),
         3 => (any_claim(), lease())
@@ -742,7 +747,7 @@ fn shown(state: &State) -> Model {
         ReleaseReason::Reclaimed { cause, .. } => cause.name(),
     };
     let worker = |w: &Arc<Worker>| (w.name.clone(), host(w));
-    let allocation = |a: &Arc<Allocation>| (a.name().clone(), held(a));
+    let allocation = |a: &Arc<Allocation>| (a.name().clone(), held(state, a));
     Model {
         revision: state.revision.0,
         workers: state.workers_after(None).map(worker).collect(),
@@ -755,7 +760,7 @@ fn shown(state: &State) -> Model {
     }
 }
 
-fn held(a: &Allocation) -> Held {
+fn held(state: &State, a: &Allocation) -> Held {
     let mut ports = vec![vec![]; a.claim.ports.len()];
     a.ports.iter().for_each(|p| ports[usize::from(p.request)].push(p.number));
     Held {
@@ -778,6 +783,7 @@ fn held(a: &Allocation) -> Held {
         uncollected: a.uncollected,
         runner: a.runner.clone(),
         loopback: a.loopback_ports.iter().copied().collect(),
+        silent: a.worker_lost && state.worker(&a.worker).unwrap().phase != WorkerPhase::Lost,
     }
 }
 

@@ -126,6 +126,8 @@ enum Line {
         /// The claim is that of a job of the array `sweep`, in this generation.
         #[arg(key)]
         job: Option<u64>,
+        #[arg(key, optional)]
+        handover: bool,
         /// A worker such as `w`, or one of its GPUs, as in `"w:1"`.
         #[arg(key)]
         exclude: Option<String>,
@@ -377,6 +379,7 @@ impl goldenscript::Runner for Runner {
                 time,
                 run,
                 job,
+                handover,
                 exclude,
                 cpus,
                 memory_gib,
@@ -399,7 +402,8 @@ impl goldenscript::Runner for Runner {
                     asked.exclusions.insert(on.parse()?, gpu.parse::<u32>().into_iter().collect());
                 }
                 let run = run.map(|pid| Holder::Run(runner(pid)));
-                let holder = run.or(job.map(job_of_sweep)).unwrap_or_default();
+                let handover = handover.then_some(Holder::Handover);
+                let holder = run.or(job.map(job_of_sweep)).or(handover).unwrap_or_default();
                 self.gang.push(Claim { lease: lease.map(LeaseId), holder, ..asked });
                 if context.tags.contains("gang") {
                     return Ok(String::new());

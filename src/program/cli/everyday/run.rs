@@ -43,10 +43,7 @@ const NAME_STEM_BYTES: usize = 32;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    mut_arg("worker", |arg| arg.help(
-        "Worker to run on; another machine is reached with ssh [default: this machine]"
-    )),
-    mut_arg("gpu", |arg| arg.help_heading(None::<&'static str>)),
+    mut_group("some-ports", |group| group.arg("grant")),
     override_usage = "portwarden run [OPTIONS] [NAME] -- <CMD>...",
     after_long_help = "Examples:
   portwarden run --gpus 1 -- python train.py
@@ -84,6 +81,10 @@ TORCH_ELASTIC_SHUTDOWN_TIMEOUT, it lets torchrun wait as long for its workers.
 If NAME is a `portwarden hold` of yours, the program runs in it, with its time
 limit and priority. The hold stays afterwards, unless the job was asked to stop
 or `run` has received SIGTERM.
+
+With --grant, `run` requests nothing, and NAME gets no prefix. Of several `run`s
+for one grant, only one starts its program. The others exit with code 4, as they
+do if the grant has ended.
 
 {port}, {ports}, {port:NAME}, {gpus}, {address} and {cidfile} are replaced in
 the arguments, except after a $. The environment has PORT (the first port),
@@ -134,7 +135,7 @@ The program has the terminal, the pipes and the job control that it has under
 
 The exit code is that of the program, or 128 + n if signal n ended it.
 Otherwise:
-  4        the allocation is lost, or the worker is unusable
+  4        the allocation is lost, or the worker or --grant is unusable
   5        nothing was free within --wait, or the request can never fit
   6        the program was not ready in time, or the lease or ssh was lost
   75       the program was preempted, or evicted for maintenance
@@ -144,6 +145,30 @@ Otherwise:
            program's GPUs were idle for longer than the quota allows"
 )]
 pub struct Args {
+    #[command(flatten)]
+    job: JobFlags,
+    /// Run on this machine in the grant NAME, which has this fencing token; a scheduler has
+    /// requested it, as with `allocate --handover`
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        value_parser = parse::FencingToken,
+        requires = "name",
+        conflicts_with_all = ["ClaimFlags", "RankFlags", "nodes", "private", "requeue"],
+        help_heading = "Advanced"
+    )]
+    grant: Option<u64>,
+}
+
+// The flags that `run` shares with `submit`.
+#[derive(Debug, clap::Args)]
+#[command(
+    mut_arg("worker", |arg| arg.help(
+        "Worker to run on; another machine is reached with ssh [default: this machine]"
+    )),
+    mut_arg("gpu", |arg| arg.help_heading(None::<&'static str>)),
+)]
+pub struct JobFlags {
     /// Name of the job; that of a Unix user gets a prefix, as in alice/train [default: the
     /// program's name with a random suffix]
     #[arg(value_parser = parse::name::<InstanceName>)]
@@ -268,10 +293,26 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
+    start_log(&args.job.log(&globals))?;
+    match args.grant {
+        Some(token) => run_in_grant(args.job, token, globals).await,
+        None => request_and_run(args.job, globals).await,
+    }
+}
+
+async fn run_in_grant(args: JobFlags, token: u64, globals: Globals) -> anyhow::Result<()> {
+    let job = to_unchecked_job(args, &globals)?;
+    check_executable(&job.command[0])?;
+    globals.wait_for_up(job.grant.retry_timeout()).await?;
+
+    let client = globals.patient_client()?;
+    exit_with(run::run(client, job, Some(token)).await.or_else(to_exit_code)?)
+}
+
+async fn request_and_run(args: JobFlags, globals: Globals) -> anyhow::Result<()> {
     let anywhere = args.is_anywhere();
     let has_placement = args.claim.has_placement();
     let log = args.log(&globals);
-    start_log(&log)?;
     let mut job = to_job(args, &globals)?;
     check_executable(&job.command[0])?;
     globals.wait_for_up(job.grant.retry_timeout()).await?;
@@ -312,7 +353,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     }
 
     tokio::spawn(mention_other_machines(client.clone(), job.grant.claim.clone()));
-    exit_with(run::run(client, job).await.or_else(to_exit_code)?)
+    exit_with(run::run(client, job, None).await.or_else(to_exit_code)?)
 }
 
 /// Fails if the program cannot be started, with advice for a script.
@@ -349,7 +390,14 @@ async fn mention_other_machines(client: Client, claim: v1::Claim) {
     }
 }
 
-pub(crate) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
+pub(crate) fn to_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec> {
+    let job = to_unchecked_job(args, globals)?;
+    run::check_command(&job.command, &job.grant.claim).map_err(usage)?;
+    Ok(job)
+}
+
+/// Like [`to_job`], but the command may use ports and GPUs that the flags do not request.
+fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec> {
     let confirm_within = args.claim.confirm_within;
     let anywhere = args.is_anywhere();
     let name = args.name.unwrap_or_else(|| generated_name(&args.command[0]));
@@ -368,7 +416,6 @@ pub(crate) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<JobSpec> {
         prepare_gang(&mut claim, nodes)?;
     }
 
-    run::check_command(&args.command, &claim).map_err(usage)?;
     if let Some(within) = confirm_within
         && within < args.start_timeout
     {
@@ -499,7 +546,7 @@ pub(crate) fn generated_name(program: &OsStr) -> String {
     format!("{stem:.NAME_STEM_BYTES$}-{:08x}", uuid::Uuid::new_v4().as_fields().0)
 }
 
-impl Args {
+impl JobFlags {
     pub(crate) fn is_anywhere(&self) -> bool {
         self.anywhere || self.nodes > Some(1)
     }
@@ -532,7 +579,10 @@ pub(crate) fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
         RunError::Call(error) => error.into(),
         RunError::NoPortLeft(_) => failure(NOTHING_FITS, text),
         RunError::NotGranted(_) => not_granted(text),
-        RunError::Elsewhere(_) | RunError::Gone(_) | RunError::Held(_) => conflict(text),
+        RunError::Elsewhere(_)
+        | RunError::Gone(_)
+        | RunError::Held(_)
+        | RunError::UnusableGrant { .. } => conflict(text),
         RunError::NotListening { .. }
         | RunError::NotHealthy { .. }
         | RunError::PortClosing { .. }

@@ -72,7 +72,7 @@ with an outer `portwarden run`. Exit code 5: the job can never fit."
 )]
 pub struct Args {
     #[command(flatten)]
-    pub run: crate::everyday::run::Args,
+    pub run: crate::everyday::run::JobFlags,
     /// One job for each index {i}, such as 1-200; also 1,5,9 or 0-90:10, and 1-200%4 runs 4 at a
     /// time
     #[arg(long, value_name = "INDEXES")]
