@@ -1,6 +1,8 @@
 //! Leases through the CLI: a lease keeps its allocations, and they end when it expires or is
 //! revoked.
 
+use std::time::{Duration, Instant};
+
 use serde_json::Value;
 
 use crate::spawned::Spawned;
@@ -59,6 +61,25 @@ fn lease_survives_crash_of_the_leader() {
     });
     keeper.assert_running();
     cluster.cli(&["lease", "get", &lease]).ok();
+}
+
+/// The leader of two nodes stays in its term while its follower is paused.
+#[test]
+#[ignore = "slow"]
+fn time_without_a_quorum_does_not_count_for_a_lease() {
+    let [ttl, outage, tolerance] = [10, 6, 1].map(Duration::from_secs);
+    let cluster = Cluster::start(2);
+    let follower = 1 - cluster.leader();
+    let began = Instant::now();
+    let lease = granted(&cluster, &format!("{ttl:?}"));
+
+    cluster.pause(follower);
+    std::thread::sleep(outage);
+    cluster.resume(follower);
+
+    ended(&cluster, &lease);
+    let lasted = began.elapsed();
+    assert!(lasted + tolerance >= ttl + outage, "the lease ended after {lasted:?}");
 }
 
 #[test]

@@ -12,8 +12,8 @@
 //! its keepalives. So the timers run on a clock of their own, which stops in these cases:
 //!
 //! - The process was paused or starved: two ticks are further apart than [`TICK_TIMEOUT`].
-//! - The leader had no contact with a quorum. It confirms its leadership before it acts on any
-//!   timer.
+//! - The leader had no contact with a quorum for [`LIVENESS_TIMEOUT`] or longer. It also confirms
+//!   its leadership before it acts on any timer.
 //! - The leader refused urgent calls because of overload.
 //!
 //! **A new leader** restarts every timer with its full duration. So a holder that renews in time
@@ -38,6 +38,7 @@ use portwarden_table::{Applied, Command, Leader, Lease, LeaseId, Millis, Outcome
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
+use super::membership_view::LIVENESS_TIMEOUT;
 use super::timer_queue::{Renewal, TICK_TIMEOUT, TimerKey, Timers};
 use crate::outcome::CallError;
 use crate::ticks::ticks;
@@ -124,6 +125,8 @@ pub(crate) async fn run(node: Node) {
     let mut every = ticks(TICK_INTERVAL);
     let timers = node.inner.leader.timers.clone();
     let mut last = Instant::now();
+    // How long the clock has run since the quorum was last missing.
+    let mut counted = Duration::ZERO;
 
     while node.runs() {
         every.tick().await;
@@ -134,6 +137,7 @@ pub(crate) async fn run(node: Node) {
         if leads != timed_term {
             timers.timers().end();
             node.inner.leader.sweeper.end();
+            counted = Duration::ZERO;
             if let Some(leader) = leads {
                 begin(&node, &timers, leader).await;
             }
@@ -150,6 +154,14 @@ pub(crate) async fn run(node: Node) {
             continue;
         }
 
+        if !node.membership_view().has_leader() {
+            // The loss of the quorum shows only after a timeout, during which the clock has run.
+            let unnoticed = std::mem::take(&mut counted).min(LIVENESS_TIMEOUT);
+            timers.timers().pause_clock(since + unnoticed);
+            continue;
+        }
+
+        counted += since;
         if timers.timers().is_due() {
             propose_due(&node, &timers, &mut last).await;
         }
