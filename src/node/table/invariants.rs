@@ -14,7 +14,7 @@ use super::allocation::{
 };
 use super::claim::{GpuChoice, Ports};
 use super::free::Free;
-use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
+use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, SERVICES_LEVEL};
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
@@ -275,7 +275,9 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if !worker.allocations.contains_key(name) {
         return fail("its worker does not list it");
     }
-    if held.worker_lost != (worker.phase == WorkerPhase::Lost) {
+    let may_be_silent =
+        worker.phase == WorkerPhase::Unverified && state.feature_level >= SERVICES_LEVEL;
+    if !may_be_silent && held.worker_lost != (worker.phase == WorkerPhase::Lost) {
         return fail("it does not show whether its worker is lost");
     }
     if held.occupied_slot().is_some_and(|slot| state.indexes.occupants.get(slot) != Some(name)) {

@@ -122,7 +122,13 @@ impl Node {
         // new allocations.
         if !sample.has_failed() {
             let can_be_ready = self.inner.leader.timers.agent_reported(worker);
-            if worker.phase == WorkerPhase::Lost && can_be_ready {
+            let was_silent = match worker.phase {
+                WorkerPhase::Unverified => {
+                    state.allocations_on(worker, None).any(|held| held.worker_lost)
+                }
+                phase => phase == WorkerPhase::Lost,
+            };
+            if was_silent && can_be_ready {
                 let name = worker.name.clone();
                 let phase = WorkerPhase::Ready;
                 commands.push(Command::SetWorkerPhase { name, phase, by: Actor::Leader(under) });

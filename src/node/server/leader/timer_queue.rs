@@ -31,6 +31,9 @@ const KEPT_PORT_TTL: Millis = Millis(3_000);
 const AWAY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long its client has to renew such a lease once the machine is back.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// After a restore, an operator lets each machine rejoin by hand. So its agent may be silent for
+/// this many times `worker_lost_after`.
+const REJOIN_FACTOR: u32 = 20;
 /// Maximum number of timers that are handled in one tick.
 const DUE_MAX: usize = 1024;
 
@@ -45,6 +48,9 @@ pub enum TimerKey {
     Overdue(InstanceName),
     /// The agent of the worker does not report.
     Silent(WorkerName),
+    /// The agent of an unverified worker does not report. This timer repeats, because the worker
+    /// keeps its phase and can get further allocations by adoption.
+    Rejoin(WorkerName),
     /// The quarantine of a port ends, on a worker without an agent.
     Quarantine(WorkerName, u16),
     /// The ports that were seen closed at this revision are no longer kept for their last holders.
@@ -232,6 +238,13 @@ impl TimerQueue {
             self.start_silence(worker);
         }
 
+        let key = TimerKey::Rejoin(worker.name.clone());
+        if !worker.has_agent() || worker.phase != WorkerPhase::Unverified {
+            self.stop(&key);
+        } else if !self.deadlines.contains_key(&key) {
+            self.start_rejoin(&worker.name);
+        }
+
         self.track_quarantines(worker);
     }
 
@@ -297,17 +310,21 @@ impl TimerQueue {
     }
 
     fn start_silence(&mut self, worker: &Worker) {
-        let name = worker.name.clone();
         let within = millis(self.lifecycle.worker_lost_after);
-        self.start(TimerKey::Silent(name.clone()), within, move |leader| {
-            let phase = WorkerPhase::Lost;
-            let by = Actor::Leader(leader);
-            Command::SetWorkerPhase { name: name.clone(), phase, by }
-        });
+        self.start(TimerKey::Silent(worker.name.clone()), within, mark_lost(worker.name.clone()));
+    }
+
+    fn start_rejoin(&mut self, worker: &WorkerName) {
+        let within = millis(self.lifecycle.worker_lost_after * REJOIN_FACTOR);
+        self.start(TimerKey::Rejoin(worker.clone()), within, mark_lost(worker.clone()));
     }
 
     /// Restarts the silence timer of a worker, unless its loss is already being proposed.
     fn agent_reported(&mut self, worker: &Worker) {
+        if self.deadlines.contains_key(&TimerKey::Rejoin(worker.name.clone())) {
+            self.start_rejoin(&worker.name);
+        }
+
         let timed = self.deadlines.get(&TimerKey::Silent(worker.name.clone()));
         if timed.map_or(expects_reports(worker), |deadline| !deadline.ending) {
             self.start_silence(worker);
@@ -403,6 +420,7 @@ impl TimerQueue {
                 self.mark_seen(name);
                 self.extended.remove(name);
                 self.stop(&TimerKey::Silent(name.clone()));
+                self.stop(&TimerKey::Rejoin(name.clone()));
                 for key in self.quarantines_on(name).iter() {
                     self.stop(key);
                 }
@@ -511,7 +529,10 @@ impl TimerQueue {
         match answer {
             // The table has applied the command, or refused it because of a change that has updated
             // the timers.
-            Ok(_) => self.stop(key),
+            Ok(_) => match key {
+                TimerKey::Rejoin(worker) => self.start_rejoin(worker),
+                _ => self.stop(key),
+            },
             // The command is proposed again. Until then the holder may renew, unless an earlier
             // proposal may still be applied.
             Err(error) => {
@@ -527,6 +548,15 @@ impl TimerQueue {
 /// already, or if it comes from a backup and its agent has not reported yet.
 fn expects_reports(worker: &Worker) -> bool {
     worker.has_agent() && !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified)
+}
+
+/// Returns a function that builds the command of a timer for a silent agent.
+fn mark_lost(name: WorkerName) -> impl Fn(Leader) -> Command {
+    move |leader| Command::SetWorkerPhase {
+        name: name.clone(),
+        phase: WorkerPhase::Lost,
+        by: Actor::Leader(leader),
+    }
 }
 
 /// Returns a function that builds the command of a timer for quarantined or kept ports.
@@ -613,6 +643,27 @@ mod tests {
         let due = timers.take_due(&mut Instant::now());
         let commands = Vec::from_iter(due.into_iter().map(|(_, command)| command));
         assert_eq!(commands, [Command::LiftQuarantine { worker, ports, by, seen }]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unverified_worker_has_time_to_rejoin_after_each_report() {
+        let (mut timers, mut state) = (leading(), State::default());
+        let name = make::worker("w");
+        let spec =
+            WorkerSpec { identity: Some(make::booted("b")), ..make::spec(&[("s", 1, 3)], &[]) };
+        apply(&mut state, &make::ORIGIN, &make::register("w", spec)).0.outcome.unwrap();
+        let state = state.restored(Millis(0));
+        timers.catch_up(&state);
+
+        let within = millis(timers.lifecycle.worker_lost_after * REJOIN_FACTOR);
+        pass(within.0 - 1).await;
+        timers.agent_reported(state.worker(&name).unwrap());
+        pass(within.0 - 1).await;
+        assert!(!timers.is_due());
+
+        pass(1).await;
+        let due = timers.take_due(&mut Instant::now());
+        assert_eq!(due, [(TimerKey::Rejoin(name.clone()), mark_lost(name)(LEADER))]);
     }
 
     async fn pass(ms: u64) {

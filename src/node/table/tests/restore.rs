@@ -56,6 +56,29 @@ fn second_restore_of_a_backup_gets_a_higher_revision() {
 }
 
 #[test]
+fn allocations_of_a_silent_unverified_worker_are_lost_until_it_reports_or_is_verified() {
+    let by = Actor::Leader(ORIGIN.leader);
+    let set = |phase| Command::SetWorkerPhase { name: worker("w"), phase, by };
+    let restored = || Table { state: backed_up().state.restored(Millis(0)), events: vec![] };
+
+    for back in [set(WorkerPhase::Ready), Command::VerifyWorker { name: worker("w"), by }] {
+        let mut t = restored();
+        t.ok(set(WorkerPhase::Lost));
+        t.noop(set(WorkerPhase::Lost));
+        t.ok(phase("w", WorkerPhase::Cordoned));
+        assert!(t.get("a").worker_lost);
+        assert_eq!(t.state.worker(&worker("w")).unwrap().phase, WorkerPhase::Unverified);
+
+        t.ok(back);
+        assert!(!t.get("a").worker_lost);
+    }
+
+    let mut old = restored();
+    old.state.feature_level = 7;
+    old.noop(set(WorkerPhase::Lost));
+}
+
+#[test]
 fn snapshot_of_a_restored_table_is_complete() {
     let restored = backed_up().state.restored(Millis(0));
     assert_eq!(rebuilt(&restored), Ok(restored));
