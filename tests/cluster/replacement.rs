@@ -107,8 +107,36 @@ fn restore_replaces_the_old_cluster_only_on_request() {
     };
     use_restored("");
     cli(&cache, &old.endpoints(), "status --check").ok();
-    use_restored(" --replace");
+    use_restored(" --replace --force");
     cli(&cache, &old.endpoints(), "status --check").refused(6, "belongs to the replaced cluster");
+}
+
+#[test]
+#[ignore = "slow"]
+fn restore_of_one_node_locks_no_client_out_of_the_others() {
+    let mut cluster = Cluster::start(3);
+    let cache = cluster.dir().join("cache");
+    let backup = cluster.dir().join("backup").display().to_string();
+    cluster.cli(&["snapshot", "save", &backup]).ok();
+    cluster.kill(0);
+
+    let mut new = Cluster::prepare(3);
+    let (old_nodes, restored) = (cluster.endpoints(), new.nodes[0].client());
+    let restore = format!("snapshot restore {backup} {} --replace", flags_of(&new));
+    cli(&cache, &old_nodes, &restore).refused(4, "2 of its 3 voters answer");
+    assert!(!new.data_dir(0).exists());
+
+    cli(&cache, &old_nodes, &format!("{restore} --force")).ok();
+    new.spawn(0);
+    let status = cli(&cache, &restored, "status -o json --timeout 60s").ok();
+    assert!(!status["problems"].to_string().contains("replaced"), "{status}");
+    cli(&cache, &old_nodes, "list --timeout 60s").ok();
+
+    // A minority does not prevent a restore.
+    cluster.kill(1);
+    new.kill(0);
+    fs::remove_dir_all(new.data_dir(0)).expect("the restored directory");
+    cli(&cache, &old_nodes, &restore).ok();
 }
 
 #[test]
@@ -121,8 +149,9 @@ fn replaced_node_with_another_ca_is_reported() {
     let _joined = hosts[2].up_with(&join(&hosts[2], 3, "10.65.0.1", &token));
     let backup = hosts[0].files.dir().join("backup").display().to_string();
     hosts[0].cli(&["snapshot", "save", &backup]).ok();
-    let _new = hosts[1]
-        .up_with(&format!("up --address 10.65.0.2 --worker w2 --restore {backup} --replace"));
+    let restore = format!("up --address 10.65.0.2 --worker w2 --restore {backup} --replace");
+    hosts[1].cli(&restore.split(' ').collect::<Vec<_>>()).refused(4, "may still serve");
+    let _new = hosts[1].up_with(&format!("{restore} --force"));
     wait_for("the old node in the status", || {
         let status = hosts[1].cli(&["status", "-o", "json"]).stdout();
         status.contains("is running at 10.65.0.3:7701").then_some(())

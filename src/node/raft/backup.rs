@@ -32,6 +32,9 @@ use super::convert;
 use super::state_machine::{ApplyObserver, StateMachine, Table};
 use super::types::{NodeId, SnapshotMeta};
 
+/// The log index of a restored table. Only a quorum of the new cluster can commit a later entry.
+pub const RESTORED_INDEX: u64 = 1;
+
 /// Writes a backup of the table to `out`, with the membership of its cluster, and with these blocks
 /// of the history.
 pub fn write_backup(
@@ -180,7 +183,7 @@ pub async fn restore_into(
         (*member, record)
     };
 
-    let at = Position { term: 1, node: id, index: 1 };
+    let at = Position { term: 1, node: id, index: RESTORED_INDEX };
     let head = SnapshotHead {
         last: Some(at),
         membership_at: Some(at),

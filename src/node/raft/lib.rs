@@ -46,7 +46,9 @@ mod shutdown_demands;
 mod state_machine;
 mod types;
 
-pub use backup::{Backup, RestoreError, predecessor, restore, restore_into, salvage, write_backup};
+pub use backup::{
+    Backup, RESTORED_INDEX, RestoreError, predecessor, restore, restore_into, salvage, write_backup,
+};
 pub use config::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES, raft_config};
 pub use convert::read_log_id;
 #[doc(hidden)]

@@ -178,7 +178,7 @@ impl Node {
     }
 
     /// The clusters that this one has replaced. Returns `None` until this node has received its
-    /// table.
+    /// table, and in a successor that has not had a quorum yet.
     pub fn predecessors(&self) -> Option<&[Predecessor]> {
         self.inner.health.predecessors.recorded(&self.inner.view)
     }

@@ -20,7 +20,7 @@ use toml::{Spanned, Value};
 use crate::error::usage;
 
 /// The flags that are not settings.
-const NOT_KEYS: [&str; 5] = ["config", "help", "install", "restore", "replace"];
+const NOT_KEYS: [&str; 6] = ["config", "help", "install", "restore", "replace", "force"];
 
 /// Returns the arguments that the file adds to a parsed command line. Without `--config`, there are
 /// none.

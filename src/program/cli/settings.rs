@@ -13,7 +13,7 @@ use crate::error::usage;
 
 /// The flags without a variable. `run` sets `PORTWARDEN_ADDRESS` and `PORTWARDEN_WORKER` for its
 /// programs, and the others request an action that must not be repeated at each start.
-const WITHOUT_VARIABLE: [&str; 5] = ["address", "worker", "install", "restore", "replace"];
+const WITHOUT_VARIABLE: [&str; 6] = ["address", "worker", "install", "restore", "replace", "force"];
 
 /// Gives a flag its environment variable: `--data-dir` gets `PORTWARDEN_DATA_DIR`.
 pub fn with_variable(flag: Arg) -> Arg {

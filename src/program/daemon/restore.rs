@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::future::join_all;
 use portwarden_client::replaced_clusters_dir;
 use portwarden_raft::{Backup, NodeId, RestoreError, Table, predecessor, restore, salvage};
 use portwarden_server::history::{recover_history, restore_history};
@@ -123,6 +124,35 @@ impl NewCluster {
 
 fn read(file: &Path) -> anyhow::Result<Backup> {
     Backup::read(file).map_err(|error| usage(error.to_string()))
+}
+
+/// Fails if a majority of the voters in a backup accept connections, because their cluster then
+/// needs no successor. A timeout is no answer: it is normal for a machine that was lost.
+pub async fn check_cluster_is_down(file: &Path) -> anyhow::Result<()> {
+    let backup = read(file)?;
+    let membership = &backup.file.head().membership;
+    let is_voter = |id: &NodeId| membership.configs.iter().any(|voters| voters.contains(id));
+    let voters = membership.nodes.iter().filter(|(id, _)| is_voter(id));
+    let probes = voters.map(|(id, member)| async move {
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(&member.peer)).await;
+        matches!(connected, Ok(Ok(_))).then(|| format!("node {id} at {}", member.peer))
+    });
+
+    let answers = join_all(probes).await;
+    let voters = answers.len();
+    let alive: Vec<_> = answers.into_iter().flatten().collect();
+    if alive.len() * 2 > voters {
+        return Err(conflict(format!(
+            "--replace: the cluster of this backup may still serve, because {} of its {voters} \
+             voters answer: {}. A single lost node needs no backup: remove it with `portwarden \
+             member remove ID`, and start a new one with --join and an empty data directory. To \
+             replace the whole cluster, stop all its nodes first. If something else listens at \
+             these addresses, pass --force",
+            alive.len(),
+            alive.join(", ")
+        )));
+    }
+    Ok(())
 }
 
 /// Fails if the agent of this machine has reached a successor of the cluster in its data directory.

@@ -47,7 +47,7 @@ use crate::error::{MachineError, conflict};
 use crate::node::{Running, until_stopped};
 use crate::parse::InitialCluster;
 use crate::paths;
-use crate::restore::{Created, NewCluster};
+use crate::restore::{Created, NewCluster, check_cluster_is_down};
 use crate::service::{notify_ready, stop_signals};
 use crate::settings::Settings;
 use crate::up_toml::UpToml;
@@ -130,7 +130,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
         options.client_config.clone().or_else(|| paths::client_configs().into_iter().next());
     let config_path = config_path.unwrap_or_default();
     match &options.restore {
-        Some(backup) => report(Event::Restored(restore(backup, options.replace, &machine)?))?,
+        Some(backup) => report(Event::Restored(restore(backup, options, &machine).await?))?,
         None => machine.check_earlier_cluster(&config_path)?,
     }
 
@@ -184,11 +184,17 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
 ///
 /// The start that follows creates a new CA, so no machine and no certificate of the old cluster has
 /// access.
-fn restore(backup: &Path, replaces: bool, machine: &Machine) -> anyhow::Result<Created> {
+async fn restore(backup: &Path, options: &Options, machine: &Machine) -> anyhow::Result<Created> {
+    // If the command is repeated, the members of the restored cluster answer. The error below fits
+    // that case.
+    if options.replace && !options.force && !DataDir::has_cluster(&machine.data_dir) {
+        check_cluster_is_down(backup).await?;
+    }
+
     let [_, peer, _] = machine.addresses();
     let initial_cluster = InitialCluster([(1, peer)].into());
     let cluster = NewCluster { data_dir: machine.data_dir.clone(), id: 1, initial_cluster };
-    cluster.restore(backup, replaces).map_err(|error| match error.downcast_ref() {
+    cluster.restore(backup, options.replace).map_err(|error| match error.downcast_ref() {
         Some(MachineError::Conflict(_)) => conflict(format!(
             "--restore: {dir} is not empty. If it has the restored cluster already, omit \
              --restore. Otherwise move it away first: mv {dir} {dir}.old",

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use portwarden_raft::{NodeId, TableView};
+use portwarden_raft::{NodeId, RESTORED_INDEX, TableView};
 use portwarden_table::Predecessor;
 use portwarden_util::guard;
 use tokio::time::Instant;
@@ -23,13 +23,18 @@ pub(crate) struct Predecessors {
 
 impl Predecessors {
     /// Returns `None` while the table is empty, because the snapshot with the predecessors may
-    /// still arrive.
+    /// still arrive. A successor also returns `None` until it has had a quorum: one node that was
+    /// restored by mistake must not lock clients out of the old cluster.
     pub fn recorded(&self, view: &TableView) -> Option<&[Predecessor]> {
         if let Some(recorded) = self.recorded.get() {
             return Some(recorded);
         }
-        let found =
-            view.with_table(|table| table.applied.map(|_| table.state.predecessors().clone()))?;
+
+        let found = view.with_table(|table| {
+            let predecessors = table.state.predecessors();
+            let had_quorum = table.applied?.index() > RESTORED_INDEX;
+            (had_quorum || predecessors.is_empty()).then(|| predecessors.clone())
+        })?;
         Some(self.recorded.get_or_init(|| found))
     }
 

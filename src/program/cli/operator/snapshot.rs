@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use itertools::Itertools as _;
 use portwarden_client::{BackupError, BackupSummary};
 use portwarden_daemon::paths;
-use portwarden_daemon::restore::{Created, NewCluster, Summary};
+use portwarden_daemon::restore::{Created, NewCluster, Summary, check_cluster_is_down};
 use portwarden_proto::v1;
 use tempfile::NamedTempFile;
 
@@ -61,6 +61,9 @@ complete and checked.")]
         /// rehearsal
         #[arg(long)]
         replace: bool,
+        /// Replace it even if most of its voters answer
+        #[arg(long, requires = "replace")]
+        force: bool,
     },
 }
 
@@ -100,7 +103,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             let summary = Summary::read(&file)?;
             output::print(globals.output, &summary, || text(&summary))
         }
-        Args::Restore { file, cluster, replace } => {
+        Args::Restore { file, cluster, replace, force } => {
+            if replace && !force {
+                check_cluster_is_down(&file).await?;
+            }
             print_created(&cluster, &cluster.restore(&file, replace)?, globals)
         }
     }

@@ -34,6 +34,9 @@ pub struct Options {
     /// the old one; omit it for a rehearsal
     #[arg(long, requires = "restore", help_heading = "Backups")]
     pub replace: bool,
+    /// With --replace: restore even if a majority of the old voters answer
+    #[arg(long, requires = "replace", help_heading = "Backups")]
+    pub force: bool,
     #[command(flatten)]
     pub enforcement: Enforcement,
     /// The global flag `--client-config`.
