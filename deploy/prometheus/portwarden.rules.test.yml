@@ -503,6 +503,18 @@ tests:
               description: Without a new certificate, the node can then reach no other node and no client.
   - interval: 1m
     input_series:
+      - {series: 'portwarden_certificate_reload_failed{instance="a"}', values: '0 0 0 0 0 1'}
+      - {series: 'portwarden_certificate_reload_failed{instance="b"}', values: '0 1 1 1 1 1'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: PortwardenCertificateUnusable
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: b}
+            exp_annotations:
+              summary: The node at b cannot use its changed certificate files
+              description: It keeps the previous ones until it stops. Repair the files before any restart.
+  - interval: 1m
+    input_series:
       # The oldest request of cluster b is granted after 5 hours, and the next one has waited for one hour by then.
       - {series: 'portwarden_queue_oldest_seconds{cluster="a"}', values: '0+60x400'}
       - {series: 'portwarden_queue_oldest_seconds{cluster="b"}', values: '0+60x300 3600+60x100'}

@@ -123,6 +123,14 @@ groups:
         annotations:
           summary: The certificate of the node at {{ $labels.instance }} expires in less than 14 days
           description: Without a new certificate, the node can then reach no other node and no client.
+      - alert: PortwardenCertificateUnusable
+        # The certificate and its key are replaced one after the other.
+        expr: portwarden_certificate_reload_failed == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The node at {{ $labels.instance }} cannot use its changed certificate files
+          description: It keeps the previous ones until it stops. Repair the files before any restart.
       - alert: PortwardenBackupsFail
         # The next attempt can be a day later, so the rule uses ALERTS to keep firing until a backup succeeds. The
         # first attempt of a process can precede the first scrape, so a failure without any success also counts.

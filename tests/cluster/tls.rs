@@ -227,3 +227,21 @@ fn certificates_are_replaced_under_load() {
     assert!(report["operations"].as_u64().expect("a number") > 0, "{report}");
     assert_eq!(report["errors"], 0, "{report}");
 }
+
+#[test]
+#[ignore = "slow"]
+fn renewed_certificate_for_another_address_is_reported_and_not_used() {
+    let certificates = Certificates::new();
+    let cluster = cluster(&certificates);
+    let (node, admin) = (&cluster.nodes[0], certificates.flags("admin"));
+    let status = || call_at(&node.client(), &admin, "status --check -o json");
+
+    certificates.create("node node1 10.9.9.9 --force");
+    let problem = format!("node1.crt must be valid for {}", node.address);
+    wait_for("the problem in the status", || status().stdout().contains(&problem).then_some(()));
+    let metrics = certificates.metrics(node, Some("admin"), "");
+    assert!(metrics.contains("\nportwarden_certificate_reload_failed 1"), "{metrics}");
+
+    certificates.create(&format!("node node1 {} --force", node.address));
+    wait_for("a healthy cluster", || (status().code() == 0).then_some(()));
+}

@@ -6,7 +6,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use std::{fmt, fs};
 
@@ -22,8 +22,12 @@ pub struct Reloaded<T> {
     files: Vec<PathBuf>,
     /// Builds the value from the current files. The error is a text for the log.
     build: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
+    check: OnceLock<Box<Check<T>>>,
     built: Mutex<Built<T>>,
 }
+
+/// Takes the value in use and a new one. An error keeps the value in use.
+type Check<T> = dyn Fn(&T, &T) -> Result<(), String> + Send + Sync;
 
 struct Built<T> {
     value: T,
@@ -57,7 +61,22 @@ impl<T: Clone> Reloaded<T> {
         let value = build()?;
         let built = Built { value, versions, checked_at: Instant::now(), failure: None };
         let build = Box::new(move || build().map_err(|error| error.to_string()));
-        Ok(Arc::new(Reloaded { files, build, built: Mutex::new(built) }))
+        Ok(Arc::new(Reloaded { files, build, check: OnceLock::new(), built: Mutex::new(built) }))
+    }
+
+    /// Makes each reload depend on `check`, which takes the value in use and the new one. Only the
+    /// first call has an effect.
+    pub fn check_reloads(
+        &self,
+        check: impl Fn(&T, &T) -> Result<(), String> + Send + Sync + 'static,
+    ) {
+        let _ = self.check.set(Box::new(check));
+    }
+
+    /// Returns why the current files cannot be used, or `None` if they are in use.
+    pub fn failure(&self) -> Option<String> {
+        self.current();
+        guard(&self.built).failure.clone()
     }
 
     /// Returns the value for the current files, or the previous one if they cannot be used.
@@ -68,7 +87,8 @@ impl<T: Clone> Reloaded<T> {
         if built.checked_at.elapsed() >= CHECK_INTERVAL {
             built.checked_at = Instant::now();
             let versions = versions(&self.files);
-            if versions != built.versions {
+            // After a failure, the previous files may have been moved back.
+            if versions != built.versions || built.failure.is_some() {
                 self.rebuild(&mut built, versions);
             }
         }
@@ -76,7 +96,12 @@ impl<T: Clone> Reloaded<T> {
     }
 
     fn rebuild(&self, built: &mut Built<T>, versions: Vec<Option<FileVersion>>) {
-        match (self.build)() {
+        let checked = (self.build)().and_then(|new| match self.check.get() {
+            Some(check) => check(&built.value, &new).map(|()| new),
+            None => Ok(new),
+        });
+
+        match checked {
             Ok(value) => {
                 info!(files = ?self.files, "read the changed files");
                 built.value = value;

@@ -59,7 +59,7 @@ pub fn invalid(file: &Path, problem: impl fmt::Display) -> TlsError {
 /// shows its own certificate if it has one.
 #[derive(Clone)]
 pub struct ClientTls {
-    connector: Arc<Reloaded<TlsConnector>>,
+    connector: Arc<dyn Fn() -> TlsConnector + Send + Sync>,
     accepts: Option<Arc<ServerCheck>>,
 }
 
@@ -68,13 +68,14 @@ type ServerCheck = dyn Fn(&CertificateDer<'_>) -> bool + Send + Sync;
 
 impl fmt::Debug for ClientTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ClientTls").field(&self.connector).finish()
+        f.debug_struct("ClientTls").finish_non_exhaustive()
     }
 }
 
 impl ClientTls {
-    fn new(connector: Arc<Reloaded<TlsConnector>>) -> ClientTls {
-        ClientTls { connector, accepts: None }
+    /// Calls `connector` for each new connection.
+    pub fn new(connector: impl Fn() -> TlsConnector + Send + Sync + 'static) -> ClientTls {
+        ClientTls { connector: Arc::new(connector), accepts: None }
     }
 
     /// Reads the certificates of the CA, and the client's own certificate with its key.
@@ -83,14 +84,21 @@ impl ClientTls {
         if let Some((cert, key)) = &own {
             files.extend([cert.clone(), key.clone()]);
         }
-        Reloaded::new(files, move || connector(read_roots(&ca)?, own.as_ref())).map(ClientTls::new)
+
+        let reloaded = Reloaded::new(files, move || {
+            let roots = read_roots(&ca)?;
+            let own = own.as_ref().map(|(cert, key)| read_own(cert, key)).transpose();
+            own.map(|own| connector(roots, own))
+        })?;
+        Ok(ClientTls::new(move || reloaded.current()))
     }
 
     /// Trusts only this CA, and shows no certificate.
     pub fn trusting(ca: CertificateDer<'static>) -> Result<ClientTls, TlsError> {
         let mut roots = RootCertStore::empty();
         roots.add(ca).map_err(|error| invalid(Path::new("the certificate of the CA"), error))?;
-        Reloaded::new(Vec::new(), move || connector(roots.clone(), None)).map(ClientTls::new)
+        let connector = connector(roots, None);
+        Ok(ClientTls::new(move || connector.clone()))
     }
 
     /// Makes [`ClientTls::connect`] fail unless `accepts` returns true for the certificate of the
@@ -121,7 +129,7 @@ impl ClientTls {
         host: &str,
         io: IO,
     ) -> io::Result<client::TlsStream<IO>> {
-        let connector = self.connector.current();
+        let connector = (self.connector)();
         let stream =
             connector.with_alpn(vec![protocol.to_vec()]).connect(server_name(host)?, io).await?;
 
@@ -145,17 +153,15 @@ fn server_name(host: &str) -> io::Result<ServerName<'static>> {
     })
 }
 
-fn connector(
-    roots: RootCertStore,
-    own: Option<&(PathBuf, PathBuf)>,
-) -> Result<TlsConnector, TlsError> {
+/// Returns a connector that trusts `roots`, and shows the certificate `own`.
+pub fn connector(roots: RootCertStore, own: Option<CertifiedKey>) -> TlsConnector {
     let config =
         tls13(ClientConfig::builder_with_provider(provider())).with_root_certificates(roots);
-    let config = match own.map(|(cert, key)| read_own(cert, key)).transpose()? {
+    let config = match own {
         Some(own) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
         None => config.with_no_client_auth(),
     };
-    Ok(TlsConnector::from(Arc::new(config)))
+    TlsConnector::from(Arc::new(config))
 }
 
 /// The cryptography of all connections. rustls also has a default for the whole process, which

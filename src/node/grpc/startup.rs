@@ -450,6 +450,7 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
         let shown = if is_revoked { Caller::Anonymous } else { connection.caller.clone() };
         let caller = user.map_or(shown, Caller::Known);
         let expires_at = tls.as_ref().map(ServerTls::expires_at);
+        let reload_failed = tls.as_ref().and_then(ServerTls::reload_failure).is_some();
         let renderer = renderer.clone();
         async move {
             if !caller.is_allowed(Role::Reader) {
@@ -462,6 +463,7 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
             let expiry = expires_at.map(|at| at.duration_since(UNIX_EPOCH).unwrap_or_default());
             gauge!("portwarden_certificate_expires_timestamp_seconds")
                 .set(expiry.map_or(f64::INFINITY, |since_epoch| since_epoch.as_secs_f64()));
+            gauge!("portwarden_certificate_reload_failed").set(f64::from(reload_failed));
 
             let metrics = renderer.lock_owned().await;
             let rendered = spawn_blocking(move || {

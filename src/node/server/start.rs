@@ -9,7 +9,7 @@ use futures::future::LocalBoxFuture;
 use openraft::Config;
 use openraft::async_runtime::watch::WatchReceiver;
 use portwarden_listener::connections::{Kind, tcp_incoming};
-use portwarden_listener::tls::NodeTls;
+use portwarden_listener::tls::{NodeTls, ServerTls};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::{
     ApplyObserver as _, ClusterCell, Dial, LocalIdentity, PeerNetwork, PeerRoutes, Raft, RaftCell,
@@ -66,7 +66,8 @@ impl Node {
             let incoming = tcp_incoming(listener, Kind::Peer, server.clone());
             let node = Node::start_with(config, data, incoming, Dial::tcp(tls)).await?;
             if let Some(tls) = server {
-                let _ = node.inner.tls.set(tls);
+                let _ = node.inner.tls.set(tls.clone());
+                tokio::spawn(check_certificate_reloads(node.clone(), tls));
             }
             Ok(node)
         })
@@ -519,6 +520,24 @@ fn spawn_optional_tasks(node: &Node) {
             "the consistency check",
             consistency_check::run(node.clone(), upkeep.checkpoint_every),
         );
+    }
+}
+
+/// Makes reloads of the certificate depend on the peer address. A node without that setting first
+/// waits for its address in the membership.
+async fn check_certificate_reloads(node: Node, tls: ServerTls) {
+    let mut address = node.inner.config.advertise_peer.clone();
+    let has_address = node.wait_for_raft(|now| {
+        if address.is_empty()
+            && let Some(own) = now.membership_config.membership().get_node(&now.id)
+        {
+            address.clone_from(&own.peer);
+        }
+        !address.is_empty()
+    });
+
+    if has_address.await {
+        tls.check_reloads(&address);
     }
 }
 

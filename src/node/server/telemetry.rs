@@ -172,6 +172,10 @@ fn describe_gauges() {
             "1 if this node has exited because its table differed, and has not agreed since",
         ),
         (
+            "portwarden_certificate_reload_failed",
+            "1 while the node cannot use its changed certificate files",
+        ),
+        (
             "portwarden_replaced_nodes_alive",
             "Running nodes of clusters that a recovery or a restore has replaced",
         ),

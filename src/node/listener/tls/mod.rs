@@ -9,7 +9,7 @@
 //!
 //! - Write each new file under another name, and then rename it.
 //! - If the changed files cannot be used, the previous certificates stay in use, and the log has
-//!   the reason.
+//!   the reason. A node also [checks](ServerTls::check_reloads) that its peers would accept them.
 //! - The CA file can have several certificates, which are all trusted. To replace the CA, first add
 //!   the new one to this file everywhere. Then replace the certificates of nodes and clients, and
 //!   finally remove the old CA.

@@ -9,17 +9,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use portwarden_dialer::reloaded::Reloaded;
 use portwarden_dialer::tls::{
-    ClientTls, TUNNEL_PROTOCOL, TlsError, invalid, provider, read_own, read_roots, tls13,
+    ClientTls, TUNNEL_PROTOCOL, TlsError, connector, invalid, provider, read_own, read_roots, tls13,
 };
 use portwarden_identity::{CertificateId, Principal, Role};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::client::WebPkiServerVerifier;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
-use tokio_rustls::{TlsAcceptor, server};
+use tokio_rustls::{TlsAcceptor, TlsConnector, server};
+use tracing::warn;
 use x509_parser::parse_x509_certificate;
 
 use super::{id_of, principal_of};
@@ -47,9 +51,10 @@ pub struct NodeTls {
 
 impl NodeTls {
     pub fn load(files: TlsFiles) -> Result<NodeTls, TlsError> {
-        let own = (files.cert.clone(), files.key.clone());
-        let client = ClientTls::load(files.ca.clone(), Some(own))?;
-        Ok(NodeTls { server: ServerTls::load(files)?, client })
+        // Both sides share one reading of the files, so they always show the same certificate.
+        let server = ServerTls::load(files)?;
+        let loaded = server.loaded.clone();
+        Ok(NodeTls { server, client: ClientTls::new(move || loaded.current().connector.clone()) })
     }
 
     /// Returns the identity of the node that listens at `address`, as its certificate shows it.
@@ -69,25 +74,73 @@ impl NodeTls {
 /// The server side of TLS, for all listeners of a node.
 #[derive(Debug, Clone)]
 pub struct ServerTls {
-    acceptor: Arc<Reloaded<Acceptor>>,
+    loaded: Arc<Reloaded<Arc<Loaded>>>,
     /// Whether the listener also accepts connections without TLS. Their callers are anonymous.
     pub is_optional: bool,
 }
 
-#[derive(Clone)]
-struct Acceptor {
-    tls: TlsAcceptor,
+/// The content of the files of a node at one moment.
+struct Loaded {
+    files: TlsFiles,
+    acceptor: TlsAcceptor,
+    connector: TlsConnector,
     id: CertificateId,
     expires_at: SystemTime,
+    chain: Vec<CertificateDer<'static>>,
+    server_verifier: Arc<WebPkiServerVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+}
+
+impl Loaded {
+    /// Checks the certificate as a peer with the same CA file does: as that of a server at `host`,
+    /// and as that of a client.
+    fn verify(&self, host: &str) -> Result<(), String> {
+        let verify = || -> Result<(), Box<dyn std::error::Error>> {
+            let (own, issuers) = self.chain.split_first().ok_or("it is empty")?;
+            let (name, now) = (ServerName::try_from(host)?, UnixTime::now());
+            self.server_verifier.verify_server_cert(own, issuers, &name, &[], now)?;
+            self.client_verifier.verify_client_cert(own, issuers, now)?;
+            Ok(())
+        };
+
+        let (cert, ca) = (self.files.cert.display(), self.files.ca.display());
+        verify().map_err(|error| {
+            format!("{cert} must be valid for {host}, and signed by a CA in {ca}: {error}")
+        })
+    }
 }
 
 impl ServerTls {
     pub fn load(files: TlsFiles) -> Result<ServerTls, TlsError> {
         let watched = vec![files.ca.clone(), files.cert.clone(), files.key.clone()];
         Ok(ServerTls {
-            acceptor: Reloaded::new(watched, move || acceptor(&files))?,
+            loaded: Reloaded::new(watched, move || load(&files).map(Arc::new))?,
             is_optional: false,
         })
+    }
+
+    /// From now on, keeps the files in use if the other nodes would refuse the changed ones at this
+    /// peer address.
+    ///
+    /// Files that fail this check themselves are not kept. For example, a single node may never
+    /// have had its peer address in its certificate, and must still be able to renew it.
+    pub fn check_reloads(&self, peer_address: &str) {
+        let host = host_of(peer_address).to_string();
+        if let Err(error) = self.loaded.current().verify(&host) {
+            warn!(%error, "other nodes may refuse the certificate of this node");
+        }
+        self.loaded.check_reloads(move |old, new| match new.verify(&host) {
+            Err(error) if old.verify(&host).is_err() => {
+                warn!(%error, "other nodes may refuse the new certificate of this node");
+                Ok(())
+            }
+            verdict => verdict,
+        });
+    }
+
+    /// Returns why the changed files are not in use. A restart would read them.
+    pub fn reload_failure(&self) -> Option<String> {
+        self.loaded.failure()
     }
 
     /// Returns the same settings for a listener that also accepts connections without TLS.
@@ -104,7 +157,7 @@ impl ServerTls {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = self.acceptor.current().tls.accept(io).await?;
+        let stream = self.loaded.current().acceptor.accept(io).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let principal = certificate.map(principal_of).transpose();
         let principal =
@@ -118,20 +171,27 @@ impl ServerTls {
     }
 
     pub fn id(&self) -> CertificateId {
-        self.acceptor.current().id
+        self.loaded.current().id.clone()
     }
 
     /// Returns when the certificate of the node expires.
     pub fn expires_at(&self) -> SystemTime {
-        self.acceptor.current().expires_at
+        self.loaded.current().expires_at
     }
 }
 
-fn acceptor(files: &TlsFiles) -> Result<Acceptor, TlsError> {
+fn load(files: &TlsFiles) -> Result<Loaded, TlsError> {
     let TlsFiles { ca, cert, key } = files;
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(Arc::new(read_roots(ca)?), provider());
-    let verifier = verifier.allow_unauthenticated().build().map_err(|error| invalid(ca, error))?;
+    let roots = read_roots(ca)?;
+    let server_verifier =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots.clone()), provider())
+            .build()
+            .map_err(|error| invalid(ca, error))?;
+    let client_verifier =
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider())
+            .allow_unauthenticated()
+            .build()
+            .map_err(|error| invalid(ca, error))?;
 
     let own = read_own(cert, key)?;
     let shown = own.end_entity_cert().map_err(|error| invalid(cert, error))?;
@@ -143,13 +203,23 @@ fn acceptor(files: &TlsFiles) -> Result<Acceptor, TlsError> {
     let id = id_of(shown).ok_or_else(|| invalid(cert, "it has no public key"))?;
 
     let mut config = tls13(ServerConfig::builder_with_provider(provider()))
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+        .with_client_cert_verifier(client_verifier.clone())
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(own.clone())));
     config.alpn_protocols = [&b"h2"[..], b"http/1.1", TUNNEL_PROTOCOL].map(Vec::from).into();
     // A client could resume its session after its certificate has expired. So it gets no tickets
     // for that.
     config.send_tls13_tickets = 0;
-    Ok(Acceptor { tls: TlsAcceptor::from(Arc::new(config)), id, expires_at })
+
+    Ok(Loaded {
+        files: files.clone(),
+        acceptor: TlsAcceptor::from(Arc::new(config)),
+        chain: own.cert.clone(),
+        connector: connector(roots, Some(own)),
+        id,
+        expires_at,
+        server_verifier,
+        client_verifier,
+    })
 }
 
 /// Returns the first and the last moment at which a certificate is valid.

@@ -253,6 +253,7 @@ async fn certificates_are_replaced_without_a_failed_connection() {
     let (old, new) = (ca(), ca());
     let sides = [Files::new(&old, &leaf(&old)), Files::new(&old, &leaf(&old))];
     let server = sides[0].server().unwrap();
+    server.check_reloads("localhost:7701");
     let client = sides[1].client();
     let outdated = Files::new(&new, &leaf(&old)).client();
 
@@ -278,6 +279,44 @@ async fn certificates_are_replaced_without_a_failed_connection() {
         assert_eq!(shown, Some(&[cert.clone()][..]));
     }
     assert!(connect(&server, &outdated).await.0.is_err(), "the old CA is trusted no longer");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_keeps_its_certificate_in_both_directions_if_peers_would_refuse_the_new_one() {
+    let (ours, foreign) = (ca(), ca());
+    let files = Files::new(&ours, &leaf(&ours));
+    let [ca, cert, key] = ["ca.crt", "own.crt", "own.key"].map(|name| files.path(name));
+    let node = NodeTls::load(TlsFiles { ca, cert, key }).unwrap();
+    node.server.check_reloads("localhost:7701");
+    let first = node.server.id().fingerprint;
+
+    for (leaf, is_used) in
+        [(leaf(&foreign), false), (leaf_until(2000, &ours), false), (leaf(&ours), true)]
+    {
+        files.replace("own.crt", &leaf.cert);
+        files.replace("own.key", &leaf.key);
+        advance(CHECK_INTERVAL).await;
+
+        assert_eq!(node.server.reload_failure().is_none(), is_used);
+        assert_eq!(node.server.id().fingerprint != first, is_used);
+        let (accepted, connected) = connect(&node.server, &node.client).await;
+        assert!(accepted.is_ok() && connected.is_ok(), "{accepted:?}, {connected:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn certificate_that_never_had_the_peer_address_can_be_renewed() {
+    let ca = ca();
+    let files = Files::new(&ca, &leaf(&ca));
+    let server = files.server().unwrap();
+    server.check_reloads("127.0.0.1:7701");
+    let first = server.id().fingerprint;
+
+    let Leaf { cert, key } = leaf(&ca);
+    files.replace("own.crt", &cert);
+    files.replace("own.key", &key);
+    advance(CHECK_INTERVAL).await;
+    assert_ne!(server.id().fingerprint, first);
 }
 
 #[test]
