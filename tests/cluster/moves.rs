@@ -149,7 +149,10 @@ fn status_names_the_way_out_if_a_majority_has_moved() {
         spawn_elsewhere(&mut cluster, at);
         wait_for("the node to wait", || cluster.log(at).contains("old addresses").then_some(()));
     }
-    let status = cluster.cli_at(&cluster.nodes[0].client(), &["status"]).stdout();
+    let status = wait_for("the last heartbeat to be outdated", || {
+        let status = cluster.cli_at(&cluster.nodes[0].client(), &["status"]).stdout();
+        status.contains("no quorum").then_some(status)
+    });
     assert!(status.contains("start the others at their recorded addresses"), "{status}");
     assert!(status.contains(&format!("at {} is unreachable", cluster.nodes[1].peer())), "{status}");
     // One node at its old address is enough to record the move of the other one.

@@ -65,6 +65,13 @@ impl Node {
         let mut problems = link_check::problems(self);
         problems.extend(disk_stall::problem(self));
         problems.extend(self.inner.health.predecessors.problems(self.id()));
+        if let Some(why) = self.inner.tls.get().and_then(|tls| tls.reload_failure()) {
+            problems.push(format!(
+                "member {} cannot use its changed certificate files, and keeps the previous ones; \
+                 repair the files before any restart ({why})",
+                self.id()
+            ));
+        }
         problems
     }
 
@@ -72,7 +79,8 @@ impl Node {
     pub(super) fn own_state(&self) -> peer::ProbeResponse {
         let room = self.inner.health.space.own();
         let refused = self.refuses_growth();
-        let metrics = self.inner.metrics();
+        let view = self.membership_view();
+        let metrics = &view.metrics;
 
         peer::ProbeResponse {
             pristine: self.inner.recovery.pristine && !self.inner.is_bootstrapped(),
@@ -87,6 +95,7 @@ impl Node {
             }
             .into(),
             term: metrics.current_term,
+            live_leader: Some(metrics.current_leader.filter(|_| view.has_leader()).unwrap_or(0)),
             applied: metrics.last_applied.as_ref().map_or(0, |id| id.index()),
             last_log: metrics.last_log_index.unwrap_or(0),
             session: self.inner.data.session().to_string(),

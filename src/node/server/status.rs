@@ -44,8 +44,9 @@ impl Node {
         let answers = join_all(asked).await;
 
         let term = answers.iter().flat_map(|a| &a.2).map(|a| a.term).max().unwrap_or(0);
-        let leader = find_leader(&answers);
-        let own = own_problems(leader, &answers);
+        let configs = membership.membership().get_joint_config();
+        let (leader, of_leadership) = leadership(self.id(), &answers, configs);
+        let own = own_problems(find_leader(&answers), &answers);
 
         let mut notes = notes(self.inner.tls.get().is_some(), &answers);
         if voters.len() == 2 {
@@ -53,13 +54,12 @@ impl Node {
         }
         notes.extend(self.inner.avoided.notes(&table.state, wall_clock()));
 
-        let view = self.membership_view();
-        let followed = view.metrics.current_leader.filter(|_| view.has_leader());
         let members = member_messages(&table.state, &answers, leader, &voters);
         let stats = self.table_stats().await;
         let of_table = self.table_problems(stats.problems());
         let problems = [
-            problems(leader, followed, &members, membership.membership().get_joint_config()),
+            Vec::from_iter(of_leadership),
+            member_problems(&members),
             self.membership_problems(&members),
             own,
             self.inner.throttle.problems(),
@@ -341,39 +341,83 @@ fn own_problems(leader: Option<NodeId>, answers: &Answers<'_>) -> Vec<String> {
     problems
 }
 
-/// Describes unreachable and slow members, a missing quorum and a missing leader. `configs`
-/// contains the voters. During a membership change there are two sets, and each needs a majority.
-/// `leader` has responded to the probe, and `followed` has recently sent a heartbeat to this node.
-fn problems(
-    leader: Option<NodeId>,
-    followed: Option<NodeId>,
-    members: &[v1::Member],
-    configs: &[BTreeSet<NodeId>],
-) -> Vec<String> {
-    let mut problems = Vec::new();
-    let is_live = |id: &&NodeId| members.iter().any(|m| m.id == **id && m.state != "unreachable");
-    let of_config =
-        |voters: &BTreeSet<NodeId>| (voters.iter().filter(is_live).count(), voters.len());
-    let lacking = configs.iter().map(of_config).find(|(live, voters)| live * 2 <= *voters);
-
-    if members.is_empty() {
-        problems
-            .push("the cluster has not begun: waiting for all nodes of --initial-cluster".into());
-    } else if let Some((live, voters)) = lacking {
-        problems.push(format!(
-            "no quorum: {live} of {voters} voters can be reached; start the others at their \
-             recorded addresses, because a new address needs a quorum, or else use `portwarden \
-             recover`"
-        ));
-    } else if leader.is_none() {
-        problems.push(match followed {
-            Some(id) => {
-                format!("no leader responds, although member {id} has just sent a heartbeat")
+/// Describes a sign that the cluster has a leader with a majority. The response of that leader
+/// itself overrides those of its followers.
+fn sign_of_leader(answers: &Answers<'_>) -> Option<String> {
+    answers.iter().find_map(|(id, _, answer)| {
+        let answer = answer.as_ref()?;
+        match answer.live_leader {
+            Some(0) => None,
+            Some(leader) if leader == *id => {
+                Some(format!("member {id} reports that it leads a majority"))
             }
-            None => "no leader: an election is in progress".into(),
-        });
+            Some(leader) if has_responded(answers, leader) => None,
+            Some(leader) => {
+                Some(format!("member {id} has just had a heartbeat from leader {leader}"))
+            }
+            None => {
+                (answer.state == "leader").then(|| format!("member {id} reports that it leads"))
+            }
+        }
+    })
+}
+
+fn has_responded(answers: &Answers<'_>, member: NodeId) -> bool {
+    answers.iter().any(|(id, _, answer)| *id == member && answer.is_some())
+}
+
+/// Returns the leader that the status of the node `own` shows, and the problem if that node reaches
+/// no majority or no leader. Its own links may be the cause, so the reports of the others count
+/// too.
+///
+/// `configs` contains the voters. During a membership change there are two sets, and each needs a
+/// majority.
+fn leadership(
+    own: NodeId,
+    answers: &Answers<'_>,
+    configs: &[BTreeSet<NodeId>],
+) -> (Option<NodeId>, Option<String>) {
+    if answers.is_empty() {
+        let problem = "the cluster has not begun: waiting for all nodes of --initial-cluster";
+        return (None, Some(problem.into()));
     }
 
+    let count = |voters: &BTreeSet<NodeId>| {
+        (voters.iter().filter(|id| has_responded(answers, **id)).count(), voters.len())
+    };
+    let lacking = configs.iter().map(count).find(|(live, voters)| live * 2 <= *voters);
+    let leader = find_leader(answers);
+    if lacking.is_none() && leader.is_some() {
+        return (leader, None);
+    }
+
+    if let Some(sign) = sign_of_leader(answers) {
+        let seen = match lacking {
+            Some((live, voters)) => format!("reaches only {live} of {voters} voters"),
+            None => "reaches no leader".into(),
+        };
+        let problem = format!(
+            "member {own} {seen}, but {sign}; the cluster may still serve, so check the links of \
+             member {own}"
+        );
+        return (leader, Some(problem));
+    }
+
+    let problem = match lacking {
+        Some((live, voters)) => format!(
+            "no quorum: {live} of {voters} voters can be reached; this is the view of member \
+             {own}, so first check that it is not partitioned. Then start the others at their \
+             recorded addresses, because a new address needs a quorum. Use `portwarden recover` \
+             only if they are lost permanently"
+        ),
+        None => "no leader: no reachable member reports one; an election may be in progress".into(),
+    };
+    (None, Some(problem))
+}
+
+/// Describes unreachable and slow members.
+fn member_problems(members: &[v1::Member]) -> Vec<String> {
+    let mut problems = Vec::new();
     for member in members {
         let id = member.id;
         let endpoint = &member.peer_endpoint;
@@ -394,6 +438,52 @@ fn problems(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the leader and the problem in the status of member 1. Each voter reports a live
+    /// leader, or does not respond.
+    fn seen_by_first(leads: NodeId, reports: &[Option<NodeId>]) -> (Option<NodeId>, String) {
+        let member = Member::default();
+        let answer = |id, live_leader| peer::ProbeResponse {
+            state: if id == leads { "leader" } else { "follower" }.into(),
+            live_leader: Some(live_leader),
+            ..Default::default()
+        };
+        let answers: Vec<_> = (1..)
+            .zip(reports)
+            .map(|(id, report)| (id, &member, report.map(|leader| answer(id, leader))))
+            .collect();
+
+        let voters = answers.iter().map(|(id, ..)| *id).collect();
+        let (leader, problem) = leadership(1, &answers, &[voters]);
+        (leader, problem.unwrap_or_default())
+    }
+
+    #[test]
+    fn cut_link_to_the_leader_is_no_election() {
+        let (_, problem) = seen_by_first(3, &[Some(0), Some(3), None]);
+        assert!(
+            problem.contains("but member 2 has just had a heartbeat from leader 3"),
+            "{problem}"
+        );
+
+        let (_, problem) = seen_by_first(3, &[Some(0), Some(0), None]);
+        assert!(problem.starts_with("no leader"), "{problem}");
+    }
+
+    #[test]
+    fn hub_that_leads_has_a_quorum() {
+        let (leader, problem) = seen_by_first(2, &[Some(2), Some(2), None, None, None]);
+        assert_eq!(leader, Some(2));
+        assert!(problem.contains("2 of 5 voters, but member 2 reports that it leads"), "{problem}");
+        assert!(!problem.contains("recover"), "{problem}");
+    }
+
+    #[test]
+    fn leader_without_a_quorum_is_not_shown() {
+        let (leader, problem) = seen_by_first(2, &[Some(2), Some(0), None, None, None]);
+        assert_eq!(leader, None);
+        assert!(problem.starts_with("no quorum: 2 of 5"), "{problem}");
+    }
 
     /// Otherwise `status --check --members` would fail between two steps of an upgrade.
     #[test]
