@@ -18,6 +18,10 @@ spec:
       hostNetwork: true
       hostPID: true
       dnsPolicy: ClusterFirstWithHostNet
+      # Machines with GPUs often have one of these taints. Add those of your cluster.
+      tolerations:
+        - {key: nvidia.com/gpu, operator: Exists}
+        - {key: amd.com/gpu, operator: Exists}
       containers:
         - name: agent
           image: portwarden:0.5.0-dev

@@ -218,4 +218,8 @@ fn all_nodes_refuse_a_revoked_name() {
     );
     let listed = call(&cluster, &admin, "certs list -o json").ok();
     assert_eq!([&listed[0]["name"], &listed[1]["name"]], ["alice", "node3"]);
+
+    let typo = call(&cluster, &admin, "certs revoke node22").stderr();
+    assert!(typo.contains("no member or machine"), "{typo}");
+    call(&cluster, &admin, "certs revoke admin").refused(2, "--yes is required");
 }

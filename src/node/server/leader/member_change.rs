@@ -89,8 +89,8 @@ pub enum NotChanged {
     LastVoter(NodeId),
     #[error(
         "without member {id}, {live} of {voters} voters would be live, which is no majority: \
-         restart or replace the others first, or pass --force, after which the cluster accepts no \
-         writes until a majority is back"
+         restart or replace the others first, or force the removal by id (portwarden member remove \
+         {id} --force), after which the cluster accepts no writes until a majority is back"
     )]
     NoQuorum { id: NodeId, live: usize, voters: usize },
     #[error(

@@ -57,6 +57,9 @@ remove` removes a whole machine.")]
     Revoke {
         /// Name in the certificate
         name: String,
+        /// Do not ask before revoking your own certificate
+        #[arg(short, long)]
+        yes: bool,
     },
 }
 
@@ -156,7 +159,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             let certificates = globals.client()?.certificates().await?;
             output::print(globals.output, &certificates, || table(&certificates, globals.output))
         }
-        Args::Revoke { name } => revoke(&name, &globals).await,
+        Args::Revoke { name, yes } => revoke(&name, yes, &globals).await,
     }
 }
 
@@ -174,13 +177,25 @@ pub(crate) fn table(certificates: &[v1::Certificate], format: Format) -> String 
         .render(format)
 }
 
-async fn revoke(name: &str, globals: &Globals) -> anyhow::Result<()> {
+async fn revoke(name: &str, yes: bool, globals: &Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
+    let is_own = client.caller().await? == name;
+    if is_own && !yes {
+        let what = format!(
+            "{name} is your own name, and only another admin could manage the cluster afterwards"
+        );
+        crate::question::ask(&what, "Revoke it permanently?")?;
+    }
+
+    let certificates = client.certificates().await?;
+    let is_known = is_own
+        || certificates.iter().any(|found| found.name == name)
+        || client.members().await?.iter().any(|member| member.name == name);
+
     let revoked = client.revoke_certificates(name).await.map_err(repeatable)?;
     if !revoked {
         // The name of a machine differs from that of its certificates, which must not seem to be
         // revoked.
-        let certificates = client.certificates().await?;
         if let Some(found) = certificates.iter().find(|found| found.machine == name) {
             return Err(conflict(format!(
                 "nothing was revoked: {name} is a machine, whose certificates have the name {}; \
@@ -190,6 +205,12 @@ async fn revoke(name: &str, globals: &Globals) -> anyhow::Result<()> {
         }
     }
 
+    if !is_known {
+        output::note(&format!(
+            "no member or machine has a certificate with the name {name}; check the spelling, \
+             because the cluster has no list of the certificates of clients"
+        ));
+    }
     output::print(globals.output, &json!({ "revoked": revoked }), || {
         if revoked {
             format!("revoked the certificates with the name {name}")

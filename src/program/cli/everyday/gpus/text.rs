@@ -24,7 +24,7 @@ const INDENT_COLUMNS: usize = 5;
 /// These words do not distinguish models, so a terminal omits them.
 const BRANDS: [&str; 5] = ["NVIDIA", "GeForce", "Tesla", "AMD", "Instinct"];
 const UNKNOWN: &str = "?";
-const NO_GPUS: &str = "no GPUs; `portwarden worker list` shows the workers";
+const NO_GPUS: &str = "no GPUs; `portwarden gpus --all` covers all workers";
 
 /// Formats one line for each GPU, without colors. `now_ms` is Unix time.
 pub(super) fn wide(overview: &Overview, now_ms: u64) -> String {
