@@ -701,6 +701,8 @@ fn is_in_table(
             | Outcome::Updated(a)
             | Outcome::Swapped(a),
         ) => vec![a],
+        // The stop of an uncollected handover ends it.
+        Ok(Outcome::Stopping(None)) => return after.allocation(names[0]).is_none(),
         Ok(Outcome::Released(a) | Outcome::Stopping(a)) => a.iter().collect(),
         Ok(Outcome::Reclaimed { allocation, .. } | Outcome::NotSwapped { allocation, .. }) => {
             vec![allocation]
