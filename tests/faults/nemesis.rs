@@ -52,7 +52,7 @@ pub enum Length {
 }
 
 /// This is three times the longest lease of a client, and longer than the outage that the rule
-/// `Serving` allows.
+/// `MajorityServes` allows.
 pub const LONG: Duration = Duration::from_secs(15);
 
 const fn kind(name: &'static str, needs: Needs, length: Length, begin: Begin) -> Kind {
@@ -126,11 +126,14 @@ pub struct Planned {
 ///
 /// The kinds take turns in a random order, so that a short run has many different ones. Beside
 /// brief faults, long ones get at most a third of the time.
+///
+/// One brief fault in four overlaps with the next fault. After the others, the cluster has 2 to 4 s
+/// without any fault, because only its responses can show the damage.
 pub fn plan(rng: &mut StdRng, kinds: &[&'static Kind], over: Duration) -> Vec<Planned> {
     let has_brief = kinds.iter().any(|kind| kind.length == Length::Brief);
     let mut left_for_long = if has_brief { over / 3 } else { over };
     let mut kinds = kinds.to_vec();
-    let mut plan = Vec::new();
+    let mut plan: Vec<Planned> = Vec::new();
     let mut at = Duration::from_millis(rng.random_range(1_000..3_000));
     loop {
         let planned_before = plan.len();
@@ -143,11 +146,16 @@ pub fn plan(rng: &mut StdRng, kinds: &[&'static Kind], over: Duration) -> Vec<Pl
             } else if LONG <= left.min(left_for_long) {
                 plan.push(Planned { at, lasts: LONG, kind, seed: rng.random() });
                 left_for_long -= LONG;
-                at += LONG;
             } else {
                 continue;
             }
-            at += Duration::from_millis(rng.random_range(500..4_500));
+
+            let all_ended = plan.iter().map(|fault| fault.at + fault.lasts).fold(at, Duration::max);
+            at = if kind.length == Length::Brief && rng.random_bool(0.25) {
+                at + (all_ended - at) / 2 + Duration::from_millis(100)
+            } else {
+                all_ended + Duration::from_millis(rng.random_range(2_000..4_000))
+            };
         }
         if plan.len() == planned_before {
             return plan;

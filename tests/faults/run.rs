@@ -27,6 +27,7 @@ use crate::rig::certificates::TOKEN;
 use crate::rig::disk::Disk;
 use crate::rig::net::Host;
 use crate::rig::{NodeState, Options, Rig};
+use crate::verdicts::successes_needed;
 use crate::{leaders, recovery};
 
 /// How long the cluster may take to serve again after the last fault. Elections and the replay of
@@ -364,7 +365,7 @@ impl Run {
         let over = Duration::from_secs(self.plan.seconds);
         let addresses = self.clients.iter().map(|host| host.address).collect();
         let began = Instant::now();
-        let mut next = self.plan.faults().into_iter().peekable();
+        let mut next = self.plan.faults().into_iter().enumerate().peekable();
         let mut ends: Vec<(Duration, End)> = Vec::new();
         while began.elapsed() < over {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -376,7 +377,13 @@ impl Run {
             let (due, later): (Vec<_>, _) = ends.into_iter().partition(|(at, _)| *at <= now);
             ends = later;
             due.into_iter().for_each(|(_, end)| end(&mut self.rig));
-            let Some(planned) = next.next_if(|planned| planned.at <= now) else { continue };
+
+            // A slow machine gets fewer faults, so that its clients still get enough responses.
+            let successes = self.recorder.successes();
+            let ready = next.next_if(|(earlier, planned)| {
+                planned.at <= now && successes >= successes_needed(earlier + 1)
+            });
+            let Some((_, planned)) = ready else { continue };
             if planned.kind.length == Length::Brief {
                 let end = planned.begin(&mut self.rig, &addresses);
                 ends.extend(end.map(|end| (began.elapsed() + planned.lasts, end)));
@@ -408,8 +415,8 @@ impl Run {
         Ok(())
     }
 
-    /// Sends writes to one node without end. The rule `Serving` needs them, because all other
-    /// clients may be waiting for the faulty node.
+    /// Sends writes to one node without end. The rule `MajorityServes` needs them, because all
+    /// other clients may be waiting for the faulty node.
     async fn keep_writing(&self, endpoint: String) {
         let caller = admin_caller(self.recorder.clone(), &self.admin, &[endpoint], 0);
         let mut caller = caller.with_timeout(PROBE);

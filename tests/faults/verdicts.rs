@@ -6,6 +6,12 @@ use portwarden_harness::history::{History, Record};
 
 use crate::linearizability::{self, Anomaly, Partition, SEARCH_TIMEOUT, Verdict};
 
+/// The number of successful requests that a history with this many faults needs for a verdict. A
+/// cluster that responds to nothing breaks no safety rule.
+pub fn successes_needed(faults: usize) -> usize {
+    50 * faults.max(1)
+}
+
 pub struct Verdicts<'a> {
     pub history: &'a History,
     pub rules: Report,
@@ -19,7 +25,28 @@ impl<'a> Verdicts<'a> {
     }
 
     pub fn linearizability(&self) -> Verdict {
-        linearizability::verdict(&self.partitions)
+        linearizability::verdict(&self.partitions).max(self.without_violation())
+    }
+
+    /// The verdict of a check that has found no violation.
+    pub fn without_violation(&self) -> Verdict {
+        if self.too_few_successes().is_some() { Verdict::Unknown } else { Verdict::Valid }
+    }
+
+    /// Explains why the history is too short to be valid; `None` if it is long enough.
+    pub fn too_few_successes(&self) -> Option<String> {
+        let (ok, needed) = (self.rules.ok, successes_needed(self.faults().count()));
+        (ok < needed).then(|| {
+            format!("only {ok} requests succeeded, and this run needs {needed}; raise --seconds")
+        })
+    }
+
+    /// The kind of each injected fault.
+    fn faults(&self) -> impl Iterator<Item = &String> {
+        self.history.records.iter().filter_map(|record| match record {
+            Record::Injected { kind, .. } => Some(kind),
+            _ => None,
+        })
     }
 
     pub fn overall(&self) -> Verdict {
@@ -37,11 +64,10 @@ impl<'a> Verdicts<'a> {
 
     pub fn print(&self) {
         let (rules, anomalies) = (&self.rules, self.anomalies());
-        let faults = self.history.records.iter().filter_map(|record| match record {
-            Record::Injected { kind, .. } => Some(kind),
-            _ => None,
-        });
-        println!("injected: {}", faults.format(", "));
+        println!("injected: {}", self.faults().format(", "));
+        if let Some(why) = self.too_few_successes() {
+            println!("{why}");
+        }
         rules.notes.iter().for_each(|note| println!("{note}"));
         println!("refused: {}, certainly not executed: {}", rules.refused, rules.failed);
         for violation in &rules.violations {
@@ -55,5 +81,24 @@ impl<'a> Verdicts<'a> {
         println!("linearizability: {}", self.linearizability().name());
         println!("ops: {} ok, {} unknown", rules.ok, rules.unknown);
         println!("violations: {}", rules.violations.len() + anomalies.len());
+    }
+}
+
+#[test]
+fn each_fault_needs_successful_requests_for_a_verdict() {
+    let fault = Record::Injected { from: 0, at: 1, kind: "kill".into(), what: String::new() };
+    let header = Record::Header(crate::run::header(String::new(), 0, false));
+    let history = History::new(vec![header, fault.clone(), fault]).expect("a history");
+
+    for (ok, worker, overall) in [
+        (100, Verdict::Valid, Verdict::Valid),
+        (99, Verdict::Valid, Verdict::Unknown),
+        (99, Verdict::Invalid, Verdict::Invalid),
+    ] {
+        let (operations, lifetimes) = Default::default();
+        let partitions =
+            vec![Partition { worker: "w", operations, lifetimes, verdict: worker, anomaly: None }];
+        let rules = Report { ok, ..Report::default() };
+        assert_eq!(Verdicts { history: &history, rules, partitions }.overall(), overall);
     }
 }

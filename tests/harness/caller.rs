@@ -126,14 +126,19 @@ impl Caller {
 
     /// Sends a request once and records it. After an unknown outcome the client moves to the next
     /// node.
-    pub async fn call(&mut self, mut request: Request) -> Ended {
+    pub async fn call(&mut self, request: Request) -> Ended {
+        // The node gives up at the timeout; this client waits 500 ms longer for its error.
+        self.call_or_cancel(request, self.timeout + Duration::from_millis(500)).await
+    }
+
+    /// Like [`Caller::call`], but cancels the call if it has no response after `patience`.
+    pub async fn call_or_cancel(&mut self, mut request: Request, patience: Duration) -> Ended {
         if let Request::Allocate(allocate) = &mut request {
             allocate.claims.iter_mut().for_each(|claim| claim.known_revision = self.known);
         }
         let op = self.recorder.invoke(self.process, &self.name, false, request.clone());
-        let sent = send(self.channel(), self.authorization.clone(), request, self.timeout);
-        // The node gives up at the timeout; this client waits 500 ms longer for its error.
-        let answer = tokio::time::timeout(self.timeout + Duration::from_millis(500), sent).await;
+        let sent = send_all(self.channel(), self.authorization.clone(), request, self.timeout);
+        let answer = tokio::time::timeout(patience, sent).await;
         let (ended, record) =
             classify(op, answer.unwrap_or_else(|_| Err(Status::cancelled("late"))));
         self.recorder.put(record);
@@ -217,7 +222,8 @@ fn verdict(status: &Status) -> Verdict {
             | Reason::NotExecuted
             | Reason::NotLeader
             | Reason::Overloaded
-            | Reason::LowSpace,
+            | Reason::LowSpace
+            | Reason::PageExpired,
         ) => return Verdict::NotDone,
         Some(Reason::OutcomeUnknown) => return Verdict::Unknown,
         Some(Reason::PortsClosing) => return Verdict::Refused,
@@ -232,6 +238,30 @@ fn verdict(status: &Status) -> Verdict {
         | Code::DataLoss => Verdict::Unknown,
         _ => Verdict::Refused,
     }
+}
+
+/// Like [`send`], but joins the pages of a listing. The result has the revision of the first page,
+/// so the checkers reject a later page that shows another state.
+async fn send_all(
+    channel: Channel,
+    authorization: Option<AsciiMetadataValue>,
+    request: Request,
+    within: Duration,
+) -> Result<Response, Status> {
+    let send_one = |request| send(channel.clone(), authorization.clone(), request, within);
+    let mut response = send_one(request.clone()).await?;
+
+    while let (Request::List(first), Response::List(all)) = (&request, &mut response)
+        && !all.next_page_token.is_empty()
+    {
+        let next = v1::ListRequest { page_token: all.next_page_token.clone(), ..first.clone() };
+        let Response::List(page) = send_one(Request::List(next)).await? else {
+            unreachable!("the response to a listing is a page")
+        };
+        all.allocations.extend(page.allocations);
+        all.next_page_token = page.next_page_token;
+    }
+    Ok(response)
 }
 
 /// Sends a request over the gRPC method for it.

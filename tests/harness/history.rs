@@ -309,6 +309,7 @@ pub struct Recorder {
 struct Out {
     file: BufWriter<std::fs::File>,
     next_op: u64,
+    successes: usize,
     /// Time of the last record, in nanoseconds.
     last: Nanos,
 }
@@ -316,7 +317,7 @@ struct Out {
 impl Recorder {
     pub fn create(path: &Path, header: Header) -> std::io::Result<Recorder> {
         let file = BufWriter::new(std::fs::File::create(path)?);
-        let out = Mutex::new(Out { file, next_op: 1, last: 0 });
+        let out = Mutex::new(Out { file, next_op: 1, successes: 0, last: 0 });
         let recorder = Recorder { began: Instant::now(), out };
         recorder.put(|_| Record::Header(header));
         Ok(recorder)
@@ -336,6 +337,11 @@ impl Recorder {
     /// The time that a record would get now.
     pub fn elapsed(&self) -> Nanos {
         self.now(&mut self.out())
+    }
+
+    /// The number of requests that have succeeded so far.
+    pub fn successes(&self) -> usize {
+        self.out().successes
     }
 
     /// Appends the record that `record` returns for the current time.
@@ -369,6 +375,7 @@ impl Recorder {
 
 impl Out {
     fn write(&mut self, record: &Record) {
+        self.successes += usize::from(matches!(record, Record::Ok { .. }));
         serde_json::to_writer(&mut self.file, record).expect("the history can be written");
         self.file.write_all(b"\n").expect("the history can be written");
     }

@@ -68,7 +68,8 @@ pub fn render(verdicts: &Verdicts) -> anyhow::Result<String> {
         "header": history.header,
         "verdict": verdicts.overall().name(),
         "linearizability": verdicts.linearizability().name(),
-        "rules": Rule::ALL.map(|(rule, meaning)| rule_verdict(verdicts, rule, meaning)),
+        "rules": Rule::ALL.map(|(rule, _, meaning)| rule_verdict(verdicts, rule, meaning)),
+        "too_few_successes": verdicts.too_few_successes(),
         "anomalies": anomalies,
         "outcomes": outcomes.map(|((name, color), count)| (name, css(*color), count)).collect_vec(),
         "faults": timeline.lanes(&faults)?,
@@ -96,11 +97,11 @@ fn rule_verdict(verdicts: &Verdicts, rule: Rule, meaning: &str) -> Value {
     let violations = violations.map(|violation| &violation.what).collect_vec();
     let verdict = match (violations.is_empty(), rule.applies_to(verdicts.history)) {
         (false, _) => Verdict::Invalid.name(),
-        (true, true) => Verdict::Valid.name(),
+        (true, true) => verdicts.without_violation().name(),
         (true, false) => "unchecked",
     };
     json!({
-        "name": format!("{rule:?}"),
+        "name": rule.to_string(),
         "meaning": meaning,
         "verdict": verdict,
         "violations": violations,

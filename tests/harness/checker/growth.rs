@@ -1,5 +1,5 @@
-//! Rule `Growth`: revisions and tokens only grow in real time, and a (name, token) pair identifies
-//! one grant.
+//! Rule `RevisionsGrow`: revisions and tokens only grow in real time, and a (name, token) pair
+//! identifies one grant.
 //!
 //! If one request ended before another one began, the second response must not have a lower
 //! revision than the first. Stale reads are exempt, but must respect the minimum revision that

@@ -1,4 +1,4 @@
-//! Rule `Healing`: the cluster recovers after the last fault. The rule checks three things:
+//! Rule `ClusterRecovers`: the cluster recovers after the last fault. The rule checks three things:
 //!
 //! - All nodes serve requests again within the limit in the header of the history.
 //! - After everything was released, no port and no GPU memory is held any more, and no request

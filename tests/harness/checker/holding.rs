@@ -1,5 +1,5 @@
-//! Rule `Holding`: two allocations never hold the same port, GPU memory or exclusive GPU at the
-//! same time.
+//! Rule `NoDoubleGrant`: two allocations never hold the same port, GPU memory, name or slot at the
+//! same time, and a retry creates no second allocation.
 //!
 //! The rule needs neither revisions nor a model. For each grant it computes the time span in which
 //! the grant *certainly* held its resources, and then looks for spans that contradict each other:
@@ -8,10 +8,12 @@
 //!   counted. So between two responses that show the same grant with the same swap count, the grant
 //!   held these ports all the time. The span starts at the end of the first request that saw the
 //!   grant, and lasts until the start of the last one.
-//! - If neither a timer nor an agent can end the grant, the span lasts longer: until a client
-//!   starts a request that may end it.
-//! - Spans of two grants on the same port must not overlap. Spans on the same GPU must fit into its
-//!   memory together.
+//! - If neither a confirm deadline nor an agent can end the grant, the span lasts longer: until a
+//!   client starts a request that may end it, or until its lease may expire.
+//! - Spans of two grants on the same port, name or slot must not overlap. Spans on the same GPU
+//!   must fit into its memory together.
+//! - A grant leaves its slot when it is asked to end. This includes its replacement on a lost
+//!   worker.
 //!
 //! In runs with real instances the history also contains the sockets of their processes. While a
 //! port certainly belongs to one allocation, no process of another allocation may listen on it,
@@ -19,12 +21,12 @@
 //!
 //! The rule takes O(n log n) time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use portwarden_grpc::replay::Request;
 use portwarden_proto::v1;
 
-use super::inspect;
+use super::{expiry, inspect};
 use crate::history::{End, History, Nanos, Op, Record};
 
 /// How late the test harness may notice that a process has ended: 300 ms.
@@ -37,16 +39,18 @@ struct Span {
     until: Nanos,
     name: String,
     token: u64,
-    /// GPU memory that the grant holds; 0 for a port.
+    /// GPU memory that the grant holds; 0 for other resources.
     bytes: u64,
     exclusive: bool,
 }
 
-/// A resource that a grant can hold, with the name of its worker.
+/// A resource that a grant can hold. Ports and GPUs have the name of their worker.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Resource {
     Port(String, u32),
     Gpu(String, u32),
+    Name(String),
+    Slot(String),
 }
 
 /// Returns a description of each resource that was held twice.
@@ -63,25 +67,92 @@ pub fn check(history: &History) -> Vec<String> {
                 let usable = usable.get(resource).copied();
                 broken.extend(overcommitted(&format!("GPU {index} of {worker}"), spans, usable));
             }
+            Resource::Name(name) => broken.extend(overlaps(&format!("the name {name}"), spans)),
+            Resource::Slot(slot) => broken.extend(overlaps(&format!("slot {slot}"), spans)),
         }
     }
     broken.extend(sockets(history, &spans));
+    broken.extend(granted_again(history));
     broken
+}
+
+/// Finds claims that were granted more than once.
+fn granted_again(history: &History) -> Vec<String> {
+    // An incomplete history can span a `recover`, which replaces all tokens.
+    if !history.header.complete {
+        return Vec::new();
+    }
+
+    let mut grants: BTreeMap<(&str, &str), BTreeSet<u64>> = BTreeMap::new();
+    for held in inspect::all_allocations(history) {
+        grants.entry((&held.name, &held.uid)).or_default().insert(held.first_token);
+    }
+
+    let mut broken = Vec::new();
+    for ((name, uid), op) in inspect::first_requests(history) {
+        if let Some(tokens) = grants.get(&(name, uid))
+            && tokens.len() > 1
+        {
+            broken.push(format!("claim {name} of op {} has the grants {tokens:?}", op.id));
+        }
+    }
+    broken
+}
+
+/// The possible causes for the end of a grant in one history.
+struct Ends<'a> {
+    /// The workers whose registration is in the history. Any other one has a real agent.
+    registered: BTreeSet<&'a str>,
+    with_agents: BTreeSet<String>,
+    ops: BTreeMap<&'a str, Vec<&'a Op>>,
+    leases: BTreeMap<u64, (Nanos, u64)>,
+}
+
+impl<'a> Ends<'a> {
+    fn new(history: &'a History) -> Self {
+        let registered = history.ops.iter().filter_map(|op| match &op.request {
+            Request::Register(r) => Some(r.name.as_str()),
+            _ => None,
+        });
+        Ends {
+            registered: registered.collect(),
+            with_agents: inspect::workers_with_agents(history),
+            ops: ending_ops(history),
+            leases: expiry::lease_lives(history),
+        }
+    }
+
+    /// The earliest time at which an allocation in this state may lose a resource; 0 for any time.
+    fn earliest(&self, held: &v1::Allocation, resource: &Resource) -> Nanos {
+        let is_slot = matches!(resource, Resource::Slot(_));
+        let may_leave_slot = is_slot && (held.preemptible || held.time_ms != 0);
+        let has_agent = self.with_agents.contains(&held.worker);
+        if held.phase() != v1::Phase::Bound || has_agent || may_leave_slot {
+            return 0;
+        }
+
+        let expires = match self.leases.get(&held.lease) {
+            _ if held.lease == 0 => Nanos::MAX,
+            Some((until, _)) if self.registered.contains(held.worker.as_str()) => *until,
+            _ => 0,
+        };
+        let ops = self.ops.get(held.name.as_str()).into_iter().flatten();
+        let ending = ops.filter(|op| match op.request {
+            Request::Stop(_) | Request::UpdateAllocation(_) => is_slot,
+            _ => ends(op, held),
+        });
+        ending.map(|op| op.invoked).fold(expires, Nanos::min)
+    }
 }
 
 /// The spans of all grants, for each resource in order of their start. Spans that are empty are
 /// left out: a grant that only one response shows proves nothing.
 fn spans(history: &History) -> BTreeMap<Resource, Vec<Span>> {
-    let with_agents = inspect::workers_with_agents(history);
-    let ending_ops = ending_ops(history);
+    let ends = Ends::new(history);
     let mut held: BTreeMap<(Resource, String, u64, u32), Span> = BTreeMap::new();
     for inspect::Observation { op, allocation } in inspect::observations(history) {
-        let permanent = inspect::is_permanent(allocation, with_agents.contains(&allocation.worker));
-        let mine = ending_ops.get(allocation.name.as_str()).map_or(&[][..], Vec::as_slice);
-        let ends = mine.iter().filter(|op| ends(op, allocation)).map(|op| op.invoked);
-        let until =
-            if permanent { ends.min().unwrap_or(Nanos::MAX).max(op.invoked) } else { op.invoked };
         for (resource, bytes, exclusive) in resources(allocation) {
+            let until = ends.earliest(allocation, &resource).max(op.invoked);
             let (name, token) = (allocation.name.clone(), allocation.first_token);
             let key = (resource, name.clone(), token, allocation.swaps);
             let span = Span { from: op.returned, until, name, token, bytes, exclusive };
@@ -98,20 +169,28 @@ fn spans(history: &History) -> BTreeMap<Resource, Vec<Span>> {
     by_resource
 }
 
-/// The ports and GPUs of an allocation, each with its GPU memory in bytes and whether it is
+/// The resources of an allocation, each with its GPU memory in bytes and whether it is
 /// exclusive.
 fn resources(allocation: &v1::Allocation) -> impl Iterator<Item = (Resource, u64, bool)> + '_ {
     let worker = &allocation.worker;
-    let ports = allocation.ports.iter();
-    let ports = ports.map(move |port| (Resource::Port(worker.clone(), port.number), 0, true));
-    ports.chain(allocation.gpus.iter().map(move |gpu| {
+    let is_asked_to_end =
+        allocation.stop.as_ref().is_some_and(|stop| stop.cause() != v1::stop::Cause::Unlisted);
+
+    let mut whole = vec![Resource::Name(allocation.name.clone())];
+    whole.extend(allocation.ports.iter().map(|port| Resource::Port(worker.clone(), port.number)));
+    if !allocation.slot.is_empty() && !is_asked_to_end {
+        whole.push(Resource::Slot(allocation.slot.clone()));
+    }
+
+    let whole = whole.into_iter().map(|resource| (resource, 0, true));
+    whole.chain(allocation.gpus.iter().map(move |gpu| {
         (Resource::Gpu(worker.clone(), gpu.index), gpu.memory_bytes, gpu.exclusive)
     }))
 }
 
 /// For each allocation name: the requests after which its resources may have changed hands. Besides
 /// releases, these are requests that attach a lease, because from then on a timer can end the
-/// allocation.
+/// allocation. A stop or a new time limit can vacate its slot.
 fn ending_ops(history: &History) -> BTreeMap<&str, Vec<&Op>> {
     let mut ending_ops: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();
     let mut removals = Vec::new();
@@ -122,6 +201,13 @@ fn ending_ops(history: &History) -> BTreeMap<&str, Vec<&Op>> {
             Request::Confirm(r) if r.lease != 0 => ending_ops.entry(&r.name).or_default().push(op),
             Request::TakeOver(r) => ending_ops.entry(&r.name).or_default().push(op),
             Request::Attach(r) if r.lease != 0 => ending_ops.entry(&r.name).or_default().push(op),
+            Request::Stop(r) => ending_ops.entry(&r.name).or_default().push(op),
+            Request::UpdateAllocation(r) => ending_ops.entry(&r.name).or_default().push(op),
+            Request::Cancel(r) => {
+                for claim in &r.claims {
+                    ending_ops.entry(&claim.name).or_default().push(op);
+                }
+            }
             Request::Remove(r) if r.force.is_some() => removals.push(op),
             _ => {}
         }
@@ -136,6 +222,7 @@ fn ends(op: &Op, allocation: &v1::Allocation) -> bool {
         Request::Confirm(r) => r.token == allocation.token,
         Request::TakeOver(r) => r.token == allocation.token,
         Request::Attach(r) => r.token == allocation.token,
+        Request::Cancel(_) => true,
         _ => false,
     };
     loosened || inspect::may_free(op, allocation)

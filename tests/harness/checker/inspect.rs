@@ -63,6 +63,27 @@ pub fn allocations(response: &Response) -> &[v1::Allocation] {
     }
 }
 
+/// Like [`allocations`], but includes an allocation that the request has ended.
+pub fn current_or_ended(response: &Response) -> &[v1::Allocation] {
+    match response {
+        Response::Release(r) => r.allocation.as_slice(),
+        Response::ReportConflict(r) => r.allocation.as_slice(),
+        response => allocations(response),
+    }
+}
+
+/// The first request with each claim, by the name and the uid of the claim.
+pub fn first_requests(history: &History) -> BTreeMap<(&str, &str), &Op> {
+    let mut first = BTreeMap::new();
+    for op in &history.ops {
+        let Request::Allocate(request) = &op.request else { continue };
+        for claim in &request.claims {
+            first.entry((claim.name.as_str(), claim.uid.as_str())).or_insert(op);
+        }
+    }
+    first
+}
+
 /// The waiting requests that a response contains.
 pub fn waiting(response: &Response) -> &[v1::WaitingRequest] {
     match response {
@@ -245,11 +266,7 @@ pub fn all_allocations(history: &History) -> impl Iterator<Item = &v1::Allocatio
         End::Ok(response) => Some(response),
         _ => None,
     });
-    let answered = answered.flat_map(|response| match response {
-        Response::Release(r) => r.allocation.as_slice(),
-        Response::ReportConflict(r) => r.allocation.as_slice(),
-        response => allocations(response),
-    });
+    let answered = answered.flat_map(current_or_ended);
     answered.chain(all_events(history).filter_map(|event| event.allocation.as_ref()))
 }
 

@@ -3,13 +3,16 @@
 //! A history ([`crate::history`]) lists every request with its response and times, every watch
 //! message, and what the test did to the cluster. [`check`] applies the independent rules of
 //! [`Rule::ALL`] to it and returns a [`Report`] of all violations. Each rule is a module, reads the
-//! whole history, and explains at its top how it decides. The module of `Linear` is [`replay`].
+//! whole history, and explains at its top how it decides. The module of `ReplayMatches` is
+//! [`replay`].
 //!
-//! The rules overlap on purpose. `Linear` implies most of the others if the history is complete,
-//! but it uses the table module as its model. The other rules need less: no complete history, no
-//! revisions, or no model. Therefore a bug in the model or in the replay cannot hide a violation
-//! from all of them.
+//! The rules overlap on purpose. `ReplayMatches` implies most of the others if the history is
+//! complete, but it uses the table module as its model. So it shares the bugs of the table. The
+//! other rules use no code of the table, and docs/internals/testing.md names the guarantee that
+//! each one checks.
 
+mod expiry;
+mod fencing;
 mod growth;
 mod healing;
 mod holding;
@@ -28,51 +31,82 @@ use std::fmt;
 
 use crate::history::{End, History, Record};
 
-/// The rule that a [`Violation`] breaks. Reports print these names.
+/// The rule that a [`Violation`] breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    Holding,
-    Linear,
-    Growth,
-    Whole,
-    Survival,
-    Queue,
-    Watches,
-    Replicas,
-    Serving,
-    Healing,
+    NoDoubleGrant,
+    NoStaleToken,
+    NoEarlyExpiry,
+    NoLostWrite,
+    NoPartialGrant,
+    NoLostRequest,
+    NoLostEvent,
+    RevisionsGrow,
+    NodesAgree,
+    ReplayMatches,
+    MajorityServes,
+    ClusterRecovers,
 }
 
 impl Rule {
-    /// Each rule with its requirement.
-    pub const ALL: [(Rule, &str); 10] = [
+    /// Each rule with its name in reports, and its requirement.
+    pub const ALL: [(Rule, &str, &str); 12] = [
         (
-            Rule::Holding,
-            "two allocations never hold the same port, GPU memory or exclusive GPU at once",
+            Rule::NoDoubleGrant,
+            "No double grant",
+            "two allocations never hold the same port, GPU memory, name or slot at once, and a \
+             retry creates no second allocation",
         ),
         (
-            Rule::Linear,
-            "all responses equal those of the table module, in an order that real time allows",
-        ),
-        (Rule::Growth, "revisions and tokens only grow; a (name, token) pair identifies one grant"),
-        (Rule::Whole, "a grant has everything that the request asked for"),
-        (Rule::Survival, "acknowledged grants persist, released grants stay released, leases last"),
-        (
-            Rule::Queue,
-            "a request keeps its place, is granted once with its own token, and is gone after its \
-             cancellation",
+            Rule::NoStaleToken,
+            "No stale token",
+            "only the current fencing token changes an allocation, and a takeover raises it",
         ),
         (
-            Rule::Watches,
+            Rule::NoEarlyExpiry,
+            "No early expiry",
+            "leases, confirm deadlines and time limits never end early",
+        ),
+        (
+            Rule::NoLostWrite,
+            "No lost write",
+            "acknowledged grants persist, and released grants stay released",
+        ),
+        (
+            Rule::NoPartialGrant,
+            "No partial grant",
+            "a grant has everything that the request asked for",
+        ),
+        (
+            Rule::NoLostRequest,
+            "No lost request",
+            "a waiting request keeps its place, is granted once with its own token, and is gone \
+             after its cancellation",
+        ),
+        (
+            Rule::NoLostEvent,
+            "No lost event",
             "no watch skips or repeats a revision; all agree with each other and the table",
         ),
-        (Rule::Replicas, "all nodes have the same table at the same revision"),
         (
-            Rule::Serving,
+            Rule::RevisionsGrow,
+            "Revisions grow",
+            "revisions and tokens only grow; a (name, token) pair identifies one grant",
+        ),
+        (Rule::NodesAgree, "Nodes agree", "all nodes have the same table at the same revision"),
+        (
+            Rule::ReplayMatches,
+            "Replay matches",
+            "all responses equal those of the table module, in an order that real time allows",
+        ),
+        (
+            Rule::MajorityServes,
+            "Majority serves",
             "a healthy majority acknowledges writes while the leader is paused or cut off",
         ),
         (
-            Rule::Healing,
+            Rule::ClusterRecovers,
+            "Cluster recovers",
             "after the last fault the cluster recovers in time, and released resources are free",
         ),
     ];
@@ -81,13 +115,30 @@ impl Rule {
     pub fn applies_to(self, history: &History) -> bool {
         let mut records = history.records.iter();
         match self {
-            Rule::Linear => history.header.complete,
-            Rule::Queue => inspect::all_events(history).any(|event| event.waiting.is_some()),
-            Rule::Watches => !history.streams.is_empty(),
-            Rule::Replicas => records.any(|record| matches!(record, Record::Copy { .. })),
-            Rule::Serving => records.any(|record| matches!(record, Record::MustServe { .. })),
-            Rule::Holding | Rule::Growth | Rule::Whole | Rule::Survival | Rule::Healing => true,
+            Rule::ReplayMatches => history.header.complete,
+            Rule::NoLostRequest => {
+                inspect::all_events(history).any(|event| event.waiting.is_some())
+            }
+            Rule::NoLostEvent => !history.streams.is_empty(),
+            Rule::NodesAgree => records.any(|record| matches!(record, Record::Copy { .. })),
+            Rule::MajorityServes => {
+                records.any(|record| matches!(record, Record::MustServe { .. }))
+            }
+            Rule::NoEarlyExpiry => expiry::applies_to(history),
+            Rule::NoDoubleGrant
+            | Rule::NoStaleToken
+            | Rule::RevisionsGrow
+            | Rule::NoPartialGrant
+            | Rule::NoLostWrite
+            | Rule::ClusterRecovers => true,
         }
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (_, name, _) = Rule::ALL.iter().find(|(rule, ..)| rule == self).ok_or(fmt::Error)?;
+        f.write_str(name)
     }
 }
 
@@ -101,7 +152,7 @@ pub struct Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.rule, self.what)
+        write!(f, "{}: {}", self.rule, self.what)
     }
 }
 
@@ -138,20 +189,22 @@ pub fn check(history: &History) -> Report {
         } += 1;
     }
     for (rule, broken) in [
-        (Rule::Holding, holding::check(history)),
-        (Rule::Growth, growth::check(history)),
-        (Rule::Whole, whole::check(history)),
-        (Rule::Survival, survival::check(history)),
-        (Rule::Queue, queue::check(history)),
-        (Rule::Watches, watches::check(history)),
-        (Rule::Replicas, replicas::check(history)),
-        (Rule::Serving, serving::check(history)),
-        (Rule::Healing, healing::check(history)),
+        (Rule::NoDoubleGrant, holding::check(history)),
+        (Rule::NoStaleToken, fencing::check(history)),
+        (Rule::NoEarlyExpiry, expiry::check(history)),
+        (Rule::RevisionsGrow, growth::check(history)),
+        (Rule::NoPartialGrant, whole::check(history)),
+        (Rule::NoLostWrite, survival::check(history)),
+        (Rule::NoLostRequest, queue::check(history)),
+        (Rule::NoLostEvent, watches::check(history)),
+        (Rule::NodesAgree, replicas::check(history)),
+        (Rule::MajorityServes, serving::check(history)),
+        (Rule::ClusterRecovers, healing::check(history)),
     ] {
         report.add(rule, broken);
     }
     let (broken, note) = replay::check(history);
-    report.add(Rule::Linear, broken);
+    report.add(Rule::ReplayMatches, broken);
     report.notes.push(note);
     report
 }
@@ -160,7 +213,7 @@ impl Report {
     /// Adds the violations of one rule, and a note if there are more than [`SHOWN_MAX`].
     fn add(&mut self, rule: Rule, mut broken: Vec<String>) {
         if broken.len() > SHOWN_MAX {
-            self.notes.push(format!("{rule:?}: {} more are not shown", broken.len() - SHOWN_MAX));
+            self.notes.push(format!("{rule}: {} more are not shown", broken.len() - SHOWN_MAX));
             broken.truncate(SHOWN_MAX);
         }
         self.violations.extend(broken.into_iter().map(|what| Violation { rule, what }));

@@ -1,5 +1,5 @@
-//! Rule `Queue`: the promises of the queue that only a history can show. The rule checks five
-//! things:
+//! Rule `NoLostRequest`: the promises of the queue that only a history can show. The rule checks
+//! five things:
 //!
 //! - A request keeps its ticket, and so its place, through all elections and restarts.
 //! - The cluster never forgets a request that it has acknowledged.

@@ -1,4 +1,4 @@
-//! Rule `Replicas`: all nodes have the same table at the same revision. The test reads the local
+//! Rule `NodesAgree`: all nodes have the same table at the same revision. The test reads the local
 //! table of each node and records a digest of it; a node that detects a difference exits, which is
 //! recorded too.
 

@@ -1,4 +1,4 @@
-//! Rule `Serving`: a healthy majority serves, whatever happens to the other nodes.
+//! Rule `MajorityServes`: a healthy majority serves, whatever happens to the other nodes.
 //!
 //! A `MustServe` record marks a time span in which a majority of the voters runs, and can reach
 //! each other and the clients. Within that span, the cluster must acknowledge a write at least

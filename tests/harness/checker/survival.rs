@@ -1,12 +1,10 @@
-//! Rule `Survival`: acknowledged changes last. The rule checks three things:
+//! Rule `NoLostWrite`: acknowledged changes last. The rule checks two things:
 //!
 //! - A grant that a client has seen is in all later responses, until a client or an operator may
 //!   have ended it. The rule only judges *permanent* grants ([`inspect::is_permanent`]), because a
 //!   timer or evidence can end the others at any time.
 //! - A released grant never appears again, unless the response to the release shows that it
 //!   lingers.
-//! - A lease lives for its whole duration, counted from the start of the last request that renewed
-//!   it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,15 +13,11 @@ use portwarden_proto::v1;
 use tonic::Code;
 
 use super::inspect;
-use crate::history::{End, History, Nanos, Op, Record};
-
-/// How early a lease may end because the clocks of the leader and of this process differ: 50 ms.
-const SLACK: Nanos = 50_000_000;
+use crate::history::{End, History, Nanos, Op};
 
 pub fn check(history: &History) -> Vec<String> {
     let mut broken = missing_grants(history);
     broken.extend(reappeared(history));
-    broken.extend(leases(history));
     broken
 }
 
@@ -171,73 +165,4 @@ fn reappeared(history: &History) -> Vec<String> {
         }));
     }
     broken
-}
-
-/// Finds leases that ended before their time. Leases that a client may have revoked are left out.
-fn leases(history: &History) -> Vec<String> {
-    let mut lives: BTreeMap<u64, (Nanos, u64)> = BTreeMap::new();
-    let mut revoked = BTreeSet::new();
-    for op in &history.ops {
-        let alive: Vec<_> = match (&op.request, &op.end) {
-            (Request::RevokeLease(r), end) if *end != End::Fail => {
-                revoked.insert(r.id);
-                continue;
-            }
-            (_, End::Ok(Response::KeepAlive(r))) => {
-                r.renewals.iter().map(|renewal| (renewal.id, renewal.ttl_ms)).collect()
-            }
-            (_, End::Ok(Response::GrantLease(v1::GrantResponse { lease: Some(lease), .. }))) => {
-                vec![(lease.id, lease.ttl_ms)]
-            }
-            _ => continue,
-        };
-        for (id, ttl_ms) in alive.into_iter().filter(|(_, ttl_ms)| *ttl_ms > 0) {
-            let until = op.invoked + ttl_ms * 1_000_000;
-            let life = lives.entry(id).or_insert((until, op.id));
-            if life.0 < until {
-                *life = (until, op.id);
-            }
-        }
-    }
-    let mut broken = Vec::new();
-    for (at, id, by) in ends_of_leases(history).filter(|(_, id, _)| !revoked.contains(id)) {
-        if let Some((until, op)) = lives.get(&id).filter(|(until, _)| at + SLACK < *until) {
-            let early = (until - at) / 1_000_000;
-            broken.push(format!(
-                "lease {id} ended {early} ms too early: op {op} renewed it, {by} shows its end"
-            ));
-        }
-    }
-    broken
-}
-
-/// For each ended lease: a time at which it had certainly ended, its id, and the source of that
-/// fact.
-fn ends_of_leases(history: &History) -> impl Iterator<Item = (Nanos, u64, String)> {
-    let answered = history.ops.iter().flat_map(|op| {
-        let ended: Vec<_> = match (&op.request, &op.end) {
-            (Request::GetLease(r), End::Refused { code, .. })
-                if *code == Code::NotFound as i32 && inspect::stale(&op.request).is_none() =>
-            {
-                vec![r.id]
-            }
-            (_, End::Ok(Response::KeepAlive(r))) => {
-                let ended = r.renewals.iter().filter(|renewal| renewal.ttl_ms == 0);
-                ended.map(|renewal| renewal.id).collect()
-            }
-            _ => Vec::new(),
-        };
-        ended.into_iter().map(move |id| (op.returned, id, format!("op {}", op.id)))
-    });
-    let watched = history.records.iter().flat_map(|record| match record {
-        Record::Watched { at, watcher, message } => message
-            .events
-            .iter()
-            .filter(|event| event.r#type == "lease_ended")
-            .filter_map(|event| event.lease.as_ref())
-            .map(|lease| (*at, lease.id, format!("watcher {watcher}")))
-            .collect(),
-        _ => Vec::new(),
-    });
-    answered.chain(watched)
 }

@@ -1,5 +1,5 @@
-//! Rule `Watches`: each watch delivers every revision once and in order, all watches deliver the
-//! same events, and the events together produce the table.
+//! Rule `NoLostEvent`: each watch delivers every revision once and in order, all watches deliver
+//! the same events, and the events together produce the table.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Rule `Whole`: a grant has everything that the request asked for. In particular, the cluster
-//! grants all claims of a gang or none.
+//! Rule `NoPartialGrant`: a grant has everything that the request asked for. In particular, the
+//! cluster grants all claims of a gang or none.
 
 use portwarden_grpc::replay::{Request, Response};
 use portwarden_proto::v1;

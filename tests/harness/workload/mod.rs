@@ -144,6 +144,15 @@ impl Actor {
         ended
     }
 
+    /// Sends one request in ten, and cancels it within 10 ms. The round then sends it in any case,
+    /// so the retry races with the cancelled call.
+    async fn sometimes_cancel(&mut self, request: Request) {
+        if self.rng.random_bool(0.1) {
+            let patience = Duration::from_millis(self.rng.random_range(1..=10));
+            self.caller.call_or_cancel(request, patience).await;
+        }
+    }
+
     /// Requests a gang, and returns its allocations. Empty if the request did not succeed.
     async fn allocate(&mut self, claims: Vec<v1::Claim>) -> Vec<v1::Allocation> {
         let request = v1::AllocateRequest { claims, ..Default::default() };
@@ -277,15 +286,20 @@ async fn hot(a: &mut Actor) {
     }
 }
 
-/// Allocates by selector, confirms if necessary, and releases.
+/// Allocates by selector, confirms if necessary, and releases. It cancels and retries some calls.
 async fn many(a: &mut Actor) {
     let (name, uid) = (a.own_name(), a.uid());
-    let claim = random_claim(name, uid, &mut a.rng);
-    let Some(held) = a.allocate(vec![claim]).await.pop() else { return };
+    let claims = vec![random_claim(name, uid, &mut a.rng)];
+    let request = v1::AllocateRequest { claims: claims.clone(), ..Default::default() };
+    a.sometimes_cancel(Request::Allocate(request)).await;
+    let Some(held) = a.allocate(claims).await.pop() else { return };
+
     if held.phase == i32::from(v1::Phase::Reserved) {
         a.confirm(&held, 0).await;
     }
     sleep(a.rng.random_range(Duration::ZERO..Duration::from_millis(100))).await;
+
+    a.sometimes_cancel(release(&held)).await;
     a.release(&held).await;
 }
 
@@ -410,16 +424,18 @@ async fn unconfirmed(a: &mut Actor) {
     }
 }
 
-/// Reads allocations, listings and workers, some of them from stale copies.
+/// Reads allocations, listings and workers, some of them from stale copies. Half of the
+/// listings have small pages.
 async fn readers(a: &mut Actor) {
     let stale = v1::ReadOptions { stale: true, min_revision: 0 };
     let read = a.rng.random_bool(0.4).then_some(stale);
     let name = format!("shared{}", a.rng.random_range(0..SHARED_NAMES));
+    let page_size = if a.rng.random() { a.rng.random_range(4..20) } else { 10_000 };
     let request = match a.rng.random_range(0..8) {
-        0 => Request::List(v1::ListRequest { read, page_size: 10_000, ..Default::default() }),
+        0 => Request::List(v1::ListRequest { read, page_size, ..Default::default() }),
         1 => {
             let worker = HOT.into();
-            Request::List(v1::ListRequest { read, worker, page_size: 10_000, ..Default::default() })
+            Request::List(v1::ListRequest { read, worker, page_size, ..Default::default() })
         }
         2 => Request::GetWorker(v1::GetWorkerRequest { name: HOT.into(), read }),
         _ => Request::Get(v1::GetRequest { name, read }),

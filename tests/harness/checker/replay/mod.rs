@@ -1,4 +1,4 @@
-//! Rule `Linear`: the history is linearizable, with the table module itself as the model.
+//! Rule `ReplayMatches`: the history is linearizable, with the table module itself as the model.
 //!
 //! Checking linearizability is expensive in general, because the order of the operations must be
 //! searched for. Here the order of all changes is known: each response carries a table revision,
@@ -51,7 +51,7 @@ const INVARIANTS_EVERY: u64 = 64;
 /// Returns the violations and a note about the amount of work.
 pub fn check(history: &History) -> (Vec<String>, String) {
     if !history.header.complete {
-        let note = "linear: not checked: the history does not start with an empty table";
+        let note = "replay: not checked: the history does not start with an empty table";
         return (Vec::new(), note.into());
     }
     let facts = Facts::new(history);
@@ -400,7 +400,7 @@ impl OrderSearch<'_> {
             (count(writes), count(reads), without_revision.len() + stale.len());
         let undelivered = last - (events.len() as u64).min(*last);
         format!(
-            "linear: {last} revisions ({undelivered} without watch event), {writes} writes, \
+            "replay: {last} revisions ({undelivered} without watch event), {writes} writes, \
              {reads} reads, {refusals} refusals, {} tries{}",
             self.tries,
             if gave_up { ": given up" } else { "" }

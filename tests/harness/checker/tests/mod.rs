@@ -1,6 +1,7 @@
 //! Tests of the checker itself with handmade histories. Valid histories must pass all rules. For
 //! each rule there are invalid histories that this rule alone rejects.
 
+mod guarantees;
 mod queue;
 mod valid;
 
@@ -302,7 +303,7 @@ fn rejects_healthy_majority_that_acknowledges_no_write() {
     s.now += 9_000 * MS;
     s.call(list()).expect("a read");
     s.records.push(Record::MustServe { from: 0, at: s.now + 2_000 * MS });
-    assert!(s.assert_breaks(Rule::Serving).contains("no write for 11002 ms"));
+    assert!(s.assert_breaks(Rule::MajorityServes).contains("no write for 11002 ms"));
 }
 
 #[test]
@@ -310,7 +311,7 @@ fn rejects_port_held_twice() {
     let mut s = Script::without_start();
     s.record_call(allocate("a"), fake_response("a", "u", 5, 40_000));
     s.record_call(allocate("b"), fake_response("b", "v", 6, 40_000));
-    let what = s.assert_breaks(Rule::Holding);
+    let what = s.assert_breaks(Rule::NoDoubleGrant);
     assert!(what.contains("port 40000 of w"), "{what}");
 }
 
@@ -331,7 +332,7 @@ fn rejects_leased_port_held_twice_between_observations() {
     s.assert_valid();
     let allocation = a.allocations.first().cloned();
     s.record_call(get("a"), Response::Get(v1::GetResponse { allocation, revision: 6 }));
-    s.assert_breaks(Rule::Holding);
+    s.assert_breaks(Rule::NoDoubleGrant);
 }
 
 #[test]
@@ -360,8 +361,8 @@ fn rejects_overcommitted_gpu() {
         s
     };
     with(40, false).assert_valid();
-    assert!(with(41, false).assert_breaks(Rule::Holding).contains("101 bytes"));
-    assert!(with(40, true).assert_breaks(Rule::Holding).contains("exclusively"));
+    assert!(with(41, false).assert_breaks(Rule::NoDoubleGrant).contains("101 bytes"));
+    assert!(with(40, true).assert_breaks(Rule::NoDoubleGrant).contains("exclusively"));
 }
 
 fn socket(at: Nanos, open: bool) -> Record {
@@ -391,7 +392,7 @@ fn rejects_socket_on_port_of_another_allocation() {
     };
     with(true, false).assert_valid();
     with(false, true).assert_valid();
-    assert!(with(false, false).assert_breaks(Rule::Holding).contains("listened"));
+    assert!(with(false, false).assert_breaks(Rule::NoDoubleGrant).contains("listened"));
 }
 
 #[test]
@@ -402,7 +403,7 @@ fn rejects_response_that_differs_from_model() {
     let Ok(Response::Allocate(mut r)) = s.execute(&allocate("a")) else { panic!() };
     r.allocations[0].ports[0].number += 1;
     s.end(op, Ok(Response::Allocate(r)));
-    assert!(s.assert_breaks(Rule::Linear).contains("the model answers"));
+    assert!(s.assert_breaks(Rule::ReplayMatches).contains("the model answers"));
 }
 
 #[test]
@@ -413,7 +414,7 @@ fn rejects_change_in_the_name_of_another_caller() {
     s.caller = SCHEDULER;
     let granted = s.execute(&allocate("a"));
     s.end(op, granted);
-    assert!(s.assert_breaks(Rule::Linear).contains("the model answers"));
+    assert!(s.assert_breaks(Rule::ReplayMatches).contains("the model answers"));
 }
 
 #[test]
@@ -423,7 +424,7 @@ fn rejects_unexplained_refusal() {
     let a = granted(s.call(Request::Allocate(claim_port("a", false))));
     let op = s.invoke(&get("a"));
     s.end(op, Err(tonic::Status::not_found("there is no allocation a")));
-    assert!(s.assert_breaks(Rule::Linear).contains("no state explains"));
+    assert!(s.assert_breaks(Rule::ReplayMatches).contains("no state explains"));
     // The refusal is correct if another client may have released the allocation.
     let release = Record::Invoke {
         at: s.now - 2 * MS,
@@ -456,7 +457,7 @@ fn rejects_refusals_against_real_time_order() {
     let second = s.invoke(&get("a"));
     s.end(second, not_held);
     s.end(grant, granted);
-    s.assert_breaks(Rule::Linear);
+    s.assert_breaks(Rule::ReplayMatches);
 }
 
 #[test]
@@ -472,7 +473,7 @@ fn rejects_execution_of_failed_request() {
         if watched {
             s.watch(1, 1);
         }
-        assert!(s.assert_breaks(Rule::Linear).contains("no operation explains revision 2"));
+        assert!(s.assert_breaks(Rule::ReplayMatches).contains("no operation explains revision 2"));
     }
 }
 
@@ -504,7 +505,8 @@ fn accepts_configured_cluster_size() {
 #[test]
 fn rejects_cluster_size_that_was_not_configured() {
     for (configured_voters, watched) in [(None, false), (None, true), (Some(5), true)] {
-        let violation = with_stored_size(configured_voters, watched).assert_breaks(Rule::Linear);
+        let violation =
+            with_stored_size(configured_voters, watched).assert_breaks(Rule::ReplayMatches);
         assert!(violation.contains("no operation explains revision 1"), "{violation}");
     }
 }
@@ -521,7 +523,7 @@ fn rejects_read_of_a_later_state() {
     let op = s.invoke(&stale);
     s.end(op, future.execute(&stale));
     s.worker("later", 40_009);
-    assert!(s.assert_breaks(Rule::Linear).contains("began later"));
+    assert!(s.assert_breaks(Rule::ReplayMatches).contains("began later"));
 }
 
 #[test]
@@ -531,7 +533,7 @@ fn rejects_decreasing_revision() {
     let request = v1::GetLeaseRequest { id: 1, read: None };
     let response = v1::GetLeaseResponse { revision: 8, ..Default::default() };
     s.record_call(Request::GetLease(request), Response::GetLease(response.clone()));
-    assert!(s.assert_breaks(Rule::Growth).contains("returned revision 8"));
+    assert!(s.assert_breaks(Rule::RevisionsGrow).contains("returned revision 8"));
     // A stale read may return an old revision, but not one below the minimum that the client asked
     // for.
     for (min_revision, assert_valid) in [(8, true), (9, false)] {
@@ -542,7 +544,7 @@ fn rejects_decreasing_revision() {
         if assert_valid {
             s.assert_valid();
         } else {
-            s.assert_breaks(Rule::Growth);
+            s.assert_breaks(Rule::RevisionsGrow);
         }
     }
 }
@@ -566,7 +568,7 @@ fn rejects_partially_granted_gang() {
     };
     script_with(whole).assert_valid();
     for part in [without_b, without_its_port] {
-        assert!(script_with(part).assert_breaks(Rule::Whole).contains("asked for"));
+        assert!(script_with(part).assert_breaks(Rule::NoPartialGrant).contains("asked for"));
     }
 }
 
@@ -577,7 +579,7 @@ fn rejects_token_below_known_revision() {
     let Response::Allocate(mut r) = fake_response("b", "v", 7, 40_001) else { panic!() };
     r.revision = 10;
     s.record_call(allocate("b"), Response::Allocate(r));
-    assert!(s.assert_breaks(Rule::Growth).contains("token 7"));
+    assert!(s.assert_breaks(Rule::RevisionsGrow).contains("token 7"));
 }
 
 #[test]
@@ -587,7 +589,7 @@ fn rejects_token_used_twice() {
     let Response::Allocate(mut r) = fake_response("a", "another", 9, 40_000) else { panic!() };
     r.repeated_request = true;
     s.record_call(allocate("a"), Response::Allocate(r));
-    assert!(s.assert_breaks(Rule::Growth).contains("under token 9"));
+    assert!(s.assert_breaks(Rule::RevisionsGrow).contains("under token 9"));
 }
 
 #[test]
@@ -600,9 +602,9 @@ fn rejects_lost_grant() {
         s
     };
     let not_found = || Err(tonic::Status::not_found("no allocation a"));
-    assert!(with(get("a"), not_found()).assert_breaks(Rule::Survival).contains("acknowledged"));
+    assert!(with(get("a"), not_found()).assert_breaks(Rule::NoLostWrite).contains("acknowledged"));
     let empty = v1::ListResponse { revision: 7, ..Default::default() };
-    with(list(), Ok(Response::List(empty))).assert_breaks(Rule::Survival);
+    with(list(), Ok(Response::List(empty))).assert_breaks(Rule::NoLostWrite);
     let held = v1::Allocation { name: "a".into(), token: 5, ..Default::default() };
     let gone = v1::ReleaseResponse { revision: 8, ..Default::default() };
     let mut s = with(release(&held), Ok(Response::Release(gone)));
@@ -610,7 +612,7 @@ fn rejects_lost_grant() {
     s.records.truncate(3);
     let op = s.invoke(&confirm(&held));
     s.end(op, not_found());
-    s.assert_breaks(Rule::Survival);
+    s.assert_breaks(Rule::NoLostWrite);
 }
 
 #[test]
@@ -635,7 +637,7 @@ fn rejects_released_grant_that_reappears() {
     s.assert_valid();
     s.records.truncate(s.records.len() - 2);
     s.record_call(get("a"), again(5));
-    assert!(s.assert_breaks(Rule::Survival).contains("was released"));
+    assert!(s.assert_breaks(Rule::NoLostWrite).contains("was released"));
 }
 
 #[test]
@@ -653,7 +655,7 @@ fn rejects_lease_that_ends_early() {
         s
     };
     with(1000).assert_valid();
-    assert!(with(500).assert_breaks(Rule::Survival).contains("too early"));
+    assert!(with(500).assert_breaks(Rule::NoEarlyExpiry).contains("too early"));
 }
 
 /// A complete history with two watches. `change` can edit the records.
@@ -674,22 +676,22 @@ fn watched(change: impl FnOnce(&mut Vec<Record>)) -> Script {
 fn rejects_watches_that_skip_repeat_or_differ() {
     watched(|_| ()).assert_valid();
     let what =
-        watched(|records| drop(records.remove(records.len() - 2))).assert_breaks(Rule::Watches);
+        watched(|records| drop(records.remove(records.len() - 2))).assert_breaks(Rule::NoLostEvent);
     assert!(what.contains("skips revision 3"), "{what}");
     let what = watched(|records| records.push(records.last().expect("a message").clone()));
-    assert!(what.assert_breaks(Rule::Watches).contains("after all up to 4"));
+    assert!(what.assert_breaks(Rule::NoLostEvent).contains("after all up to 4"));
     let what = watched(|records| {
         if let Some(Record::Watched { message, .. }) = records.last_mut() {
             message.events[0].reason = "made up".into();
         }
     });
-    assert!(what.assert_breaks(Rule::Watches).contains("another watch as"));
+    assert!(what.assert_breaks(Rule::NoLostEvent).contains("another watch as"));
     let what = watched(|records| {
         if let Some(Record::Watched { message, .. }) = records.last_mut() {
             message.revision = 3;
         }
     });
-    what.assert_breaks(Rule::Watches);
+    what.assert_breaks(Rule::NoLostEvent);
 }
 
 #[test]
@@ -708,8 +710,8 @@ fn checks_watch_filtered_by_worker() {
     };
     with("w", &[1, 2, 3, 4]).assert_valid();
     with("other", &[]).assert_valid();
-    with("w", &[1, 2, 4]).assert_breaks(Rule::Watches);
-    with("other", &[2]).assert_breaks(Rule::Watches);
+    with("w", &[1, 2, 4]).assert_breaks(Rule::NoLostEvent);
+    with("other", &[2]).assert_breaks(Rule::NoLostEvent);
 }
 
 #[test]
@@ -724,7 +726,7 @@ fn rejects_replicas_that_differ() {
     s.records.extend([copy(1, 7, "x"), copy(2, 7, "x"), copy(3, 8, "y")]);
     s.assert_valid();
     s.records.push(copy(3, 7, "y"));
-    assert!(s.assert_breaks(Rule::Replicas).contains("node 3 has y"));
+    assert!(s.assert_breaks(Rule::NodesAgree).contains("node 3 has y"));
 }
 
 #[test]
@@ -736,15 +738,15 @@ fn rejects_late_or_missing_recovery() {
         s
     };
     with(Some(100)).assert_valid();
-    assert!(with(Some(101)).assert_breaks(Rule::Healing).contains("101 ms"));
-    assert!(with(None).assert_breaks(Rule::Healing).contains("never available"));
+    assert!(with(Some(101)).assert_breaks(Rule::ClusterRecovers).contains("101 ms"));
+    assert!(with(None).assert_breaks(Rule::ClusterRecovers).contains("never available"));
 }
 
 #[test]
 fn rejects_unexpected_node_exit() {
     let mut s = Script::without_start();
     s.records.push(Record::Ended { at: MS, node: 2, code: 101 });
-    assert!(s.assert_breaks(Rule::Healing).contains("exit status 101"));
+    assert!(s.assert_breaks(Rule::ClusterRecovers).contains("exit status 101"));
 }
 
 #[test]
@@ -764,5 +766,5 @@ fn rejects_leaked_resources() {
         s
     };
     with(true).assert_valid();
-    assert!(with(false).assert_breaks(Rule::Healing).contains("a is still held"));
+    assert!(with(false).assert_breaks(Rule::ClusterRecovers).contains("a is still held"));
 }

@@ -16,7 +16,7 @@ fn poll(name: &str) -> Request {
     Request::Await(v1::AwaitRequest { claims: ids(name), wait_ms: 0 })
 }
 
-fn cancel(name: &str) -> Request {
+pub fn cancel(name: &str) -> Request {
     Request::Cancel(v1::CancelRequest { claims: ids(name) })
 }
 
@@ -76,7 +76,7 @@ fn rejects_request_that_loses_its_place_or_its_explanation() {
         s.assert_valid();
         change(&mut response);
         record_poll(&mut s, "b", response);
-        assert!(s.assert_breaks(Rule::Queue).contains(expected), "{expected}");
+        assert!(s.assert_breaks(Rule::NoLostRequest).contains(expected), "{expected}");
     }
 }
 
@@ -94,7 +94,7 @@ fn rejects_second_grant_and_shared_token() {
         held.token += later;
         held.first_token += later;
         record_poll(&mut s, name, response);
-        assert!(s.assert_breaks(Rule::Queue).contains(expected), "{expected}");
+        assert!(s.assert_breaks(Rule::NoLostRequest).contains(expected), "{expected}");
     }
 }
 
@@ -110,7 +110,7 @@ fn rejects_request_that_outlives_its_cancellation() {
         s.call(cancel("b")).expect("cancelled");
         s.assert_valid();
         record_poll(&mut s, "b", before);
-        assert!(s.assert_breaks(Rule::Queue).contains("has cancelled"));
+        assert!(s.assert_breaks(Rule::NoLostRequest).contains("has cancelled"));
     }
 }
 
@@ -121,5 +121,5 @@ fn rejects_request_that_waits_after_the_end() {
     let at = s.tick();
     s.records.push(Record::Emptied { at });
     s.call(Request::ListQueue(Default::default())).expect("a list");
-    assert!(s.assert_breaks(Rule::Healing).contains("still waits"));
+    assert!(s.assert_breaks(Rule::ClusterRecovers).contains("still waits"));
 }
