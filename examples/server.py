@@ -1,39 +1,71 @@
-"""Stands in for a model server: `server.py NAME ADDRESS PORT` returns once the server listens.
+"""Stands in for a model server: `server.py ADDRESS PORT [--detach]`.
 
-`GET /NAME` responds with the name, and `DELETE /NAME` ends the server. Other paths get 404, so a
+Like llama-server, it listens at once, and responds with 503 until it has loaded its model.
+Afterwards, `GET /health` and `POST /v1/completions` return its name, which is in PORTWARDEN_NAME.
+
+scheduler.rs checks it with `GET /NAME`, and ends it with `DELETE /NAME`. Other names get 404, so a
 late request cannot end another server that has the port by then.
 """
 
+import json
 import os
 import sys
+import time
 from http.server import BaseHTTPRequestHandler
+from pathlib import Path
 from socketserver import ThreadingTCPServer
 
-name, address, port = sys.argv[1:]
+NAME = os.environ["PORTWARDEN_NAME"]
+LOADED_AT = time.monotonic() + 3
+
+
+def liveness() -> str:
+    """Identifies this process to the worker's agent: the boot, the pid and the start time."""
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    start_ticks = Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19]
+    return f"{boot_id} {os.getpid()} {start_ticks}"
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        self.send_response(200 if self.path == f"/{name}" else 404)
-        self.end_headers()
-        self.wfile.write(f"{name}\n".encode())
+        if self.path not in ("/health", "/v1/completions", f"/{NAME}"):
+            self.send_error(404)
+        elif time.monotonic() < LOADED_AT:
+            self.send_error(503, "Loading model")
+        else:
+            self.send_response(200)
+            self.send_header("Liveness", liveness())
+            self.end_headers()
+            self.wfile.write(json.dumps({"model": NAME}).encode() + b"\n")
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        time.sleep(0.2)  # the work of a model
+        self.do_GET()
 
     def do_DELETE(self) -> None:
         self.do_GET()
-        if self.path == f"/{name}":
+        if self.path == f"/{NAME}":
             self.server.shutdown()
 
+    def log_message(self, *_: object) -> None:
+        pass
 
+
+address, port, *flags = sys.argv[1:]
 ThreadingTCPServer.allow_reuse_address = True
+ThreadingTCPServer.request_queue_size = 128
 try:
     server = ThreadingTCPServer((address, int(port)), Handler)
 except OSError as error:
     sys.exit(error.errno)
 
-# The server continues in the background, so it outlives the scheduler that has started it.
-if os.fork() == 0:
+# The command returns once the server listens, and the server continues in the background.
+if "--detach" in flags:
+    if os.fork() != 0:
+        sys.exit()
     os.setsid()
     null = os.open(os.devnull, os.O_RDWR)
     for stream in range(3):
         os.dup2(null, stream)
-    server.serve_forever()
+server.serve_forever()

@@ -48,15 +48,17 @@ done
 """
 
 
-def wait_for(condition: Callable[[], object], goal: str) -> None:
+def wait_for(
+    condition: Callable[[], object], goal: str, timeout: float = TIMEOUT, interval: float = 0.05
+) -> None:
     """Waits until the condition is true. A server that does not listen yet counts as false."""
-    deadline = time.monotonic() + TIMEOUT
+    deadline = time.monotonic() + timeout
     while True:
         with suppress(OSError):
             if condition():
                 return
         assert time.monotonic() < deadline, f"timeout: {goal}"
-        time.sleep(0.05)
+        time.sleep(interval)
 
 
 class Terminal:

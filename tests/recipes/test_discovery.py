@@ -12,22 +12,18 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import proxy
 import pytest
 from machine import HOMES, PROGRAMS, TIMEOUT, Machine, wait_for
-from pages import ROOT, blocks, sections
+from pages import blocks, sections
 
 PAGE = sections("docs/guides/discovery.md")
 TEMPLATE, RESOLVE, RUN = blocks(PAGE["nginx"])
 CREDENTIALS, JOB = blocks(PAGE["Prometheus"])
-# `.ci/run` unpacks the servers here, if they are not installed.
-UNPACKED = ROOT / "target/servers"
 SET_UP = f"""
-for dir in /var/lib/prometheus /etc/nginx/conf.d /etc/nginx/sites-enabled \
-    /etc/nginx/modules-enabled; do
-    mkdir -p $dir
-    mount -t tmpfs -o mode=755 none $dir
-done
-[ ! -d "{UNPACKED}" ] || cp -r "{UNPACKED}/etc" "{UNPACKED}/var" /
+mkdir -p /var/lib/prometheus
+mount -t tmpfs -o mode=755 none /var/lib/prometheus
+{proxy.SET_UP}
 id prometheus || useradd --system --user-group prometheus
 chown -R prometheus /var/lib/prometheus
 install "{Path(__file__).with_name("replica.py")}" {PROGRAMS}
@@ -75,7 +71,6 @@ def test_nginx_balances_without_a_failed_request(machine: Machine) -> None:
                 answers.append(repr(error))
 
     (HOMES / "root/llm.conf.j2").write_text(TEMPLATE)
-    machine.run("sed -i 's/^worker_processes .*/worker_processes 1;/' /etc/nginx/nginx.conf")
     machine.start("nginx -g 'daemon off;'")
     machine.start(RESOLVE)
     wait_for(Path("/etc/nginx/conf.d/llm.conf").exists, "the file without a replica")

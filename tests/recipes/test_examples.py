@@ -1,78 +1,86 @@
-"""Runs the tutorial, and both example schedulers on two workers with real agents and sshd."""
+"""Runs the tutorial of the Python scheduler, and the Rust scheduler on two workers.
+
+`test_service.py` runs the Python scheduler through failures.
+"""
 
 from __future__ import annotations
 
-import os
+import json
+import runpy
 import shlex
 import shutil
-import signal
 import subprocess
-import sys
-from contextlib import suppress
+import time
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
+import fleet
 import pytest
+from fleet import PYTHON, WORKERS, cut_power, servers
 from machine import HOMES, Machine, wait_for
-from nodes import BINARY, Cluster
+from nodes import BINARY
 from pages import ROOT, blocks
-from portwarden_client import Allocation, Client
+from portwarden_client import Allocation, Client, Stop
+from proxy import TEMPLATE, needs_nginx, start_nginx
 
-PYTHON = shlex.join(["env", f"PYTHONPATH={':'.join(sys.path)}", sys.executable])
-WORKERS = {"gpu1": "10.0.0.11", "gpu2": "10.0.0.12"}
-NETWORK = """
-ip link add lan up type bridge
-ip address add 10.0.0.1/24 dev lan
-mkdir /run/sshd
-ssh-keygen -q -t ed25519 -N '' -f /run/key
-printf '%s\\n' 'IdentityFile /run/key' 'StrictHostKeyChecking no' 'UserKnownHostsFile /dev/null' \
-    'LogLevel ERROR' 'KexAlgorithms curve25519-sha256' 'User alice' >/etc/ssh/ssh_config
-usermod --password '*' --home /run/home/alice alice
-"""
-WORKER = """
-ip netns add {name}
-ip link add {name} up master lan type veth peer name eth0 netns {name}
-ip -n {name} address add {address}/24 dev eth0
-ip -n {name} link set eth0 up
-ip netns exec {name} /usr/sbin/sshd -f /dev/null -h /run/key -o AuthorizedKeysFile=/run/key.pub \
-    -o StrictModes=no
-ip netns exec {name} portwarden agent --endpoints {endpoints} --worker {name} --address {address} \
-    --range service=20000-20031 --gpu memory=24GiB,uuid=GPU-{name} --interval 1s &
-"""
+EXAMPLE = runpy.run_path(str(ROOT / "examples/scheduler.py"))
+SERVICE_FILE = (ROOT / "examples/service.json").read_text()
+SERVICE = EXAMPLE["Service"](**json.loads(SERVICE_FILE))
 
 
+@needs_nginx
 def test_tutorial(machine: Machine) -> None:
     page = (ROOT / "docs/tutorials/scheduler.md").read_text()
-    program = "\n\n".join(blocks(page, "python"))
-    assert (ROOT / "examples/scheduler.py").read_text().endswith(program)
-    (HOMES / "root/scheduler.py").write_text(program)
-    shutil.copy(ROOT / "examples/server.py", HOMES / "root")
+    assert "\n\n".join(blocks(page, "python")) in (ROOT / "examples/scheduler.py").read_text()
+    assert blocks(page, "json") == [SERVICE_FILE]
+
+    shutil.copytree(ROOT / "examples", HOMES / "root", dirs_exist_ok=True)
+    (HOMES / "root/llm.conf.j2").write_text(TEMPLATE)
     machine.stand_in("python3", f'exec {PYTHON} "$@"')
-    # The pattern must not reach the processes of other machines.
-    machine.stand_in("pkill", 'exec /usr/bin/pkill --ns $$ --nslist net "$@"')
+    start_nginx(machine)
     machine.replay("".join(blocks(page, "console")))
 
 
-def processes(worker: str) -> list[int]:
-    return [int(pid) for pid in subprocess.check_output(["ip", "netns", "pids", worker]).split()]
+def test_only_spare_servers_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    dead: list[Allocation] = []
+    monkeypatch.setitem(EXAMPLE["to_stop"].__globals__, "answers", lambda held: held not in dead)
+
+    def server(slot: str, version: int, phase: str = "BOUND") -> Allocation:
+        return Allocation(f"{slot}.x", slot=slot, phase=phase, labels={"version": str(version)})
+
+    def to_stop(*found: Allocation) -> list[Allocation]:
+        return EXAMPLE["to_stop"](replace(SERVICE, count=2, version=2), list(found))
+
+    # A rollout takes one server at a time, and never goes back.
+    first, second = server("llm-0", 1), server("llm-1", 1)
+    assert to_stop(second, first) == [first]
+    assert to_stop(replace(first, stop=Stop("REQUESTED")), second) == []
+    assert to_stop(replace(first, worker_lost=True), second) == []
+    assert to_stop(first, replace(second, worker_lost=True, supervised=True)) == [first]
+    assert to_stop(server("llm-0", 2, "RESERVED"), second) == []
+    assert to_stop(server("llm-0", 3), server("llm-1", 3)) == []
+
+    never_ready = server("llm-1", 1, "RESERVED")
+    assert to_stop(first, never_ready) == [never_ready]
+
+    # After a restore, `run` adopts its server without a slot if that is filled.
+    adopted = server("", 2)
+    assert to_stop(first, second, adopted) == [adopted]
+    dead += [first, second]
+    assert to_stop(first, second, adopted) == []
 
 
-def cut_power(worker: str) -> None:
-    subprocess.run(["ip", "link", "set", worker, "down"], check=True)
-    for pid in processes(worker):
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+def test_crash_loop_has_a_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    pw = Mock(ensure=lambda claim: (Allocation(), True))
+    monkeypatch.setattr(subprocess, "run", Mock())
+    monkeypatch.setattr(time, "monotonic", Mock(side_effect=range(100)))
 
-
-def servers(*workers: str) -> dict[int, tuple[str, ...]]:
-    """Returns the name, the address and the port of each process of a server, by its pid."""
-    pids = [pid for worker in workers for pid in processes(worker)]
-    found = {}
-    for pid in pids:
-        with suppress(OSError):
-            words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
-            if words[:2] == ["python3", "-"]:
-                found[pid] = tuple(words[2:5])
-    return found
+    starts: list[float] = []
+    for _ in range(100):
+        EXAMPLE["fill"](pw, SERVICE, "llm-0", starts)
+    monkeypatch.undo()
+    assert starts == [0, 2, 6, 14, 30, 62]
 
 
 def wait_for_ten(pw: Client, *workers: str) -> list[Allocation]:
@@ -84,43 +92,44 @@ def wait_for_ten(pw: Client, *workers: str) -> list[Allocation]:
         assert len({(held.worker, held.port()) for held in allocations}) == len(allocations)
         assert not any(held.swaps for held in allocations), "a server has found its port in use"
         current[:] = [held for held in allocations if held.fills_slot and held.phase == "BOUND"]
-        granted = sorted((held.name, held.address, str(held.port())) for held in current)
+        granted = sorted((held.name, f"{held.address}:{held.port()}") for held in current)
         return len(current) == 10 and granted == sorted(servers(*workers).values())
 
     wait_for(has_converged, "ten servers")
     return current
 
 
-@pytest.mark.parametrize("language", ["python", "rust"])
-def test_ten_servers_return(machine: Machine, tmp_path: Path, language: str) -> None:
-    machine.run(NETWORK)
+def test_rust_scheduler_keeps_its_count(machine: Machine, tmp_path: Path) -> None:
+    fleet.create_network(machine)
     flags = ["--insecure", "--worker-lost-after=6s"]
-    cluster = machine.enter_context(Cluster(tmp_path, host="10.0.0.1", serve_flags=flags))
+    cluster = machine.enter_context(fleet.new_cluster(machine, tmp_path, flags))
     pw = machine.enter_context(Client(cluster.endpoints, timeout=60))
-    endpoints = ",".join(cluster.endpoints)
-    for name, address in WORKERS.items():
-        machine.run(WORKER.format(name=name, address=address, endpoints=endpoints))
-        machine.callback(cut_power, name)
+    for worker in WORKERS:
+        fleet.boot(machine, worker)
+        fleet.start_agent(machine, cluster, worker, "24GiB")
     wait_for(lambda: len(pw.workers()) == 2, "both agents register")
-    command = {
-        "python": f"env PORTWARDEN_ENDPOINTS={endpoints} {PYTHON} {ROOT}/examples/scheduler.py",
-        "rust": shlex.join([f"{Path(BINARY).parent}/examples/scheduler", *cluster.endpoints]),
-    }[language]
-    replicas = [machine.start(command) for _ in range(3)]
+    replicas: list[subprocess.Popen[bytes]] = []
+
+    def replace_replicas(count: int) -> None:
+        for replica in replicas:
+            replica.kill()
+        command = [f"{Path(BINARY).parent}/examples/scheduler", str(count), *cluster.endpoints]
+        replicas[:] = [machine.start(shlex.join(command)) for _ in range(3)]
+
+    replace_replicas(count=10)
     leases = {held.lease for held in wait_for_ten(pw, *WORKERS)}
     first_servers = servers(*WORKERS)
 
     # The servers outlive the leader, and all replicas that have started them.
     cluster.kill_leader()
-    for replica in replicas:
-        replica.kill()
-        machine.start(command)
+    fleet.kill(replica.pid for replica in replicas)
     wait_for(lambda: not leases & {held.lease for held in pw.allocations()}, "the leases expire")
+    assert len(cluster.run("resolve", "--selector=app=qwen", "--timeout=60s")) == 10
+    replace_replicas(count=10)
     wait_for_ten(pw, *WORKERS)
     assert servers(*WORKERS) == first_servers
 
-    for pid in list(first_servers)[::3]:
-        os.kill(pid, signal.SIGKILL)
+    fleet.kill(list(first_servers)[::3])
     wait_for(lambda: not set(list(first_servers)[::3]) & set(servers(*WORKERS)), "they end")
     cut_off = {held.name for held in wait_for_ten(pw, *WORKERS) if held.worker == "gpu1"}
     assert cut_off
@@ -137,3 +146,7 @@ def test_ten_servers_return(machine: Machine, tmp_path: Path, language: str) -> 
     cut_power("gpu2")
     wait_for_ten(pw, "gpu1")
     assert sum(held.worker_lost for held in pw.allocations()) == 10
+
+    replace_replicas(count=6)
+    wait_for(lambda: len(pw.allocations(worker="gpu1")) == 6, "the surplus allocations end")
+    assert len(servers("gpu1")) == 6

@@ -1,0 +1,118 @@
+"""Two workers for the example schedulers. Each is a network namespace with sshd and an agent."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
+
+from machine import HOMES, PROGRAMS, Machine
+from nodes import Cluster
+
+PYTHON = shlex.join(["env", f"PYTHONPATH={':'.join(sys.path)}", sys.executable])
+NODES_ADDRESS = "10.0.0.1"
+WORKERS = {"gpu1": "10.0.0.11", "gpu2": "10.0.0.12"}
+# Without an address of its own, the bridge would change it whenever a worker is added.
+NETWORK = f"""
+ip link add lan up address 02:00:00:00:00:01 type bridge
+ip address add {NODES_ADDRESS}/24 dev lan
+mkdir /run/sshd
+ssh-keygen -q -t ed25519 -N '' -f /run/key
+printf '%s\\n' 'IdentityFile /run/key' 'StrictHostKeyChecking no' 'UserKnownHostsFile /dev/null' \
+    'LogLevel ERROR' 'KexAlgorithms curve25519-sha256' 'User alice' >/etc/ssh/ssh_config
+usermod --password '*' alice
+# `usermod --home` fails while any process of the host has this uid.
+sed -Ei 's|^(alice:.*:)[^:]*(:[^:]*)$|\\1{HOMES}/alice\\2|' /etc/passwd
+"""
+LINK = """
+ip netns add {name}
+ip link add {name} master lan type veth peer name eth0 netns {name}
+ip -n {name} address add {address}/24 dev eth0
+ip -n {name} link set eth0 up
+ip -n {name} link set lo up
+"""
+SSHD = f"""/usr/sbin/sshd -f /dev/null -h /run/key -o AuthorizedKeysFile=/run/key.pub \
+    -o StrictModes=no -o SetEnv=PATH={PROGRAMS}:/usr/bin"""
+# Real nodes have processors of their own. Here, Linux gives each ssh session and each detached
+# `run` as much time as the whole test, so the nodes need a session and a higher priority.
+NODE = f"""exec setsid sh -c '
+    echo -10 2>/dev/null >/proc/self/autogroup
+    exec nice -n -10 {PROGRAMS}/portwarden "$@"' sh "$@"
+"""
+
+
+class Server(NamedTuple):
+    name: str
+    endpoint: str
+
+
+def create_network(machine: Machine) -> None:
+    machine.run(NETWORK)
+    for name, address in WORKERS.items():
+        machine.run(LINK.format(name=name, address=address))
+        machine.callback(cut_power, name)
+
+
+def new_cluster(machine: Machine, directory: Path, flags: list[str]) -> Cluster:
+    machine.stand_in("portwarden-node", NODE)
+    with patch.dict(os.environ, PORTWARDEN_BINARY=f"{PROGRAMS}/portwarden-node"):
+        return Cluster(directory, host=NODES_ADDRESS, serve_flags=flags)
+
+
+def boot(machine: Machine, worker: str) -> None:
+    machine.run(f"ip link set {worker} up; ip netns exec {worker} {SSHD}")
+
+
+def start_agent(
+    machine: Machine, cluster: Cluster, worker: str, gpu_memory: str
+) -> subprocess.Popen[bytes]:
+    return machine.start(
+        f"ip netns exec {worker} portwarden agent {shlex.join(cluster.client_flags)}"
+        f" --worker {worker} --address {WORKERS[worker]} --range service=20000-20031"
+        f" --gpu memory={gpu_memory},uuid=GPU-{worker} --interval 1s"
+    )
+
+
+def cut_power(worker: str) -> None:
+    subprocess.run(["ip", "link", "set", worker, "down"], check=True)
+    while pids := processes(worker):
+        kill(pids)
+
+
+def kill(pids: Iterable[int]) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+def processes(*workers: str) -> dict[int, list[str]]:
+    """Returns the command line of each process on these workers, by its pid."""
+    found = {}
+    for worker in workers:
+        for pid in map(int, subprocess.check_output(["ip", "netns", "pids", worker]).split()):
+            with suppress(OSError):
+                found[pid] = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+    return found
+
+
+def servers(*workers: str) -> dict[int, Server]:
+    """Returns the servers that really run on these workers, by their pids."""
+    found = {}
+    for pid, words in processes(*workers).items():
+        if Path(words[0]).name not in ("python3", "llama-server"):
+            continue
+        # A process that has just ended has no variables.
+        with suppress(OSError, KeyError):
+            lines = Path(f"/proc/{pid}/environ").read_text().split("\0")
+            variables = dict(line.split("=", 1) for line in lines if line)
+            address = next(word for word in words if word in WORKERS.values())
+            port = next(word for word in words if word.isdecimal())
+            found[pid] = Server(variables["PORTWARDEN_NAME"], f"{address}:{port}")
+    return found
