@@ -13,6 +13,7 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::load::{failed_calls, under_load};
+use crate::spawned::Spawned;
 use crate::support::{BINARY, CliOutput, Cluster, assert_unique, wait_for};
 use crate::wire::block_on;
 
@@ -198,6 +199,7 @@ fn member_add_and_join_work_in_either_order() {
     let add = ["member", "add", "4", "--peer", &peer, "--client", &client];
     cluster.cli(&add).ok();
     cluster.cli(&add).ok();
+    let mut promotion = Spawned::cli(&cluster, &["member", "promote", "4", "--timeout", "3m"]);
     cluster.cli(&["member", "promote", "4"]).refused(4, "has not joined yet");
     let status = cluster.cli(&["status", "-o", "json"]).ok();
     assert!(status["problems"].to_string().contains("member 4 was added and has not joined"));
@@ -206,7 +208,7 @@ fn member_add_and_join_work_in_either_order() {
     cluster.spawn(at);
     let joined = |found: &Value| found["state"] == "follower" && found["pending"] == false;
     wait_for("the node to join", || joined(&member(&cluster, 4)?).then_some(()));
-    cluster.cli(&["member", "promote", "4", "--timeout", "60s"]).ok();
+    assert_eq!(promotion.ended(), 0, "the promotion waits until the node has joined");
     cluster.cli(&add).ok();
     // The node starts again with its data. It is already a member.
     cluster.kill(at);

@@ -504,7 +504,8 @@ pub fn membership(why: &NotChanged) -> Status {
         "members",
         text.as_str(),
     );
-    if matches!(why, NotChanged::Lagging { .. }) {
+    // A member that has not joined yet lacks the whole log.
+    if matches!(why, NotChanged::Lagging { .. } | NotChanged::Pending(_)) {
         details.set_error_info(Reason::Lagging, DOMAIN, HashMap::new());
     }
     Status::with_error_details(Code::FailedPrecondition, text, details)

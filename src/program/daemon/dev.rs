@@ -25,8 +25,9 @@ use crate::node::{self, Plan};
 use crate::parse::HostPort;
 use crate::settings::{LOOPBACK, PORTS, Settings};
 
-/// Time limit for the election of a leader.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for the election of a leader. All nodes run in this process, so only a very busy
+/// machine delays it.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(300);
 /// The file in the data directory with the peer address of node 1 at the last start.
 const PEER_FILE: &str = "listen-peer";
 

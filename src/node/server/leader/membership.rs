@@ -51,8 +51,6 @@ const PROBE_ALL_INTERVAL: Duration = Duration::from_secs(2);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a change waits for other changes to finish.
 const CONCURRENT_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a promotion waits for a pending member to join.
-const PENDING_JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a removal waits for an unreachable voter that may have the last copy of some records of
 /// the history.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -216,8 +214,6 @@ impl Node {
     }
 
     async fn promote(&self, id: NodeId, deadline: Deadline) -> Result<(), NotChanged> {
-        // A node that has just been started joins within a moment, so wait for it.
-        let until_joined = (Instant::now() + PENDING_JOIN_TIMEOUT).min(deadline - RESPONSE_MARGIN);
         loop {
             let membership_view = self.membership_view();
             let member = membership_view.member(id)?;
@@ -228,10 +224,6 @@ impl Node {
 
             let (lag, live) = (membership_view.lag(id), membership_view.is_live(id));
             let pending = member.incarnation.is_empty();
-            if pending && Instant::now() >= until_joined {
-                return Err(NotChanged::Pending(id));
-            }
-
             if lag <= PROMOTE_LAG_MAX_ENTRIES && live && !pending {
                 info!(id, lag, "promoting a member");
                 // A node that has lost its data directory replaces its former member: both have one
@@ -247,7 +239,11 @@ impl Node {
             }
 
             if Instant::now() + RESPONSE_MARGIN >= deadline {
-                return Err(NotChanged::Lagging { id, lag });
+                return Err(if pending {
+                    NotChanged::Pending(id)
+                } else {
+                    NotChanged::Lagging { id, lag }
+                });
             }
             sleep(CATCH_UP_POLL_INTERVAL).await;
         }

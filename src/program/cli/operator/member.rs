@@ -15,10 +15,13 @@ use portwarden_proto::{Precondition, v1};
 use portwarden_table::WorkerName;
 use tokio::time::{Instant, sleep};
 
-use crate::error::{not_found, repeatable};
+use crate::error::{conflict, not_found, repeatable};
 use crate::globals::Globals;
 use crate::operator::worker::{still_held, wait_until_empty};
 use crate::{output, parse};
+
+/// Pause between two requests for the state of a learner.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 #[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
@@ -182,7 +185,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             return output::print(globals.output, &sizing, || output::sizing_text(sizing.as_ref()));
         }
         Args::Add { id, peer, client: endpoint } => client.member_add(id, &peer, &endpoint).await,
-        Args::Promote(Id { member }) => promote(&client, member.id(&client).await?).await,
+        Args::Promote(Id { member }) => {
+            let deadline = Instant::now() + globals.timeout();
+            let id = member.id(&client).await?;
+            wait_until_joined(&client, id, deadline).await?;
+            let left = deadline.saturating_duration_since(Instant::now());
+            promote(&client.with_timeout(left), id).await
+        }
         Args::Remove { member: Target::Id(id), force } => client.member_remove(id, force).await,
         Args::Remove { member: Target::Name(name), force } => {
             Ok(remove_machine(&client, name, force, Instant::now() + globals.timeout()).await?)
@@ -224,13 +233,27 @@ async fn remove_machine(
     Ok(members)
 }
 
+/// Waits while a member is pending. This only reads, so a timeout leaves no unknown outcome.
+async fn wait_until_joined(client: &Client, id: u64, deadline: Instant) -> anyhow::Result<()> {
+    while client.members().await?.iter().any(|member| member.id == id && member.pending) {
+        if Instant::now() >= deadline {
+            return Err(conflict(format!(
+                "member {id} has not joined yet: start it with `portwarden serve --id {id} --join \
+                 HOST:PORT`, or pass a longer --timeout"
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
 /// Promotes a learner. While the leader waits for it to catch up, a progress bar shows its position
 /// in the log.
 async fn promote(client: &Client, id: u64) -> Result<Vec<v1::Member>, ClientError> {
     let bar = output::progress_bar("catching up {bar:40} {pos}/{len} entries", 0);
     let progress = async {
         loop {
-            sleep(Duration::from_millis(300)).await;
+            sleep(POLL_INTERVAL).await;
             let Ok(members) = client.members().await else { continue };
             if let Some(member) = members.iter().find(|member| member.id == id) {
                 bar.set_length(member.applied + member.lag);

@@ -45,8 +45,11 @@ const GPU_BYTES: u64 = 24 << 30;
 const REPLICA_BYTES: u64 = 1 << 30;
 const REPLICAS_MAX: u64 = GPU_BYTES / REPLICA_BYTES;
 const SCHEDULERS_MAX: u64 = 64;
-/// Long enough for the election of a new leader during a request.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Long enough for the election of a new leader during a request, also on a very busy machine. A
+/// longer `--timeout` overrides it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// On a busy machine, earlier retries would only add to the load.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const NEXT_STEPS: &str = "\
 Try next (in a clone, write `cargo run --` for `portwarden`):
   portwarden dev --sample    # the web console, with an invented GPU fleet
@@ -99,7 +102,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 
     let Args { replicas, schedulers } = args;
     let naive = naive(&args).await;
-    let Outcome { placed, table: stored, killed, nodes } = place(&args).await?;
+    let Outcome { placed, table: stored, killed, nodes } =
+        place(&args, globals.timeout().max(CALL_TIMEOUT)).await?;
 
     // The responses must contain no port twice, and must match the state of the cluster.
     let granted = placed.iter().map(|placed| &placed.allocation);
@@ -161,14 +165,17 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 
 /// Starts the cluster and the schedulers, and kills the leader after half of the instances are
 /// placed.
-async fn place(args: &Args) -> anyhow::Result<Outcome> {
+async fn place(args: &Args, timeout: Duration) -> anyhow::Result<Outcome> {
     let mut cluster = Cluster::start_temporary(Settings::default(), NODES).await?;
     let nodes = cluster.endpoints().into_iter().zip(1..).collect();
     // Each scheduler begins at another node.
     let connect = |scheduler: usize| {
         let mut endpoints = cluster.endpoints();
         endpoints.rotate_left(scheduler % usize::from(NODES));
-        Client::connect(endpoints, Options { timeout: CALL_TIMEOUT, ..Options::default() })
+        Client::connect(
+            endpoints,
+            Options { timeout, attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() },
+        )
     };
     let clients: Vec<_> = (0..args.schedulers).map(connect).try_collect()?;
     clients[0].worker_register(WORKER, worker()).await?;
