@@ -2,14 +2,14 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use portwarden_history::{IndexTerm, Record, Retention, Span, Store, Tag};
 use serde_json::Value;
 
 use crate::backup::restored;
 use crate::spawned::{Spawned, free_ports};
-use crate::support::{BINARY, CliOutput, Cluster, port, wait_for};
+use crate::support::{BINARY, CliOutput, Cluster, port, wait_for, wait_within};
 
 /// With these, a new node gets a snapshot, and a restart does not apply the whole log again.
 const SHORT_LOG: [&str; 2] = ["--snapshot-every", "10"];
@@ -128,6 +128,10 @@ fn end_while_the_node_is_down_is_an_upper_bound() {
     });
     cluster.kill(0);
     fs::write(done, "").unwrap();
+    // `run` retries for a minute, which is also the limit of `wait_for`.
+    wait_within(Duration::from_secs(120), "`run` to give up", || {
+        run.stderr().contains("cannot release the allocation").then_some(())
+    });
     assert_eq!(run.ended(), 3);
     cluster.spawn(0);
     let end = wait_for("the end", || {
