@@ -33,6 +33,8 @@ use crate::{leaders, recovery};
 /// How long the cluster may take to serve again after the last fault. Elections and the replay of
 /// the log take a few seconds; the rest is reserve for busy machines.
 pub const AVAILABLE_WITHIN: Duration = Duration::from_secs(60);
+/// How long the clients may take to get the responses for which the next fault waits.
+const RESPONSES_TIMEOUT: Duration = Duration::from_secs(180);
 /// The default of `serve --confirm-within`, in milliseconds.
 const CONFIRM_WITHIN_MS: u64 = 600_000;
 /// The quarantine of conflicting ports. It is short, so that some quarantines expire during a run.
@@ -360,14 +362,22 @@ impl Run {
         Ok(watchers)
     }
 
-    /// Injects the planned faults. At the end it stops all faults that are still active.
+    /// Injects all planned faults, and waits for their ends. On a slow machine this takes longer
+    /// than planned, because each fault waits until the clients have enough responses.
     async fn inject_faults(&mut self) -> Result<(), String> {
         let over = Duration::from_secs(self.plan.seconds);
         let addresses = self.clients.iter().map(|host| host.address).collect();
         let began = Instant::now();
         let mut next = self.plan.faults().into_iter().enumerate().peekable();
         let mut ends: Vec<(Duration, End)> = Vec::new();
-        while began.elapsed() < over {
+        let mut last_fault = began;
+        while began.elapsed() < over || next.peek().is_some() || !ends.is_empty() {
+            if next.peek().is_some() && last_fault.elapsed() > RESPONSES_TIMEOUT {
+                return Err(format!(
+                    "too few requests succeeded in {RESPONSES_TIMEOUT:?} to inject the next fault"
+                ));
+            }
+
             tokio::time::sleep(Duration::from_millis(20)).await;
             let now = began.elapsed();
             self.rig.detect_exits();
@@ -378,7 +388,6 @@ impl Run {
             ends = later;
             due.into_iter().for_each(|(_, end)| end(&mut self.rig));
 
-            // A slow machine gets fewer faults, so that its clients still get enough responses.
             let successes = self.recorder.successes();
             let ready = next.next_if(|(earlier, planned)| {
                 planned.at <= now && successes >= successes_needed(earlier + 1)
@@ -391,8 +400,8 @@ impl Run {
                 ends.drain(..).for_each(|(_, end)| end(&mut self.rig));
                 self.inject_long_fault(&planned, &addresses).await?;
             }
+            last_fault = Instant::now();
         }
-        ends.into_iter().for_each(|(_, end)| end(&mut self.rig));
         Ok(())
     }
 
