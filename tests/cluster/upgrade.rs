@@ -281,7 +281,7 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
     assert_eq!(cluster.terminate(0), Some(0));
     assert_refused(&mut cluster, 0, &old);
 
-    // 0.4.0 decodes its log before it applies the level, so a handover gives another message.
+    // 0.4.0 cannot decode a handover. It reports that or the level, whichever it meets first.
     cluster.spawn(0);
     cluster.leader();
     cluster.worker("w", 40_063);
@@ -289,7 +289,9 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
     assert_eq!(cluster.terminate(0), Some(0));
     start(&mut cluster, 0, &old);
     assert_eq!(cluster.ended(0), Some(1));
-    assert!(cluster.log(0).contains("cannot be read: UnexpectedVariant"), "{}", cluster.log(0));
+    let log = cluster.log(0);
+    let error = log.lines().rfind(|line| line.starts_with("error:")).expect("an error");
+    assert!(error.contains("UnexpectedVariant") || error.contains("feature level"), "{log}");
     cluster.spawn(0);
     cluster.leader();
     assert_eq!(cluster.list().len(), 1);
