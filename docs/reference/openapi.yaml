@@ -3400,6 +3400,7 @@ components:
       - reason
       - by
       - isUpperBound
+      - lostWorkerRemoved
       properties:
         atMs:
           format: uint64
@@ -3433,6 +3434,11 @@ components:
           description: |-
             The holder did not report this end. The cluster inferred it from an agent's evidence or from a timeout, so the
             instance may have ended long before `at_ms`.
+        lostWorkerRemoved:
+          type: boolean
+          description: |-
+            An operator removed the worker by force while it was LOST, and so stated that its machine is off. `cause` is
+            `forced`. Nodes before 0.5.0 did not record this.
     HistoryFilter:
       type: object
       description: Filters that are set must all match.
@@ -3479,6 +3485,15 @@ components:
         anyPrefix:
           type: boolean
           description: '`name` also matches after the prefix of any user, so `train` finds `alice/train`.'
+        withParts:
+          type: boolean
+          description: '`name` also matches the jobs of an array with this name, and all ranks of a job on several machines.'
+        namePrefix:
+          type: string
+          description: Only allocations whose names begin with this.
+        mine:
+          type: boolean
+          description: Only allocations that were granted to the caller.
     HistoryGap:
       type: object
       description: |-
@@ -3530,6 +3545,7 @@ components:
       - requestedAtMs
       - grantedAtMs
       - gpuCapacityBytes
+      - array
       properties:
         name:
           type: string
@@ -3586,6 +3602,9 @@ components:
             type: string
           type: object
           description: The whole memory of each GPU of which the allocation held a share, by index.
+        array:
+          type: string
+          description: The name of the array, if the allocation was that of one of its jobs. Nodes before 0.5.0 did not record it.
     HistorySum:
       type: object
       description: The use by one owner, worker or program.

@@ -414,6 +414,22 @@ fn program_in_a_hold_is_ended_after_the_grace() {
 
 #[test]
 #[ignore = "needs root"]
+fn plain_allocation_of_a_user_ends_at_its_time_limit() {
+    let machine = Machine::new(GPUS);
+    let _up = machine.up("--enforce=gpus");
+    machine.sh("root", "portwarden quota set --default --max-time 1h --max-grace 1s");
+    let mut program = machine.spawn("alice", "sleep 600");
+    machine.sh("alice", "portwarden allocate alice/plain --gpu 0");
+    machine.driver.shows(&GPUS.replacen(" 0\n", &format!(" 9 {} 9\n", program.pid()), 1));
+
+    machine.sh("root", "portwarden update alice/plain --time 1s");
+    assert_eq!(program.ended(), -1);
+    machine.driver.shows(GPUS);
+    machine.wait_for("root", "portwarden list -o json", "[]");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn user_can_adopt_a_gpu_in_use_only_after_a_restore() {
     let machine = Machine::new(GPUS);
     let mut up = machine.up("--enforce=gpus --data-dir /var/up");

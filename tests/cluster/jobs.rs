@@ -2,6 +2,11 @@
 //! Each machine also has a PID namespace and a boot id, so that it can reboot.
 
 mod gangs;
+mod identities;
+mod removal;
+mod takeover;
+mod training;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -110,6 +115,12 @@ impl Machine {
     }
 
     fn cluster_with<const N: usize>(roles: &[&str], kind: Kind) -> (Namespace, [Machine; N]) {
+        let (switch, mut machines) = Machine::boot_all(kind);
+        Machine::form_cluster(&mut machines, roles);
+        (switch, machines)
+    }
+
+    fn boot_all<const N: usize>(kind: Kind) -> (Namespace, [Machine; N]) {
         let (switch, hosts) = Host::network(N);
         let disks = hosts[N - 1].files.dir().to_path_buf();
         let homes = Rc::new(SmallDisk::mount(disks.join("home")));
@@ -127,18 +138,20 @@ impl Machine {
                 host,
             }
         };
-        let mut machines: [_; N] = (1..).zip(hosts).map(machine).collect_array().expect("N hosts");
+        (switch, (1..).zip(hosts).map(machine).collect_array().expect("N hosts"))
+    }
+
+    fn form_cluster(machines: &mut [Machine], roles: &[&str]) {
         machines[0].start_up("");
         for (at, role) in (1..).zip(roles) {
             machines[0].cli("root", &format!("join-token create --role {role} >token")).ok();
             machines[at].start_up("--join 10.65.0.1 --join-token-file token");
         }
-        for number in 1..=N {
+        for number in 1..=machines.len() {
             machines[0]
                 .cli("root", &format!("worker apply w{number} --gpu memory=1GiB --gpu memory=1GiB"))
                 .ok();
         }
-        (switch, machines)
     }
 
     fn boot(
@@ -169,6 +182,24 @@ impl Machine {
         );
         let is_up = || up.stdout().contains("To add another").then_some(());
         wait_within(Duration::from_secs(180), "`up`", is_up);
+        self.up = Some(up);
+    }
+
+    fn stop_up(&mut self) {
+        self.cli("root", "down").ok();
+        self.up.take().expect("`up` runs").ended();
+    }
+
+    /// Replaces the stopped cluster with a backup. The GPUs have no driver, so an operator must
+    /// verify the worker.
+    fn restore(&mut self, file: &str) {
+        self.sh("root", "rm -r /var/lib/portwarden").ok();
+        let flags = format!("--worker w{0} --address 10.65.0.{0}", self.number);
+        let up = self.spawn("root", &format!("up {flags} --replace --restore {file}"));
+        up.wait_for_stderr("portwarden worker verify");
+
+        self.cli("root", &format!("worker verify w{}", self.number)).ok();
+        wait_for("`up`", || up.stdout().contains("To add another").then_some(()));
         self.up = Some(up);
     }
 
@@ -414,8 +445,7 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_
         let outputs =
             logs.lines().filter_map(|line| line.strip_prefix("output ")?.parse::<u64>().ok());
         itertools::assert_equal(outputs, 1..=count);
-        other.cli(user, "jobs sweep --retry").refused(4, "was submitted on w1");
-        machines[0].cli(user, "jobs sweep --retry").ok();
+        other.cli(user, "jobs sweep --retry").ok();
         other.sh(user, "timeout 180 portwarden logs sweep --follow").ok();
     }
     assert_eq!(starts(other).concat().len() as u64, 2 * count + 2);

@@ -91,6 +91,28 @@ fn update_changes_requests_and_allocations() {
 }
 
 #[test]
+fn program_saves_through_its_pipe_after_the_notice_and_does_not_succeed() {
+    let cluster = one_gpu();
+    let saves = "(echo started; until [ -e $PORTWARDEN_STOP_FILE ]; do sleep 0.1; done; ls \
+                 {stop_dir}) | tee";
+    // The second program never becomes ready.
+    for (flags, command, code) in
+        [("job", "update job --time 1s", 124), ("job --ports 1", "stop job", 143)]
+    {
+        let mut job = run(&cluster, &format!("{flags} --stop-delay 1h"), saves);
+        wait_for_stdout(&job, "started");
+        cli(&cluster, command).ok();
+        assert_eq!((job.ended(), &*job.stdout()), (code, "started\nstop\n"));
+        job.wait_for_stderr("the program ended with 0 after the notice");
+    }
+
+    let mut job = run(&cluster, "job --stop-delay 1h", saves);
+    wait_until_bound(&cluster, "job");
+    job.signal("TERM");
+    assert_eq!((job.ended(), &*job.stdout()), (0, "started\nstop\n"));
+}
+
+#[test]
 fn grace_ends_the_stop_delay_and_the_stop_timeout() {
     let cluster = one_gpu();
     cli(&cluster, "quota set --default --max-grace 3s").ok();
@@ -100,6 +122,7 @@ fn grace_ends_the_stop_delay_and_the_stop_timeout() {
     let mut next = run(&cluster, "next", "true");
     assert_eq!((greedy.ended(), next.ended()), (75, 0));
     assert_eq!(greedy.stdout(), "started\nSIGTERM\n");
+    greedy.wait_for_stderr("the program ended with 137 after SIGKILL");
 }
 
 #[test]

@@ -26,7 +26,7 @@ const BASELINE: &str = "PORTWARDEN_BASELINE";
 pub const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade");
 const LEASE_TTL: &str = "10s";
 
-fn baseline() -> PathBuf {
+pub fn baseline() -> PathBuf {
     std::env::var_os(BASELINE).map_or(BINARY.into(), PathBuf::from)
 }
 

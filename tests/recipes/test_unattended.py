@@ -62,7 +62,7 @@ def test_each_job_runs_its_own_copy_of_a_script(machine: Machine) -> None:
 
 
 def test_training_resumes_from_its_checkpoint(machine: Machine) -> None:
-    submit, program = blocks(TRAINING)
+    submit, program, *_ = blocks(TRAINING)
     machine.up(gpus=1)
     machine.stand_in("python", 'exec python3 "$@"')
     (HOME / "train.py").write_text(program)

@@ -1,5 +1,6 @@
 //! A phase of most runs: the real scheduler of `submit` and the real acquirer of `run` compete for
-//! the GPUs of a site, and their processes crash or stall at any step (decision 38).
+//! the GPUs of a site, and their processes crash or stall at any step (decision 38). Two machines
+//! have a scheduler, and these also crash, stall and are cut off (decision 47).
 //!
 //! The files of the jobs are real. The simulation takes the place of `ssh` and of the supervised
 //! programs. It checks that:
@@ -7,9 +8,11 @@
 //! - A program starts only after the cluster has committed that its process has collected the
 //!   grant.
 //! - A grant that nobody collects ends at its deadline.
+//! - No attempt starts twice, and no two attempts of a job overlap.
 //! - No job starts twice, except that one with `--requeue` starts again after its process has died
 //!   before the end.
-//! - All jobs end after the faults.
+//! - The other machine starts jobs while the submitting one is cut off.
+//! - All jobs end after the faults, in half of the runs without the submitting machine.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,7 +24,7 @@ use std::time::Duration;
 
 use portwarden_client::{Client, Clock, Options};
 use portwarden_jobs::{
-    Action, Courier, JobError, Service, Spec, State, Store, Submission, schedule,
+    Action, Courier, JobError, Seat, Service, Spec, State, Store, Submission, Succession, schedule,
 };
 use portwarden_proto::v1;
 use portwarden_run::{Acquirer, Grant, GrantSpec, JobSpec, Launch, Machine, Predecessor, RunError};
@@ -33,7 +36,7 @@ use tokio::time::{Instant, sleep};
 use crate::run::FREED_WITHIN;
 use crate::sim::{Failure, Sim};
 use crate::site::Kernel;
-use crate::world::HostId;
+use crate::world::{HostId, Net};
 
 const FAULTS_FOR: Duration = Duration::from_secs(12);
 /// The deadline of an uncollected grant, and the TTL of all leases.
@@ -42,6 +45,9 @@ const DEADLINE: Duration = Duration::from_millis(1_500);
 const DEADLINE_SLACK: Duration = Duration::from_millis(1_500);
 const PROGRAM_LASTS: Duration = Duration::from_millis(200);
 const PREFIX: &str = "alice/";
+/// The positions in [`Lab::schedulers`].
+const SUBMITTER: usize = 0;
+const STANDBY: usize = 1;
 
 /// The events that the processes pass to the simulation.
 #[derive(Default)]
@@ -53,6 +59,8 @@ struct Events {
 }
 
 struct Order {
+    /// The position of the scheduler that has sent it.
+    sender: usize,
     dir: PathBuf,
     action: Action,
     /// If it is dropped, the scheduler sees a failure of `ssh`.
@@ -62,7 +70,22 @@ struct Order {
 struct Start {
     held: v1::Allocation,
     pid: u32,
+    /// A `run` has none.
+    attempt: Option<Attempt>,
+}
+
+struct Attempt {
+    number: u32,
     may_repeat: bool,
+    sender: usize,
+}
+
+struct Scheduler {
+    host: HostId,
+    /// The end of its current fault.
+    recovers_at: Option<Duration>,
+    /// The number of attempts that its orders have started.
+    starts: usize,
 }
 
 /// A process on the site: the receiver of an order, or a `run`.
@@ -90,7 +113,7 @@ struct Lab {
     store: Store,
     kernel: Kernel,
     events: Rc<RefCell<Events>>,
-    submitter: HostId,
+    schedulers: [Scheduler; 2],
     slots: Vec<Slot>,
     has_faults: bool,
     /// The leader of the last step. A new one starts all deadlines again.
@@ -99,8 +122,8 @@ struct Lab {
     uncollected: BTreeMap<u64, Duration>,
     /// The pid of the runner of each collected grant, by its token.
     collected: BTreeMap<u64, u32>,
-    /// The process that has last started each job.
-    started: BTreeMap<String, u32>,
+    /// The number and the process of the last attempt of each job.
+    started: BTreeMap<String, (u32, u32)>,
 }
 
 impl Sim {
@@ -110,13 +133,21 @@ impl Sim {
         self.records_changes = false;
         let mut lab = Lab::new(self).map_err(|error| format!("jobs: {error}"))?;
         lab.lose_submitter_after_a_grant(self)?;
+        lab.cut_off_submitter(self)?;
         lab.inject_faults(self)?;
-        lab.restart_scheduler(self);
+
+        if lab.rng.random() {
+            self.world.kill(lab.schedulers[SUBMITTER].host);
+        }
         lab.run_until(self, "all jobs have ended", |lab, sim| {
             // The files are not read in each step.
             sim.now().subsec_millis() == 0
                 && lab.store.active(|_, _| true).is_ok_and(|active| active.is_empty())
-        })
+        })?;
+
+        let [submitter, standby] = lab.schedulers.map(|scheduler| scheduler.starts);
+        tracing::info!(submitter, standby, "the schedulers have started these attempts");
+        Ok(())
     }
 }
 
@@ -127,7 +158,8 @@ impl Lab {
             let job = JobSpec { grant: grant_spec(name), requeue, ..JobSpec::default() };
             store.add(&Spec {
                 job,
-                array: "1-8%3".parse().ok(),
+                array: "1-12%3".parse().ok(),
+                succession: Some(Succession::default()),
                 submitted_at_ms,
                 ..Spec::default()
             })?;
@@ -137,7 +169,11 @@ impl Lab {
             store,
             kernel: sim.sites[0].kernel.clone(),
             events: Rc::default(),
-            submitter: sim.world.add_host("submitter"),
+            schedulers: ["submitter", "standby"].map(|name| Scheduler {
+                host: sim.world.add_host(name),
+                recovers_at: None,
+                starts: 0,
+            }),
             slots: Vec::new(),
             has_faults: false,
             leader: None,
@@ -148,22 +184,72 @@ impl Lab {
     }
 
     fn lose_submitter_after_a_grant(&mut self, sim: &mut Sim) -> Result<(), Failure> {
-        self.restart_scheduler(sim);
+        self.restart_scheduler(sim, SUBMITTER);
         self.run_until(sim, "a job has a grant", |lab, _| !lab.uncollected.is_empty())?;
-        sim.world.kill(self.submitter);
+        sim.world.kill(self.schedulers[SUBMITTER].host);
         self.run_until(sim, "the grants of a dead scheduler are free", |lab, _| {
             lab.uncollected.is_empty()
         })
     }
 
+    /// The submitter's process survives, and returns with its outdated view when the faults begin.
+    fn cut_off_submitter(&mut self, sim: &mut Sim) -> Result<(), Failure> {
+        self.restart_scheduler(sim, SUBMITTER);
+        self.run_until(sim, "the submitter has started a job", |lab, _| {
+            lab.schedulers[SUBMITTER].starts > 0
+        })?;
+
+        self.restart_scheduler(sim, STANDBY);
+        set_links(sim, self.schedulers[SUBMITTER].host, Net::cut);
+        self.run_until(sim, "the standby has started a job", |lab, _| {
+            lab.schedulers[STANDBY].starts > 0
+        })?;
+
+        self.schedulers[SUBMITTER].recovers_at = Some(sim.now());
+        Ok(())
+    }
+
+    /// Crashes a scheduler, stalls it, or cuts it off from the cluster but not from the files.
+    fn disturb_scheduler(&mut self, sim: &mut Sim) {
+        let scheduler = &mut self.schedulers[usize::from(self.rng.random_ratio(1, 3))];
+        if scheduler.recovers_at.is_some() {
+            return;
+        }
+
+        match self.rng.random_range(0..4) {
+            0 => sim.world.pause(scheduler.host, true),
+            1 => set_links(sim, scheduler.host, Net::cut),
+            _ => sim.world.kill(scheduler.host),
+        }
+
+        // A quarter of the faults can outlast the lease.
+        let longest = if self.rng.random_ratio(3, 4) { DEADLINE / 10 } else { DEADLINE * 4 };
+        scheduler.recovers_at = Some(sim.now() + self.rng.random_range(Duration::ZERO..longest));
+    }
+
+    fn recover_schedulers(&mut self, sim: &mut Sim) {
+        for position in [SUBMITTER, STANDBY] {
+            let Scheduler { host, ref mut recovers_at, .. } = self.schedulers[position];
+            if recovers_at.take_if(|at| *at <= sim.now()).is_none() {
+                continue;
+            }
+
+            set_links(sim, host, Net::mend);
+            if sim.world.runs(host) {
+                sim.world.pause(host, false);
+            } else {
+                self.restart_scheduler(sim, position);
+            }
+        }
+    }
+
     fn inject_faults(&mut self, sim: &mut Sim) -> Result<(), Failure> {
         self.has_faults = true;
-        self.restart_scheduler(sim);
         let until = sim.now() + FAULTS_FOR;
         while sim.now() < until {
             // A step is a millisecond.
             if self.rng.random_ratio(1, 700) {
-                self.restart_scheduler(sim);
+                self.disturb_scheduler(sim);
             }
             if self.rng.random_ratio(1, 1_200) {
                 self.spawn(sim, None);
@@ -177,6 +263,7 @@ impl Lab {
         self.has_faults = false;
         self.run_until(sim, "the planned faults are over", |lab, _| {
             lab.slots.iter().all(|slot| slot.fault.is_none())
+                && lab.schedulers.iter().all(|scheduler| scheduler.recovers_at.is_none())
         })
     }
 
@@ -203,6 +290,8 @@ impl Lab {
         sim.step()?;
         self.check_grants(sim)?;
         self.check_starts()?;
+        self.recover_schedulers(sim);
+
         let now = sim.now();
         for slot in &mut self.slots {
             match slot.fault.take_if(|(at, _)| *at <= now) {
@@ -256,36 +345,50 @@ impl Lab {
 
     fn check_starts(&mut self) -> Result<(), Failure> {
         let Events { starts, finished, .. } = &mut *self.events.borrow_mut();
-        for Start { held, pid, may_repeat } in starts.drain(..) {
+        for Start { held, pid, attempt } in starts.drain(..) {
             let name = &held.name;
             if self.collected.get(&held.token) != Some(&pid) {
                 return Err(format!(
                     "jobs: process {pid} has started {name} without collecting its grant"
                 ));
             }
-            if held.job().is_some()
-                && let Some(earlier) = self.started.insert(name.clone(), pid)
-                && (!may_repeat || self.kernel.runs(earlier) || finished.contains(name))
-            {
-                return Err(format!(
-                    "jobs: {name} has started twice, in the processes {earlier} and {pid}"
-                ));
+
+            let Some(Attempt { number, may_repeat, sender }) = attempt else { continue };
+            self.schedulers[sender].starts += 1;
+            let Some((last, earlier)) = self.started.insert(name.clone(), (number, pid)) else {
+                continue;
+            };
+
+            let processes = format!("in the processes {earlier} and {pid}");
+            if number <= last || !may_repeat || finished.contains(name) {
+                return Err(format!("jobs: {name} has started twice, {processes}"));
+            }
+            if self.kernel.runs(earlier) {
+                return Err(format!("jobs: two attempts of {name} overlap, {processes}"));
             }
         }
         Ok(())
     }
 
-    fn restart_scheduler(&mut self, sim: &mut Sim) {
-        sim.world.kill(self.submitter);
+    fn restart_scheduler(&mut self, sim: &mut Sim, sender: usize) {
+        let host = self.schedulers[sender].host;
+        sim.world.kill(host);
+
         let events = self.events.clone();
-        let courier: Courier = Box::new(move |submission, _, action| {
+        let courier: Courier = Box::new(move |submission, _, _, action| {
             let (accepted, response) = oneshot::channel();
-            let order = Order { dir: submission.dir.clone(), action, accepted: Some(accepted) };
+            let order =
+                Order { sender, dir: submission.dir.clone(), action, accepted: Some(accepted) };
             events.borrow_mut().orders.push_back(order);
             Box::pin(async { response.await.map_err(io::Error::other) })
         });
-        let service = Service::of(&self.store, &Spec::default());
-        self.start_client(sim, self.submitter, async |client| {
+
+        let service = if sender == STANDBY {
+            Service::standby(&self.store, Seat { worker: "standby".into(), ..Seat::default() })
+        } else {
+            Service::of(&self.store, &Spec::default())
+        };
+        self.start_client(sim, host, async |client| {
             schedule(service, client, PREFIX.into(), courier).await.expect("the disk works");
         });
     }
@@ -346,7 +449,7 @@ impl Process {
         order: Order,
         events: &RefCell<Events>,
     ) -> Result<(), JobError> {
-        let Order { dir, action, accepted } = order;
+        let Order { sender, dir, action, accepted } = order;
         let accept = || accepted.map(|to| to.send(()));
         let mut submission = Submission::open(&dir)?;
         let Action::Start { index, version, held } = action else {
@@ -364,7 +467,10 @@ impl Process {
         };
         let grant = submission.start(client, self, index, version, grant).await?;
         accept();
-        self.run_program(&grant, submission.spec.job.requeue, events).await;
+
+        let number = submission.jobs[&index].attempt();
+        let attempt = Attempt { number, may_repeat: submission.spec.job.requeue, sender };
+        self.run_program(&grant, Some(attempt), events).await;
         events.borrow_mut().finished.insert(held.name.clone());
         submission.finish(index);
         grant.give_back(client).await;
@@ -378,14 +484,14 @@ impl Process {
         let grant = acquirer.acquire(false).await;
         acquirer.abandon().await;
         let grant = grant?;
-        self.run_program(&grant, false, events).await;
+        self.run_program(&grant, None, events).await;
         grant.give_back(client).await;
         Ok(())
     }
 
-    async fn run_program(&self, grant: &Grant, may_repeat: bool, events: &RefCell<Events>) {
+    async fn run_program(&self, grant: &Grant, attempt: Option<Attempt>, events: &RefCell<Events>) {
         let held = grant.allocation().clone();
-        events.borrow_mut().starts.push(Start { held, pid: self.pid, may_repeat });
+        events.borrow_mut().starts.push(Start { held, pid: self.pid, attempt });
         sleep(PROGRAM_LASTS).await;
     }
 }
@@ -417,6 +523,14 @@ impl Machine for Process {
             Some(pid) if self.kernel.runs(pid) => Predecessor::Supervisor(pid),
             Some(_) => Predecessor::Nothing,
         })
+    }
+}
+
+/// Cuts or mends all links of a host, in both directions.
+fn set_links(sim: &Sim, host: HostId, change: fn(&Net, HostId, HostId)) {
+    for other in (0..sim.world.hosts()).filter(|other| *other != host) {
+        change(&sim.world.net, host, other);
+        change(&sim.world.net, other, host);
     }
 }
 

@@ -9,8 +9,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use portwarden_dialer::error::causes;
-use portwarden_proto::methods::{Effect, Method, MethodInfo};
-use portwarden_proto::{BytesCodec, Precondition};
+use portwarden_proto::methods::{Effect, MEMBERS, Method, MethodInfo};
+use portwarden_proto::{BytesCodec, Precondition, v1};
 use portwarden_util::guard;
 use prost::Message;
 use prost::bytes::Bytes;
@@ -26,6 +26,7 @@ use super::Client;
 use super::batch::{self, Command, Payload};
 use super::endpoints::NamedChannel;
 use super::error::{AttemptError, ClientError, Result, classify};
+use super::replaced::predecessors_in;
 use super::rotation::EndpointRotation;
 
 /// Minimum time for another attempt, or a twentieth of the timeout if that is less. An attempt that
@@ -251,6 +252,43 @@ impl Client {
             grpc.server_streaming(request, path, ProstCodec::default()).await
         })
         .await
+    }
+
+    /// Returns the id of the cluster, and the ids of the clusters that it has replaced. The call
+    /// needs no quorum, but a restored cluster lists its predecessors only once it has had one.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Client#common-errors).
+    pub async fn lineage(&self) -> Result<(String, Vec<String>)> {
+        let unavailable = |why| ClientError::Unavailable { why, overloaded: false };
+
+        // An ordinary call finds a node that responds, but does not return the headers.
+        self.member_endpoints().await?;
+        let endpoint = self.endpoint_list().endpoints().remove(0);
+
+        let path = PathAndQuery::from_static(MEMBERS.info.path);
+        let mut request = Request::new(v1::ListMembersRequest { endpoints_only: true });
+        add_headers(&endpoint, &mut request);
+        let called = call_endpoint(&endpoint, self.timeout, async |grpc| {
+            let response: Response<v1::ListMembersResponse> =
+                grpc.unary(request, path, ProstCodec::default()).await?;
+            let predecessors = predecessors_in(response.metadata()).unwrap_or_default();
+            Ok(response.map(|members| (members.cluster_id, predecessors)))
+        });
+
+        match called.await {
+            Ok((id, _)) if id.is_empty() => {
+                Err(unavailable(format!("{} has not joined its cluster yet", endpoint.name)))
+            }
+            Ok((id, predecessors)) => {
+                Ok((id, predecessors.iter().map(ToString::to_string).collect()))
+            }
+            Err(AttemptError::Refused(refused)) => Err(ClientError::Refused(refused)),
+            Err(AttemptError::NotDone { why, .. } | AttemptError::Uncertain { why }) => {
+                Err(unavailable(with_endpoint(&endpoint, why)))
+            }
+        }
     }
 
     /// Returns true if another attempt after `pause` has enough time before the deadline.

@@ -75,8 +75,8 @@ impl ReplacedClusters {
     }
 
     pub fn read_header(&self, response: &MetadataMap) {
-        if let Some(list) = response.get(REPLACED_HEADER).and_then(|list| list.to_str().ok()) {
-            self.extend(list.split(',').filter_map(|id| id.parse().ok()).collect());
+        if let Some(predecessors) = predecessors_in(response) {
+            self.extend(predecessors);
         }
     }
 
@@ -101,6 +101,12 @@ impl ReplacedClusters {
              program)"
         ))
     }
+}
+
+/// The clusters that the sender of a response has replaced, if there are any.
+pub(super) fn predecessors_in(response: &MetadataMap) -> Option<Vec<Uuid>> {
+    let list = response.get(REPLACED_HEADER)?.to_str().ok()?;
+    Some(list.split(',').filter_map(|id| id.parse().ok()).collect())
 }
 
 /// The directory in which clients with this `members_dir` have one file for each cluster that they

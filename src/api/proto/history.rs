@@ -2,12 +2,23 @@
 
 use std::ops::Range;
 
+use crate::holder::{RANK_INFIX, RANK_LABEL};
 use crate::v1::{HistoryRecord, HistorySum, PortPeriod};
 
 impl HistoryRecord {
     /// Whether the instance may have ended before the recorded end.
     pub fn is_upper_bound(&self) -> bool {
         self.end.as_ref().is_some_and(|end| end.is_upper_bound)
+    }
+
+    /// The names of the job and the array of which the allocation was a part. For
+    /// `sweep-3.rank1`, they are `sweep-3` and `sweep`.
+    pub fn parents(&self) -> impl Iterator<Item = &str> {
+        let rank = self.labels.get(RANK_LABEL);
+        let job =
+            rank.and_then(|rank| self.name.strip_suffix(rank.as_str())?.strip_suffix(RANK_INFIX));
+        let array = Some(self.array.as_str()).filter(|array| !array.is_empty());
+        job.into_iter().chain(array)
     }
 }
 

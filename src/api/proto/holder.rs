@@ -1,7 +1,14 @@
 //! Helpers for the holder of a claim: a `run`, a hold, a submitted job or a handover.
 
+use portwarden_identity::is_user_name;
+
 use crate::v1::holder::{Handover, Hold, Kind};
 use crate::v1::{Allocation, Holder, Runner, SubmittedJob, WaitingRequest};
+
+/// The label with the number of a rank. A name alone could also be that of an unrelated job.
+pub const RANK_LABEL: &str = "portwarden/rank";
+/// The text between the name of a job and the number of a further rank, as in `train.rank1`.
+pub const RANK_INFIX: &str = ".rank";
 
 impl Holder {
     pub const HOLD: Holder = Holder { kind: Some(Kind::Hold(Hold {})) };
@@ -35,6 +42,15 @@ impl From<SubmittedJob> for Holder {
 impl Allocation {
     pub fn is_hold(&self) -> bool {
         self.holder == Some(Holder::HOLD)
+    }
+
+    /// Whether an enforcing agent ends the processes on its GPUs after the grace of a stop. The
+    /// plain allocation of a Unix user needs a time limit for that, and a mark with a deadline.
+    pub fn ends_like_hold(&self) -> bool {
+        let is_limited =
+            self.holder.is_none() && is_user_name(&self.granted_by) && self.time_ms > 0;
+        let has_deadline = self.stop.as_ref().is_some_and(|stop| stop.grace_ms > 0);
+        self.is_hold() || is_limited && has_deadline
     }
 
     pub fn is_handover(&self) -> bool {

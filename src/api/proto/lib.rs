@@ -19,6 +19,7 @@ pub use v1::error::{Precondition, Reason};
 
 pub use self::bytes_codec::BytesCodec;
 pub use self::discovery::{PRIVATE_LABEL, discover};
+pub use self::holder::{RANK_INFIX, RANK_LABEL};
 
 pub mod v1 {
     tonic::include_proto!("portwarden.v1");

@@ -3,7 +3,8 @@
 //!
 //! An open segment appends its postings to the bucket [`OPEN`]. Sealing moves each of them to the
 //! bucket of its term, so a query for one port reads about one page of each segment. All names
-//! share one bucket, which thus lists every record once.
+//! share one bucket, which thus lists every record. The postings for the *parents* of a record,
+//! such as its array, are there too.
 //!
 //! Postings contain hashes and rounded times. So a query can find records that do not match, but
 //! never misses one.
@@ -20,7 +21,7 @@ pub(super) const POSTINGS_PER_ROW: usize = 168;
 const BUCKETS: u32 = 128;
 const VALUE_BITS: u32 = 30;
 
-/// A name, a port or a GPU. The two highest bits are the kind.
+/// A name, a port, a GPU or a parent. The two highest bits are the kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexTerm(u32);
 
@@ -40,6 +41,16 @@ impl IndexTerm {
         IndexTerm::new(2, index)
     }
 
+    /// A query for this name also finds the record.
+    pub fn parent(name: &str) -> IndexTerm {
+        IndexTerm::new(3, IndexTerm::name(name).0)
+    }
+
+    /// The term of the queries that find this one.
+    fn queried_as(self) -> IndexTerm {
+        if self.0 >> VALUE_BITS == 3 { IndexTerm::new(0, self.0) } else { self }
+    }
+
     fn new(kind: u32, value: u32) -> IndexTerm {
         IndexTerm((kind << VALUE_BITS) | (value % (1 << VALUE_BITS)))
     }
@@ -49,7 +60,7 @@ impl IndexTerm {
     }
 
     pub(super) fn bucket(self) -> u16 {
-        if self.is_name() {
+        if self.queried_as().is_name() {
             0
         } else {
             ((self.0 >> VALUE_BITS) * BUCKETS + self.0 % BUCKETS) as u16
@@ -106,7 +117,7 @@ impl Posting<'_> {
     }
 
     pub fn matches(self, query: &Query) -> bool {
-        query.term.map_or(self.term().is_name(), |term| term == self.term())
+        query.term.map_or(self.term().is_name(), |term| term == self.term().queried_as())
             && query.worker.is_none_or(|tag| tag.0 == u16::from_le_bytes(self.field(4)))
             && query.owner.is_none_or(|tag| tag.0 == u16::from_le_bytes(self.field(6)))
             && u32::from_le_bytes(self.field(8)) <= seconds(query.until_ms)

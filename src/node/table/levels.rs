@@ -14,3 +14,6 @@ pub const FEATURE_LEVEL_MIN: u32 = 7;
 /// The level of the rules for services, such as the handover of a grant to `portwarden run`
 /// (decision 45).
 pub const SERVICES_LEVEL: u32 = 8;
+/// The level from which a time limit also ends the plain allocation of a Unix user
+/// ([`State::reclaim_grace`](crate::State::reclaim_grace)).
+pub const USER_TIME_LIMITS_LEVEL: u32 = 8;

@@ -19,9 +19,12 @@
 use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
+use portwarden_identity::is_user_name;
 use portwarden_planted::{self as planted, Bug};
 
 use crate::allocation::{Allocation, StopCause};
+use crate::holder::Holder;
+use crate::levels::USER_TIME_LIMITS_LEVEL;
 use crate::limits::{EXPIRIES_PER_TICK_MAX, SPAN_MIN_MS, TIME_MAX_MS};
 use crate::name::{InstanceName, Invalid, Millis, Token};
 use crate::outcome::{Event, Outcome};
@@ -97,6 +100,18 @@ impl State {
     /// The time until an allocation is asked to end. `None` without a limit.
     pub fn remaining(&self, held: &Allocation) -> Option<Millis> {
         held.limit.map(|limit| limit.remaining(self.clock.now))
+    }
+
+    /// The grace after which the leader reclaims an allocation in any phase, if the agent sees it
+    /// unused. Besides a preemptible allocation, a plain one of a Unix user has it if its GPUs have
+    /// a time limit. No `run` ends such an allocation, so it would evade the quota's `max_time`.
+    pub fn reclaim_grace(&self, held: &Allocation) -> Option<Millis> {
+        let ends_like_hold = self.feature_level >= USER_TIME_LIMITS_LEVEL
+            && held.claim.holder == Holder::Scheduler
+            && held.granted_by.as_deref().is_some_and(is_user_name)
+            && held.limit.is_some()
+            && !held.gpus.is_empty();
+        if ends_like_hold { held.stop.as_ref()?.grace } else { held.preemption_grace() }
     }
 
     /// Creates a limit that counts from this command.

@@ -1,25 +1,24 @@
 //! The Unix account that runs this command: the prefix of its names, and its submitted jobs.
 
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::LazyLock;
 
-use nix::unistd::{User, geteuid};
+use nix::unistd::geteuid;
+use portwarden_client::Client;
 use portwarden_daemon::paths;
-use portwarden_jobs::{Store, Submission};
-use portwarden_table::Owner;
+use portwarden_jobs::names::{User, qualify_for};
+use portwarden_jobs::{Store, Submission, account_name};
 
 use crate::error::usage;
-
-static NAME: LazyLock<Option<String>> =
-    LazyLock::new(|| Some(User::from_uid(geteuid()).ok()??.name));
+use crate::globals::Globals;
+use crate::output;
 
 pub fn name() -> &'static str {
-    NAME.as_deref().unwrap_or("unknown")
+    account_name().unwrap_or("unknown")
 }
 
 /// The name of this account as a caller, such as `unix:alice`.
 pub fn caller() -> String {
-    portwarden_identity::user_name(geteuid().as_raw(), NAME.as_deref())
+    portwarden_identity::user_name(geteuid().as_raw(), account_name())
 }
 
 /// The prefix of the names of this user's jobs, such as `alice/`.
@@ -32,12 +31,17 @@ pub fn qualify(name: &str) -> String {
     qualify_for(&caller(), name)
 }
 
-pub fn qualify_for(caller: &str, name: &str) -> String {
-    if name.contains('/') {
-        name.into()
-    } else {
-        format!("{}/{name}", Owner::of(Some(caller)).short())
-    }
+/// The user of this command, as the cluster identifies it.
+pub async fn user(globals: &Globals, client: &Client) -> anyhow::Result<User> {
+    let user = User {
+        caller: caller(),
+        is_unix_user: globals.is_unix_user()?,
+        account: caller(),
+        store: store().ok().filter(|store| store.dir.exists()),
+        connection: globals.connection()?,
+        note: output::note,
+    };
+    Ok(user.identified_by(&client.failing_fast().with_timeout(globals.optional_timeout())).await)
 }
 
 pub fn store() -> anyhow::Result<Store> {

@@ -149,11 +149,13 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     match (error.downcast_ref(), error.downcast_ref(), error.downcast_ref()) {
         (Some(Failure { code, .. }), ..) => *code,
         (_, Some(MachineError::Usage(_)), _) => USAGE,
-        (_, Some(MachineError::NotFound(_)), _) | (.., Some(JobError::NotFound(_))) => NOT_FOUND,
+        (_, Some(MachineError::NotFound(_)), _)
+        | (.., Some(JobError::NotFound(_) | JobError::Absent(_))) => NOT_FOUND,
         (_, Some(MachineError::Conflict(_)), _) | (.., Some(JobError::Conflict(_))) => CONFLICT,
         (_, Some(MachineError::TimedOut(_)), _) | (.., Some(JobError::OutcomeUnknown(_))) => {
             UNAVAILABLE
         }
+        (.., Some(JobError::TooFewMachines { .. })) => NOTHING_FITS,
         _ => failed_call(error).map_or(FAILURE, |(error, _)| client_exit_code(error)),
     }
 }
@@ -221,7 +223,7 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         ),
         (ClientError::Unavailable { .. }, _) => unchanged(
             "check that the nodes at --endpoints are running and have a quorum (`portwarden \
-             status`). With --min-revision, the node may not have reached it yet",
+             status`)",
         ),
         (ClientError::OutcomeUnknown { .. }, Some(flags)) => Some(format!(
             "the change may have been made; repeat the command with {flags}: this is safe, and \

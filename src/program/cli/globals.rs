@@ -8,7 +8,7 @@ use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME};
 use portwarden_daemon::agent::worker_of_host;
 use portwarden_daemon::client_config::ClientConfig;
 use portwarden_daemon::paths;
-use portwarden_jobs::Connection;
+use portwarden_jobs::{Connection, Seat};
 use portwarden_listener::host_of;
 use portwarden_table::WorkerName;
 use tokio::time::{Instant, sleep};
@@ -336,6 +336,11 @@ impl Globals {
         })
     }
 
+    /// The settings of a job scheduler that this command starts.
+    pub fn seat(&self) -> anyhow::Result<Seat> {
+        Ok(Seat { worker: self.own_worker()?, connection: self.connection()? })
+    }
+
     /// Applies the settings of [`Globals::connection`] as if they were flags.
     pub fn with_connection(self, stored: Connection) -> Globals {
         Globals {
@@ -348,6 +353,14 @@ impl Globals {
             client_config: stored.client_config.or(self.client_config),
             ..self
         }
+    }
+
+    /// Creates a client with only the stored settings, whatever cluster this command uses.
+    pub fn client_of(&self, stored: &Connection) -> anyhow::Result<Client> {
+        let Connection { endpoints, only_endpoints, ca, cert, key, token_file, client_config } =
+            stored.clone();
+        Globals { endpoints, only_endpoints, ca, cert, key, token_file, client_config, ..*self }
+            .client()
     }
 
     /// Whether the caller is a Unix user. An administrator counts as one also while the socket is

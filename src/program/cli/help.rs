@@ -127,7 +127,8 @@ fn short_page(command: &Command) -> String {
     let example = first_example(&explanation(command));
     let more = format!("Example:\n{example}\n`{name} --help` has all options and examples.");
     let page = command.clone().after_help(more).mut_args(|arg| {
-        let is_hidden = arg.get_help_heading().is_some() || arg.get_id() == "help";
+        let is_hidden =
+            arg.is_hide_set() || arg.get_help_heading().is_some() || arg.get_id() == "help";
         let text = arg.get_help().unwrap_or_default().to_string();
         let arg = arg.hide(is_hidden).help(first_clause(&text).to_string());
         arg.hide_env(true).hide_default_value(true)

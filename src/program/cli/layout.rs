@@ -106,6 +106,12 @@ impl<'a, T> Table<'a, T> {
         self
     }
 
+    /// Removes the columns with these titles.
+    pub fn without(mut self, titles: &[&str]) -> Self {
+        self.columns.retain(|column| !titles.contains(&column.title.as_str()));
+        self
+    }
+
     pub fn render(self, format: Format) -> String {
         match format {
             Format::Csv => self.csv(),

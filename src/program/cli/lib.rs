@@ -40,7 +40,6 @@ pub mod fuzz;
 mod globals;
 mod help;
 mod layout;
-mod names;
 mod operator;
 mod output;
 mod parse;

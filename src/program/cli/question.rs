@@ -6,6 +6,10 @@ use portwarden_daemon::terminal::Escaping;
 
 use crate::error::usage;
 
+pub fn has_terminal() -> bool {
+    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+}
+
 /// Asks a question on the terminal. Returns an error unless the answer is `y` or `yes`.
 ///
 /// `what` describes the objects that the operation affects. Without a terminal, as in a
@@ -13,7 +17,7 @@ use crate::error::usage;
 pub fn ask(what: &str, question: &str) -> anyhow::Result<()> {
     let stdin = std::io::stdin();
     let mut stderr = Escaping(std::io::stderr());
-    if !(stdin.is_terminal() && stderr.0.is_terminal()) {
+    if !has_terminal() {
         return Err(usage(format!(
             "--yes is required, because there is no terminal for the question: {what}"
         )));

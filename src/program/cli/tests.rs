@@ -463,6 +463,19 @@ fn long_help_of_every_command_has_all_its_flags() {
 }
 
 #[test]
+fn help_of_jobs_begins_with_the_everyday_flags() {
+    let mut help = help_printer();
+    let page = help("submit --help");
+    let order =
+        ["--gpus <", "--script <FILE>  ", "--stop-delay <", "Queue:", "Servers:", "Tuning:"];
+    assert!(order.map(|text| page.find(text).unwrap()).is_sorted(), "{page}");
+    assert!(!page.contains("Advanced:"), "a flag is missing in run/sections.rs:\n{page}");
+
+    assert!(help("run -h").contains("--nodes"));
+    assert!(!help("jobs -h").contains("--internal") && !help("jobs --help").contains("--internal"));
+}
+
+#[test]
 fn first_page_lists_every_command_in_its_group() {
     let (mut help, program) = (help_printer(), Cli::command());
     let (short, long) = (help("-h"), help("--help"));

@@ -250,7 +250,7 @@ mod tests {
     const FIRST: &str = "--id 1 --initial-cluster 1=127.0.0.1:7701,2=127.0.0.1:7702";
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         options: Options,
         #[command(flatten)]
@@ -258,7 +258,7 @@ mod tests {
     }
 
     fn plan(flags: &str) -> anyhow::Result<Plan> {
-        let line = Line::try_parse_from(format!("serve --data-dir d {flags}").split(' '))?;
+        let line = CommandLine::try_parse_from(format!("serve --data-dir d {flags}").split(' '))?;
         line.options.plan(&line.settings)
     }
 

@@ -1,5 +1,5 @@
 //! Ends the programs that keep the GPUs of a hold beyond its grace, on an enforced machine
-//! (decision 33).
+//! (decision 33). The plain allocation of a Unix user counts as a hold here if it has a time limit.
 //!
 //! These programs are in no cgroup of the agent, so it has to choose single processes. It signals
 //! one only if the driver shows it computing on the GPU, it belongs to the account of the hold, and
@@ -142,7 +142,7 @@ impl OverdueHolds {
                     }
                 };
                 problems.push(format!(
-                    "process {pid} stays on GPU {index} after the end of the hold {name}, because \
+                    "process {pid} stays on GPU {index} after the end of {name}, because \
                      {why}"
                 ));
             }
@@ -157,7 +157,7 @@ impl OverdueHolds {
         });
 
         let is_new = |held: &&v1::Allocation| {
-            held.is_hold() && !held.gpus.is_empty() && !self.0.contains_key(&key(held))
+            held.ends_like_hold() && !held.gpus.is_empty() && !self.0.contains_key(&key(held))
         };
         let new: Vec<_> = view
             .held()
@@ -184,7 +184,7 @@ impl OverdueHolds {
     }
 
     fn is_overdue(&self, held: &v1::Allocation) -> bool {
-        held.is_hold()
+        held.ends_like_hold()
             && self.0.get(&key(held)).is_some_and(|ending| ending.grace_ends <= Instant::now())
     }
 
@@ -238,7 +238,7 @@ fn reason_to_spare(
     exempt: &BTreeSet<u32>,
 ) -> Option<&'static str> {
     let Some(user) = process.user.filter(|user| Some(*user) == account) else {
-        return Some("it does not certainly belong to the account of the hold");
+        return Some("it does not certainly belong to the holder's account");
     };
 
     // A browser or a remote desktop also computes.

@@ -36,6 +36,7 @@ pub async fn run_attached(client: &Client, store: &Store, mut plan: Plan) -> Res
             ended => break ended?,
         }
     };
+
     // A shell leaves its loop after Ctrl-C only if the command has died of the signal.
     let by_terminal = signals
         .last_termination()
@@ -58,6 +59,7 @@ async fn run_once(
         acquirer.place(plan.placement()?);
         let offer = unless_signalled(acquirer.wait_for_offer(), signals).await?;
         let v1::Allocation { name, worker, .. } = &offer;
+
         if plan.spec.nodes().is_some() {
             let offers = acquirer.offers().to_vec();
             if let Some(code) = run_gang(client, store, plan, offers, signals).await? {
@@ -91,6 +93,7 @@ async fn run_remotely(
     let (_guard, mut draft) = store.draft(&plan.spec)?;
     let worker = client.worker_get(&offer.worker, None).await?.worker.unwrap_or_default();
     let attached = attach(&mut draft, &worker, offer, signals).await;
+
     let worker = &worker.name;
     if draft.withdraw_start()? {
         if let Some(received) = signals.last_termination() {
@@ -101,6 +104,7 @@ async fn run_remotely(
         plan.avoid(worker, &why);
         return Ok(None);
     }
+
     let record = &draft.jobs[&0];
     match record.exit_code {
         Some(_) if record.state == State::Waiting => {
@@ -127,11 +131,13 @@ async fn attach(
     sender.send(Action::Probe).await?;
     let start = Action::Start { index: 0, version: 0, held: held.into() };
     let (mut ssh, _files) = sender.attach(start, has_terminal())?;
+
     loop {
         let signal = tokio::select! {
             ended = ssh.wait() => return ended.map(drop),
             received = signals.next() => received.signal,
         };
+
         if signals::SUSPENDING.contains(&signal) {
             raise_with_default_action(signal);
         } else if signals::TERMINATING.contains(&signal) && draft.withdraw_start()? {

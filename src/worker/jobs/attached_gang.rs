@@ -81,6 +81,7 @@ pub(crate) async fn run_gang(
         probes = join_all(probes) => probes,
         signal = signals.next_termination() => return Err(RunError::Stopped(signal).into()),
     };
+
     let mut senders = Vec::new();
     for (offer, probed) in offers.iter().zip(probes) {
         match probed? {
@@ -91,6 +92,7 @@ pub(crate) async fn run_gang(
     if senders.len() < offers.len() {
         return Ok(None);
     }
+
     let attempt = draft.attempt(&offers[0].uid);
     let links = (0..)
         .zip(senders)
@@ -99,6 +101,7 @@ pub(crate) async fn run_gang(
     let links = links.try_collect()?;
     let mut gang =
         Gang { client, draft, attempt, links, checks: JoinSet::new(), signals_passed: 0 };
+
     if gang.supervise(signals).await? {
         return gang.finish(signals).await.map(Some);
     }
@@ -118,6 +121,7 @@ impl Link {
         let (stdout, stdout_end) = forward(Marked::new(rank, io::stdout()))?;
         let (stderr, stderr_end) = forward(Marked::new(rank, io::stderr()))?;
         let stdin = if rank == 0 { Stdio::inherit() } else { Stdio::null() };
+
         let worker = offer.worker.clone();
         let start = Action::Start { index: 0, version: 0, held: offer.into() };
         let (process, _order) = sender.attach_to(start, false, [stdin, stdout, stderr])?;
@@ -183,10 +187,12 @@ impl Gang<'_> {
                     may_check = false;
                 }
             }
+
             // A file server that fails for a moment must not end the job.
             if let Err(error) = self.draft.refresh() {
                 warn!("cannot read the state of the job: {error}");
             }
+
             let is_in_vain = signal.is_some_and(|signal| signals::TERMINATING.contains(&signal))
                 || self.links.iter().any(|link| link.is_closed)
                 || Instant::now() > start_deadline;
@@ -196,6 +202,7 @@ impl Gang<'_> {
             if let Some(signal) = signal {
                 self.pass_on(signal)?;
             }
+
             if self.draft.jobs[&0].start.is_none() {
                 continue;
             }
@@ -242,6 +249,7 @@ impl Gang<'_> {
             Ok(Ok(held)) => self.draft.unconfirmed(0, held),
             _ => Vec::new(),
         };
+
         for (rank, link) in self.links.iter_mut().enumerate() {
             let is_suspect =
                 link.is_closed || unconfirmed.iter().any(|start| start.worker == link.worker);
@@ -260,6 +268,7 @@ impl Gang<'_> {
     async fn finish(mut self, signals: &mut Signals) -> Result<u8> {
         let start = self.draft.jobs[&0].start.clone().expect("the job has started");
         self.draft.conclude(0, &start)?;
+
         let progress = self.attempt.read()?;
         let has_code =
             |rank: &u32| matches!(progress.end(*rank), Ok(Some(End { code: Some(_), .. })));
@@ -268,6 +277,7 @@ impl Gang<'_> {
             _ = join_all(ended.flat_map(|(_, link)| &mut link.outputs)) => {}
             _ = signals.next_termination() => {}
         }
+
         let record = &self.draft.jobs[&0];
         let mut end = End {
             state: record.state,
@@ -282,6 +292,7 @@ impl Gang<'_> {
                  there",
                 silent.map(|(_, start)| &start.worker).join(", ")
             );
+
             let first = progress.failure()?.map(|failure| failure.rank).filter(has_code);
             let Some((rank, failed)) = first.zip(first.and_then(|rank| progress.end(rank).ok()?))
             else {
@@ -290,6 +301,7 @@ impl Gang<'_> {
             warn!("{lost}");
             end = failed.naming(rank, &self.links[rank as usize].worker);
         }
+
         match end.code {
             _ if record.state == State::Waiting && signals.last_termination().is_none() => {
                 Err(RunError::Requeue(end.reason).into())
@@ -311,12 +323,14 @@ impl Gang<'_> {
         let late = (0..).zip(&self.links).filter(|(rank, _)| !is_ready(rank)).map(|(_, link)| link);
         let at_fault = late.max_set_by_key(|link| link.is_closed).into_iter();
         let at_fault = at_fault.map(|link| link.worker.clone()).collect_vec();
+
         // The ranks give their grants back, and then close their output.
         let outputs = self.links.iter_mut().flat_map(|link| &mut link.outputs);
         let _ = timeout(STEP_TIMEOUT, join_all(outputs)).await;
         if let Some(received) = signals.last_termination() {
             return Err(RunError::Stopped(received.signal).into());
         }
+
         if at_fault.is_empty() {
             warn!("{}; requesting the ranks again", self.draft.jobs[&0].reason);
         }

@@ -149,13 +149,15 @@ impl Progress {
         if !start.ranks().all(|(rank, _)| self.has_ended(rank)) {
             return Ok(None);
         }
+
         let ends: Vec<_> =
             start.ranks().filter_map(|(rank, _)| self.end(rank).transpose()).try_collect()?;
         let first = self.failure()?.map(|failure| failure.rank);
         let Some((rank, start)) =
             deciding_rank(&ends, first).and_then(|rank| start.ranks().nth(rank))
         else {
-            return Ok(Some(End { state: State::Succeeded, code: Some(0), ..End::default() }));
+            // The reason of the first rank can have a warning.
+            return Ok(ends.into_iter().next());
         };
         Ok(Some(ends[rank as usize].naming(rank, &start.worker)))
     }
@@ -213,6 +215,7 @@ impl Submission {
     pub fn unconfirmed(&self, index: u32, held: &Held) -> Vec<&Start> {
         let record = &self.jobs[&index];
         let Some(start) = record.running() else { return Vec::new() };
+
         let name = self.spec.name_of(index);
         let is_live = |held: &v1::Allocation| {
             held.phase() != v1::Phase::Lingering && record.has_started_in(held)
@@ -225,31 +228,13 @@ impl Submission {
         start.ranks().filter(is_unconfirmed).map(|(_, start)| start).collect()
     }
 
-    /// The part of [`Submission::reap_if`] for a job with `--nodes`.
-    pub(crate) fn reap_ranks(
-        &mut self,
-        index: u32,
-        is_gone: impl Fn(&Start) -> io::Result<bool>,
-    ) -> io::Result<()> {
-        let Some(start) = self.jobs[&index].running().cloned() else { return Ok(()) };
-        let attempt = self.attempt(&start.uid);
-        for (rank, start) in start.ranks() {
-            // A `run` records its end before it exits, so the files are read after the check.
-            if is_gone(start)? && !attempt.read()?.has_ended(rank) {
-                let (state, reason) =
-                    self.after_lost_run(start, attempt.ready_file(rank).try_exists()?);
-                attempt.record_end(rank, &End { state, reason, ..End::default() })?;
-            }
-        }
-        self.conclude(index, &start)
-    }
-
     /// Records the end of a job if all its ranks have ended. `stop` may have recorded it first,
     /// without the exit code.
     pub(crate) fn conclude(&mut self, index: u32, start: &Start) -> io::Result<()> {
         let Some(end) = self.attempt(&start.uid).read()?.result(start)? else {
             return Ok(());
         };
+
         self.refresh_jobs(&[index])?;
         loop {
             let record = &self.jobs[&index];
@@ -260,12 +245,14 @@ impl Submission {
             if !is_open || record.start.as_ref().is_none_or(|recorded| recorded.uid != start.uid) {
                 return Ok(());
             }
+
             let next = if end.continues {
-                record.continued()
+                record.continued(&end.reason)
             } else {
                 record.next(end.state, &end.reason)
             };
             if self.advance(index, Record { exit_code: end.code, ..next })? {
+                self.log_next_attempt(index);
                 return Ok(());
             }
         }
@@ -288,8 +275,9 @@ mod tests {
             ([Stopped, Failed], Some(1), Some(1)),
             ([Failed, Interrupted], Some(0), Some(1)),
             ([Stopped, Waiting], Some(0), Some(0)),
-            // The first rank has finished between its stop mark and its signal, which has ended the
-            // other one.
+            // Rank 1 has the notice, and rank 0 has saved with it and exited before its own.
+            ([Succeeded, Waiting], Some(1), Some(1)),
+            // A rank of 0.4.0 can succeed after it has stopped the other one.
             ([Succeeded, Stopped], Some(0), Some(1)),
         ] {
             let ends = states.map(|state| End { state, ..End::default() });

@@ -1,322 +1,155 @@
-//! Finds the GPUs and machines on which the jobs of an array fail at once, so that the array can
-//! avoid them (decision 40).
+//! The places that the jobs of a submission avoid (decision 40).
 //!
-//! A faulty GPU is free again after each failure, so it would otherwise get most jobs of the array.
-//! The rules are functions of the jobs' records, so a new scheduler reaches the same result.
+//! A place is a machine, or some of its GPUs. The same rules apply whatever its [`Fault`] is:
 //!
-//! # Example
-//!
-//! ```text
-//! time   GPU 0       GPU 1
-//! 0 s    job 1 runs  jobs 2, 3 and 4 fail, each after 1 s
-//! 3 s                avoided, because job 1 has survived
-//! 33 s               job 5 probes it, and fails
-//! 94 s               job 6 probes it
-//! 97 s               no longer avoided, because job 6 has survived
-//! ```
-//!
-//! # Rules
-//!
-//! - A job *fails at once* if it fails within [`QUICK_FAILURE_MS`].
-//! - A job *survives* if it succeeds, or runs clearly longer than all of the array's quick
-//!   failures.
-//! - A GPU is *failing* if its last [`CONSECUTIVE_FAILURES`] jobs have failed at once.
-//! - So is a machine, if these jobs have no GPU in common, and the last job on each of its GPUs has
-//!   failed too.
-//! - The array avoids failing places only while it has a *working* one: a place where a job has
-//!   survived, which is not failing and can still be granted.
+//! - The requests exclude the place.
+//! - A grant there is given back.
+//! - A probe tries the place at growing intervals, and its success ends the avoidance.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
-use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
-use serde::{Deserialize, Serialize};
+use portwarden_proto::v1::claim::Placement;
 
-use crate::error::Result;
-use crate::record::{Record, Start, State};
+use crate::failures::FailingPlace;
 
-const CONSECUTIVE_FAILURES: usize = 3;
-/// A program may load its libraries and data for this long before it first uses the GPU.
-const QUICK_FAILURE_MS: u64 = 120_000;
-/// A survivor runs twice as long as the slowest quick failure, and this much longer.
-const SURVIVAL_MARGIN_MS: u64 = 1000;
-/// The delay of the first probe. It doubles with each further failure.
-const PROBE_DELAY_MS: u64 = 30_000;
-/// The number of workers that the cluster accepts in the exclusions of a claim.
-const EXCLUDED_WORKERS: usize = 16;
+/// The delay of the next probe is the age of the outage, within these bounds. Frequent failed
+/// logins can lock a user out.
+const PROBE_DELAY_MIN_MS: u64 = 15_000;
+const PROBE_DELAY_MAX_MS: u64 = 600_000;
+/// The number of values that the cluster accepts in one term of a selector.
+const WORKERS_PER_TERM: usize = 32;
 
-/// A machine, or some of its GPUs, on which the last jobs of an array have failed at once.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FailingPlace {
-    pub worker: String,
-    /// The indexes of the GPUs. Empty: the whole machine.
-    pub gpus: Vec<u32>,
-    /// The number of consecutive failures.
-    pub failures: usize,
-    /// The Unix time from which a single job may try the place again.
+/// A worker on which a start or a probe has failed. The times are Unix times.
+#[derive(Debug, Clone)]
+pub(crate) struct Outage {
+    pub why: String,
     pub probe_at_ms: u64,
-    /// The GPUs for that job, which are those of the last failure. Empty: any.
-    pub probe_gpus: Vec<u32>,
+    since_ms: u64,
 }
 
-impl FailingPlace {
-    /// Whether a job with these GPUs of a worker runs on this place.
-    pub(crate) fn contains(&self, worker: &str, gpus: &[v1::Gpu]) -> bool {
-        self.worker == worker
-            && (self.gpus.is_empty() || gpus.iter().any(|gpu| self.gpus.contains(&gpu.index)))
-    }
+/// The outages by worker.
+pub(crate) type Outages = BTreeMap<String, Outage>;
 
-    /// Restricts a claim to this place.
-    pub(crate) fn pin(&self, claim: &mut v1::Claim) {
-        claim.placement = Some(v1::claim::Placement::Worker(self.worker.clone()));
-        claim.exclude.clear();
-        if let Some(request) = claim.gpus.as_mut().filter(|_| !self.probe_gpus.is_empty()) {
-            request.count = 0;
-            request.indexes.clone_from(&self.probe_gpus);
-        }
-    }
+/// Begins the outage of a worker, or delays its next probe.
+pub(crate) fn record_outage(outages: &mut Outages, worker: &str, why: &str, now_ms: u64) {
+    let since_ms = outages.get(worker).map_or(now_ms, |outage| outage.since_ms);
+    let delay_ms = now_ms.saturating_sub(since_ms).clamp(PROBE_DELAY_MIN_MS, PROBE_DELAY_MAX_MS);
+    let outage = Outage { why: why.into(), probe_at_ms: now_ms + delay_ms, since_ms };
+    outages.insert(worker.into(), outage);
 }
 
-impl fmt::Display for FailingPlace {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.gpus[..] {
-            [] => {}
-            [index] => write!(f, "GPU {index} of ")?,
-            several => write!(f, "GPUs {} of ", several.iter().join(","))?,
-        }
-        write!(f, "{}, where {} consecutive jobs failed at once", self.worker, self.failures)
-    }
-}
-
-/// The exclusions for the claims of an array that avoids these places, which are ordered by worker.
-pub(crate) fn exclusions(avoided: &[FailingPlace]) -> Vec<v1::Exclusion> {
-    let exclusion = |places: &[FailingPlace]| v1::Exclusion {
-        worker: places[0].worker.clone(),
-        gpus: places.iter().flat_map(|place| &place.gpus).copied().sorted().collect(),
-    };
-    avoided.chunk_by(|a, b| a.worker == b.worker).map(exclusion).collect()
-}
-
-/// Whether a job may start in a grant: it is on no avoided place, or on one whose probe is due.
-pub(crate) fn allows(avoided: &[FailingPlace], held: &v1::Allocation, now_ms: u64) -> bool {
-    let places = avoided.iter().filter(|place| place.contains(&held.worker, &held.gpus));
-    places.map(|place| place.probe_at_ms).min().is_none_or(|at_ms| at_ms <= now_ms)
-}
-
-/// A start that has survived, or has failed at once.
 #[derive(Clone, Copy)]
-struct Trial<'a> {
-    start: &'a Start,
-    failed_at_ms: Option<u64>,
+pub(crate) enum Fault<'a> {
+    /// No job can start on the machine, for this reason. The probe is an order that starts nothing.
+    CannotStart(&'a str),
+    /// The jobs start, and fail at once. The probe is one of them.
+    JobsFail(&'a FailingPlace),
 }
 
-/// The evidence in the records of an array.
-pub(crate) struct Findings<'a> {
-    failing: Vec<FailingPlace>,
-    /// The survivors that are on no failing place, by worker.
-    survivors: BTreeMap<&'a str, Vec<&'a Start>>,
+pub(crate) struct Avoided<'a> {
+    pub worker: &'a str,
+    pub fault: Fault<'a>,
+    probe_at_ms: u64,
 }
 
-impl<'a> Findings<'a> {
-    pub fn of(records: impl Iterator<Item = &'a Record> + Clone, now_ms: u64) -> Self {
-        let mut by_worker = BTreeMap::<&str, Vec<Trial<'_>>>::new();
-        for trial in trials(records, now_ms) {
-            by_worker.entry(&trial.start.worker).or_default().push(trial);
-        }
-        let mut findings = Findings { failing: Vec::new(), survivors: BTreeMap::new() };
-        for (worker, trials) in by_worker {
-            let failing = failing_places(&trials);
-            let survivors =
-                trials.iter().filter(|trial| trial.failed_at_ms.is_none()).map(|trial| trial.start);
-            let survivors = survivors
-                .filter(|start| !failing.iter().any(|place| place.contains(worker, &start.gpus)));
-            findings.survivors.insert(worker, survivors.collect());
-            findings.failing.extend(failing);
-        }
-        findings.survivors.retain(|_, starts| !starts.is_empty());
-        findings
-    }
+/// The part of a claim that says where it can be granted.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Places {
+    pub placement: Option<Placement>,
+    pub exclude: Vec<v1::Exclusion>,
+}
 
-    /// Returns the places to avoid. `can_start_on` tells whether the scheduler can reach a worker.
-    pub async fn into_avoided(
-        self,
-        client: &Client,
-        can_start_on: impl Fn(&str) -> bool,
-    ) -> Result<Vec<FailingPlace>> {
-        if self.failing.is_empty() {
-            return Ok(Vec::new());
+pub(crate) struct Avoidance<'a>(Vec<Avoided<'a>>);
+
+impl Avoided<'_> {
+    pub fn contains(&self, held: &v1::Allocation) -> bool {
+        match self.fault {
+            Fault::CannotStart(_) => held.worker == self.worker,
+            Fault::JobsFail(place) => place.contains(&held.worker, &held.gpus),
         }
-        for (name, survivors) in self.survivors.iter().filter(|(name, _)| can_start_on(name)) {
-            let worker = match client.worker_get(name, None).await {
-                Err(ClientError::Refused(_)) => continue,
-                found => found?.worker.unwrap_or_default(),
-            };
-            if survivors.iter().any(|start| can_grant(&worker, start)) {
-                let workers = self.failing.chunk_by(|a, b| a.worker == b.worker);
-                return Ok(workers.take(EXCLUDED_WORKERS).flatten().cloned().collect());
-            }
-        }
-        Ok(Vec::new())
     }
 }
 
-/// Whether the worker can grant the GPUs of a start again, once they are free.
-fn can_grant(worker: &v1::Worker, start: &Start) -> bool {
-    let is_offered =
-        |index| worker.gpus.iter().any(|gpu| gpu.index == index && gpu.quarantine.is_none());
-    worker.phase() == v1::WorkerPhase::Ready && start.gpus.iter().all(|gpu| is_offered(gpu.index))
-}
+impl<'a> Avoidance<'a> {
+    /// Combines the evidence. The outage of a machine covers its failing places.
+    pub fn new(outages: Option<&'a Outages>, failing: &'a [FailingPlace]) -> Self {
+        let unusable = outages.into_iter().flatten().map(|(worker, outage)| Avoided {
+            worker,
+            fault: Fault::CannotStart(&outage.why),
+            probe_at_ms: outage.probe_at_ms,
+        });
+        let failing = failing.iter().map(|place| Avoided {
+            worker: &place.worker,
+            fault: Fault::JobsFail(place),
+            probe_at_ms: place.probe_at_ms,
+        });
 
-/// Returns the trials, the earliest start first. Without a quick failure there are none.
-fn trials<'a>(records: impl Iterator<Item = &'a Record> + Clone, now_ms: u64) -> Vec<Trial<'a>> {
-    let run_ms = |start: &Start, until_ms: u64| until_ms.saturating_sub(start.at_ms);
-    let failures = records.clone().flat_map(Record::failures);
-    let (quick, slow): (Vec<_>, Vec<_>) =
-        failures.partition(|(start, end_ms)| run_ms(start, *end_ms) < QUICK_FAILURE_MS);
-    let Some(slowest_ms) = quick.iter().map(|(start, end_ms)| run_ms(start, *end_ms)).max() else {
-        return Vec::new();
-    };
-    let survival_ms = QUICK_FAILURE_MS.min(2 * slowest_ms + SURVIVAL_MARGIN_MS);
-    let survivors = records.filter_map(|record| {
-        record.start.as_ref().filter(|start| match record.state {
-            State::Succeeded => true,
-            State::Running => run_ms(start, now_ms) >= survival_ms,
-            // The time of a waiting job's record is not that of its end. One that continues has
-            // reached its time limit.
-            State::Waiting => record.continuations > 0,
-            State::Failed => false,
-            State::Stopped | State::Interrupted => {
-                record.exit_code.is_some() && run_ms(start, record.at_ms) >= survival_ms
+        let is_covered = |worker: &str| outages.is_some_and(|all| all.contains_key(worker));
+        Avoidance(unusable.chain(failing.filter(|place| !is_covered(place.worker))).collect())
+    }
+
+    /// Removes the avoided places from a placement. Returns `None` if no job can start on the
+    /// worker that it names.
+    ///
+    /// The cluster reports exclusions to its operator, and limits their number. A broken `ssh` of
+    /// one user concerns no operator, so such a worker is left out of the selector instead.
+    pub fn restrict(&self, placement: Option<&Placement>) -> Option<Places> {
+        let mut unusable = Vec::new();
+        let mut failing = BTreeMap::<&str, Vec<u32>>::new();
+        for avoided in &self.0 {
+            match avoided.fault {
+                Fault::CannotStart(_) => unusable.push(avoided.worker),
+                Fault::JobsFail(place) => {
+                    failing.entry(avoided.worker).or_default().extend(&place.gpus);
+                }
             }
+        }
+
+        let exclude = failing.into_iter().map(|(worker, gpus)| v1::Exclusion {
+            worker: worker.into(),
+            gpus: gpus.into_iter().sorted().collect(),
+        });
+        let placement = Some(excluding(placement, unusable)?);
+        Some(Places { placement, exclude: exclude.collect() })
+    }
+
+    /// Whether a job may start in a grant: it is on no avoided place, or the job is a due probe.
+    pub fn allows(&self, held: &v1::Allocation, now_ms: u64) -> bool {
+        let mut probed = self.due(now_ms).filter(|place| matches!(place.fault, Fault::JobsFail(_)));
+        !self.0.iter().any(|place| place.contains(held)) || probed.any(|place| place.contains(held))
+    }
+
+    /// The places whose probe is due.
+    pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Avoided<'a>> {
+        self.0.iter().filter(move |place| place.probe_at_ms <= now_ms)
+    }
+
+    /// Names the machines on which no job can start, each with its reason.
+    pub fn obstacles(&self) -> impl Iterator<Item = String> {
+        self.0.iter().filter_map(|place| match place.fault {
+            Fault::CannotStart(why) => Some(format!("cannot start on {}: {why}", place.worker)),
+            Fault::JobsFail(_) => None,
         })
-    });
-    let survivors = survivors.chain(slow.into_iter().map(|(start, _)| start));
-    let quick = quick.into_iter().map(|(start, end_ms)| (start, Some(end_ms)));
-    let all = survivors.map(|start| (start, None)).chain(quick);
-    let all = all.map(|(start, failed_at_ms)| Trial { start, failed_at_ms });
-    all.sorted_by_key(|trial| trial.start.at_ms).collect()
+    }
 }
 
-/// The failures after the last survivor, the latest one first.
-fn streak<'a>(trials: impl DoubleEndedIterator<Item = &'a Trial<'a>>) -> Vec<Trial<'a>> {
-    trials.rev().take_while(|trial| trial.failed_at_ms.is_some()).copied().collect()
-}
-
-/// Finds the failing places among the trials of one worker. GPUs with the same last failure form
-/// one place.
-fn failing_places(trials: &[Trial<'_>]) -> Vec<FailingPlace> {
-    let indexes = |trial: &Trial<'_>| trial.start.gpus.iter().map(|gpu| gpu.index).collect_vec();
-    let place = |streak: &[Trial<'_>], gpus, probe_gpus| {
-        let doublings = (streak.len() - CONSECUTIVE_FAILURES).min(20);
-        let last_ms = streak.iter().filter_map(|trial| trial.failed_at_ms).max().unwrap_or(0);
-        FailingPlace {
-            worker: streak[0].start.worker.clone(),
-            gpus,
-            failures: streak.len(),
-            probe_at_ms: last_ms + (PROBE_DELAY_MS << doublings),
-            probe_gpus,
-        }
+/// Returns a placement without these workers, or `None` if it names one of them.
+pub(crate) fn excluding<'a>(
+    placement: Option<&Placement>,
+    workers: impl IntoIterator<Item = &'a str>,
+) -> Option<Placement> {
+    let mut workers = workers.into_iter();
+    let selection = match placement {
+        Some(Placement::Worker(name)) if workers.any(|worker| worker == name) => return None,
+        Some(Placement::Worker(_)) => return placement.cloned(),
+        Some(Placement::Select(selection)) => selection.clone(),
+        None => v1::Selection::default(),
     };
-    let used: BTreeSet<u32> = trials.iter().flat_map(indexes).collect();
-    let on_gpu = |index| streak(trials.iter().filter(|trial| indexes(trial).contains(&index)));
-    let by_gpu = used.into_iter().map(|index| (index, on_gpu(index))).collect_vec();
 
-    let on_machine = streak(trials.iter());
-    let is_in_all = |index| on_machine.iter().all(|trial| indexes(trial).contains(index));
-    if on_machine.len() >= CONSECUTIVE_FAILURES
-        && by_gpu.iter().all(|(index, streak)| !streak.is_empty() && !is_in_all(index))
-    {
-        return vec![place(&on_machine, Vec::new(), Vec::new())];
-    }
-    let mut places = Vec::<FailingPlace>::new();
-    for (index, streak) in by_gpu.iter().filter(|(_, streak)| streak.len() >= CONSECUTIVE_FAILURES)
-    {
-        let last_gpus = indexes(&streak[0]);
-        match places.iter_mut().find(|place| place.probe_gpus == last_gpus) {
-            Some(place) => place.gpus.push(*index),
-            None => places.push(place(streak, vec![*index], last_gpus)),
-        }
-    }
-    places
-}
-
-#[cfg(test)]
-mod tests {
-    use portwarden_probes::own_runner;
-
-    use super::*;
-
-    /// Parses jobs such as `w:0,1=fail`, which start at intervals of a second. A failure takes half
-    /// a second, except for a `late` one.
-    fn records(jobs: &str) -> Vec<Record> {
-        let record = |(second, job): (u64, &str)| {
-            let (place, result) = job.split_once('=').unwrap();
-            let (worker, gpus) = place.split_once(':').unwrap_or((place, ""));
-            let gpu = |index: &str| v1::Gpu { index: index.parse().unwrap(), ..Default::default() };
-            let gpus = gpus.split_terminator(',').map(gpu).collect();
-            let held = v1::Allocation { worker: worker.into(), gpus, ..Default::default() };
-            let mut start = Start::new(&held, own_runner().unwrap()).unwrap();
-            start.at_ms = second * 1000;
-            let (state, run_ms) = match result {
-                "ok" => (State::Succeeded, 500),
-                "runs" => (State::Running, 0),
-                "late" => (State::Failed, QUICK_FAILURE_MS),
-                _ => (State::Failed, 500),
-            };
-            let at_ms = start.at_ms + run_ms;
-            Record { state, at_ms, exit_code: Some(1), start: Some(start), ..Record::default() }
-        };
-        (0..).zip(jobs.split(' ')).map(record).collect()
-    }
-
-    /// The places that are avoided when the last job has run for a second, if all workers are
-    /// usable.
-    fn avoided(records: &[Record]) -> Vec<FailingPlace> {
-        let findings = Findings::of(records.iter(), records.len() as u64 * 1000);
-        if findings.survivors.is_empty() { Vec::new() } else { findings.failing }
-    }
-
-    #[test]
-    fn place_is_avoided_after_three_quick_failures_while_another_one_works() {
-        for (jobs, expected) in [
-            ("w:0=runs w:1=fail w:1=fail", ""),
-            ("w:0=runs w:1=fail w:1=fail w:1=fail", "GPU 1 of w"),
-            ("w:0=runs w:1=fail w:1=late w:1=fail w:1=fail", ""),
-            ("w:0,1=ok w:2,3=fail w:2,3=fail w:2,3=fail", "GPUs 2,3 of w"),
-            ("w:3=ok w:0,1=fail w:1,2=fail w:0,1=fail", "GPU 1 of w"),
-            // The other job is too young to show that it works.
-            ("w:1=fail w:1=fail w:1=fail w:0=runs", ""),
-            // The jobs fail everywhere.
-            ("w:0=ok w:0=fail w:1=fail w:0=fail w:1=fail w:0=fail w:1=fail", ""),
-            ("v:0=ok w:0=fail w:1=fail w:2=fail", "w"),
-            ("v=ok w=fail w=fail w=fail", "w"),
-            ("v:0=ok w:3=runs w:0=fail w:1=fail w:2=fail", ""),
-            // A probe ends the avoidance once it has survived.
-            ("w:0=ok w:1=fail w:1=fail w:1=fail w:1=runs", "GPU 1 of w"),
-            ("w:0=ok w:1=fail w:1=fail w:1=fail w:1=runs w:0=ok", ""),
-        ] {
-            let text = avoided(&records(jobs)).iter().join("; ");
-            assert_eq!(text.split(", where").next(), Some(expected), "{jobs}");
-        }
-    }
-
-    #[test]
-    fn each_failed_probe_doubles_the_delay_also_after_a_retry() {
-        for (failures, delay_ms) in [(3, 30_000), (4, 60_000), (5, 120_000)] {
-            let mut records = records(&format!("w:0=ok{}", " w:1=fail".repeat(failures)));
-            let due_ms = records[failures].at_ms + delay_ms;
-            records[failures] = records[failures].retried(7);
-            let places = avoided(&records);
-            let gpus = records[1].start.clone().unwrap().gpus;
-            let held = v1::Allocation { worker: "w".into(), gpus, ..Default::default() };
-            assert!(!allows(&places, &held, due_ms - 1) && allows(&places, &held, due_ms));
-        }
-    }
-
-    #[test]
-    fn claim_can_have_all_exclusions() {
-        assert_eq!(EXCLUDED_WORKERS, portwarden_table::limits::EXCLUSIONS_MAX);
-    }
+    let chunks = workers.chunks(WORKERS_PER_TERM);
+    let terms = chunks.into_iter().map(|mut names| format!("@worker notin ({})", names.join(",")));
+    let selector = terms.chain([selection.selector]).filter(|term| !term.is_empty()).join(",");
+    Some(Placement::Select(v1::Selection { selector, ..selection }))
 }

@@ -18,6 +18,7 @@ use rustix::process::{
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use crate::cluster::Cluster;
 use crate::files::host_name;
 
 /// A job has the id of its submission in this variable, so that the same scheduler starts the jobs
@@ -36,7 +37,7 @@ const MACHINE_VARIABLES: &str = "HOSTNAME PORTWARDEN_CLIENT_CONFIG PORTWARDEN_WO
 /// The variables of the grant in which the submitting command runs, apart from its ports.
 const GRANT_VARIABLES: &str = "PORTWARDEN_NAME PORTWARDEN_TOKEN PORTWARDEN_WORKER \
                                PORTWARDEN_ADDRESS PORTWARDEN_ARRAY_INDEX PORTWARDEN_ATTEMPT \
-                               PORTWARDEN_SUBMISSION";
+                               PORTWARDEN_SUBMISSION PORTWARDEN_STOP_FILE";
 /// The variables of a rank, if the submitting command runs in a job with `--nodes`.
 const RANK_VARIABLES: &str =
     "MASTER_ADDR MASTER_PORT NODE_RANK NNODES NPROC_PER_NODE PET_ GLOO_SOCKET_IFNAME";
@@ -96,8 +97,7 @@ impl Context {
         })
     }
 
-    /// Gives a command the environment, and this thread the other properties as far as it may have
-    /// them.
+    /// Gives a command the environment, and the other properties as far as it may have them.
     pub fn restore(&self, command: &mut Command) -> io::Result<()> {
         let is_elsewhere = self.is_elsewhere()?;
         // zsh has the name of the machine in HOST. Any other value is a setting, such as the
@@ -107,6 +107,7 @@ impl Context {
                 || is_in(GPU_VARIABLES, key)
                 || key == "HOST" && value == host_name
         };
+
         let here = host_name()?;
         let local = env::vars_os().filter(|variable| {
             is_in(LOGIN_VARIABLES, &variable.0)
@@ -117,20 +118,27 @@ impl Context {
             .environment
             .iter()
             .filter(|variable| !(is_elsewhere && is_of_machine(variable, &self.host_name)));
+
         command.env_clear().envs(local).envs(stored.cloned());
         if self.missing_temporary_directory().is_some() {
             command.env_remove("TMPDIR");
         }
-        rustix::process::umask(Mode::from_raw_mode(self.umask));
-        for (_, resource, wanted) in self.limits() {
-            let maximum = getrlimit(resource).maximum;
-            setrlimit(
-                resource,
-                Rlimit { current: wanted.into_iter().chain(maximum).min(), maximum },
-            )?;
-        }
-        // Only root can lower the niceness. The job's output then gets a warning.
-        let _ = setpriority_process(None, self.niceness);
+
+        let Context { umask, niceness, .. } = *self;
+        let limits: Vec<_> = self.limits().collect();
+        let set_properties = move || {
+            rustix::process::umask(Mode::from_raw_mode(umask));
+            for &(_, resource, wanted) in &limits {
+                let maximum = getrlimit(resource).maximum;
+                let current = wanted.into_iter().chain(maximum).min();
+                setrlimit(resource, Rlimit { current, maximum })?;
+            }
+            // Only root can lower the niceness. The job's output then gets a warning.
+            let _ = setpriority_process(None, niceness);
+            Ok(())
+        };
+        // SAFETY: between fork and exec, the closure only makes system calls.
+        unsafe { command.pre_exec(set_properties) };
         Ok(())
     }
 
@@ -148,6 +156,7 @@ impl Context {
                 );
             }
         }
+
         let niceness = getpriority_process(None)?;
         if niceness != self.niceness {
             warn!(
@@ -155,6 +164,7 @@ impl Context {
                 self.niceness
             );
         }
+
         let group = getegid().as_raw();
         if group != self.group {
             warn!(
@@ -162,6 +172,7 @@ impl Context {
                 self.group
             );
         }
+
         if let Some(dir) = self.missing_temporary_directory() {
             warn!("the job has no TMPDIR, because {} does not exist here", dir.display());
         }
@@ -187,11 +198,16 @@ impl Context {
 /// A hash of the restrictions that a scheduler would inherit from this process, and pass on to all
 /// its jobs: the hard limits, the niceness, the groups and the processors. `ulimit -n 256` in one
 /// shell must not limit the jobs of another one.
-pub(crate) fn confinement() -> io::Result<u32> {
+///
+/// The hash also covers the cluster. So each cluster has its own scheduler, and a running scheduler
+/// of 0.4.0, whose hash has no cluster, ignores the submissions of later versions.
+pub(crate) fn confinement(cluster: Option<&Cluster>) -> io::Result<u32> {
     let hard_limits = LIMITS.map(|(_, resource)| getrlimit(resource).maximum);
     let Status { egid, groups, cpus_allowed, .. } = own_status()?;
     let all = (hard_limits, getpriority_process(None)?, egid, groups, cpus_allowed);
-    Ok(crc32fast::hash(&serde_json::to_vec(&all)?))
+
+    let cluster = cluster.map(|cluster| cluster.id.to_string()).unwrap_or_default();
+    Ok(crc32fast::hash((serde_json::to_string(&all)? + &cluster).as_bytes()))
 }
 
 fn own_status() -> io::Result<Status> {
@@ -241,9 +257,14 @@ pub(crate) fn lift_soft_limits(command: &mut Command) {
     }
 }
 
-/// Starts a process that outlives this one and its terminal. It inherits no descriptor above
-/// stderr, and does not ignore the signals that `nohup` or a shell's `&` ignore.
+/// Starts a [detached](detach) process.
 pub(crate) fn spawn_detached(command: &mut Command) -> io::Result<()> {
+    detach(command).spawn().map(drop)
+}
+
+/// Makes a command outlive this process and its terminal. It inherits no descriptor above
+/// stderr, and does not ignore the signals that `nohup` or a shell's `&` ignore.
+pub(crate) fn detach(command: &mut Command) -> &mut Command {
     // SAFETY: between fork and exec, the closure only makes system calls.
     unsafe {
         command.pre_exec(|| {
@@ -254,5 +275,5 @@ pub(crate) fn spawn_detached(command: &mut Command) -> io::Result<()> {
             Ok(rustix::process::setsid().map(drop)?)
         });
     }
-    command.stdin(Stdio::null()).spawn().map(drop)
+    command.stdin(Stdio::null())
 }

@@ -16,9 +16,17 @@ pub enum JobError {
     OnlyThisMachine(ClientError),
     #[error("you have submitted no job {0}; `portwarden jobs` shows your jobs")]
     NotFound(String),
+    #[error(
+        "--nodes {nodes} needs {nodes} machines, and only {usable} can start the job; see the \
+         warnings about {unusable}"
+    )]
+    TooFewMachines { nodes: usize, usable: usize, unusable: String },
+    /// A name stands for nothing that the command may use.
+    #[error("{0}")]
+    Absent(String),
     /// The state of a job or of a worker forbids the operation.
     #[error("{0}")]
     Conflict(String),
 }
 
-pub(crate) type Result<T = ()> = std::result::Result<T, JobError>;
+pub(crate) type Result<T = (), E = JobError> = std::result::Result<T, E>;

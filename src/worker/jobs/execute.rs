@@ -5,16 +5,19 @@ use std::sync::Arc;
 use portwarden_client::Client;
 use portwarden_proto::v1;
 use portwarden_run::signals::Signals;
-use portwarden_run::{RunError, ThisMachine, check_executable, check_host, run_in};
-use tracing::warn;
+use portwarden_run::{RunError, SUMMARY_TARGET, ThisMachine, check_executable, check_host, run_in};
+use tracing::{info, warn};
 
 use crate::array::INDEX;
 use crate::attempt::End;
 use crate::error::Result;
 use crate::files;
+use crate::host::Relation;
 use crate::order::{Action, Order, accept};
-use crate::rank::Rank;
+use crate::rank::RankRunner;
 use crate::record::State;
+use crate::rendezvous::Rendezvous;
+use crate::requirements;
 use crate::submission::Submission;
 
 /// `report` prints an error of `run`, and returns its exit code.
@@ -32,9 +35,14 @@ pub async fn execute(
             check_host().await?;
         }
         Action::Reap => {
-            check_host().await?;
+            let has_registered_this_boot = check_host().await?;
             submission.refresh()?;
             submission.reap(std::slice::from_ref(&order.worker))?;
+            if has_registered_this_boot {
+                submission.reap_if(|start| {
+                    Ok(start.worker == order.worker && start.host.relation()? == Relation::Renamed)
+                })?;
+            }
         }
         Action::Signal(number) => {
             submission.refresh()?;
@@ -51,8 +59,14 @@ pub async fn execute(
 }
 
 /// Another machine that lacks the program is unusable, so that it does not make a whole array fail.
-fn enter_directory(Submission { spec, .. }: &Submission, order: &Order) -> Result {
+fn enter_directory(submission: &Submission, order: &Order) -> Result {
+    let spec = &submission.spec;
     std::env::set_current_dir(&spec.directory).map_err(files::at(&spec.directory))?;
+    order.check_directory(submission)?;
+    for path in &spec.required_paths {
+        requirements::check(path)?;
+    }
+
     let program = &spec.job.command[0];
     if order.is_remote && !program.to_string_lossy().contains(INDEX) {
         check_executable(program)?;
@@ -69,7 +83,7 @@ async fn run_job(
     report: fn(RunError) -> u8,
 ) -> Result {
     let is_detached = !submission.spec.is_attached;
-    let rank = Rank::of(&submission, index, offer);
+    let rank = RankRunner::of(&submission, index, offer);
     let number = rank.as_ref().map_or(0, |rank| rank.number);
     let log = is_detached.then(|| submission.open_log(index, number)).transpose()?;
     let machine = Arc::new(ThisMachine);
@@ -98,38 +112,49 @@ async fn run_job(
         warn!("cannot check the limits of the job: {error}");
     }
     let job = submission.spec.job_of(index);
-    let finish = || rank.as_ref().map_or_else(|| submission.finish(index), Rank::finish);
-    let ended = run_in(client, &job, &mut signals, grant, finish).await;
+    let finish = || rank.as_ref().map_or_else(|| submission.finish(index), RankRunner::finish);
+    let mut rendezvous = Rendezvous::of(grant.allocation(), submission.spec.nodes());
+    let ended = tokio::select! {
+        ended = run_in(client, &job, &mut signals, grant, finish) => ended,
+        never = rendezvous.watch() => match never {},
+    };
 
     // At the end of a session, systemd sends SIGHUP after SIGTERM.
     let is_terminated = is_detached
         && signals.last_termination().is_some()
-        && rank.as_ref().map_or_else(|| submission.is_unfinished(index), Rank::is_unfinished)?;
+        && rank
+            .as_ref()
+            .map_or_else(|| submission.is_unfinished(index), RankRunner::is_unfinished)?;
     let interrupted = submission.spec.state_after_interruption();
     let (state, reason) = match &ended {
         Err(RunError::Requested(why) | RunError::Gone(why)) => (State::Stopped, why.clone()),
         Err(RunError::Preempted(why) | RunError::Requeue(why)) => (interrupted, why.clone()),
         _ if is_terminated => (interrupted, "a signal, for example from a shutdown".into()),
-        Ok(0) => (State::Succeeded, String::new()),
+        Ok(0) => (State::Succeeded, rendezvous.warn_if_unused().unwrap_or_default()),
         Ok(_) => (State::Failed, String::new()),
         Err(error) => (State::Failed, error.to_string()),
     };
     let continues = matches!(ended, Err(RunError::Expired(_))) && submission.may_continue(index);
+    let program_code = ended.as_ref().ok().copied();
     let code = ended.unwrap_or_else(report);
+
     if let Some(log) = log {
-        if state != State::Succeeded && !continues {
+        // `report` has explained any other end. The end of one rank is not yet that of the attempt.
+        let attempt = submission.jobs[&index].attempt();
+        if let Some(code) = program_code.filter(|_| state != State::Succeeded || attempt > 1) {
             let cause = if is_terminated { " after a signal" } else { "" };
-            warn!("the job has ended with exit code {code}{cause}");
+            info!(target: SUMMARY_TARGET, "the program of attempt {attempt} has ended with exit \
+                                           code {code}{cause}");
         }
-        // On NFS, this lets `logs` see all output before the end. The end is also recorded after an
-        // error.
-        let _ = log.sync_data();
+        // NFS sends the output to its server at each close, so `logs` sees all of it before the
+        // end.
+        drop(log);
     }
     match rank {
         Some(rank) => {
             rank.end(&mut submission, End { state, code: Some(code), reason, continues }).await
         }
-        None if continues => submission.continue_later(index, code).await,
+        None if continues => submission.continue_later(index, &reason, code).await,
         None => submission.end(index, state, &reason, code).await,
     }
 }

@@ -9,7 +9,15 @@ use std::time::UNIX_EPOCH;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+#[cfg(test)]
+thread_local! {
+    /// The number of files and directories that this thread has read.
+    pub static READS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 pub fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
+    #[cfg(test)]
+    READS.set(READS.get() + 1);
     fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)).map_err(at(file))
 }
 
@@ -23,6 +31,13 @@ pub fn create(file: &Path, value: &impl Serialize) -> io::Result<()> {
 /// Replaces a private file atomically.
 pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
     portwarden_util::write_file(file, &serde_json::to_string(value)?, 0o600, true).map_err(at(file))
+}
+
+/// Like [`replace`], without a sync. After a loss of power, the file may be unreadable.
+pub fn replace_cache(file: &Path, value: &impl Serialize) -> io::Result<()> {
+    let mut temp = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(file))?;
+    temp.write_all(&serde_json::to_vec(value)?)?;
+    Ok(temp.into_temp_path().persist(file)?)
 }
 
 /// Like [`create`], but stores the value as the target of a symbolic link. Below 60 bytes, that
@@ -74,6 +89,8 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 /// Lists a directory. NFS clients revalidate a directory when it is opened, while a lookup can miss
 /// a new file.
 pub fn names_in(dir: &Path) -> io::Result<Vec<String>> {
+    #[cfg(test)]
+    READS.set(READS.get() + 1);
     let entries = fs::read_dir(dir).map_err(at(dir))?;
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
@@ -85,6 +102,11 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 
 pub fn now_ms() -> u64 {
     portwarden_proto::ms(UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+/// Returns a different text on each call, for a file whose readers only look for a change.
+pub fn unique_text() -> String {
+    format!("{} {}", UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos(), std::process::id())
 }
 
 pub fn host_name() -> io::Result<String> {

@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use nix::unistd::{User, geteuid};
 
 /// The directories of logind.conf(5), the one with the highest precedence last.
 const CONFIG_DIRS: [&str; 4] =
@@ -10,6 +13,13 @@ const CONFIG_DIRS: [&str; 4] =
 
 pub const LOGOUT_KILLS: &str = "a logout kills your processes on this machine \
                                 (KillUserProcesses=yes); run `loginctl enable-linger` on it";
+
+/// The login name of this process. The first call can wait for a directory service.
+pub fn account_name() -> Option<&'static str> {
+    static NAME: LazyLock<Option<String>> =
+        LazyLock::new(|| Some(User::from_uid(geteuid()).ok()??.name));
+    NAME.as_deref()
+}
 
 /// Whether the user's systemd starts at boot, and stays after a logout.
 pub fn lingers(account: &str) -> bool {

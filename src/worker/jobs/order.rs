@@ -7,6 +7,8 @@
 //!    job.
 //! 4. This one runs [`execute`](crate::execute()), which calls [`accept`] or fails. The sender
 //!    reads until the output is closed.
+//!
+//! For a submitted job on its own machine, the sender takes step 3 itself, which saves a process.
 
 use std::env;
 use std::fs::{self, File};
@@ -23,12 +25,17 @@ use portwarden_proto::v1;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 use tempfile::TempPath;
+use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
+use tokio::time::timeout;
 
-use crate::context::{SUBMISSION_VARIABLE, portable_variables, spawn_detached};
+use crate::context::{SUBMISSION_VARIABLE, detach, portable_variables};
 use crate::files;
-use crate::logout::{LOGOUT_KILLS, kills_sessions, lingers};
+use crate::host::is_on_machine;
+use crate::logout::{LOGOUT_KILLS, account_name, kills_sessions, lingers};
+use crate::spec::{Connection, Spec};
 use crate::submission::Submission;
+use crate::succession::{Seat, Stamp};
 
 const ORDER_TIMEOUT: Duration = Duration::from_secs(45);
 const ACCEPTED: &str = "portwarden has accepted the order";
@@ -61,22 +68,37 @@ pub enum Action {
 pub struct Order {
     pub action: Action,
     pub worker: String,
+    /// The order does not both come from the submitting machine and stay there.
     pub is_remote: bool,
+    /// The connection of a successor on the machine of the receiver.
+    connection: Option<Connection>,
     /// A file that the sender has created in the working directory.
     marker: Option<PathBuf>,
 }
 
-/// Delivers the orders of a scheduler. It is [`deliver`], except in the simulation.
-pub type Courier =
-    Box<dyn Fn(&Submission, &v1::Worker, Action) -> BoxFuture<'static, io::Result<()>>>;
+/// Delivers the orders of a scheduler, which passes its seat unless it is on the submitting
+/// machine. It is [`deliver`], except in the simulation.
+pub type Courier = Box<
+    dyn Fn(&Submission, &v1::Worker, Option<&Seat>, Action) -> BoxFuture<'static, io::Result<()>>,
+>;
 
 pub fn deliver(
     submission: &Submission,
     worker: &v1::Worker,
+    successor: Option<&Seat>,
     action: Action,
 ) -> BoxFuture<'static, io::Result<()>> {
-    let mut sender = Sender::new(submission, worker);
-    Box::pin(async move { sender.send(action).await })
+    let sender = match successor {
+        Some(seat) => Sender::of_successor(submission, worker, seat, &action),
+        None => Ok(Sender::new(submission, worker)),
+    };
+    Box::pin(async move { sender?.send(action).await })
+}
+
+impl Action {
+    fn needs_directory(&self) -> bool {
+        matches!(self, Action::Probe | Action::Start { .. })
+    }
 }
 
 /// Sends the orders of one submission to one worker.
@@ -86,22 +108,59 @@ pub struct Sender {
     /// The destinations that `ssh` tries. A worker on this machine has none.
     hosts: Vec<String>,
     dir: PathBuf,
-    working_dir: PathBuf,
+    /// The working directory, if this machine is known to have that of the submitter.
+    working_dir: Option<PathBuf>,
+    /// The connection of a successor whose orders stay on its machine.
+    connection: Option<Connection>,
     is_attached: bool,
 }
 
 impl Sender {
     pub fn new(Submission { dir, spec, .. }: &Submission, worker: &v1::Worker) -> Sender {
-        // The user's `known_hosts` and `~/.ssh/config` can have the address of the worker, or its
-        // name.
-        let hosts = worker.spec.iter().map(|spec| &spec.address).chain([&worker.name]).dedup();
         Sender {
             worker: worker.name.clone(),
-            hosts: hosts.filter(|_| !spec.local.contains(&worker.name)).cloned().collect(),
+            hosts: if spec.local.contains(&worker.name) { Vec::new() } else { hosts_of(worker) },
             dir: dir.clone(),
-            working_dir: spec.directory.clone(),
+            working_dir: Some(spec.directory.clone()),
+            connection: None,
             is_attached: spec.is_attached,
         }
+    }
+
+    /// Returns the sender on another machine than the submitting one.
+    fn of_successor(
+        submission: &Submission,
+        worker: &v1::Worker,
+        seat: &Seat,
+        action: &Action,
+    ) -> io::Result<Sender> {
+        let spec = &submission.spec;
+        let is_at_origin = spec.local.contains(&worker.name);
+        let is_local = match is_on_machine(worker, &portwarden_run::host().identity()?) {
+            Some(is_local) => is_local,
+            // No receiver could check that its address leads to the submitting machine.
+            None if is_at_origin => {
+                let why = format!("it has no agent, so only {} can start jobs there", spec.origin);
+                return Err(io::Error::other(why));
+            }
+            None => worker.name == seat.worker,
+        };
+
+        // The receiver compares its stamp, but one of version 0.4.0 would not notice that it has
+        // none.
+        let is_proven_here = submission.has_proven_directory(&seat.worker)?;
+        let can_prove =
+            is_proven_here || is_at_origin || submission.stamps()?.contains_key(&worker.name);
+        if action.needs_directory() && !can_prove {
+            return Err(unproven_directory(spec));
+        }
+
+        Ok(Sender {
+            hosts: if is_local { Vec::new() } else { hosts_of(worker) },
+            working_dir: is_proven_here.then(|| spec.directory.clone()),
+            connection: is_local.then(|| seat.connection.clone()),
+            ..Sender::new(submission, worker)
+        })
     }
 
     /// Sends an order, and keeps only the destination that has worked. After an error, the order
@@ -109,29 +168,30 @@ impl Sender {
     pub async fn send(&mut self, action: Action) -> io::Result<()> {
         let files = self.write(action)?;
         let mut errors = Vec::new();
+
         // `None` is this machine.
         let destinations =
             if self.hosts.is_empty() { vec![None] } else { self.hosts.iter().map(Some).collect() };
         for host in destinations {
             let mut command = self.command(host, &files[0], false)?;
-            let output = command.stdin(Stdio::null()).output();
             let late = |_| io::Error::other(format!("no response within {ORDER_TIMEOUT:?}"));
-            let output = tokio::time::timeout(ORDER_TIMEOUT, output).await.map_err(late)?;
-            let output = output.map_err(files::at(command.as_std().get_program().as_ref()))?;
-            if String::from_utf8_lossy(&output.stdout).contains(ACCEPTED) {
-                if let Some(host) = host {
-                    self.hosts = vec![host.clone()];
+            let response =
+                timeout(ORDER_TIMEOUT, read_response(&mut command)).await.map_err(late)?;
+
+            match (response.map_err(files::at(command.as_std().get_program().as_ref()))?, host) {
+                (Response::Accepted, _) => {
+                    self.hosts = Vec::from_iter(host.cloned());
+                    return Ok(());
                 }
-                return Ok(());
-            }
-            // Earlier lines can come from the startup files of the shell.
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            let why = stderr.trim().lines().last().unwrap_or("no response").trim_end_matches('.');
-            match host.filter(|_| output.status.code() == Some(SSH_FAILED)) {
-                Some(host) => errors.push(format!("{host}: {why}")),
-                None => return Err(io::Error::other(why.trim_start_matches("error: "))),
+                (Response::Failed { code: Some(SSH_FAILED), why }, Some(host)) => {
+                    errors.push(format!("{host}: {why}"));
+                }
+                (Response::Failed { why, .. }, _) => {
+                    return Err(io::Error::other(why.trim_start_matches("error: ")));
+                }
             }
         }
+
         let is_refused =
             errors.iter().any(|why| why.contains("Host key") || why.contains("denied"));
         if is_refused {
@@ -161,6 +221,7 @@ impl Sender {
         let files = self.write(action)?;
         let mut command = self.command(self.hosts.first(), &files[0], tty)?;
         command.stdin(stdin).stdout(stdout).stderr(stderr);
+
         let is_local = self.hosts.is_empty();
         // SAFETY: between fork and exec, the closure only makes system calls.
         unsafe {
@@ -182,14 +243,22 @@ impl Sender {
     fn write(&self, action: Action) -> io::Result<Vec<TempPath>> {
         let new_in =
             |dir| tempfile::Builder::new().prefix(".portwarden-").rand_bytes(16).tempfile_in(dir);
-        let is_remote = !self.hosts.is_empty();
-        let needs_proof = is_remote && matches!(action, Action::Probe | Action::Start { .. });
+        let is_remote = !self.hosts.is_empty() || self.connection.is_some();
+        let needs_proof = is_remote && action.needs_directory();
         let unproven =
             |error| io::Error::other(format!("cannot prove a shared directory: {error}"));
-        let marker =
-            if needs_proof { Some(new_in(&self.working_dir).map_err(unproven)?) } else { None };
+        let working_dir = self.working_dir.as_ref().filter(|_| needs_proof);
+        let marker = working_dir.map(new_in).transpose().map_err(unproven)?;
+
         let path = marker.as_ref().map(|marker| marker.path().into());
-        let order = Order { action, worker: self.worker.clone(), is_remote, marker: path };
+        let order = Order {
+            action,
+            worker: self.worker.clone(),
+            is_remote,
+            connection: self.connection.clone(),
+            marker: path,
+        };
+
         let mut file = new_in(&self.dir)?;
         file.write_all(&serde_json::to_vec(&order)?)?;
         // This closes the files, so that NFS sends them to its server.
@@ -197,12 +266,18 @@ impl Sender {
     }
 
     fn command(&self, host: Option<&String>, order: &Path, tty: bool) -> io::Result<Command> {
+        if host.is_none() && !self.is_attached {
+            let (read, mut submission) = Order::read(order)?;
+            return Ok(read.executor(order, &mut submission)?.into());
+        }
+
         let executable = executable()?;
         let Some(host) = host else {
             let mut command = Command::new(&executable);
             command.args(["jobs", "--internal", "receive"]).arg(order);
             return Ok(command);
         };
+
         let mut ssh = Command::new("ssh");
         if !self.is_attached {
             ssh.env_clear().envs(portable_variables()).args(["-x", "-oIdentityAgent=none"]);
@@ -213,6 +288,7 @@ impl Sender {
         }
         ssh.args(SSH_OPTIONS.split(' ').map(|option| format!("-o{option}")));
         ssh.args([if tty { "-t" } else { "-T" }, "--", host]);
+
         // The login shell may be no POSIX shell, and its PATH may lack a directory such as
         // ~/.cargo/bin.
         ssh.arg(
@@ -222,6 +298,32 @@ impl Sender {
         ssh.args([&executable, order].map(quoted)).kill_on_drop(true);
         Ok(ssh)
     }
+}
+
+enum Response {
+    Accepted,
+    Failed { code: Option<i32>, why: String },
+}
+
+/// Starts the command of an order, and reads its output until that is closed. After an acceptance,
+/// the process may continue as the job's `run`, and tokio reaps it later.
+async fn read_response(command: &mut Command) -> io::Result<Response> {
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn()?;
+
+    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    tokio::try_join!(
+        child.stdout.as_mut().expect("stdout is a pipe").read_to_end(&mut stdout),
+        child.stderr.as_mut().expect("stderr is a pipe").read_to_end(&mut stderr),
+    )?;
+    if String::from_utf8_lossy(&stdout).contains(ACCEPTED) {
+        return Ok(Response::Accepted);
+    }
+
+    // Earlier lines can come from the startup files of the shell.
+    let stderr = String::from_utf8_lossy(&stderr);
+    let why = stderr.trim().lines().last().unwrap_or("no response").trim_end_matches('.');
+    Ok(Response::Failed { code: child.wait().await?.code(), why: why.into() })
 }
 
 impl Order {
@@ -237,50 +339,106 @@ impl Order {
         Ok((order, Submission::open(dir)?))
     }
 
-    /// Checks this machine, and starts the process that executes the order. For an attached job,
-    /// that process replaces this one.
-    pub fn receive(file: &Path, account: &str) -> io::Result<()> {
-        let (order, mut submission) = Order::read(file)?;
+    /// The settings with which the receiver reaches the cluster.
+    pub fn connection(&self, spec: &Spec) -> Connection {
+        match &self.connection {
+            Some(connection) => connection.clone(),
+            None if spec.local.contains(&self.worker) => spec.connection.clone(),
+            None => spec.connection.elsewhere(),
+        }
+    }
+
+    /// Fails unless this machine has the working directory of the submitter. The proof of a marker
+    /// is kept for the orders of a successor that cannot send one.
+    pub(crate) fn check_directory(&self, submission: &Submission) -> io::Result<()> {
         let spec = &submission.spec;
-        if let Some(Err(error)) = order.marker.as_ref().map(fs::remove_file) {
+        if spec.is_attached || spec.local.contains(&self.worker) {
+            return Ok(());
+        }
+
+        if self.marker.is_some() {
+            Stamp::of(&spec.directory)?.record(&submission.dir, &self.worker)
+        } else if submission.has_proven_directory(&self.worker)? {
+            Ok(())
+        } else {
+            Err(unproven_directory(spec))
+        }
+    }
+
+    /// Starts the process that executes an order. For an attached job, that process replaces this
+    /// one.
+    pub fn receive(file: &Path) -> io::Result<()> {
+        let (order, mut submission) = Order::read(file)?;
+        let mut command = order.executor(file, &mut submission)?;
+        if !submission.spec.is_attached {
+            return command.spawn().map(drop);
+        }
+
+        if File::open("/dev/tty").is_err() {
+            // Without a terminal, sshd sends no signal when the connection ends.
+            set_parent_process_death_signal(Some(Signal::HUP))?;
+        }
+        Err(command.exec())
+    }
+
+    /// Checks this machine, and returns the command that executes the order in the job's context.
+    fn executor(
+        &self,
+        file: &Path,
+        submission: &mut Submission,
+    ) -> io::Result<std::process::Command> {
+        let spec = &submission.spec;
+        if let Some(Err(error)) = self.marker.as_ref().map(fs::remove_file) {
             let dir = spec.directory.display();
             let why = error.kind();
             return Err(io::Error::other(format!(
                 "it does not share {dir} (cannot remove a test file: {why}); use a shared directory"
             )));
         }
-        let mut command = std::process::Command::new(env::current_exe()?);
-        let has_systemd = lingers(account) && env::var_os("DBUS_SESSION_BUS_ADDRESS").is_some();
-        if has_systemd && !spec.is_attached {
+
+        let account = || account_name().unwrap_or("unknown");
+        let has_bus = env::var_os("DBUS_SESSION_BUS_ADDRESS").is_some();
+        let mut command = std::process::Command::new(executable()?);
+        if !spec.is_attached && has_bus && lingers(account()) {
             // In a scope of its own, the job outlives the session and the scheduler, and gets
             // SIGTERM at a shutdown.
             command = std::process::Command::new("systemd-run");
-            command.args(["--user", "--scope", "--quiet"]).arg(env::current_exe()?);
-        } else if order.is_remote && !spec.is_attached && kills_sessions(account) {
+            command.args(["--user", "--scope", "--quiet"]).arg(executable()?);
+        } else if !spec.is_attached && self.is_remote && kills_sessions(account()) {
             return Err(io::Error::other(LOGOUT_KILLS));
         }
+
         command.args(["jobs", "--internal", "execute"]).arg(file);
         submission.context()?.restore(&mut command)?;
-        if spec.is_attached {
-            if File::open("/dev/tty").is_err() {
-                // Without a terminal, sshd sends no signal when the connection ends.
-                set_parent_process_death_signal(Some(Signal::HUP))?;
-            }
-            if spec.nodes().is_some() {
-                unbuffer_python(&mut command);
-            }
-            return Err(command.exec());
+        if !spec.is_attached || spec.nodes().is_some() {
+            unbuffer_python(&mut command);
         }
-        if let Action::Start { index, .. } = order.action {
+        if spec.is_attached {
+            return Ok(command);
+        }
+
+        if let Action::Start { index, .. } = self.action {
             if spec.array.is_some() {
                 command.env("PORTWARDEN_ARRAY_INDEX", index.to_string());
             }
             submission.refresh_jobs(&[index])?;
             command.env("PORTWARDEN_ATTEMPT", submission.jobs[&index].attempt().to_string());
         }
-        unbuffer_python(&mut command);
-        spawn_detached(command.env(SUBMISSION_VARIABLE, submission.id()))
+        detach(command.env(SUBMISSION_VARIABLE, submission.id()));
+        Ok(command)
     }
+}
+
+/// The user's `known_hosts` and `~/.ssh/config` can have the address of a worker, or its name.
+fn hosts_of(worker: &v1::Worker) -> Vec<String> {
+    worker.spec.iter().map(|spec| &spec.address).chain([&worker.name]).dedup().cloned().collect()
+}
+
+fn unproven_directory(Spec { directory, origin, .. }: &Spec) -> io::Error {
+    io::Error::other(format!(
+        "its {} is not proven to be that of {origin}; `portwarden jobs` on {origin} checks it",
+        directory.display()
+    ))
 }
 
 /// Python buffers its output unless that is a terminal, and loses the buffer at SIGTERM. A value of
@@ -292,7 +450,7 @@ fn unbuffer_python(command: &mut std::process::Command) {
 }
 
 /// The path of this program. The kernel marks it once an upgrade has replaced the file.
-fn executable() -> io::Result<PathBuf> {
+pub(crate) fn executable() -> io::Result<PathBuf> {
     Ok(env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").into())
 }
 

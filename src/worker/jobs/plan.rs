@@ -1,10 +1,10 @@
 //! Finds the machines on which a new job can start.
 
 use std::env;
-use std::net::UdpSocket;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use itertools::Itertools as _;
 use portwarden_client::Client;
 use portwarden_proto::v1;
 use portwarden_proto::v1::claim::Placement;
@@ -12,16 +12,20 @@ use portwarden_run::{SUMMARY_TARGET, host};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use crate::avoidance::excluding;
+use crate::cluster::Cluster;
 use crate::context::{SUBMISSION_VARIABLE, confinement};
 use crate::error::{JobError, Result};
 use crate::files::now_ms;
+use crate::host::is_on_machine;
 use crate::logout::{LOGOUT_KILLS, logout_kills};
 use crate::order::{Action, Sender};
-use crate::outages::excluding;
+use crate::requirements;
 use crate::service::{Service, resume};
 use crate::spec::Spec;
 use crate::store::Store;
 use crate::submission::Submission;
+use crate::succession::{Seat, Stamp, Stamps, Succession};
 
 const PROBES_AT_ONCE: usize = 16;
 /// The TTL of the lease for a dry run, which expires if the command is killed.
@@ -34,6 +38,8 @@ const TRIAL_JOBS: usize = 16;
 pub struct Plan {
     pub spec: Spec,
     pub remote: Vec<v1::Worker>,
+    /// The number of workers that the claim accepts, including the local and the unusable ones.
+    accepted: usize,
 }
 
 impl Plan {
@@ -41,8 +47,11 @@ impl Plan {
     /// remote ones.
     pub async fn new(client: &Client, mut spec: Spec, anywhere: bool) -> Result<Plan> {
         spec.directory = env::current_dir()?;
+        spec.required_paths = requirements::of_program(&spec.job.command[0]);
         spec.submitted_at_ms = now_ms();
-        spec.confinement = confinement()?;
+        spec.cluster = Some(Cluster::of(client).await?);
+        spec.confinement = confinement(spec.cluster.as_ref())?;
+
         let here = host().identity()?;
         let list = |selector| {
             client.worker_list(v1::ListWorkersRequest { selector, ..Default::default() })
@@ -55,13 +64,15 @@ impl Plan {
             None => list(String::new()).await?.items,
         };
         remote.retain(|worker| spec.claim().gpus.is_none() || !worker.gpus.is_empty());
+        let accepted = remote.len();
+
         // A worker without an agent has no identity. It counts as this machine if the user has
         // selected it.
         let local = remote.extract_if(.., |worker| {
             worker.name == spec.origin || is_on_machine(worker, &here).unwrap_or(!anywhere)
         });
         spec.local = local.map(|worker| worker.name).chain([spec.origin.clone()]).collect();
-        Ok(Plan { spec, remote })
+        Ok(Plan { spec, remote, accepted })
     }
 
     /// Probes the other machines, and warns of the unusable ones. It is an error if the job can
@@ -73,6 +84,8 @@ impl Plan {
         for lost in self.remote.extract_if(.., |worker| worker.phase() == v1::WorkerPhase::Lost) {
             warn!("cannot use {} until its agent reports again", lost.name);
         }
+
+        let mut stamps = Stamps::new();
         if !self.remote.is_empty() {
             // This request has neither a priority nor a time limit, for which the cluster could
             // also deny it.
@@ -81,6 +94,7 @@ impl Plan {
             {
                 return Err(JobError::OnlyThisMachine(error));
             }
+
             let (_guard, draft) = store.draft(&self.spec)?;
             let probe = async |worker: v1::Worker| {
                 (
@@ -99,22 +113,28 @@ impl Plan {
                     }
                 }
             }
+            stamps = draft.stamps()?;
         }
+
         let placement = self.placement()?;
         // The real request of a `run` follows at once. Unlike a dry run, it can use a hold or the
         // name of a killed `run`.
         if self.spec.is_attached {
             return Ok(());
         }
+
         // The last job has the longest name.
         let last = self.spec.indexes().pop().unwrap_or_default();
         let claim = v1::Claim { placement: Some(placement), ..self.spec.claim_of(last) };
         let mut request =
             v1::AllocateRequest { dry_run: true, ..self.spec.job.grant.request(claim) };
-        request.wait_lease = client.lease_grant(DRY_RUN_TTL).await?.lease.unwrap_or_default().id;
+        let lease = client.lease_grant(DRY_RUN_TTL).await?.lease.unwrap_or_default();
+        request.wait_lease = lease.id;
         let tried = client.submit(request.clone()).await;
         client.lease_revoke(request.wait_lease).await?;
         tried?;
+
+        self.spec.succession = Some(Succession { caller: lease.owner, stamps });
         Ok(())
     }
 
@@ -130,15 +150,24 @@ impl Plan {
 
     /// The placement of the claim, without the unusable workers.
     pub(crate) fn placement(&self) -> Result<Placement> {
+        // The cluster would refuse such a gang too, but for a lack of workers.
+        let nodes = self.spec.nodes().unwrap_or(0) as usize;
+        let usable = self.accepted.saturating_sub(self.spec.unusable.len());
+        if usable < nodes && nodes <= self.accepted {
+            let unusable = self.spec.unusable.keys().join(", ");
+            return Err(JobError::TooFewMachines { nodes, usable, unusable });
+        }
+
         let unusable =
             || JobError::Conflict("the worker is not this machine, and is unusable".into());
-        excluding(self.spec.claim(), self.spec.unusable.keys()).ok_or_else(unusable)
+        let workers = self.spec.unusable.keys().map(String::as_str);
+        excluding(self.spec.claim().placement.as_ref(), workers).ok_or_else(unusable)
     }
 
     /// Stores the jobs, and starts their scheduler. It is an error if they would have none.
     pub fn submit(self, store: &Store, account: &str) -> Result<Submission> {
         let mut spec = self.spec;
-        let here = spec.origin.clone();
+        let here = Seat { worker: spec.origin.clone(), connection: spec.connection.clone() };
         let parent = env::var(SUBMISSION_VARIABLE).ok().and_then(|id| store.open(&id));
         // The job of a job is stored even while the scheduler is down, because nobody could repeat
         // the command.
@@ -146,9 +175,16 @@ impl Plan {
         if let Some(Submission { spec: parent, .. }) = parent
             && parent.connection.elsewhere() == spec.connection.elsewhere()
         {
+            // A scheduler of 0.4.0 may serve the parent, and would not yield to a successor.
+            spec.succession.take_if(|_| parent.succession.is_none());
+            if let Some(succession) = &mut spec.succession {
+                succession.stamps.insert(here.worker.clone(), Stamp::of(&spec.directory)?);
+            }
+
             let Spec { origin, local, connection, confinement, .. } = parent;
             spec = Spec { origin, local, connection, confinement, ..spec };
         }
+
         if needs_scheduler {
             Service::of(store, &spec)
                 .check(account)
@@ -159,6 +195,7 @@ impl Plan {
             warn!("the jobs start with a delay: {error}");
         }
         resume(store, std::slice::from_ref(&added), &here, account);
+
         if logout_kills(account) {
             warn!("{LOGOUT_KILLS}");
         }
@@ -174,56 +211,13 @@ impl Plan {
     }
 }
 
-/// Whether a worker is on the machine with the identity `here`. That is unknown for a worker
-/// without an agent.
-///
-/// Just after a boot, the worker still has the identity of the last one. A clone of this machine
-/// looks the same, but has another address.
-fn is_on_machine(worker: &v1::Worker, here: &v1::Identity) -> Option<bool> {
-    let spec = worker.spec.as_ref()?;
-    let there = spec.identity.as_ref()?;
-    let is_of_other_boot = there.is_same_machine(here) && there.boot_id != here.boot_id;
-    Some(
-        there.is_same_namespace(here)
-            || is_of_other_boot && UdpSocket::bind((&*spec.address, 0)).is_ok(),
-    )
-}
-
 /// Returns a hint if a claim for the GPUs of one worker would be granted on another one.
 pub async fn free_elsewhere(client: &Client, claim: &v1::Claim) -> Option<String> {
     let v1::Claim { placement: Some(Placement::Worker(own)), gpus: Some(_), .. } = claim else {
         return None;
     };
-    let placement = excluding(&v1::Claim::default(), [own].into_iter());
+    let placement = excluding(None, [own.as_str()]);
     let trial = v1::Claim { name: client.new_uid(), placement, ..claim.clone() };
     let other = client.allocate_dry_run(vec![trial]).await.ok()?.allocations.pop()?.worker;
     Some(format!("{other} has free GPUs; with --anywhere, jobs also start on other machines"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn worker_of_the_last_boot_is_local_and_a_clone_is_not() {
-        let identity = |machine: &str, boot: &str| v1::Identity {
-            machine_id: machine.into(),
-            boot_id: boot.into(),
-            ..Default::default()
-        };
-        for (there, address, is_local) in [
-            (identity("m", "now"), "198.51.100.77", true),
-            (identity("m", "earlier"), "127.0.0.1", true),
-            (identity("m", "of a clone"), "198.51.100.77", false),
-            (identity("other", "other"), "127.0.0.1", false),
-        ] {
-            let spec = v1::WorkerSpec {
-                identity: Some(there),
-                address: address.into(),
-                ..Default::default()
-            };
-            let worker = v1::Worker { spec: Some(spec), ..Default::default() };
-            assert_eq!(is_on_machine(&worker, &identity("m", "now")), Some(is_local), "{worker:?}");
-        }
-    }
 }

@@ -42,7 +42,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(300);
 /// The interval at which a waiting rank checks that the others still have their grants.
 const GRANTS_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) struct Rank {
+pub(crate) struct RankRunner {
     pub number: u32,
     count: u32,
     index: u32,
@@ -50,11 +50,11 @@ pub(crate) struct Rank {
     attempt: Attempt,
 }
 
-impl Rank {
+impl RankRunner {
     /// Returns `None` if the job has no `--nodes`.
-    pub fn of(submission: &Submission, index: u32, offer: &v1::Allocation) -> Option<Rank> {
+    pub fn of(submission: &Submission, index: u32, offer: &v1::Allocation) -> Option<RankRunner> {
         let (count, (_, number)) = submission.spec.nodes().zip(rank_of(offer))?;
-        Some(Rank {
+        Some(RankRunner {
             number,
             count,
             index,
@@ -79,6 +79,7 @@ impl Rank {
             Ok(self.attempt.record_ready(self.number, &Ready { version, start })?)
         }
         .await;
+
         match ready {
             Ok(()) => Ok(grant),
             Err(error) => {
@@ -113,6 +114,7 @@ impl Rank {
                 Some(format!("a signal has ended rank {}", self.number))
             }
         };
+
         if submission.jobs.get(&self.index).is_some_and(|record| record.version == version) {
             match obstacle {
                 None => {
@@ -129,36 +131,42 @@ impl Rank {
                 }
             }
         }
+
         let running = submission.jobs.get(&self.index).and_then(|record| record.running());
         let Some(start) = running.filter(|start| start.uid == self.uid) else {
             grant.give_back(client).await;
             return Ok(None);
         };
-        let (halt, halted) = watch::channel(None);
+        Ok(Some(grant.join(self.connect(start, submission.spec.is_attached))))
+    }
+
+    /// Begins step 3.
+    fn connect(&self, start: &Start, is_attached: bool) -> Membership {
+        let (attempt, rank) = (self.attempt.clone(), self.number);
         let watcher = Watcher {
-            attempt: self.attempt.clone(),
-            rank: self.number,
+            attempt: attempt.clone(),
+            rank,
             start: start.clone(),
-            is_attached: submission.spec.is_attached,
+            is_attached,
             signals: 0,
             has_terminated: false,
         };
-        tokio::spawn(watcher.run(halt));
-        let (attempt, rank) = (self.attempt.clone(), self.number);
+        let (sender, halt) = watch::channel(None);
+        tokio::spawn(watcher.clone().run(sender));
+
+        // If the read fails, the end of the other rank still decides the result of the job.
+        let find_halt = Arc::new(move || {
+            let failure = watcher.attempt.read().and_then(|progress| progress.failure()).ok()??;
+            Some(watcher.halt_after(&failure))
+        });
         let on_failure = Arc::new(move |grace| {
             if let Err(error) = attempt.record_failure(rank, grace) {
                 warn!("cannot stop the other ranks yet: {error}");
             }
         });
+
         let Start { address, ports, .. } = start.clone();
-        Ok(Some(grant.join(Membership {
-            rank,
-            count: self.count,
-            address,
-            ports,
-            halt: halted,
-            on_failure,
-        })))
+        Membership { rank, count: self.count, address, ports, halt, find_halt, on_failure }
     }
 
     /// Waits until the record has changed, or until this is the first rank and can change it.
@@ -179,6 +187,7 @@ impl Rank {
         loop {
             sleep(GRANTS_INTERVAL).await;
             let Ok(held) = read_held(client, name).await else { continue };
+
             let is_usable = |held: &v1::Allocation| {
                 held.uid == self.uid && held.phase() != v1::Phase::Lingering
             };
@@ -222,6 +231,7 @@ impl Rank {
 }
 
 /// Step 3. It needs no cluster, so a failure also ends the other ranks during an outage.
+#[derive(Clone)]
 struct Watcher {
     attempt: Attempt,
     rank: u32,
@@ -237,6 +247,7 @@ impl Watcher {
     async fn run(mut self, halt: watch::Sender<Option<Halt>>) {
         /// After Ctrl-C, all programs are ending, and many abort their cleanup at a second signal.
         const SIGNAL_GRACE: Duration = Duration::from_secs(10);
+
         let mut read_failure = RepeatedWarning::default();
         let mut halt_at = None;
         loop {
@@ -245,6 +256,7 @@ impl Watcher {
                 let progress = attempt.read()?;
                 io::Result::Ok((progress.signal(position)?, progress.failure()?))
             });
+
             match read.await.map_err(io::Error::other).flatten() {
                 Ok((Some(number), _)) => {
                     self.pass_on(number);

@@ -5,11 +5,11 @@ use std::io;
 use portwarden_proto::v1;
 use procfs::ProcError;
 use procfs::process::Process;
-use procfs::sys::kernel::random::boot_id;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{host_name, now_ms};
+use crate::files::now_ms;
+use crate::host::{Host, Relation};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -89,8 +89,8 @@ impl Record {
     }
 
     /// Returns the next version after a time limit with `--continue`.
-    pub fn continued(&self) -> Record {
-        Record { continuations: self.continuations + 1, ..self.next(State::Waiting, "") }
+    pub fn continued(&self, reason: &str) -> Record {
+        Record { continuations: self.continuations + 1, ..self.next(State::Waiting, reason) }
     }
 
     /// Returns the next version after `jobs --retry`.
@@ -119,6 +119,13 @@ impl Record {
     /// does not stop the job again.
     pub fn is_current(&self, holder: Option<&v1::SubmittedJob>) -> bool {
         holder.is_some_and(|job| job.generation == self.generation)
+    }
+
+    /// Whether the job may have a request or an allocation. A job that was given up keeps its
+    /// allocation.
+    pub fn may_be_in_cluster(&self) -> bool {
+        self.state.is_active()
+            || self.is_stopping && self.start.is_some() && self.exit_code.is_none()
     }
 
     pub fn running(&self) -> Option<&Start> {
@@ -175,8 +182,8 @@ pub struct Start {
     pub at_ms: u64,
     pub pid: i32,
     start_ticks: u64,
-    host: String,
-    boot_id: String,
+    #[serde(flatten)]
+    pub(crate) host: Host,
     pub(crate) uid: String,
     #[serde(default)]
     pub(crate) address: String,
@@ -197,8 +204,7 @@ impl Start {
             at_ms: now_ms(),
             pid: pid.cast_signed(),
             start_ticks,
-            host: host_name()?,
-            boot_id: runner.boot_id,
+            host: Host::of(runner, &held.address)?,
             uid: held.uid.clone(),
             address: held.address.clone(),
             ports: held.ports.clone(),
@@ -214,10 +220,13 @@ impl Start {
     /// Whether the process still exists. That is unknown on another host, or in a container, even
     /// if a shared `client.toml` names the same worker there.
     pub fn is_alive(&self) -> io::Result<Option<bool>> {
-        let is_same_boot = boot_id().map_err(io::Error::other)? == self.boot_id;
+        match self.host.relation()? {
+            Relation::SameBoot => {}
+            Relation::Rebooted => return Ok(Some(false)),
+            Relation::Renamed | Relation::Unknown => return Ok(None),
+        }
+
         match Process::new(self.pid).and_then(|process| process.stat()) {
-            _ if host_name()? != self.host => Ok(None),
-            _ if !is_same_boot => Ok(Some(false)),
             Ok(stat) => Ok(Some(stat.starttime == self.start_ticks && stat.state != 'Z')),
             Err(ProcError::NotFound(_)) => Ok(Some(false)),
             Err(error) => Err(io::Error::other(error)),
@@ -263,15 +272,7 @@ mod tests {
     fn reused_pid_is_not_the_process_of_the_job() {
         let start = Start::new(&v1::Allocation::default(), own_runner().unwrap()).unwrap();
         assert_eq!(start.is_alive().unwrap(), Some(true));
-        assert_eq!(Start { start_ticks: 0, ..start.clone() }.is_alive().unwrap(), Some(false));
-        assert_eq!(Start { boot_id: "earlier".into(), ..start }.is_alive().unwrap(), Some(false));
-    }
-
-    #[test]
-    fn boot_id_of_another_host_is_no_proof_of_a_reboot() {
-        let start = Start::new(&v1::Allocation::default(), own_runner().unwrap()).unwrap();
-        let start = Start { host: "other host".into(), boot_id: "other".into(), ..start };
-        assert_eq!(start.is_alive().unwrap(), None);
+        assert_eq!(Start { start_ticks: 0, ..start }.is_alive().unwrap(), Some(false));
     }
 
     #[test]

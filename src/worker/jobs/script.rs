@@ -38,6 +38,7 @@ impl Script {
         let mut text = Vec::new();
         let read = source.take(SCRIPT_MAX_BYTES + 1).read_to_end(&mut text);
         read.map_err(|error| format!("cannot be read: {error}"))?;
+
         let first_line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
         if text.len() as u64 > SCRIPT_MAX_BYTES {
             return Err(format!("has more than {SCRIPT_MAX_BYTES} bytes"));

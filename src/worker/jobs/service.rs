@@ -1,7 +1,10 @@
-//! Starts the process of the scheduler: one for each user, machine, cluster and confinement, while
-//! there are active jobs.
+//! Starts the processes of the user's schedulers, which run while they have active jobs.
 //!
-//! The scheduler holds a lock on a file that no other machine opens.
+//! - The submitting machine has one for each connection, cluster and confinement.
+//! - Any other machine can have a *standby* for each connection, which takes the submissions of
+//!   dead schedulers over (decision 47).
+//!
+//! Each scheduler holds a lock on a file that no other machine opens.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -12,27 +15,80 @@ use itertools::Itertools as _;
 use tracing::warn;
 
 use crate::context::{confinement, lift_soft_limits, portable_variables, spawn_detached};
+use crate::error::Result;
 use crate::files;
 use crate::logout::lingers;
+use crate::order::executable;
 use crate::spec::{Connection, Spec};
 use crate::store::Store;
 use crate::submission::Submission;
+use crate::succession::Seat;
 
-/// Starts the schedulers of those submissions that belong to the worker `here`, and deletes its old
-/// ones.
-pub fn resume(store: &Store, submissions: &[Submission], here: &str, account: &str) {
-    let active = submissions
-        .iter()
-        .filter(|submission| submission.is_active())
-        .map(|submission| &submission.spec);
-    let local = active.filter(|spec| spec.origin == here);
-    for spec in local.unique_by(|spec| Service::of(store, spec).name) {
-        if let Err(error) = Service::of(store, spec).start(account, spec.confinement) {
+/// The extension of the file in which a standby has its [`Seat`].
+const SEAT: &str = "seat";
+
+/// Starts the schedulers of those submissions that are from this machine, and a standby if the user
+/// has active jobs from others. It also deletes old submissions.
+///
+/// Returns false if a submission from this machine is left without its scheduler.
+pub fn resume(store: &Store, submissions: &[Submission], here: &Seat, account: &str) -> bool {
+    let active = submissions.iter().filter(|submission| submission.is_active());
+    let own = active.map(|submission| &submission.spec).filter(|spec| spec.origin == here.worker);
+
+    let mut has_all = true;
+    for spec in own.unique_by(|spec| Service::of(store, spec).name) {
+        if let Err(error) = Service::of(store, spec).start(account, Some(spec)) {
             warn!("your jobs wait until you run `portwarden jobs` in a new login here: {error}");
+            has_all = false;
         }
     }
-    if let Err(error) = store.expire(here) {
+
+    stand_by(store, here, account);
+    if let Err(error) = store.expire(&here.worker) {
         warn!("cannot delete old jobs: {error}");
+    }
+    has_all
+}
+
+/// Makes sure that this machine has a scheduler after an attempt of the submission in `dir`. The
+/// caller is its runner, which has released the grant.
+pub fn resume_after_attempt(dir: &Path, spec: &Spec, here: &Seat, account: &str) {
+    let store = Store { dir: dir.parent().unwrap_or(dir).into() };
+    if !spec.local.contains(&here.worker) {
+        return stand_by(&store, here, account);
+    }
+
+    let own = Service::of(&store, spec);
+    let start = || -> io::Result<()> {
+        if own.is_running()? || !own.serves_any(&store.unfinished(|_| true)?) {
+            return Ok(());
+        }
+        own.start(account, Some(spec))
+    };
+    if let Err(error) = start() {
+        warn!("your jobs wait until you run `portwarden jobs`: {error}");
+    }
+
+    stand_by(&store, &Seat { worker: spec.origin.clone(), ..here.clone() }, account);
+}
+
+/// Starts the standby of this machine if it is needed, and would outlive this process.
+fn stand_by(store: &Store, here: &Seat, account: &str) {
+    if check_outside_run().is_err() && !lingers(account) {
+        return;
+    }
+
+    let service = Service::standby(store, here.clone());
+    let start = || -> Result {
+        if service.is_running()? || !service.serves_any(&store.active_from_elsewhere(&here.worker)?)
+        {
+            return Ok(());
+        }
+        files::replace(&service.path().with_extension(SEAT), here)?;
+        Ok(service.start(account, None)?)
+    };
+    if let Err(error) = start() {
+        warn!("this machine cannot take over your jobs from other machines: {error}");
     }
 }
 
@@ -49,25 +105,51 @@ fn check_outside_run() -> io::Result<()> {
 pub struct Service {
     pub(crate) store: Store,
     name: String,
+    /// `None` for the service of the submitting machine.
+    pub(crate) standby: Option<Seat>,
 }
 
 impl Service {
-    /// Returns the service that starts the jobs of a submission.
+    /// Returns the service of a submission on its own machine. All versions derive the same name.
     pub fn of(store: &Store, spec: &Spec) -> Service {
         let Spec { origin, connection, confinement, .. } = spec;
-        let key = format!("{} {origin} {connection:?} {confinement}", store.dir.display());
+        let key = format!("{} {origin} {} {confinement}", store.dir.display(), connection.key());
         let name = format!("portwarden-jobs-{:08x}", crc32fast::hash(key.as_bytes()));
-        Service { store: store.clone(), name }
+        Service { store: store.clone(), name, standby: None }
+    }
+
+    /// Returns the service of a machine for the submissions of all others.
+    pub fn standby(store: &Store, seat: Seat) -> Service {
+        let key = format!("{} {} {}", store.dir.display(), seat.worker, seat.connection.key());
+        let name = format!("portwarden-standby-{:08x}", crc32fast::hash(key.as_bytes()));
+        Service { store: store.clone(), name, standby: Some(seat) }
     }
 
     /// Returns the service whose process has this path in its command line.
-    pub fn at(path: &Path) -> Service {
+    pub fn at(path: &Path) -> io::Result<Service> {
+        let standby = match files::read(&path.with_extension(SEAT)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            seat => Some(seat?),
+        };
+
         let store = Store { dir: path.parent().unwrap_or(path).into() };
-        Service { store, name: path.file_name().unwrap_or_default().to_string_lossy().into() }
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into();
+        Ok(Service { store, name, standby })
     }
 
     pub(crate) fn serves(&self, spec: &Spec) -> bool {
-        Service::of(&self.store, spec).name == self.name
+        match &self.standby {
+            Some(seat) => spec.succession.is_some() && spec.origin != seat.worker,
+            None => Service::of(&self.store, spec).name == self.name,
+        }
+    }
+
+    fn serves_any(&self, submissions: &[Submission]) -> bool {
+        submissions.iter().any(|submission| self.serves(&submission.spec))
+    }
+
+    fn is_running(&self) -> io::Result<bool> {
+        Ok(self.path().exists() && self.lock()?.is_none())
     }
 
     /// Takes the lock, unless a scheduler runs.
@@ -80,27 +162,32 @@ impl Service {
         }
     }
 
-    /// The connection of its submissions. `None` if none is left.
+    /// The connection of the scheduler. `None` if no submission is left that would have it.
     pub fn connection(&self) -> io::Result<Option<Connection>> {
-        let mut specs = self.store.list()?.into_iter().map(|submission| submission.spec);
+        if let Some(seat) = &self.standby {
+            return Ok(Some(seat.connection.clone()));
+        }
+
+        let mut specs =
+            self.store.unfinished(|_| true)?.into_iter().map(|submission| submission.spec);
         Ok(specs.find(|spec| self.serves(spec)).map(|spec| spec.connection))
     }
 
     /// Fails if the scheduler does not run, and this process cannot start it.
     pub(crate) fn check(&self, account: &str) -> io::Result<()> {
         match check_outside_run() {
-            Err(_) if lingers(account) || self.path().exists() && self.lock()?.is_none() => Ok(()),
+            Err(_) if lingers(account) || self.is_running()? => Ok(()),
             checked => checked,
         }
     }
 
-    /// Starts the scheduler unless it runs. `expected` is the confinement of the shells that have
-    /// submitted its jobs.
-    fn start(&self, account: &str, expected: u32) -> io::Result<()> {
+    /// Starts the scheduler unless it runs. `own` is one of its submissions from this machine.
+    fn start(&self, account: &str, own: Option<&Spec>) -> io::Result<()> {
         if self.lock()?.is_none() {
             return Ok(());
         }
-        let mut command = Command::new(std::env::current_exe()?);
+
+        let mut command = Command::new(executable()?);
         command.args(["jobs", "--internal", "schedule"]).arg(self.path());
         if lingers(account) {
             match self.start_unit(&command) {
@@ -108,14 +195,18 @@ impl Service {
                 Err(error) => warn!("your systemd does not start the jobs at boot: {error}"),
             }
         }
+
         check_outside_run()?;
-        if confinement()? != expected {
+        if let Some(spec) = own
+            && confinement(spec.cluster.as_ref())? != spec.confinement
+        {
             warn!(
                 "the scheduler of your jobs has restarted from this shell, so they get its hard \
                  limits, niceness, groups and processors, which differ from those of their \
                  submission"
             );
         }
+
         lift_soft_limits(&mut command);
         let log = File::create(self.path().with_extension("log"))?;
         command.env_clear().envs(portable_variables()).current_dir("/");
@@ -128,9 +219,11 @@ impl Service {
         let line =
             words.map(|word| format!("{word:?}").replace('%', "%%").replace('$', "$$")).join(" ");
         let host = files::host_name()?;
+
         let unit = format!(include_str!("scheduler.service"), host = host, line = line);
         let file = self.path().with_extension("service");
         portwarden_util::write_file(&file, &unit, 0o644, true)?;
+
         // `start` would do nothing while a scheduler without its lock is still exiting.
         for (verb, unit) in [("enable", file.as_os_str()), ("restart", self.name.as_ref())] {
             let output = Command::new("systemctl").args(["--user", verb]).arg(unit).output()?;

@@ -12,9 +12,11 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::array::{Array, with_index};
+use crate::cluster::Cluster;
 use crate::files;
 use crate::record::State;
 use crate::script::Script;
+use crate::succession::Succession;
 
 /// The version of all files of a submission. A new version must still read those of the earlier
 /// ones.
@@ -45,10 +47,17 @@ pub struct Spec {
     pub continuations: u32,
     pub script: Option<Script>,
     pub directory: PathBuf,
+    /// The jobs start only on machines that have these [paths](crate::requirements).
+    #[serde(default)]
+    pub required_paths: Vec<PathBuf>,
     pub submitted_at_ms: u64,
-    /// The worker of the machine whose scheduler starts the jobs.
+    /// The worker of the submitting machine, whose scheduler has precedence.
     pub origin: String,
     pub connection: Connection,
+    /// The submissions of 0.4.0 have none.
+    pub cluster: Option<Cluster>,
+    /// Only the submitting machine serves a submission without this, such as one of 0.4.0.
+    pub succession: Option<Succession>,
     /// Jobs share a scheduler only if they have the same
     /// [`confinement`](crate::context::confinement).
     pub confinement: u32,
@@ -78,6 +87,18 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// The text from which the name of a scheduler's lock is derived. It must never change, or the
+    /// schedulers of two versions would run side by side.
+    pub(crate) fn key(&self) -> String {
+        let Connection { endpoints, only_endpoints, ca, cert, key, token_file, client_config } =
+            self;
+        format!(
+            "Connection {{ endpoints: {endpoints:?}, only_endpoints: {only_endpoints}, ca: {ca:?}, \
+             cert: {cert:?}, key: {key:?}, token_file: {token_file:?}, client_config: \
+             {client_config:?} }}"
+        )
+    }
+
     /// The settings for another machine, which has its own `client.toml`.
     pub fn elsewhere(&self) -> Connection {
         Connection { client_config: None, ..self.clone() }
@@ -89,6 +110,9 @@ impl Connection {
 pub struct Dependency {
     pub id: String,
     pub name: String,
+    /// The jobs only have to end, as with `--after-any`.
+    #[serde(default)]
+    pub may_fail: bool,
 }
 
 impl Spec {
@@ -110,6 +134,22 @@ impl Spec {
              that has submitted it, or delete its directory",
             file.display()
         )))
+    }
+
+    /// Whether the jobs may run in a cluster. Only its connection ties a submission of 0.4.0 to
+    /// one.
+    pub fn belongs_to(&self, cluster: &Cluster) -> bool {
+        self.cluster.as_ref().is_none_or(|own| cluster.continues(own))
+    }
+
+    /// Names the cluster of the jobs for a command that uses another one.
+    pub fn describe_cluster(&self) -> String {
+        let cluster = self.cluster.as_ref().map_or("the cluster".into(), Cluster::to_string);
+        match (&self.connection.endpoints[..], &self.connection.client_config) {
+            ([], None) => format!("{cluster} without --endpoints"),
+            ([], Some(file)) => format!("{cluster} with --client-config {}", file.display()),
+            (endpoints, _) => format!("{cluster} with --endpoints {}", endpoints.join(",")),
+        }
     }
 
     pub fn claim(&self) -> &v1::Claim {
@@ -193,6 +233,16 @@ mod tests {
 
         std::fs::write(&file, r#"{"format": 2, "spec": []}"#).unwrap();
         assert!(Spec::read(file.path()).unwrap_err().to_string().contains("has format 2"));
+    }
+
+    #[test]
+    fn key_of_a_connection_never_changes() {
+        let (endpoints, ca) = (vec!["a:1".into(), "b:1".into()], Some("/ca".into()));
+        assert_eq!(
+            Connection { endpoints, ca, ..Connection::default() }.key(),
+            "Connection { endpoints: [\"a:1\", \"b:1\"], only_endpoints: false, ca: Some(\"/ca\"), \
+             cert: None, key: None, token_file: None, client_config: None }"
+        );
     }
 
     #[test]

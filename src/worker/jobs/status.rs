@@ -2,22 +2,27 @@
 //!
 //! A record is only the last state that a process has written, and the machine of that process may
 //! be down. So a job certainly runs only while the cluster has its allocation, and has a live
-//! scheduler only while it is in the queue.
+//! scheduler only while the cluster has the lease of that one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use itertools::Itertools as _;
-use portwarden_client::Client;
-use portwarden_proto::v1;
+use portwarden_client::{Client, ClientError};
+use portwarden_proto::{Reason, v1};
 use serde::Serialize;
 
-use crate::avoidance::FailingPlace;
+use crate::appointment::{Appointment, Liveness};
+use crate::cluster::Cluster;
+use crate::dependency::Verdict;
 use crate::error::Result;
+use crate::failures::FailingPlace;
 use crate::files::now_ms;
-use crate::record::{Record, State};
-use crate::spec::Spec;
+use crate::record::{Record, Start, State};
 use crate::submission::Submission;
+
+/// A command asks the cluster about the stops of only this many submissions, the newest ones.
+const STOP_CHECKS_MAX: usize = 8;
 
 /// The user's allocations by name.
 pub type Held = BTreeMap<String, v1::Allocation>;
@@ -70,6 +75,22 @@ pub struct Status {
     /// The ranks of a job with `--nodes` that has started. `worker`, `gpus` and `log` above are
     /// those of the first.
     pub ranks: Vec<RankStatus>,
+    #[serde(skip)]
+    trouble: Option<Trouble>,
+}
+
+/// A circumstance that decides the next step of a job, whatever its state is.
+enum Trouble {
+    ClusterIsDown,
+    OtherCluster,
+    /// The job has an allocation on this LOST worker.
+    LostWorker(String),
+    /// The cluster has a stop that the job's record still lacks.
+    UnrecordedStop,
+    /// The job waits, and no live scheduler is known to serve it.
+    NoScheduler {
+        allows_takeover: bool,
+    },
 }
 
 #[derive(Serialize)]
@@ -88,13 +109,69 @@ pub struct View {
     pub held: Held,
     /// Whether the listings were read.
     pub has_cluster: bool,
+    pub cluster: Option<Cluster>,
     /// The reason why no job can record its start.
     pub disk_error: Option<String>,
+    /// The names of the waiting jobs and arrays whose requests the cluster refuses after a stop.
+    pub stopped: BTreeSet<String>,
+    /// The command has made sure that the submissions of its own machine have their schedulers.
+    pub has_resumed: bool,
+    /// The worker of the live scheduler of each submission with waiting jobs, by its id.
+    pub schedulers: BTreeMap<String, String>,
 }
 
 impl Status {
     /// Tells the owner what happens next, or what to do.
     pub fn next_step(&self, name: &str) -> String {
+        match &self.trouble {
+            None => self.usual_step(name),
+            Some(Trouble::ClusterIsDown) => {
+                "wait for the cluster, which `portwarden status` checks; running jobs continue \
+                 meanwhile, and waiting ones cannot start"
+                    .into()
+            }
+            Some(Trouble::OtherCluster) => format!(
+                "repeat this command with the endpoints of its cluster; if that cluster is gone \
+                 for good, `portwarden stop {name}` gives the job up"
+            ),
+            Some(Trouble::LostWorker(worker)) => self.step_without(worker),
+            Some(Trouble::NoScheduler { allows_takeover: true }) => format!(
+                "if no scheduler has taken the job over within a minute, run `portwarden jobs` on \
+                 {}, or on a machine that has joined as a node",
+                self.submitted_on
+            ),
+            Some(Trouble::NoScheduler { allows_takeover: false }) => format!(
+                "only {} can start the job; `portwarden jobs` there makes sure that its scheduler \
+                 runs",
+                self.submitted_on
+            ),
+            Some(Trouble::UnrecordedStop) => format!(
+                "once it is shown as stopped, `portwarden jobs {name} --retry=stopped` submits it \
+                 again"
+            ),
+        }
+    }
+
+    pub fn is_on_lost_worker(&self) -> bool {
+        matches!(self.trouble, Some(Trouble::LostWorker(_)))
+    }
+
+    fn step_without(&self, worker: &str) -> String {
+        let name = &self.name;
+        let effect = match self.state {
+            State::Running => {
+                format!("that interrupts the job, and `portwarden stop {name}` gives it up at once")
+            }
+            State::Waiting => "the job can start only after that".into(),
+            _ => "until then the job may still run, and its GPUs and its name stay held".into(),
+        };
+        format!(
+            "bring {worker} back, or have an operator turn it off and run `portwarden member \
+             remove {worker} --force`; {effect}"
+        )
+    }
+
+    fn usual_step(&self, name: &str) -> String {
         match self.state {
             State::Waiting => {
                 format!(
@@ -103,7 +180,11 @@ impl Status {
                 )
             }
             State::Running if self.stale => {
-                format!("check its machine; `portwarden stop {name}` gives it up")
+                format!(
+                    "check whether it still runs on its machine; if not, `portwarden stop {0}` \
+                     gives it up, and `portwarden jobs {0} --retry=stopped` submits it again",
+                    self.name
+                )
             }
             State::Running => {
                 format!("`portwarden logs {name} --follow` shows its output until it ends")
@@ -124,24 +205,142 @@ impl View {
     pub async fn read_cluster(&mut self, client: &Client, prefix: &str) -> Result {
         self.queue = read_queue(client, prefix).await?;
         self.held = read_held(client, prefix).await?;
+        self.cluster = Some(Cluster::of(client).await?);
         self.has_cluster = true;
         Ok(())
     }
 
-    pub fn status(&self, submission: &Submission, index: u32) -> Status {
+    /// Finds the schedulers that serve the waiting jobs.
+    pub async fn read_schedulers(&mut self, client: &Client, submissions: &[Submission]) -> Result {
+        let mut liveness = Liveness::default();
+        for submission in submissions {
+            let origin = &submission.spec.origin;
+            if self.has_resumed && *origin == self.here {
+                self.schedulers.insert(submission.id(), origin.clone());
+            } else if !submission.in_state(State::Waiting).is_empty() {
+                let mut appointment = Appointment::default();
+                appointment.refresh(&submission.dir)?;
+                if liveness.of(client, &appointment).await?
+                    && let Some(incumbent) = appointment.incumbent
+                {
+                    self.schedulers.insert(submission.id(), incumbent.worker);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the waiting jobs that an operator has stopped. Their records change only when the
+    /// scheduler sends their next requests.
+    pub async fn read_stops(&mut self, client: &Client, submissions: &[Submission]) -> Result {
+        let first_absent = |submission: &Submission| {
+            let index = submission.in_state(State::Waiting).into_iter().find(|index| {
+                let name = submission.spec.name_of(*index);
+                !self.queue.contains_key(&name) && !self.held.contains_key(&name)
+            })?;
+            let holder = Some(submission.holder(index).into());
+            let claim = v1::Claim { holder, ..submission.spec.claim_of(index) };
+            Some(v1::AllocateRequest { dry_run: true, ..submission.spec.job.grant.request(claim) })
+        };
+        let trials =
+            submissions.iter().rev().filter_map(first_absent).take(STOP_CHECKS_MAX).collect_vec();
+
+        for trial in trials {
+            match client.submit(trial).await {
+                Err(ref error @ ClientError::Refused(ref why))
+                    if error.reason() == Some(Reason::JobStopped) =>
+                {
+                    let name = why.details.error_info().and_then(|info| info.metadata.get("name"));
+                    self.stopped.extend(name.cloned());
+                }
+                Ok(_) | Err(ClientError::Refused(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// The status of each job that was read.
+    pub fn statuses(&self, submission: &Submission) -> Vec<Status> {
+        let unmet = submission.spec.after.iter().filter(|dependency| {
+            submission.is_active()
+                && !matches!(dependency.read_verdict(submission), Ok(Verdict::Met))
+        });
+        let after = unmet.map(|dependency| &dependency.name).join(", ");
+        submission.jobs.keys().map(|index| self.status(submission, *index, &after)).collect()
+    }
+
+    fn trouble(&self, submission: &Submission, index: u32) -> Option<Trouble> {
+        let state = submission.jobs[&index].state;
+        if !self.has_cluster {
+            return state.is_active().then_some(Trouble::ClusterIsDown);
+        }
+        if self.cluster.as_ref().is_some_and(|cluster| !submission.spec.belongs_to(cluster)) {
+            return state.is_active().then_some(Trouble::OtherCluster);
+        }
+
+        let names = submission.spec.names_of(index);
+        let mut grants = names.iter().filter_map(|name| self.held.get(name));
+        if let Some(held) =
+            grants.find(|held| held.is_out_of_contact() && submission.owns(held.job()))
+        {
+            return Some(Trouble::LostWorker(held.worker.clone()));
+        }
+
+        let is_stopped = self.stopped.contains(&names[0])
+            || self.stopped.contains(&submission.spec.claim().name);
+        if state == State::Waiting && is_stopped {
+            return Some(Trouble::UnrecordedStop);
+        }
+
+        // A scheduler of 0.4.0 has no appointment, and only its requests show that it runs.
+        let allows_takeover = submission.spec.succession.is_some();
+        let is_served = self.schedulers.contains_key(&submission.id())
+            || !allows_takeover && self.queue.contains_key(&names[0]);
+        (state == State::Waiting && !is_served).then_some(Trouble::NoScheduler { allows_takeover })
+    }
+
+    /// `after` names the dependencies for which the submission still waits.
+    fn status(&self, submission: &Submission, index: u32, after: &str) -> Status {
         let spec = &submission.spec;
         let record = &submission.jobs[&index];
         let name = spec.name_of(index);
         let waits = record.state == State::Waiting;
-        let unconfirmed = submission.unconfirmed(index, &self.held).first().copied();
-        let reason = match unconfirmed {
-            Some(start) => format!("outcome unknown: no contact with the job on {}", start.worker),
-            None if waits => {
-                let avoided = submission.avoided.iter().map(|place| format!("avoids {place}"));
-                avoided.chain([self.explain_wait(&name, spec, record)]).join("; ")
+
+        // Without the cluster, only a process on this machine confirms that a job runs.
+        let is_in_doubt =
+            |start: &&Start| self.has_cluster || !matches!(start.is_alive(), Ok(Some(true)));
+        let unconfirmed = submission.unconfirmed(index, &self.held).into_iter().find(is_in_doubt);
+        let trouble = self.trouble(submission, index);
+        let reason = match (&trouble, unconfirmed) {
+            (Some(Trouble::ClusterIsDown), _) if !waits => {
+                "the cluster is unreachable, which does not stop the job".into()
             }
-            None => explain_failure(submission, record).unwrap_or_else(|| record.reason.clone()),
+            (Some(Trouble::OtherCluster), _) => {
+                format!("not in this cluster: it was submitted to {}", spec.describe_cluster())
+            }
+            (Some(Trouble::LostWorker(worker)), Some(_)) => {
+                format!("outcome unknown: {worker} is LOST")
+            }
+            (Some(Trouble::LostWorker(worker)), _) if waits => {
+                format!("its last allocation is on {worker}, which is LOST")
+            }
+            (Some(Trouble::UnrecordedStop), _) => "it was stopped, and will not start".into(),
+            (Some(Trouble::NoScheduler { allows_takeover: true }), _)
+                if self.disk_error.is_none() =>
+            {
+                format!("no scheduler serves it now; it was submitted on {}", spec.origin)
+            }
+            (_, Some(start)) => {
+                format!("outcome unknown: no contact with the job on {}", start.worker)
+            }
+            _ if waits => {
+                let avoided = submission.avoided.iter().map(|place| format!("avoids {place}"));
+                avoided.chain([self.explain_wait(&name, submission, record, after)]).join("; ")
+            }
+            _ => explain_failure(submission, record).unwrap_or_else(|| record.reason.clone()),
         };
+
         let start = record.start.as_ref().filter(|_| !waits);
         // Only the job's own `run` records an exit code, and with it the true time of the end.
         let until_ms = match record.state {
@@ -155,6 +354,7 @@ impl View {
             log: submission.log_file(index, rank),
         });
         let ranks = ranks.collect();
+
         Status {
             name,
             state: record.state,
@@ -173,14 +373,23 @@ impl View {
             elapsed_ms: start.zip(until_ms).map(|(start, ms)| ms.saturating_sub(start.at_ms)),
             log: submission.log_file(index, 0),
             ranks,
+            trouble,
         }
     }
 
-    fn explain_wait(&self, name: &str, spec: &Spec, record: &Record) -> String {
+    fn explain_wait(
+        &self,
+        name: &str,
+        submission: &Submission,
+        record: &Record,
+        after: &str,
+    ) -> String {
         if let Some(error) = &self.disk_error {
             return error.clone();
         }
-        let after = spec.after.iter().map(|dependency| &dependency.name).join(", ");
+
+        let spec = &submission.spec;
+        let scheduler = self.schedulers.get(&submission.id());
         let held = spec.job.grant.names(name).iter().find_map(|name| self.held.get(name));
         let why = match (self.queue.get(name), held, spec.throttle()) {
             (Some(request), ..) => return request.reason.clone(),
@@ -198,13 +407,13 @@ impl View {
             _ if self.queue.values().any(|request| request.job().is_some()) => {
                 "held back behind your jobs in the queue".into()
             }
-            // The command has just made sure that the scheduler of this machine runs.
-            _ if spec.origin == self.here => "about to join the queue".into(),
+            _ if scheduler.is_some() => "about to join the queue".into(),
             _ => "not seen in the queue".into(),
         };
-        match &spec.origin {
-            origin if *origin == self.here => why,
-            origin => format!("{why}; after a reboot of {origin}, run `portwarden jobs` there"),
+
+        match scheduler.filter(|worker| **worker != spec.origin) {
+            Some(worker) => format!("{why}; {worker} has taken over from {}", spec.origin),
+            None => why,
         }
     }
 }
@@ -223,7 +432,6 @@ mod tests {
     use portwarden_probes::own_runner;
 
     use super::*;
-    use crate::record::Start;
 
     fn status(record: &Record, held: Option<(v1::Phase, &str)>) -> Status {
         let held = held.map(|(phase, uid)| {
@@ -232,8 +440,13 @@ mod tests {
                 v1::Allocation { phase: phase.into(), uid: uid.into(), ..Default::default() },
             )
         });
-        let view = View { here: "other".into(), held: Held::from_iter(held), ..View::default() };
-        view.status(&Submission { jobs: [(0, record.clone())].into(), ..Default::default() }, 0)
+        let view = View {
+            here: "other".into(),
+            held: Held::from_iter(held),
+            has_cluster: true,
+            ..View::default()
+        };
+        view.status(&Submission { jobs: [(0, record.clone())].into(), ..Default::default() }, 0, "")
     }
 
     fn running() -> Record {
@@ -255,6 +468,14 @@ mod tests {
     }
 
     #[test]
+    fn outage_of_the_cluster_suggests_no_stop() {
+        let jobs = [(0, running()), (1, Record::default())].into();
+        for job in View::default().statuses(&Submission { jobs, ..Default::default() }) {
+            assert!(!job.stale && !job.next_step("a").contains("stop"), "{}", job.next_step("a"));
+        }
+    }
+
+    #[test]
     fn run_time_is_unknown_if_another_process_has_recorded_the_end() {
         let ended = running().next(State::Interrupted, "");
         assert_eq!(status(&ended, None).elapsed_ms, None);
@@ -264,6 +485,6 @@ mod tests {
     #[test]
     fn grant_does_not_prove_that_the_scheduler_runs() {
         let status = status(&Record::default(), Some((v1::Phase::Reserved, "")));
-        assert!(status.reason.unwrap().contains("after a reboot"));
+        assert!(status.next_step("a").contains("makes sure that its scheduler runs"));
     }
 }

@@ -2,11 +2,15 @@
 //!
 //! A submission appears and disappears by a rename. In a partly deleted one, ended jobs would seem
 //! to wait.
+//!
+//! Only [`Store::list`], [`Store::active`] and the daily [`Store::expire`] read all submissions.
+//! The other functions skip most of them with the [`Catalog`].
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -14,6 +18,7 @@ use portwarden_proto::v1;
 use tempfile::TempDir;
 use tracing::warn;
 
+use crate::catalog::{Catalog, Entry, RETRIED};
 use crate::error::{JobError, Result};
 use crate::files;
 use crate::record::State;
@@ -22,10 +27,12 @@ use crate::submission::{RECORDS, Submission};
 
 /// A submission is deleted this long after its last job has ended.
 const RETENTION_MAX_DAYS: u64 = 30;
+/// Each machine looks for old submissions only this often, because it has to check all of them.
+const EXPIRY_INTERVAL: Duration = Duration::from_hours(24);
 /// The prefix of a submission that no scheduler reads.
 const DRAFT: &str = "draft-";
 /// Commands rewrite this file to wake the scheduler.
-const CHANGED: &str = "changed";
+const WAKEUP: &str = "wakeup";
 
 #[derive(Debug, Clone)]
 pub struct Store {
@@ -39,6 +46,7 @@ impl Store {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         created.map_err(files::at(&self.dir))?;
         self.check_writable()?;
+
         let mode = Permissions::from_mode(0o700);
         let dir = tempfile::Builder::new().prefix(DRAFT).permissions(mode).tempdir_in(&self.dir)?;
         let mut submission = Submission::create(dir.path(), spec)?;
@@ -50,10 +58,12 @@ impl Store {
     /// submissions.
     pub fn add(&self, spec: &Spec) -> Result<Submission> {
         let (_guard, draft) = self.draft(spec)?;
+
         // Only one of several simultaneous commands on this machine finds the name unused.
         let lock = fs::File::create(self.dir.join(format!("lock-{}", files::host_name()?)))?;
         lock.lock()?;
         self.check_name(spec)?;
+
         let dir = self.dir.join(draft.id().replace(DRAFT, &format!("{}-", spec.submitted_at_ms)));
         fs::rename(&draft.dir, &dir)?;
         files::sync_parent(&dir)?;
@@ -66,10 +76,17 @@ impl Store {
     /// previous array, or `--after` would overlook them.
     pub fn check_name(&self, new: &Spec) -> Result {
         let refuse = |why| Err(JobError::Conflict(format!("{why}, or choose another name")));
-        let (name, is_new) = (&new.claim().name, |name: &str| !new.select(name).is_empty());
-        if let Some(old) = self.active(|job, old| is_new(job) || is_new(&old.name))?.pop() {
+        let name = &new.claim().name;
+        let is_new = |name: &str| !new.select(name).is_empty();
+
+        let mut namesakes = self.active_among(
+            |old| !old.has_ended && (old.may_have(name) || is_new(&old.name)),
+            |job, old| is_new(job) || is_new(&old.name),
+        )?;
+        if let Some(old) = namesakes.pop() {
             return refuse(format!("{} still waits or runs; stop it", old.spec.claim().name));
         }
+
         let old = match self.find(name) {
             Err(JobError::NotFound(_)) => return Ok(()),
             found => found?,
@@ -91,46 +108,129 @@ impl Store {
             .ok()
     }
 
-    /// Returns all submissions without their records, the oldest first.
+    /// Returns all submissions with their records, the oldest first. A submission with an
+    /// unreadable record has no jobs.
     pub fn list(&self) -> io::Result<Vec<Submission>> {
-        Ok(self.ids()?.iter().filter_map(|id| self.open(id)).collect())
+        self.read_whole(|_, _| true)
+    }
+
+    /// Like [`Store::list`], for the submissions that may have an active job, and whose id the
+    /// filter accepts.
+    pub fn unfinished(&self, accepts: impl Fn(&str) -> bool) -> io::Result<Vec<Submission>> {
+        let mut found = self.read_whole(|id, has_ended| !has_ended && accepts(id))?;
+        found.retain(|submission| submission.is_active() || submission.jobs.is_empty());
+        Ok(found)
+    }
+
+    /// The filter gets the id of each submission, and whether it is known to have ended.
+    fn read_whole(&self, accepts: impl Fn(&str, bool) -> bool) -> io::Result<Vec<Submission>> {
+        let mut ids = self.ids()?;
+        let mut catalog = Catalog::read(&self.dir, &ids);
+        ids.retain(|id| accepts(id, catalog.get(id).is_some_and(|entry| entry.has_ended)));
+
+        let mut found = ids.iter().filter_map(|id| self.open(id)).collect_vec();
+        for submission in &mut found {
+            // The caller gets the error from its own refresh.
+            if submission.refresh().is_err() {
+                submission.jobs.clear();
+            }
+            catalog.record(submission);
+        }
+
+        catalog.save();
+        Ok(found)
     }
 
     /// Returns the latest submission that has this name or a job with it, with only the named jobs.
     pub fn find(&self, name: &str) -> Result<Submission> {
-        let mut all = self.ids()?.into_iter().filter_map(|id| self.open(&id));
-        let found = all.rfind(|submission| !submission.spec.select(name).is_empty());
-        let mut found = found.ok_or_else(|| JobError::NotFound(name.into()))?;
-        found.refresh_jobs(&found.spec.select(name))?;
-        Ok(found)
+        self.find_where(name, |_| true)
+    }
+
+    /// Like [`Store::find`], among the submissions that a filter accepts.
+    pub fn find_where(&self, name: &str, accepts: impl Fn(&Spec) -> bool) -> Result<Submission> {
+        let (mut catalog, ids) = self.candidates(|entry| entry.may_have(name))?;
+
+        let mut found = None;
+        for mut submission in ids.iter().rev().filter_map(|id| self.open(id)) {
+            if accepts(&submission.spec) {
+                submission.refresh_jobs(&submission.spec.select(name))?;
+            }
+            catalog.record(&submission);
+            if !submission.jobs.is_empty() {
+                found = Some(submission);
+                break;
+            }
+        }
+
+        catalog.save();
+        found.ok_or_else(|| JobError::NotFound(name.into()))
     }
 
     /// Returns the active jobs that a filter selects, by their name and the claim of their
     /// submission.
     pub fn active(&self, selects: impl Fn(&str, &v1::Claim) -> bool) -> Result<Vec<Submission>> {
-        let mut all = self.list()?;
+        self.active_among(|_| true, selects)
+    }
+
+    /// Returns the active jobs that have one of these names, or whose array has.
+    pub fn active_named(&self, names: &BTreeSet<String>) -> Result<Vec<Submission>> {
+        self.active_among(
+            |entry| !entry.has_ended && names.iter().any(|name| entry.may_have(name)),
+            |job, claim| names.contains(job) || names.contains(&claim.name),
+        )
+    }
+
+    /// Returns active jobs, among them all that were not submitted on this worker.
+    pub(crate) fn active_from_elsewhere(&self, here: &str) -> Result<Vec<Submission>> {
+        self.active_among(|entry| !entry.has_ended && entry.origin != here, |_, _| true)
+    }
+
+    fn active_among(
+        &self,
+        is_candidate: impl Fn(&Entry) -> bool,
+        selects: impl Fn(&str, &v1::Claim) -> bool,
+    ) -> Result<Vec<Submission>> {
+        let (mut catalog, ids) = self.candidates(is_candidate)?;
+
+        let mut all = ids.iter().filter_map(|id| self.open(id)).collect_vec();
         for found in &mut all {
             let mut indexes = found.spec.indexes();
             indexes.retain(|index| selects(&found.spec.name_of(*index), found.spec.claim()));
-            if !indexes.is_empty() {
-                found.refresh_jobs(&indexes)?;
-                found.jobs.retain(|_, job| job.state.is_active());
-            }
+            found.refresh_jobs(&indexes)?;
+            catalog.record(found);
+            found.jobs.retain(|_, job| job.state.is_active());
         }
+
+        catalog.save();
         Ok(all.into_iter().filter(Submission::is_active).collect())
     }
 
+    /// Returns the catalog, and the ids of the submissions that it does not rule out.
+    fn candidates(&self, accepts: impl Fn(&Entry) -> bool) -> io::Result<(Catalog, Vec<String>)> {
+        let mut ids = self.ids()?;
+        let catalog = Catalog::read(&self.dir, &ids);
+        ids.retain(|id| catalog.get(id).is_none_or(&accepts));
+        Ok((catalog, ids))
+    }
+
     /// Deletes the old submissions of one machine, and the drafts that its killed commands have
-    /// left.
+    /// left. It does nothing within [`EXPIRY_INTERVAL`] of its last run.
     pub fn expire(&self, origin: &str) -> io::Result<()> {
+        let last_run = self.dir.join(format!("expired-{}", files::host_name()?));
+        if age_of(&last_run).is_some_and(|age| age < EXPIRY_INTERVAL) {
+            return Ok(());
+        }
+        // If the disk is full, the deletion is needed all the more.
+        let _ = fs::File::create(last_run);
+
         let retention = Duration::from_hours(24 * RETENTION_MAX_DAYS);
-        let is_old = |id: &&String| {
-            let changed =
-                self.dir.join(id).join(RECORDS).metadata().and_then(|metadata| metadata.modified());
-            changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > retention))
-        };
+        let is_old = |id: &&String| age_of(&self.dir.join(id).join(RECORDS)) > Some(retention);
         let old = self.names()?.iter().filter(is_old).filter_map(|id| self.open(id)).collect_vec();
-        let all = if old.is_empty() { Vec::new() } else { self.list()? };
+        if old.is_empty() {
+            return Ok(());
+        }
+
+        let all = self.ids()?.iter().filter_map(|id| self.open(id)).collect_vec();
         for mut old in old.into_iter().filter(|old| old.spec.origin == origin) {
             old.refresh()?;
             let is_in_use = if old.id().starts_with(DRAFT) {
@@ -154,11 +254,18 @@ impl Store {
 
     /// Makes the schedulers read the store again.
     pub fn notify(&self) -> io::Result<()> {
-        fs::write(self.dir.join(CHANGED), format!("{} {}", files::now_ms(), std::process::id()))
+        fs::write(self.dir.join(WAKEUP), files::unique_text())
     }
 
+    /// Like [`Store::notify`], after a job that had ended waits again.
+    pub fn notify_retry(&self) -> io::Result<()> {
+        Catalog::invalidate(&self.dir)
+    }
+
+    /// Returns a value that changes with each notification.
     pub(crate) fn last_notification(&self) -> Option<Vec<u8>> {
-        fs::read(self.dir.join(CHANGED)).ok()
+        let read = |name| fs::read(self.dir.join(name)).ok();
+        [WAKEUP, RETRIED].into_iter().filter_map(read).reduce(|a, b| [a, b].concat())
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
@@ -169,10 +276,99 @@ impl Store {
     }
 }
 
+/// The time since the last change of a file. `None` if it is unknown.
+fn age_of(path: &Path) -> Option<Duration> {
+    path.metadata().ok()?.modified().ok()?.elapsed().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::CATALOG;
     use crate::spec::Dependency;
+
+    fn add_job(store: &Store, name: &str, state: State) -> Submission {
+        let submitted_at_ms = 1000 + store.ids().unwrap().len() as u64;
+        let mut spec = Spec { submitted_at_ms, ..Spec::default() };
+        spec.job.grant.claim.name = name.into();
+        let mut added = store.add(&spec).unwrap();
+        added.set(0, state, "").unwrap();
+        added
+    }
+
+    fn count_unfinished(store: &Store) -> usize {
+        store.unfinished(|_| true).unwrap().len()
+    }
+
+    #[test]
+    fn reads_do_not_grow_with_the_past() {
+        let reads_after = |steps| {
+            let dir = tempfile::tempdir().unwrap();
+            let store = Store { dir: dir.path().into() };
+            for step in 0..steps {
+                add_job(&store, &format!("step-{step}"), State::Succeeded);
+                add_job(&store, "step", State::Failed);
+            }
+            assert_eq!(count_unfinished(&store), 0);
+
+            files::READS.set(0);
+            add_job(&store, "step", State::Waiting);
+            add_job(&store, "step-99", State::Waiting);
+            store.notify().unwrap();
+            store.find("step-0").unwrap();
+            assert!(store.find("absent").is_err());
+            assert_eq!(store.active_named(&["step".into()].into()).unwrap().len(), 1);
+            assert_eq!(count_unfinished(&store), 2);
+            files::READS.get()
+        };
+
+        assert_eq!(reads_after(1), reads_after(20));
+    }
+
+    #[test]
+    fn outdated_catalog_hides_no_retried_job() {
+        let after_the_retry: [fn(&Store); 5] = [
+            |store| store.notify_retry().unwrap(),
+            // Version 0.4.0 has made the retry.
+            |store| fs::write(store.dir.join("changed"), "1700000000000 42").unwrap(),
+            // The retry was killed, and the user looks at the job.
+            |store| drop(store.find("job").unwrap()),
+            |store| drop(store.list().unwrap()),
+            |store| drop(store.active(|_, _| true).unwrap()),
+        ];
+        for step in after_the_retry {
+            let dir = tempfile::tempdir().unwrap();
+            let store = Store { dir: dir.path().into() };
+            let mut job = add_job(&store, "job", State::Failed);
+            assert_eq!(count_unfinished(&store), 0);
+            let outdated = fs::read(store.dir.join(CATALOG)).unwrap();
+
+            job.set(0, State::Waiting, "").unwrap();
+            step(&store);
+            add_job(&store, "later", State::Waiting);
+
+            // A slow process saves its catalog only now, and a loss of power then truncates it.
+            for catalog in [&outdated[..], &outdated[..10]] {
+                fs::write(store.dir.join(CATALOG), catalog).unwrap();
+                assert_eq!(count_unfinished(&store), 2);
+            }
+        }
+    }
+
+    #[test]
+    fn end_of_one_job_does_not_end_its_array() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store { dir: dir.path().into() };
+        let mut spec = Spec { array: "1-2".parse().ok(), ..Spec::default() };
+        spec.job.grant.claim.name = "s".into();
+        spec.job.grant.nodes = Some(2);
+        store.add(&spec).unwrap().set(1, State::Succeeded, "").unwrap();
+
+        for name in ["s-1", "s-1.rank1"] {
+            assert_eq!(store.find(name).unwrap().indexes(), [1]);
+        }
+        assert_eq!(count_unfinished(&store), 1);
+    }
 
     #[test]
     fn only_old_ended_and_unneeded_submissions_of_this_machine_expire() {
@@ -189,7 +385,7 @@ mod tests {
         };
         add(Spec::default(), State::Failed, 721);
         let needed = add(Spec::default(), State::Succeeded, 721);
-        let after = vec![Dependency { id: needed.clone(), name: String::new() }];
+        let after = vec![Dependency { id: needed.clone(), name: String::new(), may_fail: false }];
         let mut kept = [
             needed,
             add(Spec::default(), State::Failed, 719),
@@ -198,7 +394,7 @@ mod tests {
         ];
         kept.sort();
         store.expire("").unwrap();
-        let names = store.names().unwrap().into_iter().filter(|name| !name.starts_with("lock-"));
+        let names = store.names().unwrap().into_iter().filter(|name| store.dir.join(name).is_dir());
         assert_eq!(names.sorted().collect_vec(), kept);
     }
 

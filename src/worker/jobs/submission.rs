@@ -5,6 +5,8 @@
 //! context.json    the environment, the umask and the limits
 //! script          the copy of `--script`
 //! avoided.json    the places that the array avoids, for display
+//! scheduler-2     the second scheduler that has served the submission
+//! directory-gpu2  the proof that gpu2 has the working directory
 //! records/7.1     job 7 waits again, because ssh has failed
 //! records/7.2     job 7 runs on gpu2
 //! unfinished-UID  the program in the grant with this uid has not finished
@@ -27,12 +29,13 @@ use portwarden_proto::v1;
 use portwarden_run::rank_name;
 use tracing::warn;
 
-use crate::avoidance::FailingPlace;
-use crate::change::Terms;
+use crate::change::QueueSettings;
 use crate::context::Context;
+use crate::failures::FailingPlace;
 use crate::files;
 use crate::record::{Brief, Record, State};
 use crate::spec::Spec;
+use crate::succession::{Stamp, Stamps, read_stamps};
 
 const SPEC: &str = "spec.json";
 const CONTEXT: &str = "context.json";
@@ -107,16 +110,29 @@ impl Submission {
         self.in_state(state).into_iter().map(|index| self.spec.name_of(index))
     }
 
-    pub(crate) fn terms(&self, index: u32) -> Terms {
+    pub(crate) fn terms(&self, index: u32) -> QueueSettings {
         self.jobs[&index]
             .terms
             .unwrap_or((self.spec.job.grant.priority, self.spec.job.grant.time_ms))
     }
 
     /// Changes the terms of a job, unless its record has changed since it was read.
-    pub(crate) fn set_terms(&mut self, index: u32, terms: Terms) -> io::Result<bool> {
+    pub(crate) fn set_terms(&mut self, index: u32, terms: QueueSettings) -> io::Result<bool> {
         let next = self.jobs[&index].next(State::Waiting, "");
         self.advance(index, Record { terms: Some(terms), ..next })
+    }
+
+    /// The latest stamp of each worker that has proven to share the working directory.
+    pub(crate) fn stamps(&self) -> io::Result<Stamps> {
+        let mut stamps = self.spec.succession.clone().unwrap_or_default().stamps;
+        stamps.extend(read_stamps(&self.dir)?);
+        Ok(stamps)
+    }
+
+    /// Whether the working directory on this machine is still the one that its worker has proven.
+    pub(crate) fn has_proven_directory(&self, worker: &str) -> io::Result<bool> {
+        let Some(proven) = self.stamps()?.remove(worker) else { return Ok(false) };
+        Ok(Stamp::of(&self.spec.directory).is_ok_and(|stamp| stamp == proven))
     }
 
     pub(crate) fn context(&self) -> io::Result<Context> {
@@ -137,6 +153,10 @@ impl Submission {
     }
 
     pub fn refresh_jobs(&mut self, indexes: &[u32]) -> io::Result<()> {
+        if indexes.is_empty() {
+            return Ok(());
+        }
+
         let parse = |name: &String| -> Option<(u32, u32)> {
             let (index, version) = name.split_once('.')?;
             index.parse().ok().zip(version.parse().ok())
@@ -152,7 +172,7 @@ impl Submission {
         Ok(())
     }
 
-    fn read_record(&self, index: u32, version: u32) -> io::Result<Record> {
+    pub(crate) fn read_record(&self, index: u32, version: u32) -> io::Result<Record> {
         if version == 0 {
             return Ok(Record::default());
         }

@@ -4,7 +4,7 @@
 //! Each one applies to the jobs in [`Submission::jobs`], and can lose a race against another
 //! process.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
@@ -16,6 +16,7 @@ use portwarden_proto::v1;
 use portwarden_run::{Acquirer, Grant, Launch, Machine, RunError};
 use tracing::warn;
 
+use crate::attempt::End;
 use crate::change::Update;
 use crate::error::{JobError, Result};
 use crate::files;
@@ -41,6 +42,7 @@ impl Submission {
         let collected = acquirer.collect(offer, job.contained.is_some()).await;
         acquirer.abandon().await;
         let grant = collected?;
+
         if let Some(stop) = grant.allocation().request_to_end().filter(|_| !self.spec.is_attached) {
             let lost = RunError::GrantLost(format!("{} was {stop}", offer.name));
             grant.give_back(client).await;
@@ -65,9 +67,11 @@ impl Submission {
             let mut start = Start::new(grant.allocation(), machine.runner()?)?;
             let Some(others) = self.other_ranks(&start.uid, version)? else { return Ok(false) };
             start.others = others;
+
             // Each rank of a gang has a file of its own for this.
             if self.spec.nodes().is_none() {
-                files::create(&unfinished, &index)?;
+                fs::write(&unfinished, index.to_string()).map_err(files::at(&unfinished))?;
+                self.sync_unfinished(&unfinished)?;
             }
             let record = &self.jobs[&index];
             let next = Record { start: Some(start), ..record.next(State::Running, "") };
@@ -76,11 +80,13 @@ impl Submission {
                     && (planted::is(Bug::StartNotRecorded) || self.advance(index, next)?),
             )
         };
+
         let error = match store() {
             Ok(true) => return Ok(grant),
             Ok(false) => JobError::Conflict("the start was withdrawn".into()),
             Err(error) => error.into(),
         };
+
         // A file that stays behind has no effect.
         let _ = fs::remove_file(unfinished);
         grant.give_back(client).await;
@@ -93,9 +99,15 @@ impl Submission {
     pub fn finish(&self, index: u32) {
         let Some(start) = &self.jobs[&index].start else { return };
         let file = self.unfinished_file(&start.uid);
-        if let Err(error) = fs::remove_file(&file).and_then(|()| files::sync_parent(&file)) {
+        if let Err(error) = fs::remove_file(&file).and_then(|()| self.sync_unfinished(&file)) {
             warn!("cannot delete {}: {error}", file.display());
         }
+    }
+
+    /// Makes the creation or the deletion of the file durable if it decides whether the job is
+    /// repeated. Without `--requeue`, it only selects the text of an interruption.
+    fn sync_unfinished(&self, file: &Path) -> io::Result<()> {
+        if self.spec.job.requeue { files::sync_parent(file) } else { Ok(()) }
     }
 
     pub(crate) fn is_unfinished(&self, index: u32) -> io::Result<bool> {
@@ -117,30 +129,57 @@ impl Submission {
 
     /// Like [`Submission::reap`], with another check of the process.
     pub fn reap_if(&mut self, is_gone: impl Fn(&Start) -> io::Result<bool>) -> io::Result<()> {
+        let state = self.spec.state_after_interruption();
         for index in self.in_state(State::Running) {
-            if self.spec.nodes().is_some() {
-                self.reap_ranks(index, &is_gone)?;
-            } else if let Some(start) = self.jobs[&index].running()
-                && is_gone(start)?
-            {
-                let (state, why) = self.after_lost_run(start, self.is_unfinished(index)?);
-                if self.set(index, state, &why)? {
-                    self.log(index, &why);
+            let Some(first) = self.jobs[&index].running().cloned() else { continue };
+            for (rank, start) in first.ranks() {
+                if is_gone(start)? {
+                    let why =
+                        format!("{} has rebooted, or the job's `run` was killed", start.worker);
+                    self.record_lost_run(index, &first, rank, state, &why)?;
                 }
+            }
+
+            if self.spec.nodes().is_some() {
+                self.conclude(index, &first)?;
             }
         }
         Ok(())
     }
 
-    /// The state and its reason after the `run` of this start has died.
-    pub(crate) fn after_lost_run(&self, start: &Start, is_unfinished: bool) -> (State, String) {
-        if is_unfinished {
-            let why = format!("{} has rebooted, or the job's `run` was killed", start.worker);
-            (self.spec.state_after_interruption(), why)
-        } else {
-            let why = "outcome unknown: the program has finished, and its end was not recorded";
-            (State::Interrupted, why.into())
+    /// Records that the `run` of a rank has died in the attempt `first`. A program that had
+    /// finished gets another state, so that it is never repeated.
+    ///
+    /// A `run` writes its files before it exits, so they are read only after the caller's check. A
+    /// gang also needs [`Submission::conclude`].
+    pub(crate) fn record_lost_run(
+        &mut self,
+        index: u32,
+        first: &Start,
+        rank: u32,
+        state: State,
+        why: &str,
+    ) -> io::Result<()> {
+        const UNRECORDED: &str =
+            "outcome unknown: the program has finished, and its end was not recorded";
+        let result = |is_unfinished| {
+            if is_unfinished { (state, why) } else { (State::Interrupted, UNRECORDED) }
+        };
+
+        if self.spec.nodes().is_none() {
+            let (state, why) = result(self.is_unfinished(index)?);
+            if self.set(index, state, why)? {
+                self.log(index, why);
+            }
+            return Ok(());
         }
+
+        let attempt = self.attempt(&first.uid);
+        if attempt.read()?.has_ended(rank) {
+            return Ok(());
+        }
+        let (state, why) = result(attempt.ready_file(rank).try_exists()?);
+        attempt.record_end(rank, &End { state, reason: why.into(), ..End::default() })
     }
 
     /// Records the end of a job that this process has started. `stop` may have recorded it first,
@@ -156,18 +195,9 @@ impl Submission {
     }
 
     /// Like [`Submission::end`], but the job waits again, unless it was stopped meanwhile.
-    pub(crate) async fn continue_later(&mut self, index: u32, code: u8) -> Result {
-        let next = |last: &Record| Record { exit_code: Some(code), ..last.continued() };
-        self.record_end(index, next).await?;
-        let record = &self.jobs[&index];
-        if record.state == State::Waiting {
-            let left = self.spec.continuations.saturating_sub(record.continuations);
-            warn!(
-                "waiting for attempt {}; --continue allows {left} more after it",
-                record.attempt()
-            );
-        }
-        Ok(())
+    pub(crate) async fn continue_later(&mut self, index: u32, reason: &str, code: u8) -> Result {
+        self.record_end(index, |last| Record { exit_code: Some(code), ..last.continued(reason) })
+            .await
     }
 
     async fn record_end(&mut self, index: u32, next: impl Fn(&Record) -> Record) -> Result {
@@ -180,7 +210,11 @@ impl Submission {
                     tokio::time::sleep(RECORD_DELAY).await;
                 }
                 Ok(false) => {}
-                stored => return Ok(stored.map(drop)?),
+                Ok(true) => {
+                    self.log_next_attempt(index);
+                    break;
+                }
+                Err(error) => return Err(error.into()),
             }
         }
         Ok(())
@@ -239,30 +273,6 @@ impl Submission {
             }
         }
         unrecorded
-    }
-
-    /// Stops the waiting jobs if `--max-fails` jobs have failed. The count starts again with each
-    /// retry.
-    pub(crate) fn stop_after_max_fails(&mut self) -> io::Result<()> {
-        let Some(most) = self.spec.max_fails else { return Ok(()) };
-        let last_retry_ms = self.jobs.values().map(|job| job.generation).max().unwrap_or(0);
-        let counts = |job: &&Record| job.state == State::Failed && job.at_ms >= last_retry_ms;
-        if self.jobs.values().filter(counts).count() < most.get() {
-            return Ok(());
-        }
-        let name = &self.spec.claim().name;
-        let why = format!(
-            "not started because of --max-fails {most}; `portwarden jobs {name} \
-             --retry=failed,stopped` continues"
-        );
-        for index in self.in_state(State::Waiting) {
-            // A job that waits again after its time limit or a preemption has not failed, and is
-            // partly done.
-            if !self.jobs[&index].has_started_since_retry() {
-                self.set(index, State::Stopped, &why)?;
-            }
-        }
-        Ok(())
     }
 
     /// Changes the records of these jobs, and returns the indexes of those that still wait.
@@ -333,10 +343,11 @@ impl Submission {
                 self.give_back(client, index, held).await?;
             }
         }
+
         if grants.is_empty() && self.jobs[&index].state == State::Running {
             self.set(index, State::Stopped, "outcome unknown: no allocation")?;
         }
-        Ok(())
+        self.give_up(index, grants)
     }
 
     /// Makes the jobs in these final states wait again, and returns their number. `here` is the
@@ -344,9 +355,9 @@ impl Submission {
     pub fn retry(&mut self, states: &[State], update: Update, here: &str) -> Result<usize> {
         let name = &self.spec.claim().name;
         let origin = &self.spec.origin;
-        if origin != here {
+        if origin != here && self.spec.succession.is_none() {
             return Err(JobError::Conflict(format!(
-                "{name} was submitted on {origin}; retry it there"
+                "{name} was submitted on {origin} with version 0.4.0; retry it there"
             )));
         }
         self.reap(&self.spec.local.clone())?;

@@ -195,7 +195,8 @@ impl Child {
         }
     }
 
-    fn reap(&mut self) {
+    /// Collects the exit status of each child that has ended.
+    pub fn reap(&mut self) {
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
             // A process that `freeze` has stopped with ptrace is reported here too, but has not
             // ended.
@@ -293,7 +294,6 @@ impl Child {
     /// signal.
     pub fn terminate(&mut self, grace: Duration) -> bool {
         let all = scan(may_signal);
-        // The caller can then tell whether the program had ended before this signal.
         self.reap();
 
         let recent = self.termination.filter(|(_, at)| self.has_ended() && at.elapsed() < grace);

@@ -206,8 +206,6 @@ pub struct Running {
     /// The last signal that requested termination. The client of an engine may end without
     /// forwarding it, so it may have to be sent to the container.
     termination_signal: Option<Signal>,
-    /// The program or its container was still running when `run` sent it a signal to end.
-    pub was_terminated: bool,
     /// The engine was asked to kill the container.
     has_asked_engine: bool,
     check_failure: RepeatedWarning,
@@ -237,7 +235,6 @@ impl Running {
             found: None,
             container_outlives: false,
             termination_signal: None,
-            was_terminated: false,
             has_asked_engine: false,
             check_failure: RepeatedWarning::default(),
             sharing: JoinSet::new(),
@@ -274,6 +271,13 @@ impl Running {
         let wanted = SampleRequest { ports: vec![], handles: vec![handle] };
         let seen = spawn_blocking(move || host.look(&wanted)).await.map_err(io::Error::other)??;
         Ok(seen.alive.first().copied().flatten())
+    }
+
+    /// Returns the exit code if the program and its container have certainly ended by now.
+    pub async fn finished_with(&mut self) -> Option<u8> {
+        self.process.reap();
+        let code = self.process.exit_code()?;
+        matches!(self.container_lives().await, Ok(Some(false))).then_some(code)
     }
 
     /// A handle by which the worker's agent can check whether the program is alive, or a text that
@@ -318,7 +322,6 @@ impl Running {
                 && let Some(signal) = self.termination_signal.take()
             {
                 signal_contained(container, signal);
-                self.was_terminated = true;
             } else if let Err(error) = lives {
                 let kept = "the allocation is kept, because its container may be running";
                 self.check_failure.warn(&format!("{kept}: {error}"));
@@ -336,7 +339,6 @@ impl Running {
     fn kill_through_engine(&mut self) {
         if let (Some(lookup), Some(Handle::Container(id))) = (&self.lookup, &self.found) {
             self.has_asked_engine = true;
-            self.was_terminated = true;
             let mut kill = Command::new(&lookup.engine);
             kill.args(["kill", id]).stdout(Stdio::null()).stderr(Stdio::null());
             if let Err(error) = kill.spawn() {
@@ -358,9 +360,7 @@ impl Running {
     /// Sends SIGTERM as [`Child::terminate`] does, and later to the container.
     pub fn terminate(&mut self, grace: Duration) -> bool {
         self.termination_signal = Some(Signal::TERM);
-        let has_processes = self.process.terminate(grace);
-        self.was_terminated |= !self.process.has_ended();
-        has_processes
+        self.process.terminate(grace)
     }
 
     /// Sends SIGKILL to all processes of the program, and later to the container.

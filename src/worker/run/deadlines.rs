@@ -5,7 +5,7 @@
 //! keep the grace of a mark, whatever its own settings are. With a grace of 5 minutes:
 //!
 //! ```text
-//! 0:00  `run` sees the grace, and the stop delay begins
+//! 0:00  `run` sees the grace and gives the notice; the stop delay begins
 //! 2:30  SIGTERM, if the stop delay has not ended earlier
 //! 5:00  SIGKILL, unless the job has asked for a shorter stop timeout
 //! ```

@@ -87,6 +87,13 @@ impl RunError {
     pub(super) fn is_stop(&self) -> bool {
         matches!(self, RunError::Requested(_) | RunError::Preempted(_) | RunError::Expired(_))
     }
+
+    /// Adds a clause to the text of a stop.
+    pub(super) fn explain_stop(&mut self, clause: &str) {
+        if let RunError::Requested(why) | RunError::Preempted(why) | RunError::Expired(why) = self {
+            *why = format!("{why}; {clause}");
+        }
+    }
 }
 
 impl From<StartError<RunError>> for RunError {

@@ -23,9 +23,8 @@ use super::ranks::MASTER_PORT;
 use super::spec::JobSpec;
 
 const GLOO_INTERFACE: &str = "GLOO_SOCKET_IFNAME";
-/// Longest delay of a program's SIGTERM by [`Membership::on_failure`], which may wait for a file
-/// server.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest wait for a function of [`Membership`], which may wait for a file server.
+const FILES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a rank must stop: another one has failed or is being stopped.
 #[derive(Debug, Clone)]
@@ -44,6 +43,8 @@ pub struct Membership {
     pub address: String,
     pub ports: Vec<v1::Port>,
     pub halt: watch::Receiver<Option<Halt>>,
+    /// Looks for a halt that the channel does not have yet. It can block.
+    pub find_halt: Arc<dyn Fn() -> Option<Halt> + Send + Sync>,
     /// Reports that this rank has failed or must stop, with the grace of its stop mark. It can
     /// block.
     pub on_failure: Arc<dyn Fn(Option<Duration>) + Send + Sync>,
@@ -58,9 +59,14 @@ impl Membership {
         }
     }
 
+    pub(super) async fn latest_halt(&self) -> Option<Halt> {
+        let find = self.find_halt.clone();
+        timeout(FILES_TIMEOUT, spawn_blocking(move || find())).await.ok()?.ok()?
+    }
+
     pub(super) async fn report_failure(&self, grace: Option<Duration>) {
         let report = self.on_failure.clone();
-        let _ = timeout(REPORT_TIMEOUT, spawn_blocking(move || report(grace))).await;
+        let _ = timeout(FILES_TIMEOUT, spawn_blocking(move || report(grace))).await;
     }
 
     /// Like [`program::program`], with the ports of the first rank, and the variables and
@@ -137,6 +143,7 @@ mod tests {
             address: "10.0.0.1".into(),
             ports: vec![port("http", 20000), port(MASTER_PORT, 20001)],
             halt: watch::channel(None).1,
+            find_halt: Arc::new(|| None),
             on_failure: Arc::new(drop),
         };
         let gpus = vec![v1::Gpu::default(); 3];

@@ -25,7 +25,7 @@
 //! - The allocation is preempted: `run` stops the program. With [`JobSpec::requeue`], it starts
 //!   again at step 1.
 //! - The time limit is over, or the cluster stops the program for another reason: see
-//!   [`deadlines`].
+//!   [`deadlines`]. Each stop begins with a [`notice`].
 //! - Another process has waited for the allocation: step 1 is only [`Acquirer::collect`].
 //! - A scheduler has requested the allocation, and names it with `--grant`: see [`handover`].
 //! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
@@ -54,6 +54,7 @@ mod health;
 mod machine;
 mod memory;
 mod monitor;
+mod notice;
 mod ports;
 mod predecessor;
 mod program;
@@ -270,6 +271,10 @@ pub async fn run_in(
         return ended;
     }
 
+    // A rank that another one has stopped has no stop mark, so 0 would be a success in the history.
+    let is_halted = tenure.gang.is_some() && matches!(ended, Err(RunError::Requested(_)));
+    let terminated = 128 + Signal::TERM.as_raw() as u8;
+    let exit_code = exit_code.map(|code| if is_halted && code == 0 { terminated } else { code });
     let last_reason = deliver(tenure.release(exit_code), signals).await.flatten();
     match (ended, last_reason) {
         // Another mark, such as that of `portwarden stop`, has replaced the preemption while the

@@ -9,11 +9,7 @@
 //! ```
 
 pub use portwarden_probes::MASTER_PORT;
-use portwarden_proto::v1;
-
-/// The label with the number of a rank. A name alone could also be that of an unrelated job.
-const RANK_LABEL: &str = "portwarden/rank";
-const RANK_INFIX: &str = ".rank";
+use portwarden_proto::{RANK_INFIX, RANK_LABEL, v1};
 
 /// The name of a rank in the cluster. The first one has the name of the job.
 pub fn rank_name(job: &str, rank: u32) -> String {
@@ -41,8 +37,8 @@ pub(super) fn claims(job: &v1::Claim, count: u32) -> Vec<v1::Claim> {
         claim.labels.insert(RANK_LABEL.into(), rank.to_string());
         if rank > 0 {
             claim.ports.clear();
-            // A claim cannot be empty.
-            if claim.gpus.is_none() && claim.memory_bytes == 0 {
+            // Like a job without GPUs and ports, the rank gets one CPU.
+            if claim.gpus.is_none() {
                 claim.cpus = claim.cpus.max(1);
             }
         }

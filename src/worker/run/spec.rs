@@ -85,8 +85,8 @@ pub struct JobSpec {
     /// The HTTP path at the first port that must respond with success before the allocation is
     /// confirmed.
     pub ready_path: Option<String>,
-    /// Time between a request to stop and SIGTERM to the program, in which load balancers can
-    /// remove the instance.
+    /// Time between the notice to stop and SIGTERM, in which a training can save, and load
+    /// balancers can remove a server.
     pub stop_delay: Duration,
     /// Time between SIGTERM and SIGKILL when `run` itself stops the program or its orphaned
     /// processes. `None`: the whole grace if the cluster stops the program, and else 10 s.

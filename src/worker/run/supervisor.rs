@@ -3,6 +3,8 @@
 //! The program is started a second time only if it has never been ready, and a socket of another
 //! process has one of the ports on which it has not listened. Every other failure is the program's
 //! own, and keeps its exit code.
+//!
+//! A program that ends after its [`Notice`] counts as stopped, whatever its exit code is.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -27,6 +29,7 @@ use super::drain::Drain;
 use super::gpu_names::{self, Indexes};
 use super::health::wait_until_healthy;
 use super::monitor::{own_process, stop_reason};
+use super::notice::{Notice, STOP_FILE_VARIABLE};
 use super::ports::{self, Conflict, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
 use super::tenure::{Tenure, find_again};
@@ -37,6 +40,8 @@ use crate::signals::{Received, Signals};
 /// Time in which orphaned child processes may end without a signal. A `tee` in a script still has
 /// output to write.
 const ORPHAN_DELAY: Duration = Duration::from_millis(500);
+/// Longest delay of the notice by the check of a container whose client has ended.
+const FINISH_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longest wait for killed processes to end. A process that waits for a disk ends late.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// SIGKILL is repeated, because a process may have forked after the last scan.
@@ -49,6 +54,8 @@ pub struct Supervisor<'a> {
     job: &'a JobSpec,
     signals: &'a mut Signals,
     drain: Drain,
+    /// A program also runs on a machine without a temporary directory, but then gets no notice.
+    notice: Option<Notice>,
     /// The variables of the program that do not follow from its allocation.
     variables: Vec<(String, String)>,
     /// The ports that were reported to the cluster, in this order.
@@ -77,11 +84,18 @@ impl<'a> Supervisor<'a> {
         signals: &'a mut Signals,
         tenure: &Tenure,
     ) -> Self {
+        let notice = Notice::prepare().inspect_err(|error| {
+            warn!(
+                "the program gets no {STOP_FILE_VARIABLE}; set TMPDIR to a writable directory: \
+                 {error}"
+            );
+        });
         Supervisor {
             host,
             job,
             signals,
             drain: Drain::new(tenure.client.clone(), tenure.held.clone()),
+            notice: notice.ok(),
             variables: Vec::new(),
             replaced: Vec::new(),
             restart_reason: None,
@@ -191,18 +205,25 @@ impl<'a> Supervisor<'a> {
         outcome: Result<Outcome, RunError>,
         was_ready: bool,
     ) -> Result<Outcome, RunError> {
+        let mut outcome = settle_race_with_stop(child, tenure, outcome).await;
         if let Some(status) = child.process.unexpected_death() {
             warn!("the program was killed: {status}");
         }
         if let Some(gang) = &tenure.gang
             && !matches!(outcome, Ok(Outcome::Exited(0)))
         {
-            // The programs of the other ranks may fail once this one has ended, and must not count
-            // as the first failure.
+            // The programs of the other ranks may end once this one has its notice or has ended,
+            // and must not decide the result of the job.
             gang.report_failure(tenure.deadlines.grace()).await;
         }
 
-        self.end_all(child, tenure, was_ready).await;
+        if outcome.as_ref().is_err_and(RunError::is_stop) {
+            self.give_notice();
+            self.wait_for_stop_delay(child, tenure).await;
+        }
+
+        let has_ended_by_itself = child.has_ended();
+        let needed_kill = self.end_all(child, tenure, was_ready).await;
         self.exit_code = child.process.exit_code();
         if self.processes_left {
             tenure.retire().await;
@@ -213,13 +234,45 @@ impl<'a> Supervisor<'a> {
             replace_handle(child, tenure, oldest, HANDLE_TIMEOUT).await;
         }
 
-        match (outcome, self.exit_code) {
-            // The program has finished between the stop mark and its signal, so it must not be
-            // requeued.
-            (Err(error), Some(code)) if error.is_stop() && !child.was_terminated => {
-                Ok(Outcome::Exited(code))
-            }
-            (outcome, _) => outcome,
+        if let (Err(reason), Some(code)) = (&mut outcome, self.exit_code) {
+            let last_step = if has_ended_by_itself {
+                "the notice"
+            } else if needed_kill {
+                "SIGKILL"
+            } else {
+                "SIGTERM"
+            };
+            reason.explain_stop(&format!("the program ended with {code} after {last_step}"));
+        }
+        outcome
+    }
+
+    fn give_notice(&self) {
+        if let Some(Err(error)) = self.notice.as_ref().map(Notice::give) {
+            warn!("cannot create the file of {STOP_FILE_VARIABLE}: {error}");
+        }
+    }
+
+    /// Forwards signals until the program has ended or is suspended, or SIGTERM is due.
+    async fn wait_for_stop_delay(&mut self, child: &mut Running, tenure: &mut Tenure) {
+        let mut delay = self.job.stop_delay;
+        if delay.is_zero() || child.has_ended() {
+            return;
+        }
+
+        if let Some(grace) = tenure.deadlines.grace() {
+            delay = delay.min(grace * TERM_PERCENT / 100);
+        }
+        info!(target: SUMMARY_TARGET, "the program has the notice to stop; SIGTERM follows in \
+                                       {delay:?}");
+
+        // A grace can also begin during the delay.
+        let half_of_grace = tenure.wait_for_grace(TERM_PERCENT);
+        tokio::select! {
+            _ = self.next_event(child) => {}
+            () = tenure.wait_until_ending() => {}
+            () = half_of_grace => {}
+            () = sleep(delay) => {}
         }
     }
 
@@ -287,6 +340,9 @@ impl<'a> Supervisor<'a> {
                 }
             };
             program.env.extend(self.variables.clone());
+            if let Some(notice) = &self.notice {
+                notice.pass_to(&mut program);
+            }
             Program { entry, ..program }
         };
         Running::start(self.host.clone(), contained.clone(), make).map_err(|error| {
@@ -391,20 +447,6 @@ impl<'a> Supervisor<'a> {
                 ChildEvent::Suspended => self.suspend(child, tenure).await?,
             }
         };
-
-        if lost.is_stop() && !self.job.stop_delay.is_zero() {
-            let delay = self.job.stop_delay;
-            info!(target: SUMMARY_TARGET, "{lost}; delaying SIGTERM by {delay:?}");
-            let half_of_grace = tenure.wait_for_grace(TERM_PERCENT);
-            tokio::select! {
-                event = self.next_event(child) => if let ChildEvent::Ended(code) = event {
-                    return Ok(code);
-                },
-                () = tenure.wait_until_ending() => {}
-                () = half_of_grace => {}
-                () = sleep(delay) => {}
-            }
-        }
         Err(announce(lost))
     }
 
@@ -430,7 +472,9 @@ impl<'a> Supervisor<'a> {
     /// Forwards a signal, unless it is a SIGTERM that [`Drain`] holds back.
     fn forward(&mut self, child: &mut Running, received: Received) {
         let is_sigterm = received.signal == Signal::TERM && !child.process.has_sent(received);
-        if !(is_sigterm && self.drain.hold_back(received)) {
+        if is_sigterm && self.drain.hold_back(received) {
+            self.give_notice();
+        } else {
             child.forward(received);
         }
     }
@@ -481,8 +525,9 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Ends all remaining processes of the program with SIGTERM. SIGKILL follows after the stop
-    /// timeout, or when the grace of a stop by the cluster ends.
-    async fn end_all(&mut self, child: &mut Running, tenure: &mut Tenure, was_ready: bool) {
+    /// timeout, or when the grace of a stop by the cluster ends. Returns whether the program itself
+    /// needed SIGKILL.
+    async fn end_all(&mut self, child: &mut Running, tenure: &mut Tenure, was_ready: bool) -> bool {
         let end_of_grace = tenure.wait_for_grace(KILL_PERCENT);
         let have_ended = tokio::select! {
             // The program gets its SIGTERM even if the grace is already over.
@@ -491,21 +536,23 @@ impl<'a> Supervisor<'a> {
             () = end_of_grace => false,
         };
         if have_ended {
-            return;
+            return false;
         }
 
+        let needs_kill = !child.has_ended();
         warn!("killing the remaining processes of the program");
         let deadline = Instant::now() + KILL_TIMEOUT;
         let mut interval = KILL_INTERVAL;
         while Instant::now() < deadline {
             child.kill();
             if timeout(interval, child.wait_until_all_ended()).await.is_ok() {
-                return;
+                return needs_kill;
             }
             // On a busy host, one check of a container can take longer than the first interval.
             interval *= 2;
         }
         self.processes_left = true;
+        needs_kill
     }
 
     /// Sends SIGTERM, and returns whether all processes have ended within the stop timeout.
@@ -565,7 +612,30 @@ impl<'a> Supervisor<'a> {
     }
 }
 
-/// Logs why the program is about to get SIGTERM, because the error appears only after the program
+/// Corrects the outcome of a program that has ended at about the time of a stop.
+async fn settle_race_with_stop(
+    child: &mut Running,
+    tenure: &Tenure,
+    mut outcome: Result<Outcome, RunError>,
+) -> Result<Outcome, RunError> {
+    // A program that has finished before its notice must not be requeued.
+    if outcome.as_ref().is_err_and(RunError::is_stop)
+        && let Ok(Some(code)) = timeout(FINISH_CHECK_TIMEOUT, child.finished_with()).await
+    {
+        outcome = Ok(Outcome::Exited(code));
+    }
+
+    // The notice of another rank can reach the program first, through a collective operation.
+    if let (Some(gang), Ok(Outcome::Exited(0))) = (&tenure.gang, &outcome)
+        && let Some(halt) = gang.latest_halt().await
+    {
+        tenure.deadlines.share_grace(halt.grace);
+        return Err(RunError::Requested(halt.why));
+    }
+    outcome
+}
+
+/// Logs why the program is about to be stopped, because the error appears only after the program
 /// has ended. A requested stop is no cause for a warning.
 fn announce(reason: RunError) -> RunError {
     if matches!(reason, RunError::Requested(_)) {

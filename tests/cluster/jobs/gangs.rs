@@ -61,8 +61,15 @@ fn recipe(word: &str) -> &'static str {
 }
 
 impl Machine {
-    fn write(&self, user: &str, file: &str, content: &str) {
+    pub(super) fn write(&self, user: &str, file: &str, content: &str) {
         self.sh(user, &format!("cat >{file} <<'END'\n{content}\nEND\nchmod +x {file}")).ok();
+    }
+
+    pub(super) fn install_torchrun(&self) {
+        // The default of these options crashes Debian 12's torchrun. They redirect only a process
+        // that does not exist.
+        let script = "#!/bin/sh\nPET_REDIRECTS=9:1 PET_TEE=9:1 exec /usr/bin/torchrun \"$@\"";
+        self.write("root", "/run/bin/torchrun", script);
     }
 
     fn wait_for_events(&self, count: usize) -> Vec<String> {
@@ -245,15 +252,50 @@ fn preemption_of_one_rank_requeues_the_whole_gang() {
     first.settle();
 }
 
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn gang_does_not_succeed_silently_with_half_of_its_work() {
+    let (_switch, [first, _second]) = Machine::cluster_with(&["worker"], Kind::Watched);
+    let alice = |line: &str| first.cli("alice", line);
+
+    // Each machine has its own /tmp.
+    first.sh("alice", "mkdir /tmp/venv; cp /bin/true /tmp/venv").ok();
+    for (setting, cause) in [
+        ("PATH=/tmp/venv:$PATH", "it lacks /tmp/venv/true,"),
+        ("VIRTUAL_ENV=/tmp/venv", "it lacks /tmp/venv,"),
+        ("XDG_STATE_HOME=/tmp/state", "it does not share /tmp/state"),
+    ] {
+        let ran = first.sh("alice", &format!("{setting} portwarden run {GANG} -- true"));
+        ran.refused(5, &format!("cannot use w2: {cause}"));
+        ran.refused(5, "only 1 can start the job");
+    }
+
+    // Only rank 1 is evicted. Both ranks get the notice, and exit with 0.
+    let script = "echo started >>events; [ $PORTWARDEN_ATTEMPT = 2 ] && exit
+        until [ -e $PORTWARDEN_STOP_FILE ]; do sleep 0.1; done; echo saved >>events";
+    first.write("alice", "job.sh", script);
+    alice(&format!("submit t {GANG} --requeue --stop-delay 1h --timeout 3m --script job.sh"))
+        .refused(0, "runs on each of the 2 machines");
+    first.wait_for_events(2);
+    first.cli("root", "worker drain w2 --evict --reason test").ok();
+    assert_eq!(first.wait_for_events(4)[2..], ["saved", "saved"]);
+    first.cli("root", "worker uncordon w2").ok();
+
+    first.wait_for_states("t", "succeeded");
+    for shown in [alice("logs t").stdout(), alice("get t").stdout()] {
+        let shown = shown.split_whitespace().join(" ");
+        for part in ["attempt 1 on w1,w2 has ended", "0 after the notice", "never seen open"] {
+            assert!(shown.contains(part), "{part}: {shown}");
+        }
+    }
+}
+
 /// Alice runs the recipe, and Bob submits it. Only w1 has room for two ranks.
 fn train_with_two_users(kind: Kind) {
     const LIMIT: Duration = Duration::from_secs(300);
-    // The default of these options crashes Debian 12's torchrun. They redirect only a process that
-    // does not exist.
-    const TORCHRUN: &str = "#!/bin/sh\nPET_REDIRECTS=9:1 PET_TEE=9:1 exec /usr/bin/torchrun \"$@\"";
     let (_switch, machines) = Machine::cluster_with::<3>(&["node", "node"], kind);
     for machine in &machines {
-        machine.write("root", "/run/bin/torchrun", TORCHRUN);
+        machine.install_torchrun();
     }
     let first = &machines[0];
     first.cli("root", &format!("worker apply w1 {}", "--gpu memory=1GiB ".repeat(4))).ok();

@@ -130,14 +130,17 @@ fn array_of_4000_blocks_no_other_job_and_follows_update_and_stop() {
 
 #[test]
 #[ignore = "needs root and ip"]
-fn commands_of_an_operator_and_the_end_of_the_wait_reach_held_back_jobs() {
+fn stop_of_an_operator_and_the_end_of_the_wait_reach_held_back_jobs() {
     let lab = Lab::start();
     lab.alice("submit sweep --gpu 0 --array 1-600 -- true");
     lab.wait_for_rows("queue", QUEUED, "owner", "unix:alice");
-    lab.machine.cli("root", "update alice/sweep --priority -1").ok();
+    lab.machine
+        .cli("root", "update alice/sweep --priority -1")
+        .refused(0, "only the jobs 1-256 of");
     // The stop of one job admits the next one.
     lab.machine.cli("root", "stop alice/sweep-1").ok();
-    lab.wait_for_rows("queue", QUEUED, "priority", -1);
+    lab.wait_for_rows("queue", 1, "priority", 0);
+    lab.wait_for_rows("queue", QUEUED - 1, "priority", -1);
     lab.machine.cli("root", "stop alice/sweep").ok();
     lab.wait_for_rows("jobs sweep", 600, "state", "stopped");
 

@@ -629,6 +629,8 @@ class HistoryEnd:
     exit_code: Optional[int] = None
     is_upper_bound: bool = False
     """The holder did not report this end, so the instance may have ended long before `at_ms`."""
+    lost_worker_removed: bool = False
+    """An operator removed the worker by force while it was LOST."""
 
 
 @dataclass(frozen=True)
@@ -650,6 +652,7 @@ class HistoryRecord:
     end: Optional[HistoryEnd] = None
     """None: the allocation still exists."""
     stop: Optional[Stop] = None
+    array: str = ""
 
 
 @dataclass(frozen=True)

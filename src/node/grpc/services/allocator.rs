@@ -590,9 +590,14 @@ impl Simulation {
     /// before.
     ///
     /// New allocations have neither token nor version, because the real ones would differ. A dry
-    /// run also accepts uids that have expired.
+    /// run also accepts uids that have expired, except for a submitted job, whose stop is in the
+    /// same fence.
     fn run(&self, copy: &mut State) -> Result<(Vec<v1::Allocation>, bool), Status> {
-        copy.clear_fence();
+        let mut holders = self.request.claims.iter().map(|claim| &claim.holder);
+        if !holders.any(|holder| matches!(holder, table::Holder::Job(_))) {
+            copy.clear_fence();
+        }
+
         let command = self.request.command(self.confirm_within);
         let origin =
             Origin { caller: self.context.caller.principal().cloned(), ..Origin::default() };

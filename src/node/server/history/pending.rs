@@ -9,7 +9,9 @@ use std::mem;
 use std::sync::Arc;
 
 use portwarden_history::Span;
-use portwarden_table::{Authority, Command, Event, Origin, Revision, State, Worker, WorkerName};
+use portwarden_table::{
+    Authority, Command, Event, Origin, Revision, State, Worker, WorkerName, WorkerPhase,
+};
 
 use super::record::Ended;
 
@@ -23,8 +25,8 @@ pub(super) struct Pending {
     span: Span,
     ended: VecDeque<Ended>,
     bytes: usize,
-    /// The workers with GPUs as of the last revision, because a record has the capacity of its
-    /// shared GPUs.
+    /// The workers that have GPUs or are lost, as of the last revision. A record has the capacity
+    /// of its shared GPUs, and shows the removal of a lost worker.
     workers: BTreeMap<WorkerName, Arc<Worker>>,
 }
 
@@ -80,14 +82,19 @@ impl Pending {
                 _ => None,
             };
             let by = origin.caller.as_ref().map(|caller| caller.name.clone());
+            let worker = self.workers.get(&allocation.worker).cloned();
+            let lost_worker_removed = matches!(command, Command::RemoveWorker { .. })
+                && worker.as_ref().is_some_and(|worker| worker.phase == WorkerPhase::Lost);
+
             let ended = Ended {
                 allocation: allocation.clone(),
-                worker: self.workers.get(&allocation.worker).cloned(),
+                worker,
                 why: why.clone(),
                 revision,
                 at,
                 by,
                 exit_code,
+                lost_worker_removed,
             };
             self.bytes += weight(&ended);
             self.ended.push_back(ended);
@@ -111,7 +118,9 @@ impl Pending {
     }
 
     fn track(&mut self, worker: &Arc<Worker>) {
-        if !worker.gpus.is_empty() {
+        if worker.gpus.is_empty() && worker.phase != WorkerPhase::Lost {
+            self.workers.remove(&worker.name);
+        } else {
             self.workers.insert(worker.name.clone(), worker.clone());
         }
     }
@@ -189,6 +198,38 @@ mod tests {
             let stored = pending.ended.pop_back().unwrap().into_stored();
             let record = crate::history::decode_record(&stored.data).unwrap();
             assert_eq!(record.gpu_capacity_bytes, [(0, 80 << 30)].into());
+        }
+    }
+
+    #[test]
+    fn only_the_forced_removal_of_a_lost_worker_is_recorded_as_one() {
+        let (lose, remove) = (|| make::lose("w"), || make::evict("w", "it is off"));
+        for (commands, is_restored, expected) in [
+            (vec![lose(), remove()], false, true),
+            (vec![remove()], false, false),
+            (vec![lose(), make::find("w"), remove()], false, false),
+            (vec![lose(), make::force_now("a", "its machine was removed"), remove()], false, false),
+            (vec![lose(), remove()], true, false),
+        ] {
+            let mut state = State::default();
+            let mut spec = make::spec(&[("service", 10, 19)], &[]);
+            spec.identity = Some(make::booted("b"));
+            apply(&mut state, &make::ORIGIN, &make::register("w", spec));
+            apply(&mut state, &make::ORIGIN, &make::allocate(&[make::claim("a", "w").count(1)]));
+            if is_restored {
+                state = state.restored(Millis(0));
+            }
+
+            let mut pending = Pending::default();
+            pending.restart_at(&state);
+            for command in &commands {
+                let (applied, events) = apply(&mut state, &make::ORIGIN, command);
+                pending.push(&make::ORIGIN, command, applied.revision, &events);
+            }
+
+            let stored = pending.ended.pop_back().unwrap().into_stored();
+            let end = crate::history::decode_record(&stored.data).unwrap().end.unwrap();
+            assert_eq!(end.lost_worker_removed, expected, "{commands:?}");
         }
     }
 

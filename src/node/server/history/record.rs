@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use portwarden_history::{EXPORT_TERMS_MAX, Export, IndexTerm, Record, Span, Tag};
 use portwarden_proto::{peer, v1};
-use portwarden_table::{Allocation, Cause, Millis, Ports, ReleaseReason, Revision, Worker};
+use portwarden_table::{Allocation, Cause, Holder, Millis, Ports, ReleaseReason, Revision, Worker};
 use prost::Message as _;
 use prost::bytes::Bytes;
 
@@ -24,6 +24,7 @@ pub(super) struct Ended {
     pub at: Millis,
     pub by: Option<Arc<str>>,
     pub exit_code: Option<i32>,
+    pub lost_worker_removed: bool,
 }
 
 impl Ended {
@@ -40,6 +41,7 @@ impl Ended {
             reason,
             by: self.by.as_deref().unwrap_or_default().into(),
             exit_code: self.exit_code,
+            lost_worker_removed: self.lost_worker_removed,
             ..Default::default()
         };
         let record = record_of(&self.allocation, self.worker.as_ref(), Some(end));
@@ -56,6 +58,10 @@ pub fn record_of(
     let claim = &held.claim;
     let is_shared = |index| held.gpus.iter().any(|gpu| gpu.index == index && !gpu.exclusive);
     let shared = worker.iter().flat_map(|worker| &worker.gpus).filter(|gpu| is_shared(gpu.index));
+    let array = match &claim.holder {
+        Holder::Job(job) => job.array.as_ref(),
+        _ => None,
+    };
 
     v1::HistoryRecord {
         name: claim.name.as_str().into(),
@@ -73,6 +79,7 @@ pub fn record_of(
         end,
         stop: held.request_to_end().map(stop_message),
         gpu_capacity_bytes: shared.map(|gpu| (gpu.index, gpu.capacity_bytes)).collect(),
+        array: array.map(ToString::to_string).unwrap_or_default(),
     }
 }
 
@@ -108,6 +115,8 @@ pub fn owner_tag(owner: &str) -> Tag {
 }
 
 fn stored(record: &v1::HistoryRecord, data: Bytes) -> Record {
+    let names =
+        [IndexTerm::name(&record.name)].into_iter().chain(record.parents().map(IndexTerm::parent));
     let ports = record.ports.iter().flat_map(v1::PortPeriod::numbers).map(IndexTerm::port);
     let gpus = record.gpus.iter().map(|gpu| IndexTerm::gpu(gpu.index));
     let (revision, ended_ms) = record.end.as_ref().map_or((0, 0), |end| (end.revision, end.at_ms));
@@ -118,7 +127,7 @@ fn stored(record: &v1::HistoryRecord, data: Bytes) -> Record {
         ended_ms: record.granted_at_ms.max(ended_ms),
         worker: Tag::of(&record.worker),
         owner: owner_tag(&record.owner),
-        terms: [IndexTerm::name(&record.name)].into_iter().chain(ports).chain(gpus).collect(),
+        terms: names.chain(ports).chain(gpus).collect(),
         data,
     }
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_daemon::logging::{LogFormat, log_to_stderr};
-use portwarden_jobs::{State, Status, Submission, Update, View, free_elsewhere, resume};
+use portwarden_jobs::{
+    Cluster, Record, State, Status, Submission, Update, View, free_elsewhere, resume,
+};
 
 use crate::globals::Globals;
 use crate::layout::Kind::{Elastic, Fixed, Name, Optional, Remark, Wide};
@@ -33,7 +35,8 @@ and their output are kept for 30 days after their end.
 `portwarden get NAME` has the details of one job. `portwarden queue` and `list`
 show the jobs of all users.
 
-On the machine of `submit`, the command also resumes the jobs after a reboot.")]
+The command also resumes the jobs after a reboot, and lets this machine take
+them over while the machine of `submit` is down.")]
 pub struct Args {
     /// Show only these jobs, and each job of these arrays
     #[arg(value_name = "NAME")]
@@ -60,7 +63,7 @@ pub struct Args {
     )]
     priority: Option<i32>,
     /// Run a background process of the jobs; only portwarden itself passes this flag
-    #[arg(long, num_args = 2, value_names = ["ROLE", "FILE"], help_heading = "Advanced")]
+    #[arg(long, num_args = 2, value_names = ["ROLE", "FILE"], hide = true)]
     internal: Vec<PathBuf>,
 }
 
@@ -90,7 +93,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         }
         if !args.retry.is_empty() {
             retry(submission, &args, &globals).await?;
-            store.notify()?;
+            store.notify_retry()?;
         }
     }
 
@@ -106,6 +109,16 @@ async fn retry(submission: &mut Submission, args: &Args, globals: &Globals) -> a
     if args.priority.is_some() || args.time.is_some() {
         submission.check_terms(&globals.client()?, submission.indexes()[0], update).await?;
     }
+
+    // The jobs that have ended can wait again without the cluster.
+    let client = globals.client()?.with_timeout(globals.optional_timeout());
+    if Cluster::of(&client).await.is_ok_and(|cluster| !submission.spec.belongs_to(&cluster)) {
+        return Err(submission.wrong_cluster().into());
+    }
+    if let Err(error) = submission.check_for_removals(&client).await {
+        output::note(&format!("cannot check for removed machines: {error}"));
+    }
+
     let count = submission.retry(&args.retry, update, &globals.own_worker()?)?;
     let name = &submission.spec.claim().name;
     let states = args.retry.iter().join(",");
@@ -135,9 +148,12 @@ pub(crate) async fn statuses(
             output::note(&format!("cannot record the end of a job: {error}"));
         }
     }
-    resume(&store, submissions, &view.here, account::name());
+    view.has_resumed = resume(&store, submissions, &globals.seat()?, account::name());
 
-    if submissions.iter().any(Submission::is_active)
+    if submissions
+        .iter()
+        .flat_map(|submission| submission.jobs.values())
+        .any(Record::may_be_in_cluster)
         && let Err(error) = read_cluster(&mut view, submissions, globals).await
     {
         output::note(&format!("cannot read the cluster: {error}"));
@@ -147,17 +163,25 @@ pub(crate) async fn statuses(
     for submission in submissions {
         // Otherwise a job that has just ended would seem to have lost its allocation.
         submission.refresh_jobs(&submission.indexes())?;
-        jobs.push(
-            submission.jobs.keys().map(|index| view.status(submission, *index)).collect_vec(),
-        );
+        jobs.push(view.statuses(submission));
     }
     Ok(jobs)
 }
 
-/// Reads the user's requests and allocations, and mentions free GPUs on other machines.
-async fn read_cluster(view: &mut View, of: &[Submission], globals: &Globals) -> anyhow::Result<()> {
+/// Reads the user's requests and allocations, ends the jobs of removed machines, and mentions free
+/// GPUs on other machines.
+async fn read_cluster(
+    view: &mut View,
+    of: &mut [Submission],
+    globals: &Globals,
+) -> anyhow::Result<()> {
     let client = globals.client()?.with_timeout(globals.optional_timeout());
     view.read_cluster(&client, &account::prefix()).await?;
+    for submission in of.iter_mut() {
+        submission.reap_lost(&client, &view.held).await?;
+    }
+    view.read_schedulers(&client, of).await?;
+    view.read_stops(&client, of).await?;
 
     let is_queued = |name| view.queue.contains_key::<String>(&name);
     if let Some(first) =
@@ -209,8 +233,16 @@ pub(crate) fn table<'a>(rows: &'a [&'a [Status]]) -> Table<'a, &'a [Status]> {
         .column(Fixed, "TIME", |jobs| time(jobs).map(output::duration).unwrap_or_default())
         .column(Fixed, "AGE", |jobs| output::since(jobs[0].submitted_at_ms))
         .column(Wide, "SUBMITTED ON", |jobs| &jobs[0].submitted_on)
-        .column(Wide, "LOG", |jobs| jobs[0].log.display())
+        .column(Wide, "LOG", |jobs| most_urgent(jobs).log.display())
         .column(Remark, "REASON", reason)
+}
+
+/// The job that decides the log and the next step that are shown for its array.
+pub(crate) fn most_urgent(jobs: &[Status]) -> &Status {
+    let states =
+        [State::Failed, State::Interrupted, State::Running, State::Waiting, State::Stopped];
+    let by_state = || states.iter().find_map(|state| jobs.iter().find(|job| job.state == *state));
+    jobs.iter().find(|job| job.is_on_lost_worker()).or_else(by_state).unwrap_or(&jobs[0])
 }
 
 /// Shows the GPUs of a single job, or the number of GPUs that the running jobs of an array use.

@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use portwarden_client::{Client, ClientError, Keeper, WaitError};
+use portwarden_client::{Client, Keeper, WaitError};
 use portwarden_daemon::service::stop_signals;
-use portwarden_proto::v1::stop_request::Kind;
-use portwarden_proto::{Precondition, v1};
+use portwarden_jobs::is_owner;
+use portwarden_proto::v1;
 use portwarden_run::{GrantSpec, rank_name, report_places};
 use portwarden_table::WorkerName;
 use tokio::time::Instant;
-use tonic::Code;
 
 use crate::error::{conflict, failure, not_granted};
 use crate::globals::Globals;
@@ -42,6 +41,15 @@ pub struct Args {
     /// Only requests with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
+    /// Only requests whose names have this prefix
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Only requests of this user, access token or @team
+    #[arg(long)]
+    owner: Option<String>,
+    /// Only your own requests
+    #[arg(long)]
+    mine: bool,
 }
 
 // The flags that decide when a request is granted, and for how long.
@@ -100,9 +108,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let request = v1::ListQueueRequest {
         worker: args.worker.unwrap_or_default(),
         selector: args.selector.unwrap_or_default(),
+        name_prefix: args.prefix.unwrap_or_default(),
         ..Default::default()
     };
-    let requests = globals.client()?.queue(request).await?.items;
+    let mut requests = globals.client()?.queue(request).await?.items;
+    requests.retain(|request| {
+        (request.mine || !args.mine) && is_owner(args.owner.as_deref(), &request.owner)
+    });
+
     let json: Vec<_> = requests.iter().map(Request).collect();
     let rows = if globals.output == Format::Wide { requests.clone() } else { rows(&requests) };
     output::print(globals.output, &json, || table(&rows).render(globals.output))
@@ -180,72 +193,4 @@ fn to_cli_error(error: WaitError) -> anyhow::Error {
         WaitError::TimedOut(_) => not_granted(error.to_string()),
         WaitError::Removed(_) | WaitError::Lost => conflict(error.to_string()),
     }
-}
-
-/// The allocation or the waiting request that has a name.
-pub(crate) enum Named {
-    Granted(Box<v1::Allocation>),
-    Waiting(Box<v1::WaitingRequest>),
-}
-
-/// Returns the allocation or the waiting request with this name.
-pub(crate) async fn look_up(client: &Client, name: &str) -> Result<Named, ClientError> {
-    loop {
-        let refused = match client.get(name, None).await {
-            Err(ClientError::Refused(refused)) => refused,
-            found => return Ok(Named::Granted(Box::new(found?.allocation.unwrap_or_default()))),
-        };
-        let Some((uid, _)) = refused.waiting_request() else {
-            return Err(ClientError::Refused(refused));
-        };
-        let claim = v1::ClaimId { name: name.into(), uid: uid.into() };
-        // If the request has left the queue in the meantime, the loop looks the name up again.
-        if let Some(request) = client.await_request(&[claim], Duration::ZERO).await?.waiting {
-            return Ok(Named::Waiting(Box::new(request)));
-        }
-    }
-}
-
-/// Takes requests out of the queue. Returns the names of the removed ones, and the allocations of
-/// those that were granted before they could be removed. `kind_for` takes the array of a request.
-pub(crate) async fn remove(
-    client: &Client,
-    requests: &[v1::WaitingRequest],
-    reason: &str,
-    kind_for: impl Fn(Option<&str>) -> Kind,
-) -> Result<(Vec<String>, Vec<v1::Allocation>), ClientError> {
-    let (mut removed, mut granted) = (Vec::new(), Vec::new());
-    // Remove the requests from the back. If the first one left first, the next would be granted its
-    // reserved GPUs.
-    for request in requests.iter().rev() {
-        let kind = kind_for(request.array());
-        match client.stop_as(kind, request.name(), request.ticket, reason).await {
-            Ok(_) => removed.extend(request.names.iter().cloned()),
-            Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => {
-                granted.extend(allocations_of(client, request).await?);
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok((removed, granted))
-}
-
-/// Returns the allocations of a request that has left the queue.
-pub(crate) async fn allocations_of(
-    client: &Client,
-    request: &v1::WaitingRequest,
-) -> Result<Vec<v1::Allocation>, ClientError> {
-    let mut found = Vec::new();
-    for name in &request.names {
-        match client.get(name, None).await {
-            Err(error) if error.code() == Some(Code::NotFound) => {}
-            response => found.extend(response?.allocation),
-        }
-    }
-    // Another request may have taken these names since. The uid identifies the first allocation of
-    // this request, and the other allocations of its gang have the same token.
-    let token =
-        found.first().filter(|first| first.uid == request.uid).map(|first| first.first_token);
-    found.retain(|held| Some(held.first_token) == token);
-    Ok(found)
 }

@@ -4,6 +4,8 @@
 //! This file turns the flags into a [`JobSpec`]. [`portwarden_run`] does the work, and
 //! `to_exit_code` maps its errors to exit codes.
 
+pub(crate) mod sections;
+
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::time::Duration;
@@ -11,6 +13,7 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue};
 use portwarden_client::Client;
 use portwarden_daemon::logging::{LogFormat, log_to_stderr};
+use portwarden_jobs::names::{Named, look_up};
 use portwarden_jobs::{JobError, LogSettings, Plan, Spec, free_elsewhere, run_attached};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{PRIVATE_LABEL, v1};
@@ -19,12 +22,12 @@ use portwarden_run::{
 };
 use portwarden_table::{InstanceName, limits};
 use tonic::codegen::http::uri::PathAndQuery;
-use tracing::info;
+use tracing::{info, warn};
 
+use self::sections::Sections as _;
 use crate::error::{NOTHING_FITS, conflict, exit_with, failure, not_granted, timed_out, usage};
-use crate::everyday::queue::{self, Named, RankFlags};
+use crate::everyday::queue::RankFlags;
 use crate::globals::Globals;
-use crate::names::User;
 use crate::scheduler::allocate::ClaimFlags;
 use crate::{account, output, parse};
 
@@ -44,6 +47,7 @@ const NAME_STEM_BYTES: usize = 32;
 #[derive(Debug, clap::Args)]
 #[command(
     mut_group("some-ports", |group| group.arg("grant")),
+    with_sections("gpus gpu-memory cpus memory time anywhere nodes worker ports port"),
     override_usage = "portwarden run [OPTIONS] [NAME] -- <CMD>...",
     after_long_help = "Examples:
   portwarden run --gpus 1 -- python train.py
@@ -67,7 +71,7 @@ program have ended.
 If the ports or GPUs are busy, `run` waits for its turn, and prints its place
 and the reason. Ctrl-C leaves the queue; `portwarden queue` shows it.
 
-A job that requests nothing gets one CPU. Unless you have set OMP_NUM_THREADS,
+A job without GPUs and ports gets one CPU. Unless you have set OMP_NUM_THREADS,
 it is --cpus divided by the number of GPUs. A program above its --memory gets a
 warning, and is the first that the kernel kills if the machine runs out of
 memory. portwarden itself kills nothing for memory.
@@ -77,6 +81,10 @@ it. If the cluster stops the program (time, idleness, preemption or eviction),
 SIGKILL comes at the end of the quota's grace of 5m, or after a shorter
 --stop-timeout. --stop-delay can take half of the grace. Unless you have set
 TORCH_ELASTIC_SHUTDOWN_TIMEOUT, it lets torchrun wait as long for its workers.
+
+Each stop begins with a notice: the file $PORTWARDEN_STOP_FILE appears, and
+SIGTERM follows after --stop-delay. After the notice, even the exit code 0 is no
+success. A container needs `-v {stop_dir}:{stop_dir} -e PORTWARDEN_STOP_FILE`.
 
 If NAME is a `portwarden hold` of yours, the program runs in it, with its time
 limit and priority. The hold stays afterwards, unless the job was asked to stop
@@ -154,8 +162,7 @@ pub struct Args {
         value_name = "TOKEN",
         value_parser = parse::FencingToken,
         requires = "name",
-        conflicts_with_all = ["ClaimFlags", "RankFlags", "nodes", "private", "requeue"],
-        help_heading = "Advanced"
+        conflicts_with_all = ["ClaimFlags", "RankFlags", "nodes", "private", "requeue"]
     )]
     grant: Option<u64>,
 }
@@ -166,7 +173,6 @@ pub struct Args {
     mut_arg("worker", |arg| arg.help(
         "Worker to run on; another machine is reached with ssh [default: this machine]"
     )),
-    mut_arg("gpu", |arg| arg.help_heading(None::<&'static str>)),
 )]
 pub struct JobFlags {
     /// Name of the job; that of a Unix user gets a prefix, as in alice/train [default: the
@@ -184,21 +190,20 @@ pub struct JobFlags {
     anywhere: bool,
     /// Run on N machines at once, as for torchrun; each has --gpus, and the first has the ports.
     /// This implies --anywhere
-    #[arg(long, value_name = "N", conflicts_with = "private", help_heading = "Several machines")]
+    #[arg(long, value_name = "N", conflicts_with = "private")]
     #[arg(value_parser = parse::up_to(limits::CLAIMS_MAX as u32))]
     nodes: Option<u32>,
     /// The program serves only this machine, as a notebook on 127.0.0.1 does: keep it out of
     /// service discovery. This sets the label portwarden/private=true, and keeps other users out
     /// only under `up --enforce`
-    #[arg(long, help_heading = "Startup")]
+    #[arg(long)]
     private: bool,
     /// Number of other ports to try if a port is in use
     #[arg(
         long,
         value_name = "N",
         default_value_t = 10,
-        value_parser = clap::value_parser!(u32).range(0..=i64::from(limits::SWAPS_MAX)),
-        help_heading = "Startup"
+        value_parser = clap::value_parser!(u32).range(0..=i64::from(limits::SWAPS_MAX))
     )]
     retries: u32,
     /// TTL of the lease, which is renewed while the program runs (1s to 24h)
@@ -206,13 +211,12 @@ pub struct JobFlags {
         long,
         value_name = "DURATION",
         default_value = "30s",
-        value_parser = parse::duration,
-        help_heading = "Lease"
+        value_parser = parse::duration
     )]
     lease_ttl: Duration,
     /// Keep or stop the program if the lease cannot be renewed. Without an agent, its ports are
     /// granted again when the lease expires [default: keep if the worker has an agent, else stop]
-    #[arg(long, value_name = "ACTION", help_heading = "Lease")]
+    #[arg(long, value_name = "ACTION")]
     #[arg(value_parser = parse::choice(["keep", "stop"], [OnLeaseLost::Keep, OnLeaseLost::Stop]))]
     on_lease_lost: Option<OnLeaseLost>,
     /// Timeout for the program to listen on its ports, and to pass --ready (1s to 24h)
@@ -220,28 +224,27 @@ pub struct JobFlags {
         long,
         value_name = "DURATION",
         default_value = "1h",
-        value_parser = parse::duration,
-        help_heading = "Startup"
+        value_parser = parse::duration
     )]
     start_timeout: Duration,
     /// Give up if the ports and GPUs are not available after this time (0s to 365d) [default: wait
     /// in the queue without a limit, and retry transient errors for 90s]
-    #[arg(long, value_name = "DURATION", value_parser = parse::wait, help_heading = "Queue")]
+    #[arg(long, value_name = "DURATION", value_parser = parse::wait)]
     wait: Option<Duration>,
     #[command(flatten)]
     rank: RankFlags,
     /// After a preemption or an eviction, wait for the next turn and start the program again
-    #[arg(long, help_heading = "Queue")]
+    #[arg(long)]
     requeue: bool,
     /// Name or id of the container that the program starts
-    #[arg(long, value_name = "NAME", conflicts_with = "cgroup", help_heading = "Containers")]
+    #[arg(long, value_name = "NAME", conflicts_with = "cgroup")]
     container: Option<String>,
     /// Cgroup of the processes that the program starts, as a path below the root of the cgroup file
     /// system
-    #[arg(long, value_name = "PATH", help_heading = "Containers")]
+    #[arg(long, value_name = "PATH")]
     cgroup: Option<String>,
     /// Ports on which the program must listen before the allocation is confirmed
-    #[arg(long, default_value = "all", help_heading = "Startup")]
+    #[arg(long, default_value = "all")]
     #[arg(value_parser = parse::choice(
         ["all", "any", "none"],
         [Ready::All, Ready::Any, Ready::Started],
@@ -253,18 +256,16 @@ pub struct JobFlags {
         long,
         value_name = "PATH",
         value_parser = http_path,
-        requires = "some-ports",
-        help_heading = "Startup"
+        requires = "some-ports"
     )]
     ready: Option<PathAndQuery>,
-    /// Delay of SIGTERM to the program after `portwarden stop`, a preemption or SIGTERM to `run`,
-    /// in which load balancers can remove the instance (0s to 24h)
+    /// Time between the notice to stop ($PORTWARDEN_STOP_FILE appears) and SIGTERM, in which a
+    /// training can save, and load balancers can remove a server (0s to 24h)
     #[arg(
         long,
         value_name = "DURATION",
         default_value = "0s",
-        value_parser = parse::stop_delay,
-        help_heading = "Advanced"
+        value_parser = parse::stop_delay
     )]
     stop_delay: Duration,
     /// Time between SIGTERM and SIGKILL when `run` stops the program or its remaining processes (1s
@@ -272,20 +273,19 @@ pub struct JobFlags {
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = parse::duration,
-        help_heading = "Advanced"
+        value_parser = parse::duration
     )]
     stop_timeout: Option<Duration>,
     /// Leave CUDA_VISIBLE_DEVICES or ROCR_VISIBLE_DEVICES unchanged if no GPU of that vendor is
     /// granted
-    #[arg(long, help_heading = "Advanced")]
+    #[arg(long)]
     all_gpus_visible: bool,
     /// Log level (error, warn, info, debug or trace) or filter [default: warnings, and one line
     /// with the allocation; with -v: info]
-    #[arg(long, value_name = "LEVEL", help_heading = "Logging")]
+    #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
     /// Format of the log lines
-    #[arg(long, value_enum, value_name = "FORMAT", default_value_t, help_heading = "Logging")]
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t)]
     log_format: LogFormat,
     /// The program and its arguments, in which {port} is replaced
     #[arg(last = true, required = true, value_name = "CMD")]
@@ -324,7 +324,7 @@ async fn request_and_run(args: JobFlags, globals: Globals) -> anyhow::Result<()>
         claim.placement.clone_from(&here);
     }
     let client = globals.patient_client()?;
-    claim.name = User::of(&globals, &client).await?.name_for_claim(&claim.name);
+    claim.name = account::user(&globals, &client).await?.name_for_claim(&claim.name);
 
     // The ranks of a gang are connected through the files of a plan, even if there is only one.
     let needs_plan = anywhere || job.grant.nodes.is_some();
@@ -383,7 +383,7 @@ pub(crate) fn to_spec(job: JobSpec, log: LogSettings, globals: &Globals) -> anyh
 
 async fn mention_other_machines(client: Client, claim: v1::Claim) {
     tokio::time::sleep(HINT_DELAY).await;
-    if let Ok(Named::Waiting(_)) = queue::look_up(&client, &claim.name).await
+    if let Ok(Named::Waiting(_)) = look_up(&client, &claim.name).await
         && let Some(hint) = free_elsewhere(&client, &claim).await
     {
         info!(target: run::SUMMARY_TARGET, "{hint}");
@@ -393,6 +393,7 @@ async fn mention_other_machines(client: Client, claim: v1::Claim) {
 pub(crate) fn to_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec> {
     let job = to_unchecked_job(args, globals)?;
     run::check_command(&job.command, &job.grant.claim).map_err(usage)?;
+    mention_accelerate(&job);
     Ok(job)
 }
 
@@ -405,7 +406,7 @@ fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec
         if anywhere { args.claim } else { args.claim.or_worker(|| globals.own_worker())? };
 
     let mut claim = flags.claim(name)?;
-    if claim.ports.is_empty() && claim.gpus.is_none() && claim.memory_bytes == 0 {
+    if claim.ports.is_empty() && claim.gpus.is_none() {
         claim.cpus = claim.cpus.max(1);
     }
     claim.program = program_name(&args.command[0]);
@@ -471,6 +472,20 @@ fn mention_gpu_index(claim: &v1::Claim) {
     }
 }
 
+/// Warns of an `accelerate launch` whose command does not name the rank of its machine.
+fn mention_accelerate(job: &JobSpec) {
+    let line = job.command.join(OsStr::new(" ")).to_string_lossy().to_lowercase();
+    if job.grant.nodes > Some(1)
+        && line.contains("accelerate launch")
+        && !line.contains("node_rank")
+    {
+        warn!(
+            "`accelerate launch` ignores the ranks of --nodes, and trains an independent copy on \
+             each machine; start the same script with `torchrun` instead"
+        );
+    }
+}
+
 /// Checks the claim of a job with `--nodes`, and adds the rendezvous port unless `--port master=…`
 /// has.
 fn prepare_gang(claim: &mut v1::Claim, nodes: u32) -> anyhow::Result<()> {
@@ -508,6 +523,10 @@ pub(crate) fn with_tip(
         None if !is_run || words.iter().any(|word| word == "--" || word == "--script") => {
             return error;
         }
+        None if subcommand.is_some_and(|command| command.get_name() == "submit") => {
+            "put `--` before the program, as in `--gpus 1 -- python3 train.py`, or pass a script \
+             as `--script job.sh`"
+        }
         None => "put `--` before the program, as in `--gpus 1 -- python3 train.py`",
     };
     error.remove(ContextKind::SuggestedSubcommand);
@@ -517,7 +536,7 @@ pub(crate) fn with_tip(
 
 fn equivalent_of(command: &str) -> Option<&'static str> {
     Some(match command {
-        "sbatch" => "use `portwarden submit --gpus 1 -- ./job.sh`",
+        "sbatch" => "use `portwarden submit --gpus 1 --script job.sh`",
         "srun" | "salloc" => "use `portwarden run --anywhere --gpus 1 -- bash`",
         "squeue" | "sacct" | "ps" => {
             "`portwarden jobs` shows your jobs; `list` and `queue` show those of all users"

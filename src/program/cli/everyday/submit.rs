@@ -9,12 +9,13 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 
 use itertools::Itertools as _;
-use portwarden_jobs::{Array, Dependency, INDEX, Plan, Script, Spec};
+use portwarden_jobs::{Array, Dependency, INDEX, Plan, Script, Spec, may_still_run};
 use rustix::fs::{FileType, fstat};
 use serde_json::json;
 use tracing::warn;
 
 use crate::error::{conflict, usage};
+use crate::everyday::run::sections::Sections as _;
 use crate::everyday::run::{check_executable, start_log, to_job, to_spec};
 use crate::globals::Globals;
 use crate::{account, output};
@@ -28,16 +29,16 @@ const CONTINUATIONS_MAX: u32 = 1000;
     mut_arg("requeue", |arg| arg.help(
         "Start a job again after a preemption, an eviction or a reboot has interrupted it"
     )),
-    mut_arg("port", |arg| arg.help_heading("Advanced")),
-    mut_arg("gpu", |arg| arg.help_heading("Advanced")),
     mut_arg("command", |arg| arg.required(false).required_unless_present("script")),
+    with_sections("gpus gpu-memory cpus memory time anywhere nodes array after script"),
     override_usage = "portwarden submit [OPTIONS] [NAME] <--script <FILE>|-- <CMD>...>",
     after_long_help = "Examples:
   portwarden submit --gpus 1 -- python train.py
   portwarden submit sweep --gpus 1 --array 1-200 --anywhere \\
     -- python train.py --seed {i}
   portwarden submit eval --after sweep --gpus 1 -- python eval.py
-  portwarden submit --gpus 1 --time 24h --continue 5 -- python train.py
+  portwarden submit --gpus 1 --time 24h --continue 5 --stop-delay 2m \\
+    -- python train.py
   portwarden submit --gpus 1 --script job.sh -- --seed 7
 
 The command prints the name, such as alice/sweep, and returns. Each job runs
@@ -49,9 +50,10 @@ A job reads its files when it starts. Only the script of --script is copied now;
 it runs with the interpreter of its #! line, or else with bash. #SBATCH lines
 have no effect, and the command prints the flags that replace them.
 
-With --continue, a job that reaches its time limit gets SIGTERM, can save for
-the quota's grace of 5m, and joins the end of the queue, whatever its exit code
-is. PORTWARDEN_ATTEMPT is 1 at the first start, 2 at the second, and so on.
+At its time limit, a job gets a notice: the file $PORTWARDEN_STOP_FILE appears.
+SIGTERM follows after --stop-delay, so the job can save first. With --continue,
+it then joins the end of the queue, whatever its exit code is.
+PORTWARDEN_ATTEMPT is 1 at the first start, 2 at the second, and so on.
 
 `portwarden jobs` shows the jobs, `logs` their output, and `stop` ends them. You
 can leave out your user name there. The jobs of an array are named sweep-1,
@@ -61,8 +63,9 @@ sweep-2 and so on, and have their index in {i} and PORTWARDEN_ARRAY_INDEX. Write
 An array avoids a GPU or a machine on which three consecutive jobs fail at
 once, while others run well. Single jobs try it again later.
 
-Only this machine starts the jobs. After its reboot, waiting jobs continue with
-your next `submit` or `jobs`, or at boot after `loginctl enable-linger`.
+This machine starts the jobs. After its reboot, waiting jobs continue with your
+next `submit` or `jobs`, or at boot after `loginctl enable-linger`. While it is
+down, another machine takes over once a job ends there, or you run `jobs` there.
 
 Other machines must share the current directory and ~/.local/state, and `ssh`
 must reach them without a prompt or an agent. The command names those that fail.
@@ -78,17 +81,20 @@ pub struct Args {
     #[arg(long, value_name = "INDEXES")]
     array: Option<Array>,
     /// Stop the rest of the array once this many jobs have failed; jobs that have started continue
-    #[arg(long, value_name = "N", requires = "array", help_heading = "Advanced")]
+    #[arg(long, value_name = "N", requires = "array")]
     max_fails: Option<NonZero<usize>>,
     /// Start only after these jobs have succeeded; otherwise the job fails without a start
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     after: Vec<String>,
+    /// Start only after these jobs have ended, even if some have failed or were stopped
+    #[arg(long, value_name = "NAME", value_delimiter = ',', help_heading = "Queue")]
+    after_any: Vec<String>,
     /// After the time limit, wait for the next turn and start again, up to N times (0 to 1000)
-    #[arg(long = "continue", value_name = "N", default_value_t = 0, help_heading = "Queue")]
+    #[arg(long = "continue", value_name = "N", default_value_t = 0)]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(CONTINUATIONS_MAX)))]
     continuations: u32,
     /// Run a copy of this script, or of stdin for -; the words after -- are its arguments
-    #[arg(long, value_name = "FILE", help_heading = "Startup")]
+    #[arg(long, value_name = "FILE")]
     script: Option<PathBuf>,
 }
 
@@ -112,7 +118,10 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     job.grant.claim.name.clone_from(&name);
 
     // An earlier job may still have to build the program.
-    if args.after.is_empty() && !job.command[0].to_string_lossy().contains(INDEX) {
+    if args.after.is_empty()
+        && args.after_any.is_empty()
+        && !job.command[0].to_string_lossy().contains(INDEX)
+    {
         check_executable(&job.command[0])?;
     }
 
@@ -123,11 +132,20 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     spec.max_fails = args.max_fails;
     spec.script = script;
     mention_index_in_script(&spec);
-    for name in args.after.iter().map(|name| account::qualify(name)) {
-        spec.after.push(Dependency { id: store.find(&name)?.id(), name });
+    mention_script_of_ranks(&spec);
+    for (names, may_fail) in [(&args.after, false), (&args.after_any, true)] {
+        for name in names.iter().map(|name| account::qualify(name)) {
+            spec.after.push(Dependency { id: store.find(&name)?.id(), name, may_fail });
+        }
     }
 
     let mut plan = Plan::new(&client, spec, anywhere).await?;
+    // The scheduler of an earlier job with this name may have died with that job's machine.
+    if let Ok(mut earlier) = store.find(&name)
+        && let Some(lost) = earlier.check_for_removals(&client).await?.first()
+    {
+        return Err(conflict(format!("{}; choose another name meanwhile", may_still_run(lost))));
+    }
     store.check_name(&plan.spec)?;
     let existing = client.get(&name, None).await.ok().and_then(|found| found.allocation);
     if existing.is_some_and(|held| held.is_hold()) {
@@ -189,6 +207,17 @@ fn mention_index_in_script(spec: &Spec) {
         || spec.job.command.iter().any(|word| word.to_string_lossy().contains(INDEX));
     if text.contains(INDEX) && !has_index {
         warn!("{INDEX} is not replaced inside a script; use $PORTWARDEN_ARRAY_INDEX there");
+    }
+}
+
+/// Warns that each rank runs the whole script, unless the script distinguishes the ranks.
+fn mention_script_of_ranks(spec: &Spec) {
+    let (Some(script), Some(nodes @ 2..)) = (&spec.script, spec.nodes()) else { return };
+    if !String::from_utf8_lossy(&script.text).contains("NODE_RANK") {
+        warn!(
+            "the whole script runs on each of the {nodes} machines, unlike under sbatch; put a \
+             step that must run once into `if [ $NODE_RANK = 0 ]`, or into a job of its own"
+        );
     }
 }
 

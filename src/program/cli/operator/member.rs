@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{conflict, not_found, repeatable};
 use crate::globals::Globals;
-use crate::operator::worker::{still_held, wait_until_empty};
-use crate::{output, parse};
+use crate::operator::worker::{still_held, wait_until_empty, warn_before_removal};
+use crate::{output, parse, question};
 
 /// Pause between two requests for the state of a learner.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -76,7 +76,8 @@ error contains the position of the node in the log.")]
 
 With a name, the command removes the whole machine, also one without a node. It
 drains the worker, removes the member and the worker, and revokes their
-certificates.
+certificates. With --force, the machine must be off: the submitted jobs of a
+LOST worker are interrupted, and those with --requeue start again elsewhere.
 
 With an id, it removes the node, and revokes the certificates that `portwarden
 up` has issued to it. The worker and its allocations stay. This also succeeds if
@@ -217,6 +218,14 @@ async fn remove_machine(
     force: bool,
     deadline: Instant,
 ) -> anyhow::Result<Vec<v1::Member>> {
+    if force {
+        // The command has no --yes, so a script only gets the warning.
+        let held = warn_before_removal(client, &name).await?;
+        if held.iter().any(|held| held.job().is_some()) && question::has_terminal() {
+            question::ask(&format!("worker {name} has submitted jobs"), "Is the machine off?")?;
+        }
+    }
+
     let mut removed = client.machine_remove(&name, force).await;
     if let Err(ClientError::Refused(refused)) = &removed
         && refused.is_for(Precondition::WorkerInUse)

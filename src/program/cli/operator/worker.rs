@@ -11,15 +11,15 @@ use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Filter};
 use portwarden_grpc::worker_spec;
 use portwarden_proto::v1;
-use portwarden_proto::v1::WorkerPhase::{Cordoned, Draining, Ready, Unverified};
+use portwarden_proto::v1::WorkerPhase::{Cordoned, Draining, Lost, Ready, Unverified};
 use portwarden_table::{WorkerName, limits};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::{repeatable, timed_out, usage};
 use crate::everyday::queue;
-use crate::everyday::stop;
 use crate::globals::Globals;
+use crate::layout::wrap;
 use crate::output::{Format, json_objects};
 use crate::scheduler::allocate::{list_or_key, read};
 use crate::{output, parse, question};
@@ -123,7 +123,10 @@ pub struct Drain {
 The command succeeds if the worker does not exist any more. A worker that still
 holds allocations is not removed (exit code 4). With --force these allocations
 are released too, although their programs may still run. The command asks before
-it does that; scripts must give --yes.")]
+it does that; scripts must give --yes.
+
+The machine must be off. The forced removal of a LOST worker interrupts its
+submitted jobs, and those with --requeue start again on other machines.")]
 pub struct Remove {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
@@ -400,7 +403,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         }
         Args::Remove(args) => return remove(&client, args, globals.output).await,
         Args::Drain(args) => return drain(&client, args, &globals).await,
-        Args::Get(Named { name }) => client.worker_get(&name, None).await,
+        Args::Get(Named { name }) => return get(&client, &name, globals.output).await,
         Args::Cordon(Named { name }) => client.worker_set_phase(&name, Cordoned).await,
         Args::Uncordon(Named { name }) => client.worker_set_phase(&name, Ready).await,
         Args::Quarantine(Quarantine { name: worker, resources, reason }) => {
@@ -420,6 +423,38 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let worker = response.map_err(repeatable)?.worker.unwrap_or_default();
     let text = || output::worker_text(&worker, globals.output);
     output::print(globals.output, &output::Worker(&worker), text)
+}
+
+async fn get(client: &Client, name: &str, format: Format) -> anyhow::Result<()> {
+    let worker = client.worker_get(name, None).await?.worker.unwrap_or_default();
+    let mut text = output::worker_text(&worker, format);
+
+    if format != Format::Json && [worker.phase(), worker.phase_before()].contains(&Draining) {
+        match last_eviction(client, name).await {
+            Ok(Some(stop)) => {
+                let line = format!("its programs were {stop} ({} ago)", output::since(stop.at_ms));
+                text += &format!("\n{}", wrap(&line, format.width()));
+            }
+            Ok(None) => {}
+            Err(error) => output::note(&format!("cannot read the reason of the drain: {error}")),
+        }
+    }
+    output::print(format, &output::Worker(&worker), || text)
+}
+
+/// The cluster keeps the reason of a drain only in the stop marks of the evicted allocations.
+async fn last_eviction(client: &Client, worker: &str) -> Result<Option<v1::Stop>, ClientError> {
+    /// A draining worker gets no new allocations, so the evicted ones are its latest.
+    const SEARCHED_RECORDS: usize = 100;
+
+    let filter = v1::HistoryFilter { worker: worker.into(), ..Default::default() };
+    let records = client.history(filter, SEARCHED_RECORDS).await?.items;
+    let last_grant_ms = records.iter().map(|record| record.granted_at_ms).max().unwrap_or(0);
+
+    let stops = records.into_iter().filter_map(|record| record.stop);
+    let evictions = stops
+        .filter(|stop| stop.cause() == v1::stop::Cause::Evicted && stop.at_ms >= last_grant_ms);
+    Ok(evictions.max_by_key(|stop| stop.at_ms))
 }
 
 fn print_all(workers: &[v1::Worker], format: Format) -> anyhow::Result<()> {
@@ -454,7 +489,8 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
     let Remove { name, force, reason, yes } = args;
     let mut held = Vec::new();
     let response = if force {
-        held = allocations_on(client, &name).await?.into_iter().map(|a| a.name).collect();
+        held =
+            warn_before_removal(client, &name).await?.into_iter().map(|held| held.name).collect();
         if !yes && !held.is_empty() {
             let count = held.len();
             let names = first_names(&held);
@@ -479,6 +515,36 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
     })
 }
 
+/// Says what a forced removal does to the submitted jobs of a worker, and returns all its
+/// allocations.
+pub(crate) async fn warn_before_removal(
+    client: &Client,
+    name: &str,
+) -> Result<Vec<v1::Allocation>, ClientError> {
+    let held = allocations_on(client, name).await?;
+    let jobs = held.iter().filter(|held| held.job().is_some());
+    let jobs = first_names(&jobs.map(|held| held.name.clone()).collect_vec());
+    if jobs.is_empty() {
+        return Ok(held);
+    }
+
+    let phase = client.worker_get(name, None).await?.worker.unwrap_or_default().phase();
+    let effect = if phase == Lost {
+        format!("its removal interrupts {jobs}, and a job with --requeue would otherwise run twice")
+    } else {
+        format!(
+            "it is {} and not LOST, so its removal does not requeue {jobs}",
+            phase.as_str_name()
+        )
+    };
+    output::note(&format!("the machine {name} must be off; {effect}"));
+
+    if let Some(alive) = held.iter().find(|held| held.supervised) {
+        output::note(&format!("{} still has its lease, so {name} may be running", alive.name));
+    }
+    Ok(held)
+}
+
 async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Result<()> {
     let Drain { name, evict, reason, wait } = args;
     let deadline = Instant::now() + globals.timeout();
@@ -486,9 +552,15 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
     if evict {
         let held = allocations_on(client, &name).await?;
         let reason = reason.unwrap_or_default();
-        stop::mark(client, &held, &reason, |_| v1::stop_request::Kind::Evict)
-            .await
-            .map_err(repeatable)?;
+        portwarden_jobs::mark_to_stop(
+            client,
+            &held,
+            &reason,
+            |_| v1::stop_request::Kind::Evict,
+            output::note,
+        )
+        .await
+        .map_err(repeatable)?;
     }
 
     let request = v1::ListQueueRequest { worker: name.clone(), ..Default::default() };

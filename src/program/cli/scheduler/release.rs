@@ -11,18 +11,19 @@
 use clap::ArgGroup;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use portwarden_client::{Client, ClientError};
+use portwarden_jobs::Targets;
+use portwarden_jobs::names::find_to_change;
 use portwarden_proto::v1::release_request::Authority;
 use portwarden_proto::{Precondition, v1};
 use portwarden_table::InstanceName;
 use serde::Serialize;
 
 use crate::error::fenced_by;
-use crate::everyday::list::{self, SELECTION, Selection};
+use crate::everyday::list::{self, SELECTION, SelectionFlags};
 use crate::globals::Globals;
-use crate::names::{User, find_to_change};
 use crate::output::{Format, json_objects};
-use crate::targets::Found;
-use crate::{output, parse};
+use crate::targets::ask;
+use crate::{account, output, parse};
 
 /// Number of release requests in flight at the same time.
 const RELEASES_AT_ONCE_MAX: usize = 32;
@@ -84,7 +85,7 @@ pub struct Args {
     #[arg(long)]
     yes: bool,
     #[command(flatten, next_help_heading = "Selection")]
-    selection: Selection,
+    selection: SelectionFlags,
 }
 
 json_objects! {
@@ -105,7 +106,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     // A token belongs to exactly the name with which it was granted.
     let name = match args.token {
         Some(_) => name,
-        None => find_to_change(&client, &User::of(&globals, &client).await?, &name).await?.name,
+        None => {
+            find_to_change(&client, &account::user(&globals, &client).await?, &name).await?.name
+        }
     };
 
     let force = Authority::Force(v1::Force { reason: args.reason });
@@ -147,12 +150,13 @@ async fn release_selected(
     Args { selection, dry_run, yes, now, .. }: Args,
     format: Format,
 ) -> anyhow::Result<()> {
-    let found = Found { held: selection.changeable(client, false).await?, ..Found::default() };
+    let held = selection.to_selection(false).changeable(client).await?;
+    let found = Targets { held, ..Targets::default() };
     if dry_run {
         return list::print(format, &found.held);
     }
     if !yes {
-        found.ask("Release them?", format)?;
+        ask(&found, "Release them?", format)?;
     }
 
     let calls = found.held.iter().map(|held| async move {

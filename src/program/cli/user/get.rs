@@ -6,7 +6,8 @@
 use itertools::Itertools as _;
 use portwarden_client::Client;
 use portwarden_daemon::logging::{LogFormat, log_to_stderr};
-use portwarden_jobs::{State, Status, Submission};
+use portwarden_jobs::Submission;
+use portwarden_jobs::names::{self, InCluster};
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 use serde::Serialize;
@@ -16,7 +17,6 @@ use crate::error::not_found;
 use crate::everyday::{jobs, queue};
 use crate::globals::Globals;
 use crate::layout::Kind::Wide;
-use crate::names::{self, InCluster, User};
 use crate::output::Format;
 use crate::{account, output, parse};
 
@@ -42,11 +42,11 @@ pub struct Args {
 
 pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let user = User::of(&globals, &client).await?;
-    let found = find(&client, &user, &name).await;
+    let user = account::user(&globals, &client).await?;
+    let found = names::find_to_show(&client, &user, &name).await;
     let Ok(submission) = account::find_jobs(&name) else {
         let found = match found? {
-            found if found.is_empty() => find_of_other_user(&client, &user, &name).await?,
+            found if found.is_empty() => names::find_of_other_user(&client, &user, &name).await?,
             found => found,
         };
         return print_public(&client, &found, &globals).await;
@@ -68,26 +68,6 @@ pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
         return print_own(&name, submission, details, &globals).await;
     }
     print_public(&client, &found, &globals).await
-}
-
-async fn find(client: &Client, user: &User, name: &str) -> anyhow::Result<InCluster> {
-    let own = user.own(name);
-    for name in [&own, name].into_iter().dedup() {
-        let found = InCluster::instance(client, name).await?;
-        if !found.is_empty() {
-            return Ok(found);
-        }
-    }
-    Ok(InCluster::find(client, &own).await?)
-}
-
-async fn find_of_other_user(client: &Client, user: &User, name: &str) -> anyhow::Result<InCluster> {
-    let mut all = InCluster::of_all_users(client, name).await?;
-    match all.len() {
-        0 => Err(names::explain_absence(client, user, name).await),
-        1 => Ok(all.remove(0)),
-        _ => Err(names::ambiguous(name, all.iter().map(|found| &found.name))),
-    }
 }
 
 /// An allocation, and the host memory that it uses.
@@ -160,10 +140,17 @@ async fn print_own(
         [job] if job.name == name => (json!(job), spec.job_of(submission.indexes()[0]).command),
         _ => (json!({ "name": name, "jobs": jobs }), spec.job.command.clone()),
     };
-    let next_step = most_urgent(&jobs).next_step(name);
+    let next_step = jobs::most_urgent(&jobs).next_step(name);
     json["command"] = command.iter().map(|word| word.to_string_lossy()).collect();
     json["directory"] = json!(spec.directory);
     json["next_step"] = json!(next_step);
+    let mut attempts = Vec::new();
+    if let [index] = submission.indexes()[..] {
+        let endings = submission.endings(index)?;
+        json["attempts"] = json!(endings);
+        // The other lines already show the end of a job that has started only once.
+        attempts.extend(endings.iter().filter(|_| jobs[0].attempt > 1).map(ToString::to_string));
+    }
     if let (Value::Object(fields), Value::Object(more)) = (&mut json, json!(details)) {
         fields.extend(more);
     }
@@ -182,18 +169,12 @@ async fn print_own(
             .column(Wide, "DIRECTORY", |_| spec.directory.display())
             .column(Wide, "NEXT STEP", |_| &next_step)
             .describe(Format::Wide);
+        let job = job + &output::section("ATTEMPTS", &attempts, globals.output);
         match &details {
             Some(details) => format!("{job}\n\n{}", text(details, globals)),
             None => job,
         }
     })
-}
-
-/// The job that decides the next step of its array.
-fn most_urgent(jobs: &[Status]) -> &Status {
-    let states =
-        [State::Failed, State::Interrupted, State::Running, State::Waiting, State::Stopped];
-    states.iter().find_map(|state| jobs.iter().find(|job| job.state == *state)).unwrap_or(&jobs[0])
 }
 
 /// Shows the columns of `list -o wide` and further details, each on a line.
@@ -205,14 +186,22 @@ fn text(details: &Details<'_>, globals: &Globals) -> String {
             format!("{} granted, {} used", output::bytes(granted), output::bytes(used))
         }
     };
-    let has_uid = globals.verbose || globals.output == Format::Wide;
+    // Only the client that holds an allocation needs its token, and for a job that is portwarden.
+    let held = details.held.0;
+    let hidden: &[&str] = if globals.verbose || globals.output == Format::Wide {
+        &[]
+    } else if held.job().is_some() || held.requester().is_some() {
+        &["UID", "TOKEN", "VERSION", "LEASE"]
+    } else {
+        &["UID"]
+    };
     let deadline = |a: &v1::Allocation| match (a.phase(), a.confirm_within_ms) {
         _ if a.uncollected => String::new(),
         (v1::Phase::Reserved, ms @ 1..) => format!("{} of its last change", output::duration(ms)),
         _ => String::new(),
     };
 
-    output::allocations([details.held.0])
+    output::allocations([held])
         .column(Wide, "MEMORY", memory)
         .column(Wide, "SLOT", |a| &a.slot)
         .column(Wide, "TIME LIMIT", |a| output::time_limit(a.time_ms))
@@ -222,6 +211,7 @@ fn text(details: &Details<'_>, globals: &Globals) -> String {
         .column(Wide, "HANDLE", |a| a.handle().map(ToString::to_string).unwrap_or_default())
         .column(Wide, "REPLACED PORTS", |a| output::unless_zero(a.swaps.into()))
         .column(Wide, "ACCESS", |a| portwarden_run::tunnel_advice(a).unwrap_or_default())
-        .column(Wide, "UID", |a| if has_uid { a.uid.as_str() } else { "" })
+        .column(Wide, "UID", |a| &a.uid)
+        .without(hidden)
         .describe(Format::Wide)
 }

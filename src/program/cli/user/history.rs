@@ -1,27 +1,26 @@
 //! `portwarden history`: shows who held ports and GPUs in the past, as records or as sums.
 
+use std::collections::BTreeMap;
 use std::num::NonZero;
 
 use itertools::Itertools as _;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Timestamp, civil};
 use portwarden_client::Client;
+use portwarden_jobs::names::find_in_history;
 use portwarden_probes::wall_clock_ms;
-use portwarden_proto::v1;
 use portwarden_proto::v1::sum_history_request::Group;
+use portwarden_proto::{RANK_LABEL, v1};
 use portwarden_table::{InstanceName, WorkerName};
 
-use crate::error::usage;
+use crate::error::{conflict, usage};
 use crate::globals::Globals;
 use crate::layout::Kind::{Elastic, Fixed, Name, Remark, Wide};
 use crate::layout::Table;
-use crate::names::{User, ambiguous};
 use crate::output::{self, Format, json_objects, non_empty};
-use crate::parse;
+use crate::{account, parse};
 
 const DEFAULT_PERIOD_MS: u64 = 24 * 3600 * 1000;
-/// The number of records in which the command looks for the users of a bare name.
-const SEARCHED_RECORDS: usize = 100_000;
 const HOUR_MS: f64 = 3_600_000.0;
 
 #[derive(Debug, clap::Args)]
@@ -65,12 +64,18 @@ pub struct Args {
     /// Only allocations that held this GPU
     #[arg(long, value_name = "INDEX")]
     gpu: Option<u8>,
-    /// Only allocations with this name
+    /// Only this instance, job or array
     #[arg(long, value_parser = parse::name::<InstanceName>)]
     name: Option<String>,
     /// Only allocations of this user, access token or @team
     #[arg(long)]
     owner: Option<String>,
+    /// Only your own allocations
+    #[arg(long)]
+    mine: bool,
+    /// Only allocations whose names have this prefix
+    #[arg(long)]
+    prefix: Option<String>,
     /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k,
     /// !k
     #[arg(long, value_parser = parse::selector)]
@@ -98,6 +103,7 @@ json_objects! {
     Record(r: v1::HistoryRecord) {
         name, uid, owner, worker,
         program: non_empty(&r.program),
+        array: non_empty(&r.array),
         labels,
         ports: r.ports.iter().map(PortPeriod).collect_vec(),
         gpus: r.gpus.iter().map(output::Gpu).collect_vec(),
@@ -113,7 +119,7 @@ json_objects! {
 
     End(e: v1::HistoryEnd) {
         at_ms, revision, cause, reason: non_empty(&e.reason), by: non_empty(&e.by), exit_code,
-        is_upper_bound,
+        is_upper_bound, lost_worker_removed,
     }
 }
 
@@ -144,12 +150,19 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         selector: args.selector.unwrap_or_default(),
         with_gpus: false,
         any_prefix: false,
+        with_parts: true,
+        name_prefix: args.prefix.unwrap_or_default(),
+        mine: args.mine,
     };
 
     let client = globals.client()?;
     let format = globals.output;
+    if filter.mine || !filter.name_prefix.is_empty() {
+        check_versions(&client).await?;
+    }
     if !filter.name.is_empty() && !filter.name.contains('/') {
-        filter.name = full_name(&client, &User::of(&globals, &client).await?, &filter).await?;
+        filter.name =
+            find_in_history(&client, &account::user(&globals, &client).await?, &filter).await?;
     }
 
     let (is_empty, gaps) = match args.sum {
@@ -159,7 +172,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             (found.items.is_empty(), found.gaps)
         }
         None => {
-            let found = client.history(filter, args.limit as usize).await?;
+            let mut found = client.history(filter, args.limit as usize).await?;
+            share_stops(&mut found.items);
             print_records(format, &found.items)?;
             if found.is_truncated {
                 output::note(&format!("more than {} allocations match; see --limit", args.limit));
@@ -178,25 +192,30 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the name that a bare one stands for: that of this user, that of a scheduler, or that of
-/// the only user who has it.
-async fn full_name(
-    client: &Client,
-    user: &User,
-    filter: &v1::HistoryFilter,
-) -> anyhow::Result<String> {
-    let bare = &filter.name;
-    for name in [user.own(bare), bare.clone()] {
-        let exact = v1::HistoryFilter { name: name.clone(), ..filter.clone() };
-        if !client.history(exact, 1).await?.items.is_empty() {
-            return Ok(name);
-        }
+/// Copies the stop mark of a rank to the other ranks of its attempt that were still running. The
+/// mark has ended them too, although their programs may have exited with 0.
+fn share_stops(records: &mut [v1::HistoryRecord]) {
+    let attempt = |rank: &v1::HistoryRecord| (rank.token, rank.uid.clone());
+    let ranks =
+        records.iter_mut().filter(|record| record.labels.contains_key(RANK_LABEL)).collect_vec();
+    let stops: BTreeMap<_, _> =
+        ranks.iter().filter_map(|rank| Some((attempt(rank), rank.stop.clone()?))).collect();
+
+    for rank in ranks.into_iter().filter(|rank| rank.stop.is_none()) {
+        let end_ms = rank.end.as_ref().map_or(u64::MAX, |end| end.at_ms);
+        rank.stop = stops.get(&attempt(rank)).filter(|stop| stop.at_ms <= end_ms).cloned();
     }
-    let any = v1::HistoryFilter { any_prefix: true, ..filter.clone() };
-    let records = client.history(any, SEARCHED_RECORDS).await?.items;
-    match records.iter().map(|record| &record.name).sorted().dedup().at_most_one() {
-        Ok(name) => Ok(name.unwrap_or(bare).clone()),
-        Err(names) => Err(ambiguous(bare, names)),
+}
+
+/// Fails if a node would ignore `--mine` and `--prefix`, and so return the records of everybody.
+async fn check_versions(client: &Client) -> anyhow::Result<()> {
+    match client.members().await?.iter().find(|member| member.version.starts_with("0.4.")) {
+        Some(old) => Err(conflict(format!(
+            "node {} runs version {}, which has neither --mine nor --prefix; upgrade it, or use \
+             --owner and --name",
+            old.id, old.version
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -303,6 +322,7 @@ fn outcome(record: &v1::HistoryRecord) -> String {
             (_, Some(code)) => return format!("exit code {code}"),
             ("released", _) if end.by == record.granted_by => return "released".into(),
             ("released", _) => "released",
+            _ if end.lost_worker_removed => "lost, and forced out",
             ("forced", _) => "forced out",
             _ => "reclaimed",
         };

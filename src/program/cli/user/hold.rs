@@ -16,9 +16,8 @@ use crate::error::exit_with;
 use crate::everyday::queue::RankFlags;
 use crate::everyday::run::{generated_name, start_log, to_exit_code};
 use crate::globals::Globals;
-use crate::names::User;
 use crate::scheduler::allocate::ClaimFlags;
-use crate::{output, parse};
+use crate::{account, output, parse};
 
 /// The request of a killed command leaves the queue after this time.
 const WAITING_LEASE_TTL: Duration = Duration::from_secs(30);
@@ -64,7 +63,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.patient_client()?;
 
     let name = args.name.unwrap_or_else(|| generated_name("hold".as_ref()));
-    let full_name = User::of(&globals, &client).await?.name_for_claim(&name);
+    let full_name = account::user(&globals, &client).await?.name_for_claim(&name);
     let claim = args.claim.or_worker(|| globals.own_worker())?.claim(full_name)?;
     let claim = v1::Claim { program: "hold".into(), ..claim };
     let held = match run::hold(&client, args.rank.grant(claim, args.wait, WAITING_LEASE_TTL)).await

@@ -16,6 +16,7 @@ use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Filter, Follow};
 use portwarden_daemon::service::stop_signals;
 use portwarden_identity::is_user_name;
+use portwarden_jobs::names::{self, InCluster, Named, User, qualify_for};
 use portwarden_proto::{discover, v1};
 use portwarden_table::{InstanceName, PortName, Revision};
 use serde::Serialize;
@@ -25,9 +26,7 @@ use tonic::Code;
 
 use self::template::Template;
 use crate::error::{not_found, timed_out};
-use crate::everyday::queue::{self, Named};
 use crate::globals::Globals;
-use crate::names::{InCluster, User};
 use crate::{account, output, parse};
 
 /// Pause after a failed read.
@@ -152,7 +151,7 @@ impl Query {
         let named = |name| Query { name: Some(name), ..self.clone() };
         match &self.owner {
             Some(owner) if is_user_name(owner) => {
-                vec![named(account::qualify_for(owner, &name)), self]
+                vec![named(qualify_for(owner, &name)), self]
             }
             // A job has precedence even before it is in the queue.
             _ if account::find_jobs(&name).is_ok_and(|jobs| jobs.is_active()) => {
@@ -230,7 +229,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 
     if template.is_none() && !wait {
         let client = globals.client()?;
-        let meanings = query.meanings(&User::of(&globals, &client).await?);
+        let meanings = query.meanings(&account::user(&globals, &client).await?);
         // Without an instance, the error describes the name as it was typed.
         let query = choose(&client, &meanings).await?.unwrap_or(&meanings[meanings.len() - 1]);
         return print(&look_up(&client, query).await?, &globals);
@@ -240,7 +239,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let started = Instant::now();
     globals.wait_for_up(limit).await?;
     let client = globals.patient_client()?;
-    let meanings = query.meanings(&User::of(&globals, &client).await?);
+    let meanings = query.meanings(&account::user(&globals, &client).await?);
 
     let (publisher, mut current) = watch::channel(None);
     let consume = async {
@@ -271,7 +270,7 @@ async fn choose<'a>(
         return Ok(Some(only));
     }
     for (rank, query) in meanings.iter().enumerate() {
-        match queue::look_up(client, query.name.as_deref().unwrap_or_default()).await {
+        match names::look_up(client, query.name.as_deref().unwrap_or_default()).await {
             Ok(Named::Granted(held)) if query.accepts_owner(&held) => return Ok(Some(query)),
             // The user's own instance is meant also while it waits.
             Ok(Named::Waiting(_)) if rank == 0 => return Ok(Some(query)),
@@ -311,7 +310,7 @@ async fn look_up(client: &Client, query: &Query) -> anyhow::Result<Vec<Instance>
 
     let mut why = query.describe_absence(&copy);
     if let Some(name) = &query.name
-        && let Ok(Named::Waiting(request)) = queue::look_up(client, name).await
+        && let Ok(Named::Waiting(request)) = names::look_up(client, name).await
     {
         why = request.to_string();
     }

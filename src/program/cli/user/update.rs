@@ -1,20 +1,18 @@
 //! `portwarden update`: changes the time limit or the priority of waiting requests and allocations.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::ArgGroup;
 use itertools::Itertools as _;
-use portwarden_client::{Client, ClientError};
-use portwarden_jobs::{State, Update};
-use portwarden_proto::{Precondition, v1};
+use portwarden_jobs::{Unreached, Update, UpdateReport};
+use portwarden_proto::v1;
 use serde_json::json;
 
 use crate::error::{CONFLICT, with_hint};
 use crate::everyday::queue;
 use crate::globals::Globals;
-use crate::targets::{Found, Targets};
-use crate::{output, parse};
+use crate::targets::TargetFlags;
+use crate::{account, output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -26,7 +24,8 @@ use crate::{output, parse};
 
 The time still counts from the grant, so a limit that has already passed stops
 the program. The first limit of a running program counts from now. Your quota
-limits both values, unless you are an operator.
+limits both values, unless you are an operator. Of another user's array, you
+reach only the jobs that run or are in the queue, and the command says which.
 
 Without a name, the command changes every allocation and request that matches
 the other flags. It shows them and asks first; scripts must pass --yes. If some
@@ -40,31 +39,22 @@ pub struct Args {
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse::priority)]
     priority: Option<i32>,
     #[command(flatten)]
-    targets: Targets,
+    targets: TargetFlags,
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let mut found = args.targets.find(&client, "Update them?", &globals).await?;
+    let user = account::user(&globals, &client).await?;
+    let targets = args.targets.find(&client, &user, "Update them?", globals.output).await?;
 
-    // The records change first, so that the scheduler does not mistake this command for that of an
-    // operator.
-    let (recorded, mut errors) = update_records(&client, &mut found, &args).await;
-    let (jobs, unchanged): (Vec<_>, Vec<_>) =
-        found.unqueued().into_iter().partition(|name| recorded.contains(name));
-
-    let mut results = Vec::new();
-    for request in &found.waiting {
-        results.extend(update_request(&client, request, &args).await);
-    }
-    for held in &found.held {
-        results.push(client.update(&held.name, held.token, args.time, args.priority).await);
-    }
-    let (updated, refusals): (Vec<_>, Vec<_>) = results.into_iter().partition_result();
-    errors.extend(refusals.into_iter().map(anyhow::Error::from));
-
+    let update = Update { priority: args.priority, time_ms: args.time.map(parse::ms) };
+    let UpdateReport { updated, jobs, unchanged, unreached, mut errors } =
+        targets.update(&client, update).await?;
     if !updated.is_empty() || !jobs.is_empty() || errors.is_empty() {
-        print(globals.output, &updated, &jobs)?;
+        print(globals.output, &updated, &jobs, &unreached)?;
+        for array in &unreached {
+            output::note(&array.to_string());
+        }
     }
 
     // Only one error can be returned, so the others are printed here.
@@ -73,7 +63,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         output::note(&error.to_string());
     }
     if let Some(error) = last {
-        return Err(error);
+        return Err(error.into());
     }
 
     if let Some(first) = unchanged.first() {
@@ -91,6 +81,7 @@ fn print(
     format: output::Format,
     updated: &[v1::UpdateAllocationResponse],
     jobs: &[String],
+    unreached: &[Unreached],
 ) -> anyhow::Result<()> {
     let allocations =
         updated.iter().flat_map(|response| &response.allocation).unique_by(|held| &held.name);
@@ -99,6 +90,7 @@ fn print(
         "allocations": allocations.clone().map(output::Allocation).collect_vec(),
         "waiting": requests.clone().map(queue::Request).collect_vec(),
         "jobs": jobs,
+        "unreached": unreached,
     });
 
     output::print(format, &json, || {
@@ -114,49 +106,6 @@ fn print(
         }
         if lines.is_empty() { "no allocation is selected".into() } else { lines.join("\n") }
     })
-}
-
-/// Updates the records of the user's jobs that have no grant yet. Returns their names, and the
-/// errors.
-async fn update_records(
-    client: &Client,
-    found: &mut Found,
-    args: &Args,
-) -> (BTreeSet<String>, Vec<anyhow::Error>) {
-    let update = Update { priority: args.priority, time_ms: args.time.map(parse::ms) };
-    let granted: BTreeSet<_> = found.held.iter().map(|held| &held.name).collect();
-
-    let mut names = BTreeSet::new();
-    let mut errors = Vec::new();
-    for submission in &mut found.submitted {
-        let mut waiting = submission.in_state(State::Waiting);
-        waiting.retain(|index| !granted.contains(&submission.spec.name_of(*index)));
-        match submission.update(client, &waiting, update).await {
-            Ok(updated) => {
-                names.extend(updated.iter().map(|index| submission.spec.name_of(*index)))
-            }
-            Err(error) => errors.push(error.into()),
-        }
-    }
-    (names, errors)
-}
-
-/// Updates a waiting request, or its allocations if it was granted in the meantime.
-async fn update_request(
-    client: &Client,
-    request: &v1::WaitingRequest,
-    &Args { time, priority, .. }: &Args,
-) -> Vec<Result<v1::UpdateAllocationResponse, ClientError>> {
-    let first = client.update(request.name(), request.ticket, time, priority).await;
-    if matches!(&first, Err(ClientError::Refused(why)) if why.is_for(Precondition::Token))
-        && let Ok(granted) = queue::allocations_of(client, request).await
-        && !granted.is_empty()
-    {
-        let updates =
-            granted.iter().map(|held| client.update(&held.name, held.token, time, priority));
-        return futures::future::join_all(updates).await;
-    }
-    vec![first]
 }
 
 fn line(name: &str, priority: i32, time_ms: u64, remaining_ms: Option<u64>) -> String {

@@ -529,7 +529,7 @@ mod tests {
     use crate::up_toml;
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         options: Options,
         #[command(flatten)]
@@ -537,7 +537,7 @@ mod tests {
     }
 
     fn machine(flags: &str, data_dir: &Path) -> anyhow::Result<Machine> {
-        let line = Line::try_parse_from(format!("up {flags}").split_whitespace())?;
+        let line = CommandLine::try_parse_from(format!("up {flags}").split_whitespace())?;
         Machine::new(&line.settings, &line.options, data_dir)
     }
 

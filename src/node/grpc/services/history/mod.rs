@@ -50,6 +50,10 @@ struct Filter {
     gpu: Option<u32>,
     name: Option<InstanceName>,
     any_prefix: bool,
+    with_parts: bool,
+    name_prefix: String,
+    /// [`HistoryQuery::page`] checks this condition, because it has the caller.
+    mine: bool,
     /// A record matches if it has one of these owners, or if the list is empty.
     owners: Vec<String>,
     selector: Selector,
@@ -88,6 +92,9 @@ impl Filter {
             gpu: filter.gpu,
             name: (!name.is_empty()).then(|| convert::instance(name)).transpose()?,
             any_prefix: filter.any_prefix,
+            with_parts: filter.with_parts,
+            name_prefix: filter.name_prefix.clone(),
+            mine: filter.mine,
             owners,
             selector: convert::selector(&filter.selector)?,
             with_gpus: filter.with_gpus,
@@ -107,14 +114,16 @@ impl Filter {
             periods.any(|p| p.numbers().contains(&port) && self.overlaps(p.from_ms, p.until_ms))
         };
         let has_name = |name: &InstanceName| {
-            let prefix = record.name.strip_suffix(name.as_str());
-            prefix
-                .is_some_and(|prefix| prefix.is_empty() || self.any_prefix && prefix.ends_with('/'))
+            let parents = record.parents().filter(|_| self.with_parts);
+            let names = parents.chain([record.name.as_str()]);
+            let mut prefixes = names.filter_map(|full| full.strip_suffix(name.as_str()));
+            prefixes.any(|prefix| prefix.is_empty() || self.any_prefix && prefix.ends_with('/'))
         };
 
         self.overlaps(record.granted_at_ms, record.end.as_ref().map_or(0, |end| end.at_ms))
             && self.worker.as_ref().is_none_or(|worker| worker.as_str() == record.worker)
             && self.name.as_ref().is_none_or(has_name)
+            && record.name.starts_with(&self.name_prefix)
             && (self.owners.is_empty() || self.owners.contains(&record.owner))
             && self.port.is_none_or(had_port)
             && (self.gpu.is_none() && !self.with_gpus || self.gpus(record).next().is_some())
@@ -216,7 +225,7 @@ impl HistoryQuery {
     async fn page<T: Default + Send + 'static>(
         self: &Arc<HistoryQuery>,
         api: &Api,
-        &Context { deadline, .. }: &Context,
+        &Context { deadline, ref caller, .. }: &Context,
         mut add: impl FnMut(&mut T, v1::HistoryRecord) -> bool + Send + 'static,
     ) -> Result<(T, PageEnd), Failure> {
         let node = api.node();
@@ -237,13 +246,17 @@ impl HistoryQuery {
         node.history().flush(needed, deadline).await?;
 
         let search = self.clone();
+        let caller = caller.principal().map(|caller| caller.name.clone()).unwrap_or_default();
         let history = node.history().clone();
         let built = api.inner.builders.run(deadline, move || {
             let mut page = T::default();
             let mut walk = |reader: Option<&Reader>| {
                 let walk =
                     Walk { filter: &search.filter, view: &view, reader, revision: cursor.revision };
-                walk.page(cursor.position.clone(), needed, |record| add(&mut page, record))
+                walk.page(cursor.position.clone(), needed, |record| {
+                    let is_excluded = search.filter.mine && record.granted_by != *caller;
+                    is_excluded || add(&mut page, record)
+                })
             };
             let end = if history.is_enabled() {
                 history.read(|reader| walk(Some(reader)))
@@ -328,7 +341,7 @@ impl Walk<'_> {
     /// The allocations of the first page's revision that still exist, by name.
     fn in_table(&self, after: Option<&InstanceName>) -> impl Iterator<Item = v1::HistoryRecord> {
         let name = self.filter.name.as_ref().filter(|_| !self.filter.any_prefix);
-        let prefix = name.map_or("", |name| name.as_str());
+        let prefix = name.map_or(self.filter.name_prefix.as_str(), |name| name.as_str());
         let held = match self.filter.worker.as_ref().and_then(|name| self.view.worker(name)) {
             Some(worker) => Either::Left(self.view.allocations_on(worker, after)),
             None => Either::Right(self.view.allocations_named(prefix, after)),

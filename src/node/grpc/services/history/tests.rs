@@ -65,6 +65,29 @@ fn filter_needs_all_its_conditions() {
 }
 
 #[test]
+fn name_of_an_array_or_a_job_matches_its_parts() {
+    let rank = v1::HistoryRecord {
+        name: "alice/sweep-3.rank1".into(),
+        array: "alice/sweep".into(),
+        labels: [(portwarden_proto::RANK_LABEL.into(), "1".into())].into(),
+        ..record()
+    };
+    let namesake = v1::HistoryRecord { name: rank.name.clone(), ..record() };
+    for (json, expected) in [
+        (r#"{"name": "alice/sweep"}"#, [false, false]),
+        (r#"{"name": "alice/sweep", "with_parts": true}"#, [true, false]),
+        (r#"{"name": "alice/sweep-3", "with_parts": true}"#, [true, false]),
+        (r#"{"name": "sweep", "with_parts": true}"#, [false, false]),
+        (r#"{"name": "sweep", "with_parts": true, "any_prefix": true}"#, [true, false]),
+        (r#"{"name_prefix": "alice/sw"}"#, [true, true]),
+        (r#"{"name_prefix": "sw"}"#, [false, false]),
+    ] {
+        let filter = filter(json).unwrap();
+        assert_eq!([&rank, &namesake].map(|record| filter.matches(record)), expected, "{json}");
+    }
+}
+
+#[test]
 fn record_that_ends_before_its_grant_matches_the_time_between() {
     let stepped = v1::HistoryRecord { granted_at_ms: 9000, ..record() };
     let matches_at = |ms: u64| {

@@ -31,7 +31,7 @@
 //!
 //! | the samples show | for | result | proven after |
 //! |---|---|---|---|
-//! | the ports are closed, the GPUs are vacant, and no handle is alive | a preemptible allocation in any phase, after the grace of its stop | reclaimed | [`GONE_SAMPLES`] |
+//! | the ports are closed, the GPUs are vacant, and no handle is alive | a preemptible allocation, or a plain one of a Unix user with a time limit, in any phase, after the grace of its stop | reclaimed | [`GONE_SAMPLES`] |
 //! | its cgroup is empty, and the GPUs are vacant | an allocation of `run` on an enforced worker | reclaimed | one sample |
 //! | the process or container has ended | an allocation with a liveness handle | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a released allocation without a handle that the agent can see | reclaimed | [`GONE_SAMPLES`] |
@@ -268,7 +268,7 @@ pub(super) struct WorkerEvidence {
     /// Allocations that show no sign of life and to which no rule applies, with their tokens and
     /// since when.
     unprovable: BTreeMap<InstanceName, (Token, Instant)>,
-    /// The end of each [`Allocation::preemption_grace`], counted from the first sample after the
+    /// The end of each [`State::reclaim_grace`], counted from the first sample after the
     /// stop.
     grace_ends: BTreeMap<(InstanceName, Token), Instant>,
     /// For each quarantined port that is closed: when its quarantine began, and the number of
@@ -832,7 +832,7 @@ impl WorkerEvidence {
                 self.seen_open.insert(held.name().clone(), held.first_token);
             }
 
-            let is_past_grace = held.preemption_grace().is_some_and(|grace| {
+            let is_past_grace = state.reclaim_grace(held).is_some_and(|grace| {
                 let key = (held.name().clone(), held.first_token);
                 let end = *grace_ends.get(&key).unwrap_or(&(now + Duration::from_millis(grace.0)));
                 self.grace_ends.insert(key, end);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use portwarden_daemon::logging::{LogFormat, log_to_stderr};
-use portwarden_jobs::{Order, Service, deliver, schedule};
+use portwarden_jobs::{Action, Order, Seat, Service, deliver, resume_after_attempt, schedule};
 use portwarden_run::RunError;
 
 use crate::account;
@@ -21,14 +21,14 @@ pub async fn run(role: &Path, file: &Path, globals: Globals) -> anyhow::Result<(
     match role.to_str() {
         Some(SCHEDULE) => {
             log_to_stderr("warn", LogFormat::Text)?;
-            let service = Service::at(file);
+            let service = Service::at(file)?;
             let Some(connection) = service.connection()? else { return Ok(()) };
             let globals = globals.with_connection(connection);
             globals.wait_for_up(Duration::MAX).await?;
             schedule(service, globals.patient_client()?, account::prefix(), Box::new(deliver))
                 .await?;
         }
-        Some("receive") => Order::receive(file, account::name())?,
+        Some("receive") => Order::receive(file)?,
         // The sender shows the last line, so the error must have no hint.
         Some("execute") => execute(file, globals).await.map_err(|error| anyhow!("{error:#}"))?,
         _ => return Err(usage("--internal: the role must be schedule, receive or execute")),
@@ -39,10 +39,17 @@ pub async fn run(role: &Path, file: &Path, globals: Globals) -> anyhow::Result<(
 async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
     let (order, submission) = Order::read(file)?;
     start_log(&submission.spec.log)?;
-    let connection = &submission.spec.connection;
-    let connection = if order.is_remote { connection.elsewhere() } else { connection.clone() };
-    let client = globals.with_connection(connection).patient_client()?;
-    Ok(portwarden_jobs::execute(client, order, submission, report).await?)
+    let globals = globals.with_connection(order.connection(&submission.spec));
+
+    let is_attempt = matches!(order.action, Action::Start { .. }) && !submission.spec.is_attached;
+    let here = Seat { worker: order.worker.clone(), connection: globals.connection()? };
+    let (dir, spec) = (submission.dir.clone(), submission.spec.clone());
+    portwarden_jobs::execute(globals.patient_client()?, order, submission, report).await?;
+
+    if is_attempt {
+        resume_after_attempt(&dir, &spec, &here, account::name());
+    }
+    Ok(())
 }
 
 fn report(error: RunError) -> u8 {

@@ -29,12 +29,12 @@ const EQUIVALENTS: [(&str, &str); 23] = [
     ("-N --nodes", "--nodes N"),
     ("-t --time", "--time H:MM:SS"),
     ("-a --array", "--array INDEXES"),
-    ("-d --dependency", "--after NAME"),
+    ("-d --dependency", "--after NAME, or --after-any NAME for afterany"),
     ("-w --nodelist", "--worker NAME"),
     ("-x --exclude", "--selector '@worker!=NAME'"),
     ("-p --partition -C --constraint", "--selector LABEL=VALUE, or --gpu-model"),
     ("--requeue", "--requeue, or --continue N for the time limit"),
-    ("--signal", "the SIGTERM at the time limit, with --continue N"),
+    ("--signal", "$PORTWARDEN_STOP_FILE, with --stop-delay and --continue N"),
     ("-o --output -e --error", "`portwarden logs NAME`"),
     ("-D --chdir", "`cd` before `submit`"),
     ("SLURM_ARRAY_TASK_ID", "$PORTWARDEN_ARRAY_INDEX"),
@@ -46,6 +46,9 @@ const EQUIVALENTS: [(&str, &str); 23] = [
     ("SLURM_NODEID SLURM_PROCID", "$NODE_RANK, with --nodes"),
     ("SLURM_NODELIST SLURM_JOB_NODELIST", "$MASTER_ADDR for the first machine, with --nodes"),
 ];
+
+const SRUN_ADVICE: &str = "instead of srun, start the program directly; with --nodes, the job \
+                           already runs on each machine";
 
 /// Warns if the command, a file that it names, or the script of `--script` was written for Slurm.
 pub fn warn_of_slurm(command: &[OsString], script: Option<&Script>) {
@@ -92,7 +95,7 @@ fn read(path: &Path) -> Option<String> {
     (!bytes.contains(&0)).then(|| String::from_utf8_lossy(&bytes).into())
 }
 
-/// Returns one line for each option and variable of Slurm in a text.
+/// Returns one line for each option and variable of Slurm in a text, and one for `srun`.
 fn advice(text: &str) -> Vec<String> {
     let directives = text.lines().filter_map(|line| line.trim_start().strip_prefix("#SBATCH"));
     let words = directives.flat_map(|line| line.split_whitespace().take_while(|word| *word != "#"));
@@ -110,12 +113,28 @@ fn advice(text: &str) -> Vec<String> {
             None => format!("{shown} has no equivalent"),
         }
     };
-    options.chain(variables).unique().map(line).collect()
+    let srun = text.lines().any(has_srun).then(|| SRUN_ADVICE.into());
+    options.chain(variables).unique().map(line).chain(srun).collect()
+}
+
+/// Whether a line has the command `srun` outside of a comment.
+fn has_srun(line: &str) -> bool {
+    let words = line.split(|c: char| c.is_whitespace() || ";&|(`\"'".contains(c));
+    let mut code = words.take_while(|word| !word.starts_with('#'));
+    code.any(|word| word == "srun" || word.ends_with("/srun"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn srun_is_found_only_as_a_word_of_the_code() {
+        for script in ["srun train\necho done", "cd x&&/usr/bin/srun -n $# a", "RUN='srun -l'"] {
+            assert_eq!(advice(script), [SRUN_ADVICE], "{script}");
+        }
+        assert!(advice("# srun train\n./jsrun srun.log # or srun").is_empty());
+    }
 
     #[test]
     fn each_option_and_variable_is_named_once() {

@@ -3,18 +3,33 @@
 //! For alice, `train` means `alice/train`, or else a scheduler's `train`. It never means
 //! `bob/train`, except in the commands that only show something.
 
+use std::time::Duration;
+
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
 use portwarden_identity::is_user_name;
 use portwarden_proto::v1;
 use portwarden_run::rank_of;
-use portwarden_table::InstanceName;
+use portwarden_table::{InstanceName, Owner};
 use tonic::Code;
 
-use crate::account;
-use crate::error::not_found;
-use crate::everyday::queue::{self, Named};
-use crate::globals::Globals;
+use crate::cluster::Cluster;
+use crate::error::{JobError, Result};
+use crate::spec::{Connection, Spec};
+use crate::store::Store;
+use crate::submission::Submission;
+
+/// The number of records in which `history` looks for the users of a bare name.
+const SEARCHED_RECORDS: usize = 100_000;
+
+/// Adds the prefix of a caller to a name without one.
+pub fn qualify_for(caller: &str, name: &str) -> String {
+    if name.contains('/') {
+        name.into()
+    } else {
+        format!("{}/{name}", Owner::of(Some(caller)).short())
+    }
+}
 
 /// The user who runs this command.
 pub struct User {
@@ -23,34 +38,75 @@ pub struct User {
     /// Whether the cluster has this name for the caller. With a token, a certificate or no
     /// identity, only submitted jobs get the prefix.
     pub is_unix_user: bool,
+    /// The name of the local account as a caller. Submitted jobs have its prefix.
+    pub account: String,
+    /// An account without a readable home directory has no jobs.
+    pub store: Option<Store>,
+    /// The settings with which the command reaches its cluster.
+    pub connection: Connection,
+    /// Shows a remark while the command runs.
+    pub note: fn(&str),
 }
 
 impl User {
-    pub async fn of(globals: &Globals, client: &Client) -> anyhow::Result<User> {
-        let is_unix_user = globals.is_unix_user()?;
-        let mut caller = account::caller();
-        // In a rootless container, only the cluster has the true account. The next request reports
-        // an outage.
-        if is_unix_user
-            && let Ok(name) =
-                client.failing_fast().with_timeout(globals.optional_timeout()).caller().await
+    /// Takes the name of a Unix user from the cluster. In a rootless container, only the cluster
+    /// has the true account. An outage is left for the next request to report.
+    pub async fn identified_by(mut self, client: &Client) -> User {
+        if self.is_unix_user
+            && let Ok(name) = client.caller().await
             && is_user_name(&name)
         {
-            caller = name;
+            self.caller = name;
         }
-        Ok(User { caller, is_unix_user })
+        self
+    }
+
+    /// Returns the user's latest job or array with this name, of any cluster.
+    pub(crate) fn find_jobs(&self, name: &str) -> Option<Submission> {
+        self.store.as_ref()?.find(&qualify_for(&self.account, name)).ok()
+    }
+
+    /// Whether a submission certainly belongs to the cluster of this command.
+    pub(crate) fn has_submitted_to(&self, cluster: &Cluster, spec: &Spec) -> bool {
+        let has_same_address = self.connection.endpoints == spec.connection.endpoints
+            && self.connection.client_config == spec.connection.client_config;
+        spec.cluster.as_ref().map_or(has_same_address, |own| cluster.continues(own))
     }
 
     /// Adds the user's prefix to a name without one. An account such as `_apt` cannot begin a name,
     /// and so has no prefix.
     pub fn own(&self, name: &str) -> String {
-        let own = account::qualify_for(&self.caller, name);
+        let own = qualify_for(&self.caller, name);
         if InstanceName::parse(&own).is_ok() { own } else { name.into() }
     }
 
     /// The name of a new `run` or hold.
     pub fn name_for_claim(&self, name: &str) -> String {
         if self.is_unix_user { self.own(name) } else { name.into() }
+    }
+}
+
+/// The allocation or the waiting request that has a name.
+pub enum Named {
+    Granted(Box<v1::Allocation>),
+    Waiting(Box<v1::WaitingRequest>),
+}
+
+/// Returns the allocation or the waiting request with this name.
+pub async fn look_up(client: &Client, name: &str) -> Result<Named, ClientError> {
+    loop {
+        let refused = match client.get(name, None).await {
+            Err(ClientError::Refused(refused)) => refused,
+            found => return Ok(Named::Granted(Box::new(found?.allocation.unwrap_or_default()))),
+        };
+        let Some((uid, _)) = refused.waiting_request() else {
+            return Err(ClientError::Refused(refused));
+        };
+        let claim = v1::ClaimId { name: name.into(), uid: uid.into() };
+        // If the request has left the queue in the meantime, the loop looks the name up again.
+        if let Some(request) = client.await_request(&[claim], Duration::ZERO).await?.waiting {
+            return Ok(Named::Waiting(Box::new(request)));
+        }
     }
 }
 
@@ -87,7 +143,7 @@ impl InCluster {
     /// Like [`InCluster::find`], without the listings that an array or a gang needs.
     pub async fn instance(client: &Client, name: &str) -> Result<InCluster, ClientError> {
         let mut found = InCluster { name: name.into(), ..InCluster::default() };
-        match queue::look_up(client, name).await {
+        match look_up(client, name).await {
             Ok(Named::Granted(held)) => found.held.push(*held),
             Ok(Named::Waiting(request)) => found.waiting.push(*request),
             Err(error) if error.code() == Some(Code::NotFound) => {}
@@ -105,9 +161,8 @@ impl InCluster {
 
         let (_, owners) = client.quotas("").await?;
         let callers = owners.iter().flat_map(|quota| quota.members.iter().chain([&quota.owner]));
-        let names = callers
-            .filter(|caller| is_user_name(caller))
-            .map(|caller| account::qualify_for(caller, name));
+        let names =
+            callers.filter(|caller| is_user_name(caller)).map(|caller| qualify_for(caller, name));
         for name in names.filter(|name| InstanceName::parse(name).is_ok()).unique() {
             all.push(InCluster::find(client, &name).await?);
         }
@@ -120,12 +175,68 @@ impl InCluster {
     }
 }
 
+/// Finds the user's or a scheduler's object for a command that only shows it.
+pub async fn find_to_show(client: &Client, user: &User, name: &str) -> Result<InCluster> {
+    let own = user.own(name);
+    for name in [&own, name].into_iter().dedup() {
+        let found = InCluster::instance(client, name).await?;
+        if !found.is_empty() {
+            return Ok(found);
+        }
+    }
+    Ok(InCluster::find(client, &own).await?)
+}
+
+/// Finds the object of the only user who has this bare name.
+pub async fn find_of_other_user(client: &Client, user: &User, name: &str) -> Result<InCluster> {
+    let mut all = InCluster::of_all_users(client, name).await?;
+    match all.len() {
+        0 => Err(explain_absence(client, user, name).await),
+        1 => Ok(all.remove(0)),
+        _ => Err(ambiguous(name, all.iter().map(|found| &found.name))),
+    }
+}
+
+/// Returns the name that a bare one stands for: that of this user, that of a scheduler, or that of
+/// the only user who has it.
+pub async fn find_in_history(
+    client: &Client,
+    user: &User,
+    filter: &v1::HistoryFilter,
+) -> Result<String> {
+    let bare = &filter.name;
+    for name in [user.own(bare), bare.clone()] {
+        let exact = v1::HistoryFilter { name: name.clone(), ..filter.clone() };
+        if !client.history(exact, 1).await?.items.is_empty() {
+            return Ok(name);
+        }
+    }
+
+    let any = v1::HistoryFilter { any_prefix: true, ..filter.clone() };
+    let records = client.history(any, SEARCHED_RECORDS).await?.items;
+    let names = records.iter().flat_map(|record| record.parents().chain([record.name.as_str()]));
+    let suffix = format!("/{bare}");
+    let names = names.filter(|name| name.ends_with(&suffix)).map(String::from).collect_vec();
+    match names.iter().sorted().dedup().at_most_one() {
+        Ok(name) => Ok(name.unwrap_or(bare).clone()),
+        Err(names) => Err(ambiguous(bare, names)),
+    }
+}
+
 /// Finds the object of a command that changes something. The result is empty if the cluster has
 /// nothing with this name. It is an error if the user may have meant something of another owner.
-pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow::Result<InCluster> {
+pub async fn find_to_change(client: &Client, user: &User, name: &str) -> Result<InCluster> {
     let own = InCluster::find(client, &user.own(name)).await?;
-    let jobs = account::find_jobs(name).ok();
-    if own.name == name || !own.is_empty() || jobs.as_ref().is_some_and(|jobs| jobs.is_active()) {
+    if own.name == name || !own.is_empty() {
+        return Ok(own);
+    }
+
+    let jobs = user.find_jobs(name);
+    let is_here = match &jobs {
+        Some(jobs) => user.has_submitted_to(&Cluster::of(client).await?, &jobs.spec),
+        None => false,
+    };
+    if is_here && jobs.as_ref().is_some_and(Submission::is_active) {
         return Ok(own);
     }
 
@@ -134,9 +245,9 @@ pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow:
     let mut owners = holders.chain(literal.waiting.iter().map(|request| &request.owner));
     if user.is_unix_user
         && let Some(owner) = owners.find(|owner| **owner != user.caller)
-        && (jobs.is_some() || is_in_history(client, &own.name).await)
+        && (is_here || is_in_history(client, &own.name).await)
     {
-        return Err(not_found(format!(
+        return Err(JobError::Absent(format!(
             "{} has ended; to change {name} of {owner}, select it with --prefix {name}",
             own.name
         )));
@@ -154,9 +265,9 @@ pub async fn find_to_change(client: &Client, user: &User, name: &str) -> anyhow:
     if !others.is_empty() {
         let advice = format!("for that of another user, type the full name: {others}");
         if jobs.is_none() {
-            return Err(not_found(format!("{} does not exist; {advice}", own.name)));
+            return Err(JobError::Absent(format!("{} does not exist; {advice}", own.name)));
         }
-        crate::output::note(&advice);
+        (user.note)(&advice);
     }
 
     Ok(if jobs.is_some() { own } else { literal })
@@ -171,12 +282,12 @@ async fn is_in_history(client: &Client, name: &str) -> bool {
 
 /// The error for a name that stands for nothing. It has the reason if the cluster has recently
 /// reclaimed the allocation.
-pub async fn explain_absence(client: &Client, user: &User, name: &str) -> anyhow::Error {
+pub(crate) async fn explain_absence(client: &Client, user: &User, name: &str) -> JobError {
     if let Some((account, job)) = name.split_once('/')
         && user.is_unix_user
         && user.own(job) != name
     {
-        crate::output::note(&format!(
+        (user.note)(&format!(
             "a job that waits outside the queue, as with --after, is only in its owner's files; \
              see `sudo -iu {account} portwarden jobs`"
         ));
@@ -185,17 +296,16 @@ pub async fn explain_absence(client: &Client, user: &User, name: &str) -> anyhow
         Err(error) if error.reason() == Some(portwarden_proto::Reason::Departed) => error.into(),
         _ => match client.get(name, None).await {
             Err(error) => error.into(),
-            Ok(_) => not_found(format!("there was no allocation {name} a moment ago; try again")),
+            Ok(_) => {
+                JobError::Absent(format!("there was no allocation {name} a moment ago; try again"))
+            }
         },
     }
 }
 
 /// The error for a bare name that several users have.
-pub fn ambiguous<'a>(
-    name: &str,
-    mut full_names: impl Iterator<Item = &'a String>,
-) -> anyhow::Error {
-    crate::error::conflict(format!(
+fn ambiguous<'a>(name: &str, mut full_names: impl Iterator<Item = &'a String>) -> JobError {
+    JobError::Conflict(format!(
         "several users have a {name}; type the full name: {}",
         full_names.join(" or ")
     ))

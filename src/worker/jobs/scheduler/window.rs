@@ -1,7 +1,7 @@
 //! Decides which waiting jobs are in the queue of the cluster. The scheduler holds the others back.
 //!
 //! The cluster limits the claims and the waiting shapes of an account, and the user's own `run`
-//! needs some of both. But of a user's requests with one [`Shape`], the queue only ever grants the
+//! needs some of both. But of a user's requests with one shape, the queue only ever grants the
 //! first. So a job loses nothing outside the queue while a job of its shape is in it.
 //!
 //! # Example
@@ -16,10 +16,13 @@
 //! another shape is sent when a dry run shows that it would be granted at once.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
 use itertools::Itertools as _;
 use portwarden_proto::v1;
+use portwarden_run::GrantSpec;
+
+use crate::avoidance::Places;
+use crate::change::QueueSettings;
 
 /// Most jobs of one [`Group`] that have a request or an unused grant.
 const GROUP_REQUESTS_MAX: usize = 256;
@@ -35,18 +38,36 @@ const RUNNING_PER_WORKER_MAX: usize = 384;
 /// quarter of an account's.
 const QUEUED_SHAPES_MAX: usize = 24;
 
-/// The properties of a request that decide when it is granted.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Shape {
-    pub preemptible: bool,
-    pub priority: i32,
-    pub time_ms: u64,
-    /// The placement, ports, GPUs, CPUs and memory, as a text for comparisons.
-    pub resources: String,
-    pub nodes: Option<u32>,
+/// The properties of a request that decide when it is granted. Requests with equal demands have the
+/// same shape in the queue.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Demand {
+    preemptible: bool,
+    priority: i32,
+    time_ms: u64,
+    nodes: Option<u32>,
+    cpus: u32,
+    memory_bytes: u64,
+    gpus: Option<v1::GpuRequest>,
+    ports: Vec<v1::PortRequest>,
+    pub places: Places,
 }
 
-impl Shape {
+impl Demand {
+    pub fn of(grant: &GrantSpec, (priority, time_ms): QueueSettings, places: &Places) -> Demand {
+        Demand {
+            preemptible: grant.preemptible,
+            priority,
+            time_ms,
+            nodes: grant.nodes,
+            cpus: grant.claim.cpus,
+            memory_bytes: grant.claim.memory_bytes,
+            gpus: grant.claim.gpus.clone(),
+            ports: grant.claim.ports.clone(),
+            places: places.clone(),
+        }
+    }
+
     /// The number of claims in one request.
     fn claims(&self) -> usize {
         self.nodes.unwrap_or(1) as usize
@@ -56,8 +77,8 @@ impl Shape {
 /// The waiting jobs of one submission that have the same shape. A submission has several groups
 /// only after an `update`.
 #[derive(Default)]
-pub(crate) struct Group {
-    pub shape: Shape,
+pub(super) struct Group {
+    pub demand: Demand,
     /// The number of jobs in the queue.
     pub queued: usize,
     /// The number of jobs that have a grant, and have not started yet.
@@ -67,7 +88,7 @@ pub(crate) struct Group {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Admission {
+pub(super) enum Admission {
     Send,
     /// The job cannot wait in the queue, and no request of its shape would notice a free GPU.
     SendIfItFits,
@@ -75,14 +96,12 @@ pub(crate) enum Admission {
 }
 
 /// The use of the queue during one round of the scheduler.
-pub(crate) struct Window {
+pub(super) struct Window {
     claims: usize,
     /// The shapes that are in the queue.
-    queued: BTreeSet<Shape>,
+    queued: Vec<Demand>,
     /// The shapes that should be in the queue.
-    chosen: BTreeSet<Shape>,
-    /// The shapes whose dry run has failed.
-    unfit: BTreeSet<Shape>,
+    chosen: Vec<Demand>,
 }
 
 impl Window {
@@ -90,29 +109,23 @@ impl Window {
     /// user's jobs, and the requests from other machines.
     pub fn new(groups: &[&Group], other_claims: usize) -> Window {
         let in_queue = groups.iter().filter(|group| group.queued > 0);
-        let queued = in_queue.map(|group| group.shape.clone()).collect();
+        let queued = distinct_demands(in_queue.copied(), usize::MAX);
         let claims = other_claims
-            + groups.iter().map(|group| group.queued * group.shape.claims()).sum::<usize>();
+            + groups.iter().map(|group| group.queued * group.demand.claims()).sum::<usize>();
 
         // At equal priority, a shape keeps its place in the queue.
         let ranked = groups
             .iter()
             .filter(|group| group.queued > 0 || !group.unsent.is_empty())
             .sorted_by_key(|group| {
-                (group.shape.preemptible, Reverse(group.shape.priority), group.queued == 0)
+                (group.demand.preemptible, Reverse(group.demand.priority), group.queued == 0)
             });
-        let mut chosen = BTreeSet::new();
-        for group in ranked {
-            if chosen.len() < QUEUED_SHAPES_MAX {
-                chosen.insert(group.shape.clone());
-            }
-        }
-        Window { claims, queued, chosen, unfit: BTreeSet::new() }
+        Window { claims, queued, chosen: distinct_demands(ranked.copied(), QUEUED_SHAPES_MAX) }
     }
 
     /// Whether the requests of a group must leave the queue in favour of another shape.
     pub fn evicts(&self, group: &Group) -> bool {
-        group.queued > 0 && !self.chosen.contains(&group.shape)
+        group.queued > 0 && !self.chosen.contains(&group.demand)
     }
 
     /// Decides on the next job of a group.
@@ -120,8 +133,9 @@ impl Window {
         if self.claims >= JOB_CLAIMS_MAX || group.queued + group.starting >= GROUP_REQUESTS_MAX {
             return Admission::HoldBack;
         }
-        let is_chosen = self.chosen.contains(&group.shape);
-        if self.queued.contains(&group.shape) {
+
+        let is_chosen = self.chosen.contains(&group.demand);
+        if self.queued.contains(&group.demand) {
             if is_chosen && self.claims < BACKLOG_CLAIMS_MAX {
                 Admission::Send
             } else {
@@ -129,33 +143,40 @@ impl Window {
             }
         } else if is_chosen && self.queued.len() < QUEUED_SHAPES_MAX {
             Admission::Send
-        } else if self.unfit.contains(&group.shape) {
-            Admission::HoldBack
         } else {
             Admission::SendIfItFits
         }
     }
 
-    /// Records a failed dry run, so that the other groups of its shape need none.
-    pub fn mark_unfit(&mut self, group: &Group) {
-        self.unfit.insert(group.shape.clone());
-    }
-
     /// Counts a new request of a group.
     pub fn count_request(&mut self, group: &mut Group) {
         group.queued += 1;
-        self.claims += group.shape.claims();
-        self.queued.insert(group.shape.clone());
+        self.claims += group.demand.claims();
+        if !self.queued.contains(&group.demand) {
+            self.queued.push(group.demand.clone());
+        }
     }
 }
 
-/// Whether a further job may start on a worker, given the allocations of the user's jobs. A started
-/// job has a lease.
-pub(crate) fn may_start_on<'a>(
+fn distinct_demands<'a>(groups: impl Iterator<Item = &'a Group>, limit: usize) -> Vec<Demand> {
+    let mut demands = Vec::new();
+    for group in groups {
+        if demands.len() < limit && !demands.contains(&group.demand) {
+            demands.push(group.demand.clone());
+        }
+    }
+    demands
+}
+
+/// Whether a further job may start on a worker, given its orders in flight and the allocations of
+/// the user's jobs. A started job has a lease.
+pub(super) fn may_start_on<'a>(
     worker: &str,
+    orders: usize,
     held: impl Iterator<Item = &'a v1::Allocation>,
 ) -> bool {
-    held.filter(|held| held.worker == worker && held.lease != 0).count() < RUNNING_PER_WORKER_MAX
+    let running = held.filter(|held| held.worker == worker && held.lease != 0).count();
+    running + orders < RUNNING_PER_WORKER_MAX
 }
 
 #[cfg(test)]
@@ -164,8 +185,8 @@ mod tests {
 
     /// Groups with different time limits have different shapes.
     fn group(jobs: u32, time_ms: u64) -> Group {
-        let shape = Shape { time_ms, ..Shape::default() };
-        Group { shape, unsent: (0..jobs).collect(), ..Group::default() }
+        let demand = Demand { time_ms, ..Demand::default() };
+        Group { demand, unsent: (0..jobs).collect(), ..Group::default() }
     }
 
     /// Runs a round in which nothing is granted.
@@ -222,12 +243,10 @@ mod tests {
     #[test]
     fn further_shapes_are_sent_if_they_fit() {
         let mut groups = (0..100).map(|time_ms| group(1, time_ms)).collect_vec();
-        let mut window = fill(&mut groups, 0);
+        let window = fill(&mut groups, 0);
         assert_eq!(window.claims, QUEUED_SHAPES_MAX);
         for group in &groups[QUEUED_SHAPES_MAX..] {
             assert_eq!(window.admit(group), Admission::SendIfItFits);
-            window.mark_unfit(group);
-            assert_eq!(window.admit(group), Admission::HoldBack);
         }
     }
 
@@ -235,10 +254,11 @@ mod tests {
     fn running_jobs_leave_connections_on_each_worker() {
         let running = v1::Allocation { worker: "w1".into(), lease: 7, ..Default::default() };
         let mut held = vec![running; RUNNING_PER_WORKER_MAX];
-        assert!(!may_start_on("w1", held.iter()));
-        assert!(may_start_on("w2", held.iter()));
+        assert!(!may_start_on("w1", 0, held.iter()));
+        assert!(may_start_on("w2", 0, held.iter()));
         held[0].lease = 0;
-        assert!(may_start_on("w1", held.iter()));
+        assert!(may_start_on("w1", 0, held.iter()));
+        assert!(!may_start_on("w1", 1, held.iter()));
     }
 
     #[test]
@@ -248,7 +268,7 @@ mod tests {
         let window = fill(&mut groups, 0);
         assert!(!groups.iter().any(|group| window.evicts(group)));
 
-        groups[99].shape.priority = 1;
+        groups[99].demand.priority = 1;
         let window = fill(&mut groups, 0);
         let evicted = groups.iter().positions(|group| window.evicts(group)).collect_vec();
         assert_eq!(evicted, [QUEUED_SHAPES_MAX]);

@@ -1,0 +1,146 @@
+//! Chooses the scheduler that serves a submission (decision 47).
+//!
+//! Each scheduler holds a lease of the cluster. It appoints itself by creating the next numbered
+//! file in the directory of the submission, and the highest number counts.
+//!
+//! ```text
+//! scheduler-1    lease 17, gpu1    gpu1 has submitted the jobs
+//! scheduler-2    lease 52, gpu2    lease 17 has expired, because gpu1 is down
+//! scheduler-3    lease 90, gpu1    gpu1 is back, and has precedence
+//! ```
+//!
+//! An appointment only keeps schedulers from undoing each other's requests. A replaced one may
+//! finish its round, and the records of the jobs still prevent a second start.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use portwarden_client::Client;
+use serde::{Deserialize, Serialize};
+use tonic::Code;
+
+use crate::error::Result;
+use crate::files;
+
+/// How well a scheduler can serve a submission, in ascending order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Precedence {
+    /// Its machine has joined as a worker, so the cluster grants it none of the other workers that
+    /// the jobs allow.
+    Confined,
+    /// It depends on `ssh` connections that `submit` has not checked.
+    Remote,
+    /// It is on the only worker that the jobs allow.
+    Local,
+    /// It is on the submitting machine.
+    Origin,
+}
+
+/// A scheduler that can serve a submission.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Candidate {
+    pub lease: u64,
+    pub precedence: Precedence,
+    /// The worker of its machine.
+    pub worker: String,
+}
+
+/// The latest appointment that was read. The default is that of a new submission.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Appointment {
+    pub number: u32,
+    /// `None` before the first appointment, and after a resignation.
+    pub incumbent: Option<Candidate>,
+}
+
+/// A candidate without the names of its fields, so that it also fits on a full disk.
+type Stored = Option<(u64, Precedence, String)>;
+
+impl Candidate {
+    /// Whether this scheduler replaces one whose lease still exists. A lock admits one scheduler on
+    /// each machine, so an older lease from the same machine is that of a dead process.
+    pub fn supersedes(&self, incumbent: &Candidate) -> bool {
+        self.precedence > incumbent.precedence
+            || self.precedence == incumbent.precedence
+                && self.worker == incumbent.worker
+                && self.lease > incumbent.lease
+    }
+}
+
+impl Appointment {
+    pub fn lease(&self) -> Option<u64> {
+        self.incumbent.as_ref().map(|incumbent| incumbent.lease)
+    }
+
+    /// Reads the later appointments in the directory of a submission.
+    pub fn refresh(&mut self, dir: &Path) -> io::Result<()> {
+        // An NFS client sees new files after it has opened their directory.
+        dir.read_dir().map_err(files::at(dir))?;
+
+        loop {
+            let stored = match files::read_link::<Stored>(&self.next_file(dir)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+                stored => stored?.flatten(),
+            };
+            self.number += 1;
+            self.incumbent =
+                stored.map(|(lease, precedence, worker)| Candidate { lease, precedence, worker });
+        }
+    }
+
+    /// Stores the next appointment unless another scheduler has done that, and reads the result.
+    pub fn replace(&mut self, dir: &Path, next: Option<Candidate>) -> io::Result<()> {
+        let stored: Stored = next.map(|next| (next.lease, next.precedence, next.worker));
+        match files::create_link(&self.next_file(dir), &stored) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+            _ => self.refresh(dir),
+        }
+    }
+
+    fn next_file(&self, dir: &Path) -> PathBuf {
+        dir.join(format!("scheduler-{}", self.number + 1))
+    }
+}
+
+/// Looks up the leases of schedulers, each one once.
+#[derive(Default)]
+pub(crate) struct Liveness(BTreeMap<u64, bool>);
+
+impl Liveness {
+    /// Whether a scheduler is appointed, and its lease exists.
+    pub async fn of(&mut self, client: &Client, appointment: &Appointment) -> Result<bool> {
+        let Some(lease) = appointment.lease() else { return Ok(false) };
+        if let Some(&exists) = self.0.get(&lease) {
+            return Ok(exists);
+        }
+
+        let exists = match client.lease_get(lease, None).await {
+            Err(error) if error.code() == Some(Code::NotFound) => false,
+            found => found.map(|_| true)?,
+        };
+        self.0.insert(lease, exists);
+        Ok(exists)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_one_of_two_successors_is_appointed() {
+        let dir = tempfile::tempdir().unwrap();
+        let candidate =
+            |lease| Some(Candidate { lease, precedence: Precedence::Remote, worker: "w".into() });
+        let (mut first, mut second) = (Appointment::default(), Appointment::default());
+
+        first.replace(dir.path(), candidate(1)).unwrap();
+        second.replace(dir.path(), candidate(2)).unwrap();
+        assert_eq!([first.lease(), second.lease()], [Some(1); 2]);
+
+        first.replace(dir.path(), None).unwrap();
+        second.refresh(dir.path()).unwrap();
+        assert_eq!(second, Appointment { number: 2, incumbent: None });
+    }
+}

@@ -1,0 +1,417 @@
+//! Performs the steps of a round, and stores their results for the next one.
+//!
+//! A write of a record can lose a race, and then reads the winner's version. So each step checks
+//! that its job is still in the state for which the step was planned.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use portwarden_client::{ClientError, Reason};
+use portwarden_proto::v1;
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::backlog::{Backlog, Backlogs, Refusal, WaitLease};
+use super::round::{InFlight, Next, Round, Step};
+use super::state::{ROUND_INTERVAL, Scheduler, Sent, lease_ttl};
+use super::window::Demand;
+use crate::appointment::Candidate;
+use crate::avoidance::{Places, record_outage};
+use crate::change::{QueueSettings, Update};
+use crate::error::Result;
+use crate::failures::FailingPlace;
+use crate::files::now_ms;
+use crate::order::Action;
+use crate::record::{Record, State};
+use crate::submission::Submission;
+
+/// The exit code of `run` at the end of `--wait`.
+const NOT_GRANTED: u8 = 5;
+
+impl Scheduler {
+    /// Performs the steps in their order. Once a step has failed or has had a result that the round
+    /// could not foresee, the later ones of its submission are left to the next round.
+    pub async fn perform(&mut self, backlogs: &mut Backlogs, round: Round) -> Result<Next> {
+        let mut next = round.next;
+        let mut outdated = BTreeSet::new();
+        for (id, step) in round.steps {
+            if outdated.contains(&id) {
+                continue;
+            }
+
+            let backlog = backlogs.get_mut(&id).expect("the step is from this round");
+            let was_suspended = backlog.failed_at.is_some();
+            match self.perform_step(backlog, step).await {
+                Ok(Outcome::AsPlanned) => continue,
+                Ok(Outcome::Outdated) => {}
+                Err(error) => self.suspend(backlog, error)?,
+            }
+
+            if !was_suspended {
+                outdated.insert(id);
+                next = next.max(Next::ObserveAgain);
+            }
+            // The leases are renewed on this thread.
+            tokio::task::yield_now().await;
+        }
+        Ok(next)
+    }
+
+    async fn perform_step(&mut self, backlog: &mut Backlog, step: Step) -> Result<Outcome> {
+        let submission = &mut backlog.submission;
+        match step {
+            Step::Appoint(candidate) => return self.appoint(backlog, candidate),
+
+            Step::Request(index, places) => return self.request(backlog, index, places).await,
+            Step::RequestIfItFits(index, demand) => {
+                return self.request_if_it_fits(backlog, index, *demand).await;
+            }
+            Step::Withdraw => self.withdraw(backlog).await?,
+            Step::RevokeLease(id) => match self.client.lease_revoke(id).await {
+                // A confined scheduler has to wait until the lease expires.
+                Err(error) if error.is_denied() => {}
+                revoked => revoked.map(drop)?,
+            },
+            Step::LookUp(index) => self.look_up(backlog, index).await?,
+            Step::Adopt(index, request) => adopt(backlog, index, &request)?,
+            Step::UpdateRecord(index, listed) => update_record(backlog, index, listed)?,
+            Step::UpdateRequest { index, ticket } => {
+                self.update_request(backlog, index, ticket).await?;
+            }
+
+            Step::Start { index, version, held } => {
+                let worker = held.worker.clone();
+                self.send(submission, worker, Action::Start { index, version, held }).await?;
+            }
+            Step::GiveBack(index, held) => {
+                if held.uncollected || !submission.jobs[&index].has_started_in(&held) {
+                    submission.give_back(&self.client, index, &held).await?;
+                }
+            }
+            Step::CheckProcesses(worker) => self.send(submission, worker, Action::Reap).await?,
+            Step::CheckRemovals => {
+                // Neither a missing history nor a full disk must hold up the other jobs.
+                if let Err(error) = submission.reap_lost(&self.client, &self.observed.held).await {
+                    self.report(&error);
+                }
+            }
+            Step::ProbeWorker(worker) => self.send(submission, worker, Action::Probe).await?,
+            Step::ProbePlace(index, place) => return self.probe(backlog, index, &place).await,
+
+            Step::MarkStopping(index) => {
+                let record = &submission.jobs[&index];
+                if record.state.is_active() && !record.is_stopping {
+                    let is_stored = submission.advance(index, record.stopping())?;
+                    return Ok(if is_stored { Outcome::AsPlanned } else { Outcome::Outdated });
+                }
+            }
+            Step::Record(index, state, why) => {
+                if waits(submission, index) {
+                    submission.set(index, state, &why)?;
+                }
+            }
+            Step::TimeOut(index) => time_out(backlog, index)?,
+        }
+        Ok(Outcome::AsPlanned)
+    }
+
+    fn appoint(&mut self, backlog: &mut Backlog, candidate: Option<Candidate>) -> Result<Outcome> {
+        backlog.appointment.replace(&backlog.submission.dir, candidate)?;
+        backlog.is_vacant = false;
+        backlog.has_taken_over = true;
+        self.refresh_at = Instant::now();
+
+        if backlog.is_served() && self.service.standby.is_some() {
+            backlog.proven = backlog.submission.stamps()?.into_keys().collect();
+            let spec = &backlog.submission.spec;
+            warn!(name = spec.claim().name, origin = spec.origin, "taking over a submission");
+        }
+        Ok(Outcome::Outdated)
+    }
+
+    async fn withdraw(&mut self, backlog: &mut Backlog) -> Result {
+        if let Some(lease) = backlog.lease.as_ref().filter(|lease| !lease.is_gone) {
+            self.client.lease_revoke(lease.id).await?;
+        }
+
+        backlog.lease = None;
+        backlog.queued.clear();
+        Ok(())
+    }
+
+    async fn request(
+        &mut self,
+        backlog: &mut Backlog,
+        index: u32,
+        places: Places,
+    ) -> Result<Outcome> {
+        if !waits(&backlog.submission, index) {
+            return Ok(Outcome::Outdated);
+        }
+
+        let mut request = backlog.request(index, &places);
+        request.wait_lease = match &backlog.lease {
+            Some(lease) => lease.id,
+            None => {
+                let id = self.grant_lease(lease_ttl(backlog)).await?;
+                backlog.lease.insert(WaitLease { id, places, is_gone: false }).id
+            }
+        };
+        let known_revision = self.client.known_revision().await?;
+        let uid = backlog.unanswered_uid.get_or_insert_with(|| self.client.new_uid());
+        for claim in &mut request.claims {
+            (claim.known_revision, claim.uid) = (known_revision, uid.clone());
+        }
+
+        let response = self.client.submit(request).await;
+        if matches!(response, Ok(_) | Err(ClientError::Refused(_))) {
+            backlog.unanswered_uid = None;
+        }
+        match response {
+            // The next round finds a request that was granted at once.
+            Ok(response) => {
+                if let Some(request) = response.waiting {
+                    backlog.track(index, &request);
+                }
+                Ok(Outcome::AsPlanned)
+            }
+            Err(error) => {
+                self.note_refusal(backlog, index, error).await.map(|()| Outcome::Outdated)
+            }
+        }
+    }
+
+    /// Stores the refusal of a request, and returns any other error.
+    async fn note_refusal(
+        &mut self,
+        backlog: &mut Backlog,
+        index: u32,
+        error: ClientError,
+    ) -> Result {
+        let ClientError::Refused(refused) = &error else { return Err(error.into()) };
+        match error.reason() {
+            // An earlier copy has arrived, and has ended since. The next request has another uid.
+            Some(Reason::UidExpired) => {}
+            Some(Reason::JobStopped) => {
+                let name = refused.details.error_info().and_then(|info| info.metadata.get("name"));
+                let own = backlog.submission.spec.name_of(index);
+                record_stop(&mut backlog.submission, index, name.unwrap_or(&own))?;
+            }
+            _ => {
+                backlog.refusal =
+                    Some(Refusal { index, why: error.to_string(), at: Instant::now() });
+                // Thousands of refused submissions would otherwise use all leases of the account.
+                if backlog.queued.is_empty() {
+                    self.withdraw(backlog).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn request_if_it_fits(
+        &mut self,
+        backlog: &mut Backlog,
+        index: u32,
+        demand: Demand,
+    ) -> Result<Outcome> {
+        let trial = v1::AllocateRequest { dry_run: true, ..backlog.request(index, &demand.places) };
+        match self.client.submit(trial).await {
+            Ok(_) => {}
+            Err(error) if error.reason() == Some(Reason::JobStopped) => {}
+            Err(ClientError::Refused(_)) => {
+                self.observed.unfit.push(demand);
+                self.dry_runs_at = Instant::now() + ROUND_INTERVAL;
+                return Ok(Outcome::AsPlanned);
+            }
+            Err(error) => return Err(error.into()),
+        }
+
+        self.request(backlog, index, demand.places).await
+    }
+
+    async fn look_up(&self, backlog: &mut Backlog, index: u32) -> Result {
+        let id = std::slice::from_ref(&backlog.queued[&index].id);
+        let found = self.client.await_request(id, Duration::ZERO).await?;
+        if found.waiting.is_none() && found.allocations.is_empty() {
+            backlog.queued.remove(&index);
+        }
+        Ok(())
+    }
+
+    /// If the cluster refuses the change, the record returns to the settings of the request.
+    async fn update_request(&self, backlog: &mut Backlog, index: u32, ticket: u64) -> Result {
+        let recorded = backlog.submission.terms(index);
+        let queued = backlog.queued.get_mut(&index).expect("the request is tracked");
+        let update = Update::between(queued.recorded, recorded);
+        let time = update.time_ms.map(Duration::from_millis);
+
+        match self.client.update(&queued.id.name, ticket, time, update.priority).await {
+            Ok(_) => {
+                queued.recorded = recorded;
+                queued.listed = update.apply(queued.listed);
+            }
+            Err(ClientError::Refused(_)) => {
+                backlog.submission.set_terms(index, queued.recorded)?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// A probe never waits for its place, so the job leaves the queue only after a dry run.
+    async fn probe(
+        &self,
+        backlog: &mut Backlog,
+        index: u32,
+        place: &FailingPlace,
+    ) -> Result<Outcome> {
+        let Some(queued) = backlog.queued.get(&index) else { return Ok(Outcome::Outdated) };
+        let mut request = backlog.request(index, &Places::default());
+        place.pin(&mut request.claims[0]);
+
+        let mut trial = v1::AllocateRequest { dry_run: true, ..request.clone() };
+        trial.claims[0].name = self.client.new_uid();
+        match self.client.submit(trial).await {
+            Err(ClientError::Refused(_)) => return Ok(Outcome::AsPlanned),
+            tried => tried?,
+        };
+
+        // The next round finds the grant, or else sends an ordinary request again.
+        self.client.cancel(std::slice::from_ref(&queued.id)).await?;
+        backlog.queued.remove(&index);
+        match self.client.submit(request).await {
+            Ok(_) | Err(ClientError::Refused(_)) => Ok(Outcome::Outdated),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Sends an order in the background.
+    async fn send(&mut self, submission: &Submission, worker: String, action: Action) -> Result {
+        let standby = self.service.standby.as_ref();
+        let found = if standby.is_none() && submission.spec.local.contains(&worker) {
+            // An order on the submitting machine needs neither an address nor an identity.
+            Ok(v1::Worker { name: worker.clone(), ..Default::default() })
+        } else {
+            self.client
+                .worker_get(&worker, None)
+                .await
+                .map(|found| found.worker.unwrap_or_default())
+        };
+        let delivery = match found {
+            Err(removed @ ClientError::Refused(_)) => Err(io::Error::other(removed)),
+            found => Ok((self.courier)(submission, &found?, standby, action.clone())),
+        };
+
+        let id = submission.id();
+        self.observed.busy.insert(in_flight(&worker, &action));
+        self.orders.spawn(async move {
+            let sent = async { delivery?.await }.await;
+            Sent { id, worker, action, error: sent.err().map(|error| error.to_string()) }
+        });
+        Ok(())
+    }
+
+    /// Stores the result of an order.
+    pub fn complete(&mut self, backlogs: &mut Backlogs, sent: Sent) -> Result {
+        let Sent { id, worker, action, error } = sent;
+        self.observed.busy.remove(&in_flight(&worker, &action));
+        self.observed.is_disk_suspect |= error.is_some();
+
+        let served = backlogs.get_mut(&id).filter(|backlog| backlog.is_served());
+        let Some(backlog) = served else { return Ok(()) };
+        let outages = self.observed.outages.entry(backlog.needs()).or_default();
+        let submission = &mut backlog.submission;
+
+        match (action, error) {
+            (Action::Probe, None) => {
+                outages.remove(&worker);
+            }
+            (Action::Probe, Some(why)) => record_outage(outages, &worker, &why, now_ms()),
+            (Action::Start { index, version, .. }, Some(why))
+                if submission.jobs[&index].version == version =>
+            {
+                let text = format!("cannot start on {worker}: {why}");
+                let is_new = submission.jobs[&index].reason != text;
+
+                // If this loses its race, the job has started or was stopped.
+                let withdrawn = submission.set(index, State::Waiting, &text);
+                if !matches!(withdrawn, Ok(false)) {
+                    record_outage(outages, &worker, &why, now_ms());
+                }
+                if withdrawn? && is_new {
+                    submission.log(index, &format!("{text}; the job waits again"));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+enum Outcome {
+    AsPlanned,
+    /// The observations of the submission no longer hold.
+    Outdated,
+}
+
+fn in_flight(worker: &str, action: &Action) -> InFlight {
+    let grant =
+        if let Action::Start { held, .. } = action { Some(held.name.clone()) } else { None };
+    (worker.into(), grant)
+}
+
+fn waits(submission: &Submission, index: u32) -> bool {
+    submission.jobs[&index].state == State::Waiting
+}
+
+fn adopt(backlog: &mut Backlog, index: u32, request: &v1::WaitingRequest) -> io::Result<()> {
+    let listed = (request.priority, request.time_ms);
+    if listed != backlog.submission.terms(index) {
+        backlog.submission.set_terms(index, listed)?;
+    }
+
+    if backlog.lease.as_ref().is_some_and(|lease| lease.id == request.lease) {
+        backlog.track(index, request);
+    }
+    Ok(())
+}
+
+fn update_record(backlog: &mut Backlog, index: u32, listed: QueueSettings) -> io::Result<()> {
+    let recorded = backlog.submission.terms(index);
+    let queued = backlog.queued.get_mut(&index).expect("the request is tracked");
+    let update = Update::between(queued.listed, listed);
+
+    let changed = update.apply(recorded);
+    if changed == recorded || backlog.submission.set_terms(index, changed)? {
+        queued.recorded = update.apply(queued.recorded);
+        queued.listed = listed;
+    }
+    Ok(())
+}
+
+fn time_out(backlog: &mut Backlog, index: u32) -> io::Result<()> {
+    let record = &backlog.submission.jobs[&index];
+    if backlog.waiting_since.remove(&index).is_none() || record.state != State::Waiting {
+        return Ok(());
+    }
+
+    let why = format!("not granted within --wait; {}", record.reason);
+    let failed = record.next(State::Failed, why.trim_end_matches("; "));
+    backlog.submission.advance(index, Record { exit_code: Some(NOT_GRANTED), ..failed }).map(drop)
+}
+
+/// Records a stop that the cluster has reported for a job. `name` is that of the job, or that of
+/// its array.
+fn record_stop(submission: &mut Submission, refused: u32, name: &str) -> io::Result<()> {
+    let generation = submission.jobs[&refused].generation;
+    let why = format!("{name} was stopped in the cluster, for example by an operator");
+
+    for index in submission.spec.select(name) {
+        if waits(submission, index) && submission.jobs[&index].generation == generation {
+            submission.set(index, State::Stopped, &why)?;
+        }
+    }
+    Ok(())
+}
