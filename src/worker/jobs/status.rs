@@ -87,6 +87,8 @@ enum Trouble {
     LostWorker(String),
     /// The cluster has a stop that the job's record still lacks.
     UnrecordedStop,
+    /// The job waits, and the scheduler on this worker has taken it over.
+    Successor(String),
     /// The job waits, and no live scheduler is known to serve it.
     NoScheduler {
         allows_takeover: bool,
@@ -135,6 +137,12 @@ impl Status {
                  for good, `portwarden stop {name}` gives the job up"
             ),
             Some(Trouble::LostWorker(worker)) => self.step_without(worker),
+            Some(Trouble::Successor(worker)) => format!(
+                "{worker} has taken the job over, and can start it only on a machine that its \
+                 flags allow and that {worker} reaches; if it stays waiting, run `portwarden jobs` \
+                 on {}",
+                self.submitted_on
+            ),
             Some(Trouble::NoScheduler { allows_takeover: true }) => format!(
                 "if no scheduler has taken the job over within a minute, run `portwarden jobs` on \
                  {}, or on a machine that has joined as a node",
@@ -293,10 +301,14 @@ impl View {
             return Some(Trouble::UnrecordedStop);
         }
 
+        if let Some(worker) = self.schedulers.get(&submission.id()) {
+            let is_taken_over = state == State::Waiting && *worker != submission.spec.origin;
+            return is_taken_over.then(|| Trouble::Successor(worker.clone()));
+        }
+
         // A scheduler of 0.4.0 has no appointment, and only its requests show that it runs.
         let allows_takeover = submission.spec.succession.is_some();
-        let is_served = self.schedulers.contains_key(&submission.id())
-            || !allows_takeover && self.queue.contains_key(&names[0]);
+        let is_served = !allows_takeover && self.queue.contains_key(&names[0]);
         (state == State::Waiting && !is_served).then_some(Trouble::NoScheduler { allows_takeover })
     }
 
@@ -480,6 +492,18 @@ mod tests {
         let ended = running().next(State::Interrupted, "");
         assert_eq!(status(&ended, None).elapsed_ms, None);
         assert!(status(&Record { exit_code: Some(143), ..ended }, None).elapsed_ms.is_some());
+    }
+
+    #[test]
+    fn only_the_submitting_machine_promises_a_start() {
+        let mut job = Submission { jobs: [(0, Record::default())].into(), ..Default::default() };
+        job.spec.origin = "gpu1".into();
+
+        for (worker, expected) in [("gpu1", "starts automatically"), ("gpu2", "jobs` on gpu1")] {
+            let schedulers = [(job.id(), worker.to_string())].into();
+            let view = View { schedulers, has_cluster: true, ..View::default() };
+            assert!(view.statuses(&job)[0].next_step("a").contains(expected), "{worker}");
+        }
     }
 
     #[test]
