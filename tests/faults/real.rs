@@ -17,9 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use portwarden_harness::checker::inspect::SCHEDULER;
+use portwarden_harness::checker::inspect::{REAL_WORKERS, SCHEDULER};
 use portwarden_harness::history::{Record, Recorder};
-use portwarden_harness::workload::REAL_WORKERS;
 use portwarden_runner::Process;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -115,6 +114,7 @@ impl Site {
             .args(["agent", "--endpoints", &self.endpoints, "--worker", &worker.name])
             .args(["--address", &worker.host.address.to_string(), "--range", RANGE])
             .args(["--label", "kind=real", "--interval", "1s"])
+            .args(["--gpu", &format!("memory=2GiB,uuid=GPU-{}", worker.name)])
             .args(&worker.flags);
         worker.host.run_in(&mut command);
         let log = self.dir.join(format!("{}-agent.log", worker.name));

@@ -32,6 +32,8 @@ const PHASES: u32 = 5;
 /// same one.
 const SCHEDULERS_MAX: u32 = 3;
 const HELD_MAX: usize = 4;
+/// The number of grants that the survivor misses.
+const MISSED_GRANTS: u32 = 10;
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Executes all phases on a cluster that serves, and has its workers.
@@ -51,13 +53,16 @@ pub async fn run(rig: &mut Rig, plan: &Plan, admin: &Credentials) -> Result<(), 
 
     work(Service::Required).await?;
 
-    // `recover` may lose changes that the survivor has not received, so the survivor first receives
-    // all.
+    // `recover` loses the changes that the survivor has not received. So it misses only grants that
+    // end again, whose tokens the successor must not repeat.
     let before = list(rig, survivor, admin, None).await?;
     let read = v1::ReadOptions { stale: true, min_revision: before.revision };
     list(rig, survivor, admin, Some(read)).await?;
     let disaster = recorder.elapsed();
-    (0..rig.nodes.len()).for_each(|at| rig.kill(at, None));
+    rig.kill(survivor, None);
+    Scheduler::new(rig, admin, SCHEDULERS_MAX + 1).use_up_tokens().await?;
+
+    lost.iter().for_each(|at| rig.kill(*at, None));
     rig.recover(survivor, HOT)?;
     record(disaster, NAME, &format!("from node {}", rig.nodes[survivor].server.id));
     let after = list(rig, survivor, admin, None).await?;
@@ -144,6 +149,15 @@ impl Scheduler {
         }
     }
 
+    /// Gets [`MISSED_GRANTS`] grants, and releases them.
+    async fn use_up_tokens(mut self) -> Result<(), String> {
+        while self.grants < MISSED_GRANTS {
+            self.work(Duration::ZERO, Service::Required).await?;
+        }
+        while !self.held.is_empty() && self.release_oldest().await.is_some() {}
+        Ok(())
+    }
+
     /// Allocates a port, and releases the oldest one. The next round retries a request that fails.
     async fn round(&mut self) -> Option<()> {
         if self.held.len() < HELD_MAX {
@@ -156,11 +170,16 @@ impl Scheduler {
             self.grants += 1;
         }
         if self.held.len() == HELD_MAX {
-            // A retry of the claim returns its current token.
-            let oldest = self.allocate(&self.held[0]).await?;
-            self.held.pop_front();
-            self.library.call(release(&oldest)).await;
+            self.release_oldest().await?;
         }
+        Some(())
+    }
+
+    async fn release_oldest(&mut self) -> Option<()> {
+        // A retry of the claim returns its current token.
+        let oldest = self.allocate(&self.held[0]).await?;
+        self.held.pop_front();
+        self.library.call(release(&oldest)).await;
         Some(())
     }
 

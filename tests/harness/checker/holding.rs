@@ -30,7 +30,7 @@ use super::{expiry, inspect};
 use crate::history::{End, History, Nanos, Op, Record};
 
 /// How late the test harness may notice that a process has ended: 300 ms.
-const SOCKET_SLACK: Nanos = 300_000_000;
+pub const SOCKET_SLACK: Nanos = 300_000_000;
 
 /// A time span in which a grant certainly held one resource.
 #[derive(Debug, Clone, PartialEq)]
@@ -101,8 +101,6 @@ fn granted_again(history: &History) -> Vec<String> {
 
 /// The possible causes for the end of a grant in one history.
 struct Ends<'a> {
-    /// The workers whose registration is in the history. Any other one has a real agent.
-    registered: BTreeSet<&'a str>,
     with_agents: BTreeSet<String>,
     ops: BTreeMap<&'a str, Vec<&'a Op>>,
     leases: BTreeMap<u64, (Nanos, u64)>,
@@ -110,12 +108,7 @@ struct Ends<'a> {
 
 impl<'a> Ends<'a> {
     fn new(history: &'a History) -> Self {
-        let registered = history.ops.iter().filter_map(|op| match &op.request {
-            Request::Register(r) => Some(r.name.as_str()),
-            _ => None,
-        });
         Ends {
-            registered: registered.collect(),
             with_agents: inspect::workers_with_agents(history),
             ops: ending_ops(history),
             leases: expiry::lease_lives(history),
@@ -133,8 +126,8 @@ impl<'a> Ends<'a> {
 
         let expires = match self.leases.get(&held.lease) {
             _ if held.lease == 0 => Nanos::MAX,
-            Some((until, _)) if self.registered.contains(held.worker.as_str()) => *until,
-            _ => 0,
+            Some((until, _)) => *until,
+            None => 0,
         };
         let ops = self.ops.get(held.name.as_str()).into_iter().flatten();
         let ending = ops.filter(|op| match op.request {
@@ -284,11 +277,11 @@ fn usable(history: &History) -> BTreeMap<Resource, u64> {
 }
 
 /// A socket of a real instance: the process of a grant listened on a port in this time span.
-struct Socket<'a> {
+pub struct Socket<'a> {
     from: Nanos,
-    until: Nanos,
-    name: &'a str,
-    token: u64,
+    pub until: Nanos,
+    pub name: &'a str,
+    pub token: u64,
     resource: Resource,
 }
 
@@ -323,7 +316,7 @@ fn sockets(history: &History, spans: &BTreeMap<Resource, Vec<Span>>) -> Vec<Stri
 }
 
 /// All sockets of real instances in the history.
-fn listening(history: &History) -> Vec<Socket<'_>> {
+pub fn listening(history: &History) -> Vec<Socket<'_>> {
     let mut sockets: Vec<Socket> = Vec::new();
     for record in &history.records {
         match record {

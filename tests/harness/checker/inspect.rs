@@ -17,6 +17,8 @@ use crate::history::{End, History, Nanos, Op};
 /// The callers of a run with TLS whose name is also their role. All other callers are schedulers.
 pub const ADMIN: &str = "admin";
 pub const SCHEDULER: &str = "scheduler";
+/// Workers with a real agent, in runs that have them.
+pub const REAL_WORKERS: [&str; 2] = ["real0", "real1"];
 
 /// The caller with this name, or `None` for an empty name.
 pub fn principal(caller: &str) -> Option<Arc<Principal>> {
@@ -320,8 +322,8 @@ pub fn is_permanent(allocation: &v1::Allocation, with_agent: bool) -> bool {
     allocation.phase == i32::from(v1::Phase::Bound) && allocation.lease == 0 && !with_agent
 }
 
-/// Workers that were registered with the identity of an agent at any time. The leader can reclaim
-/// their allocations on evidence from the agent.
+/// Workers that have a real agent, or were registered with the identity of one. The leader can
+/// reclaim their allocations on evidence from the agent.
 pub fn workers_with_agents(history: &History) -> std::collections::BTreeSet<String> {
     let registered = history.ops.iter().filter_map(|op| match &op.request {
         Request::Register(r) => Some(r),
@@ -330,5 +332,6 @@ pub fn workers_with_agents(history: &History) -> std::collections::BTreeSet<Stri
     registered
         .filter(|r| r.spec.as_ref().is_some_and(|spec| spec.identity.is_some()))
         .map(|r| r.name.clone())
+        .chain(REAL_WORKERS.map(String::from))
         .collect()
 }

@@ -11,6 +11,7 @@
 //! other rules use no code of the table, and docs/internals/testing.md names the guarantee that
 //! each one checks.
 
+mod evidence;
 mod expiry;
 mod fencing;
 mod growth;
@@ -37,6 +38,7 @@ pub enum Rule {
     NoDoubleGrant,
     NoStaleToken,
     NoEarlyExpiry,
+    NoEarlyReclaim,
     NoLostWrite,
     NoPartialGrant,
     NoLostRequest,
@@ -50,7 +52,7 @@ pub enum Rule {
 
 impl Rule {
     /// Each rule with its name in reports, and its requirement.
-    pub const ALL: [(Rule, &str, &str); 12] = [
+    pub const ALL: [(Rule, &str, &str); 13] = [
         (
             Rule::NoDoubleGrant,
             "No double grant",
@@ -66,6 +68,11 @@ impl Rule {
             Rule::NoEarlyExpiry,
             "No early expiry",
             "leases, confirm deadlines and time limits never end early",
+        ),
+        (
+            Rule::NoEarlyReclaim,
+            "No early reclaim",
+            "on a worker with an agent, an allocation outlasts its instance",
         ),
         (
             Rule::NoLostWrite,
@@ -124,6 +131,7 @@ impl Rule {
             Rule::MajorityServes => {
                 records.any(|record| matches!(record, Record::MustServe { .. }))
             }
+            Rule::NoEarlyReclaim => records.any(|record| matches!(record, Record::Listens { .. })),
             Rule::NoEarlyExpiry => expiry::applies_to(history),
             Rule::NoDoubleGrant
             | Rule::NoStaleToken
@@ -192,6 +200,7 @@ pub fn check(history: &History) -> Report {
         (Rule::NoDoubleGrant, holding::check(history)),
         (Rule::NoStaleToken, fencing::check(history)),
         (Rule::NoEarlyExpiry, expiry::check(history)),
+        (Rule::NoEarlyReclaim, evidence::check(history)),
         (Rule::RevisionsGrow, growth::check(history)),
         (Rule::NoPartialGrant, whole::check(history)),
         (Rule::NoLostWrite, survival::check(history)),

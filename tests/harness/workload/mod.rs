@@ -14,9 +14,10 @@ use portwarden_grpc::replay::{Request, Response};
 use portwarden_proto::v1;
 use rand::Rng as _;
 use rand::rngs::StdRng;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::caller::{Caller, Credentials, Ended, Endpoints, LibraryCaller};
+use crate::checker::inspect::REAL_WORKERS;
 use crate::history::Recorder;
 
 /// A worker with few ports, so that clients compete for them.
@@ -29,8 +30,6 @@ const GPU_BYTES: u64 = 24 << 30;
 const SHARED_NAMES: u32 = 12;
 /// Number of slots for which clients compete. The instances of simulated machines use them too.
 pub const SLOTS: u32 = 4;
-/// Workers with a real agent, in runs that have them.
-pub const REAL_WORKERS: [&str; 2] = ["real0", "real1"];
 
 pub struct Workload {
     pub name: &'static str,
@@ -72,6 +71,11 @@ pub const WORKLOADS: &[Workload] = &[
         round: |a| Box::pin(unconfirmed(a)),
         pause: Duration::from_millis(60),
     },
+    Workload {
+        name: "late-renewals",
+        round: |a| Box::pin(late_renewals(a)),
+        pause: Duration::from_millis(20),
+    },
 ];
 
 /// The workloads for runs with real workers.
@@ -90,6 +94,11 @@ pub const REAL_WORKLOADS: &[Workload] = &[
         name: "real-operators",
         round: |a| Box::pin(real_operators(a)),
         pause: Duration::from_millis(1_500),
+    },
+    Workload {
+        name: "busy-gpus",
+        round: |a| Box::pin(busy_gpus(a)),
+        pause: Duration::from_secs(2),
     },
 ];
 
@@ -286,7 +295,8 @@ async fn hot(a: &mut Actor) {
     }
 }
 
-/// Allocates by selector, confirms if necessary, and releases. It cancels and retries some calls.
+/// Allocates by selector, confirms if necessary, and releases. It cancels and retries some calls,
+/// and takes some allocations over.
 async fn many(a: &mut Actor) {
     let (name, uid) = (a.own_name(), a.uid());
     let claims = vec![random_claim(name, uid, &mut a.rng)];
@@ -298,12 +308,18 @@ async fn many(a: &mut Actor) {
         a.confirm(&held, 0).await;
     }
     sleep(a.rng.random_range(Duration::ZERO..Duration::from_millis(100))).await;
+    if a.rng.random_bool(0.2)
+        && let Some(taken) = take_over(a, &held).await
+    {
+        return a.release(&taken).await;
+    }
 
     a.sometimes_cancel(release(&held)).await;
     a.release(&held).await;
 }
 
-/// Allocates gangs of two to five claims, some of them on the hot worker.
+/// Allocates gangs of two to five claims, some of them on the hot worker. One gang in ten has a
+/// claim that cannot fit.
 async fn gangs(a: &mut Actor) {
     let count = a.rng.random_range(2..6);
     let claims = (0..count).map(|i| {
@@ -314,7 +330,14 @@ async fn gangs(a: &mut Actor) {
             random_claim(name, uid, &mut a.rng)
         }
     });
-    let claims: Vec<_> = claims.collect();
+    let mut claims: Vec<_> = claims.collect();
+    if a.rng.random_bool(0.1) {
+        // The cluster places a claim without GPUs and without a fixed worker after most others.
+        let select = v1::Selection { selector: "kind=hot".into(), ..Default::default() };
+        claims[1].placement = Some(v1::claim::Placement::Select(select));
+        (claims[1].ports, claims[1].gpus) = (vec![counted(HOT_PORTS + 1)], None);
+    }
+
     let mut granted = a.allocate(claims.clone()).await;
     if granted.is_empty() {
         granted = a.allocate(claims).await;
@@ -348,13 +371,7 @@ async fn leases(a: &mut Actor) {
             a.call(Request::RevokeLease(v1::RevokeRequest { id: lease })).await;
         }
         1 => {
-            let Some(next) = grant_lease(a).await else { return };
-            let (name, token) = (held.name.clone(), held.token);
-            let request =
-                v1::TakeOverRequest { name, token, lease: next, force: a.rng.random_bool(0.8) };
-            a.call(Request::TakeOver(request)).await;
-            // The former holder cleans up.
-            a.release(&held).await;
+            take_over(a, &held).await;
             a.call(Request::RevokeLease(v1::RevokeRequest { id: lease })).await;
         }
         2 => {
@@ -371,8 +388,46 @@ async fn leases(a: &mut Actor) {
     a.call(Request::Get(v1::GetRequest { name: held.name.clone(), read: None })).await;
 }
 
+/// Moves an allocation to a new lease, and returns it. The former holder then tries to release it.
+async fn take_over(a: &mut Actor, held: &v1::Allocation) -> Option<v1::Allocation> {
+    let lease = grant_lease(a).await?;
+    let (name, token) = (held.name.clone(), held.token);
+    let request = v1::TakeOverRequest { name, token, lease, force: a.rng.random_bool(0.8) };
+    let ended = a.call(Request::TakeOver(request)).await;
+
+    a.release(held).await;
+    match ended.ok()? {
+        Response::TakeOver(r) => r.allocation,
+        _ => None,
+    }
+}
+
+/// Lets keepalives race with the expiry of their leases. The leases expire together, and each gets
+/// one keepalive at about that time.
+async fn late_renewals(a: &mut Actor) {
+    let expires = Instant::now() + Duration::from_secs(2);
+    let mut leases = Vec::new();
+    while leases.len() < 10 {
+        let ttl_ms = expires.duration_since(Instant::now()).as_millis() as u64;
+        if ttl_ms < 1_000 {
+            break;
+        }
+        leases.extend(grant_lease_for(a, ttl_ms).await);
+    }
+
+    sleep_until(expires).await;
+    for lease in leases {
+        sleep(Duration::from_millis(a.rng.random_range(0..40))).await;
+        a.call(Request::KeepAlive(v1::KeepAliveRequest { ids: vec![lease] })).await;
+    }
+}
+
 async fn grant_lease(a: &mut Actor) -> Option<u64> {
     let ttl_ms = a.rng.random_range(1_000..3_000);
+    grant_lease_for(a, ttl_ms).await
+}
+
+async fn grant_lease_for(a: &mut Actor, ttl_ms: u64) -> Option<u64> {
     match a.call(Request::GrantLease(v1::GrantRequest { ttl_ms })).await.ok()? {
         Response::GrantLease(r) => r.lease.map(|lease| lease.id),
         _ => None,
@@ -544,6 +599,31 @@ async fn unused_allocations(a: &mut Actor) {
     if a.rng.random_bool(0.3) {
         a.release(&held).await;
     }
+}
+
+/// Releases a share of a real worker's GPU, without stating that its instance has ended. The handle
+/// names no process, so the agent soon ends the allocation.
+async fn busy_gpus(a: &mut Actor) {
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("a boot id");
+    let process = v1::Process { pid: std::process::id(), start_ticks: 1 };
+    let handle = Some(v1::liveness::Handle::Process(process));
+    let liveness = Some(v1::Liveness { boot_id: boot_id.trim().into(), handle });
+
+    let worker = REAL_WORKERS[a.rng.random_range(0..REAL_WORKERS.len())].to_string();
+    let share = Some(v1::gpu_request::Share::MemoryBytes(1 << 30));
+    let claim = v1::Claim {
+        placement: Some(v1::claim::Placement::Worker(worker)),
+        gpus: Some(v1::GpuRequest { count: 1, share, ..Default::default() }),
+        bound: false,
+        confirm_within_ms: UNUSED_CONFIRM_WITHIN_MS,
+        ..hot_claim(a.own_name(), a.uid())
+    };
+    let Some(held) = a.allocate(vec![claim]).await.pop() else { return };
+
+    let (name, token) = (held.name.clone(), held.token);
+    let confirm = v1::ConfirmRequest { name, token, liveness, ..Default::default() };
+    a.call(Request::Confirm(confirm)).await;
+    a.release(&held).await;
 }
 
 /// Cordons real workers, lifts their quarantines, and reads them.

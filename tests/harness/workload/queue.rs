@@ -234,7 +234,7 @@ pub async fn wait_for_grant(
     let claims: Vec<_> = request.claims.iter().map(v1::ClaimId::from).collect();
     let renew = Request::KeepAlive(v1::KeepAliveRequest { ids: vec![request.wait_lease] });
     let poll = Request::Await(v1::AwaitRequest { claims: claims.clone(), wait_ms: AWAIT_MS });
-    let mut next = Request::Allocate(request);
+    let mut next = Request::Allocate(request.clone());
     loop {
         match caller.call(next.clone()).await {
             Ended::Ok(Response::Allocate(r)) if r.waiting.is_none() => return r.allocations,
@@ -247,7 +247,9 @@ pub async fn wait_for_grant(
         // An impatient client does not ask again, so the grant can precede its cancellation.
         if Instant::now() + Duration::from_millis(AWAIT_MS) > until {
             tokio::time::sleep_until(until).await;
-            caller.call(Request::Cancel(v1::CancelRequest { claims })).await;
+            if let Ended::Ok(_) = caller.call(Request::Cancel(v1::CancelRequest { claims })).await {
+                caller.call(Request::Allocate(request)).await; // a copy that arrives late
+            }
             return Vec::new();
         }
     }

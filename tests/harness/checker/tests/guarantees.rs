@@ -1,6 +1,6 @@
 //! Histories of a table with a bug. The replay would share that bug, so other rules must find it.
 
-use portwarden_table::{InstanceName, ReclaimReason, Revision, Token};
+use portwarden_table::{InstanceName, LeaseId, ReclaimReason, Revision, Token};
 
 use super::*;
 
@@ -154,4 +154,58 @@ fn rejects_time_limit_that_ends_early() {
     };
     after(1_000).assert_valid();
     assert!(after(900).assert_breaks(Rule::NoEarlyExpiry).contains("time limit"));
+}
+
+#[test]
+fn rejects_release_that_frees_the_gpu_of_a_running_instance() {
+    let with = |request: v1::ReleaseRequest, has_handle: bool, lingering| {
+        let allocation = Some(v1::Allocation {
+            worker: inspect::REAL_WORKERS[0].into(),
+            gpus: vec![Default::default()],
+            liveness: has_handle.then(Default::default),
+            ..Default::default()
+        });
+        let response = v1::ReleaseResponse { released: true, allocation, revision: 5, lingering };
+
+        let mut s = Script::without_start();
+        s.record_call(Request::Release(request), Response::Release(response));
+        s
+    };
+    let plain = v1::ReleaseRequest::default;
+    let may_run = v1::ReleaseRequest { may_run: true, ..plain() };
+    assert!(with(may_run, false, false).assert_breaks(Rule::NoEarlyReclaim).contains("GPU"));
+    assert!(with(plain(), true, false).assert_breaks(Rule::NoEarlyReclaim).contains("GPU"));
+
+    with(plain(), true, true).assert_valid();
+    with(plain(), false, false).assert_valid();
+    with(v1::ReleaseRequest { now: true, ..plain() }, true, false).assert_valid();
+}
+
+#[test]
+fn rejects_reclaim_of_an_instance_that_listens() {
+    let with = |listens_ms: u64| {
+        let mut s = Script::without_start();
+        s.worker("w", 40_000);
+        let (lease, mut request) = (s.lease(), claim_port("a", true));
+        request.claims[0].lease = lease;
+        s.call(Request::Allocate(request)).expect("granted");
+        s.records.push(socket(s.now, true));
+
+        s.now += 1_000 * MS;
+        s.apply(&Command::ExpireLease { id: LeaseId(lease), under: Leader::default() });
+        s.watch(1, 1);
+        s.records.push(socket(s.now + listens_ms * MS, false));
+
+        // The table would have let an allocation with an agent and a handle linger.
+        for record in &mut s.records {
+            let Record::Watched { message, .. } = record else { continue };
+            let reclaims = message.events.iter_mut().filter(|event| event.r#type == "reclaimed");
+            for held in reclaims.filter_map(|event| event.allocation.as_mut()) {
+                held.liveness = Some(Default::default());
+            }
+        }
+        s
+    };
+    with(0).assert_valid();
+    assert!(with(1_000).assert_breaks(Rule::NoEarlyReclaim).contains("while it listened"));
 }
