@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use portwarden_grpc::replay::{Request, Response};
+use portwarden_grpc::replay::Request;
 use portwarden_harness::workload::hot_claim;
 use portwarden_proto::v1;
 
@@ -66,11 +66,7 @@ impl Sim {
         }))?;
         self.call_until_answered(set_phase(v1::WorkerPhase::Cordoned))?;
         let ttl_ms = TTL.as_millis() as u64;
-        let lease =
-            match self.call_until_answered(Request::GrantLease(v1::GrantRequest { ttl_ms }))? {
-                Response::GrantLease(v1::GrantResponse { lease: Some(lease), .. }) => lease.id,
-                other => return Err(format!("expected a lease, got {other:?}")),
-            };
+        let lease = self.grant_lease(ttl_ms)?;
         for number in 0..REQUESTS {
             let claim = v1::Claim {
                 placement: Some(v1::claim::Placement::Worker(WORKER.into())),

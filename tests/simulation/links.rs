@@ -95,7 +95,7 @@ impl Sim {
         }
     }
 
-    fn leader_with_metrics(&self) -> Result<(usize, portwarden_raft::Metrics), Failure> {
+    pub fn leader_with_metrics(&self) -> Result<(usize, portwarden_raft::Metrics), Failure> {
         let leader = self
             .cluster
             .leader()

@@ -22,6 +22,8 @@
 //! | [`moves`] | nodes that move to other machines, and copies of data directories |
 //! | [`spares`] | clusters that replace lost voters automatically |
 //! | [`backlog`] | a leader that fails while it serves a long queue |
+//! | [`outage`] | a leader that continues after a time without a quorum |
+//! | [`restore`] | a new cluster from a backup, whose workers are silent |
 //! | [`background`] | membership changes and reboots, which take a while |
 //! | [`invariants`] | the checks after each step |
 //! | [`runner`] | many seeds, each in its own process |
@@ -45,6 +47,7 @@ mod log;
 mod moves;
 mod nemesis;
 mod notebooks;
+mod outage;
 mod plan;
 mod restore;
 mod run;

@@ -47,6 +47,8 @@ pub struct Plan {
     pub blocks_leader: Option<Block>,
     /// True if the run ends with the restore of a backup.
     pub restores: bool,
+    /// How long the leader has no quorum, if the run checks its timers in this way.
+    pub outage: Option<Duration>,
 }
 
 impl Plan {
@@ -58,6 +60,7 @@ impl Plan {
         let has_optional_phase = self.checks_members
             || self.checks_backlog
             || self.restores
+            || self.outage.is_some()
             || self.blocks_leader.is_some();
         !self.faults.is_empty() && has_three_nodes && has_few_requests && !has_optional_phase
     }
@@ -107,6 +110,7 @@ impl Plan {
                 .choose(&mut rng)
                 .copied()
                 .filter(|_| rng.random_bool(0.4)),
+            outage: rng.random_bool(0.4).then(|| millis(rng.random_range(1_800..4_000))),
         }
     }
 }

@@ -4,6 +4,9 @@
 //! It must not reuse the tokens: otherwise a holder from the old cluster could release an
 //! allocation of the new one.
 //!
+//! The agents stay silent at first. Their workers remain unverified, and their allocations are
+//! marked as lost until an agent reports again.
+//!
 //! Then the old nodes return. The new cluster must report them, and its client must refuse them.
 
 use std::collections::BTreeMap;
@@ -13,7 +16,7 @@ use std::time::Duration;
 use portwarden_client::{Client, ClientError};
 use portwarden_harness::workload::HOT;
 use portwarden_proto::v1;
-use portwarden_table::{Allocation, Millis, State};
+use portwarden_table::{Allocation, Millis, State, WorkerPhase};
 
 use crate::cluster::Cluster;
 use crate::plan::AVAILABLE_WITHIN;
@@ -23,6 +26,10 @@ use crate::sim::{Failure, Sim};
 const FIRST_ID: u64 = 101;
 const NODES: u64 = 3;
 const RESTORED: &str = "it is restored";
+/// The new cluster has this short `worker_lost_after`, because the run waits for a multiple of it.
+const WORKER_LOST_AFTER: Duration = Duration::from_secs(1);
+/// How long the agent of an unverified worker may be silent.
+const REJOIN_WITHIN: Duration = WORKER_LOST_AFTER.saturating_mul(20);
 
 impl Sim {
     /// Replaces the cluster by one that is restored from `backup`. Checks that it contains the same
@@ -39,6 +46,8 @@ impl Sim {
         for at in &returning {
             self.kill(*at, 0, false);
         }
+
+        let restored_at = self.now();
         let mut old_cluster =
             self.start_restored_cluster(backup.successor(predecessor, Millis(0)))?;
         let client = self.operator_of([self.cluster.endpoints(), old_cluster.endpoints()].concat());
@@ -67,12 +76,76 @@ impl Sim {
                 ));
             }
         }
+
+        self.check_silent_workers(restored_at)?;
+        self.check_returning_agent()?;
+
         for at in returning {
             if old_cluster.nodes[at].may_end.is_none() {
                 old_cluster.start(&mut self.world, at);
             }
         }
         self.check_predecessor(&old_cluster, client)
+    }
+
+    /// Checks that exactly the allocations with a silent agent are marked as lost, and not early.
+    fn check_silent_workers(&mut self, restored_at: Duration) -> Result<(), Failure> {
+        let what = "the allocations of silent workers are lost";
+        self.run_until_empty(what, REJOIN_WITHIN + AVAILABLE_WITHIN, |sim| {
+            let (table, silence) = (sim.restored_table()?, sim.now() - restored_at);
+            let mut unmarked = Vec::new();
+            for worker in table.workers_after(None) {
+                if worker.has_agent() && worker.phase != WorkerPhase::Unverified {
+                    return Err(format!("restore: {} is no longer unverified", worker.name));
+                }
+
+                let may_be_lost = worker.has_agent() && silence >= REJOIN_WITHIN;
+                for held in table.allocations_on(worker, None) {
+                    if held.worker_lost && !may_be_lost {
+                        return Err(format!("restore: {} is lost after {silence:?}", held.name()));
+                    }
+                    if !held.worker_lost && worker.has_agent() {
+                        unmarked.push(held.name().to_string());
+                    }
+                }
+            }
+            Ok(unmarked)
+        })
+    }
+
+    /// Starts the agent of the first site. Its report must remove the marks, before further reports
+    /// prove that the instances have ended.
+    fn check_returning_agent(&mut self) -> Result<(), Failure> {
+        let site = self.sites[0].clone();
+        let marks = |table: &State| -> Vec<bool> {
+            let all = table.allocations_after(None);
+            let on_site = all.filter(|held| held.worker.as_str() == site.worker);
+            on_site.map(|held| held.worker_lost).collect()
+        };
+
+        // After a reboot, the first report would already end the allocations.
+        let lost = marks(&self.restored_table()?).len();
+        if lost == 0 || site.kernel.has_rebooted() {
+            return Ok(());
+        }
+
+        self.start_agent(0);
+        self.run_until_empty("a report has removed the marks", AVAILABLE_WITHIN, |sim| {
+            let marks = marks(&sim.restored_table()?);
+            if marks.is_empty() {
+                return Err(format!("restore: the allocations of {} ended as lost", site.worker));
+            }
+            Ok(Vec::from_iter(marks.contains(&true).then(|| site.worker.clone())))
+        })?;
+
+        site.agent.into_iter().for_each(|host| self.world.kill(host));
+        self.reached.push(format!("an unverified worker with {lost} lost allocations returns"));
+        Ok(())
+    }
+
+    fn restored_table(&self) -> Result<State, Failure> {
+        let node = self.cluster.nodes[0].node().ok_or("restore: the first node does not run")?;
+        Ok(node.table().state.clone())
     }
 
     /// Checks that the new cluster reports the old one, and that its client does not fail over to
@@ -113,7 +186,9 @@ impl Sim {
         }
         self.checks_invariants = false;
         let ids = FIRST_ID..FIRST_ID + NODES;
-        let new = Cluster::new(&mut self.world, &self.dir, ids, self.plan.settings.clone());
+        let mut settings = self.plan.settings.clone();
+        settings.lifecycle.worker_lost_after = WORKER_LOST_AFTER;
+        let new = Cluster::new(&mut self.world, &self.dir, ids, settings);
         let old = std::mem::replace(&mut self.cluster, new);
         let members: BTreeMap<_, _> =
             self.cluster.nodes.iter().map(|slot| (slot.id, slot.peer())).collect();

@@ -47,6 +47,8 @@ pub struct Outcome {
     pub simulated: Duration,
     /// The last revision of the table.
     pub revisions: u64,
+    /// See [`Sim::reached`].
+    pub reached: Vec<String>,
 }
 
 impl Outcome {
@@ -81,7 +83,14 @@ pub fn run(plan: Plan, dir: &Path, command: String) -> Result<Outcome, String> {
     // After an early end, the history has requests without an end and no recovery. The rules accept
     // both.
     let report = checker::check(&History::read(&history)?);
-    Ok(Outcome { trace, report, failure, simulated, revisions })
+    Ok(Outcome {
+        trace,
+        report,
+        failure,
+        simulated,
+        revisions,
+        reached: std::mem::take(&mut sim.reached),
+    })
 }
 
 impl Sim {
@@ -249,6 +258,13 @@ impl Sim {
         }
     }
 
+    pub fn grant_lease(&mut self, ttl_ms: u64) -> Result<u64, Failure> {
+        match self.call_until_answered(Request::GrantLease(v1::GrantRequest { ttl_ms }))? {
+            Response::GrantLease(v1::GrantResponse { lease: Some(lease), .. }) => Ok(lease.id),
+            other => Err(format!("expected a lease, got {other:?}")),
+        }
+    }
+
     /// Describes the state of all nodes for an error message.
     fn state(&self) -> String {
         let shown = self.cluster.nodes.iter().map(|slot| {
@@ -316,6 +332,9 @@ impl Sim {
             },
         )?;
         self.wait_for_expiries()?;
+        if let Some(outage) = self.plan.outage {
+            self.check_outage(outage)?;
+        }
         if self.plan.checks_backlog {
             self.check_backlog()?;
         }

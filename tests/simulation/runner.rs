@@ -62,6 +62,7 @@ pub struct Summary {
     pub trace: String,
     pub violations: Vec<String>,
     notes: Vec<String>,
+    reached: Vec<String>,
     nodes: u64,
     faults: usize,
     ok: usize,
@@ -104,6 +105,7 @@ pub fn run_one(args: &Args, seed: u64) -> ExitCode {
         simulated: outcome.simulated,
         took: entropy::processor_time() - began,
         trace: outcome.trace,
+        reached: outcome.reached,
     };
     if !summary.violations.is_empty() {
         let kept = kept(args, seed);
@@ -277,6 +279,7 @@ impl Summary {
             self.took.as_secs_f64(),
         );
         println!("trace {}", self.trace);
+        self.reached.iter().for_each(|situation| println!("reached: {situation}"));
         self.notes.iter().filter(|note| note.contains("not ")).for_each(|note| println!("{note}"));
     }
 }

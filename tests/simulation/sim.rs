@@ -51,6 +51,8 @@ pub struct Sim {
     /// The directory with the data directories of all nodes.
     pub dir: PathBuf,
     pub trace: Trace,
+    /// The situations that the run has reached, and that its plan alone does not ensure.
+    pub reached: Vec<String>,
     /// Membership changes and reboots in progress.
     pub pending: Vec<Pending>,
     /// The active fault that kills nodes right after they voted.
@@ -105,6 +107,7 @@ impl Sim {
             records_changes: true,
             dir: dir.to_path_buf(),
             trace: Trace::default(),
+            reached: Vec::new(),
             pending: Vec::new(),
             ambush: None,
             last_change: None,

@@ -169,6 +169,10 @@ impl Kernel {
         self.machine().boot += 1;
     }
 
+    pub fn has_rebooted(&self) -> bool {
+        self.machine().boot > 1
+    }
+
     pub fn end_all(&self) {
         let mut machine = self.machine();
         let all: Vec<u32> = machine.processes.keys().copied().collect();

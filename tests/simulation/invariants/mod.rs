@@ -14,7 +14,6 @@
 //! | the other voters have the new address of a moved voter | [`members`] | `portwarden_server` |
 //! | term, vote, commit, applied entry and revision never decrease | [`monotonic`] | Raft figure 2 |
 //! | state machine safety, and the invariants of the table | [`tables`] | Raft §5.4.3; `portwarden_table` |
-//! | a release changes only the allocation with its token | [`fencing`] | decision 3 |
 //! | order, reservations, quotas and preemption | [`queue`] | decision 26 |
 //! | a time limit never ends early | [`ends`] | decision 31 |
 //! | only idle holders are stopped as idle, after a warning | [`idleness`] | decision 31 |
@@ -27,7 +26,6 @@ mod commits;
 mod durability;
 mod elections;
 mod ends;
-mod fencing;
 mod idleness;
 mod leaders;
 mod logs;

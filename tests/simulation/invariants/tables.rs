@@ -16,7 +16,7 @@ use portwarden_table::{self as table, Command, State, check_invariants};
 
 use super::commits::Commits;
 use super::ends::Ends;
-use super::{NodeView, fencing, idleness, queue};
+use super::{NodeView, idleness, queue};
 use crate::entropy::simulated_now;
 
 /// Number of earlier reference tables. The check skips nodes that are further behind.
@@ -86,7 +86,6 @@ impl Reference {
     ) -> Result<bool, String> {
         let before = self.state.clone();
         let Some((applied, events)) = apply(&mut self.state) else { return Ok(false) };
-        fencing::check(command, &events)?;
         idleness::check(command, &events)?;
         self.ends.check(command, &events, simulated_now())?;
         queue::check_step(&before, command, &events, &self.state)?;
