@@ -43,6 +43,8 @@ bugs! {
     ExpiryOutsideLog = "expiry-outside-log": "a leader expires leases outside of the log";
     DeposedExpiry = "deposed-expiry": "commands from the timers of a former leader are applied";
     RenewedTooLate = "renewed-too-late": "a keepalive succeeds after the expiry was proposed";
+    OutageCounts = "outage-counts": "the timers of a leader run while it has no quorum";
+    UnverifiedNeverLost = "unverified-never-lost": "a silent worker from a backup seems healthy";
     SweepWithoutEvidence = "sweep-without-evidence": "ports count as closed without evidence";
     LeaseLossFrees = "lease-loss-frees": "an expired lease frees ports despite an agent";
     ReleaseFreesBusyGpu = "release-frees-busy-gpu": "a release frees a GPU while its holder may \

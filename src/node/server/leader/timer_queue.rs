@@ -241,7 +241,7 @@ impl TimerQueue {
         let key = TimerKey::Rejoin(worker.name.clone());
         if !worker.has_agent() || worker.phase != WorkerPhase::Unverified {
             self.stop(&key);
-        } else if !self.deadlines.contains_key(&key) {
+        } else if !self.deadlines.contains_key(&key) && !planted::is(Bug::UnverifiedNeverLost) {
             self.start_rejoin(&worker.name);
         }
 

@@ -154,7 +154,7 @@ pub(crate) async fn run(node: Node) {
             continue;
         }
 
-        if !node.membership_view().has_leader() {
+        if !node.membership_view().has_leader() && !planted::is(Bug::OutageCounts) {
             // The loss of the quorum shows only after a timeout, during which the clock has run.
             let unnoticed = std::mem::take(&mut counted).min(LIVENESS_TIMEOUT);
             timers.timers().pause_clock(since + unnoticed);
@@ -190,7 +190,13 @@ async fn begin(node: &Node, timers: &Timers, leader: Leader) {
 /// Proposes the commands of all expired timers, after a quorum has confirmed that this node still
 /// leads. For `last` see [`TimerQueue::take_due`](super::timer_queue::TimerQueue::take_due).
 async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
-    let Ok(table) = node.read(Instant::now() + PROPOSE_TIMEOUT).await else {
+    // The read must not outlast an outage, because `run` would then never detect it.
+    let confirmed = tokio::select! {
+        biased;
+        read = node.read(Instant::now() + PROPOSE_TIMEOUT) => read.ok(),
+        () = wait_for_outage(node) => None,
+    };
+    let Some(table) = confirmed else {
         // Without a quorum, no keepalive could be answered either. Clients retry with backoff, so
         // they get more time.
         let since = std::mem::replace(last, Instant::now()).elapsed();
@@ -206,6 +212,13 @@ async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
 
     join_all(due.into_iter().map(|(key, command)| propose_expiry(node, timers, key, command)))
         .await;
+}
+
+/// Waits until this leader has lost the contact with its quorum.
+async fn wait_for_outage(node: &Node) {
+    while node.membership_view().has_leader() {
+        sleep(TICK_INTERVAL).await;
+    }
 }
 
 /// Proposes the command of one expired timer, and settles the timer with the result.
