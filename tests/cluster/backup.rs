@@ -2,10 +2,13 @@
 
 use std::path::Path;
 
+use portwarden_proto::v1;
 use serde_json::Value;
 
 use crate::load::under_load;
-use crate::support::{Cluster, ports, wait_for};
+use crate::run::worker_here;
+use crate::spawned::Spawned;
+use crate::support::{Cluster, connect_client, ports, wait_for};
 
 /// A path as a CLI argument.
 fn text(path: &Path) -> String {
@@ -252,4 +255,53 @@ fn cluster_is_recovered_from_one_surviving_node() {
     new.cli(&["allocate", "x", "--worker", "w", "--ports", "1"]).refused(4, "UNVERIFIED");
     // The data directory of the survivor did not change.
     cluster.cli(&args).refused(4, "is not empty");
+}
+
+#[test]
+#[ignore = "slow"]
+fn dead_worker_gives_up_its_slots_after_a_restore() {
+    let start_agent =
+        |cluster: &Cluster| Spawned::cli(cluster, &["agent", "--worker", "w", "--interval", "1s"]);
+    let fill_slot = |cluster: &Cluster, worker: &str| {
+        let ports = Some(v1::port_request::Ports::Count(1));
+        let claim = v1::Claim {
+            name: format!("web.{worker}"),
+            slot: "web".into(),
+            placement: Some(v1::claim::Placement::Worker(worker.into())),
+            ports: vec![v1::PortRequest { ports, ..Default::default() }],
+            bound: true,
+            ..Default::default()
+        };
+        let (runtime, client) = connect_client(cluster);
+        runtime.block_on(client.allocate(vec![claim])).expect("the slot is vacant");
+    };
+
+    let old = Cluster::start(1);
+    worker_here(&old, 2);
+    let mut agent = start_agent(&old);
+    agent.wait_for_stderr("listed the worker's allocations");
+    fill_slot(&old, "w");
+    let file = old.dir().join("backup");
+    old.cli(&["snapshot", "save", &text(&file)]).ok();
+    agent.kill();
+
+    // An unverified worker may be silent for twenty times as long.
+    let mut new = restored(&old, &file, 1);
+    new.kill(0);
+    new.add_flag("--worker-lost-after", "1s");
+    new.spawn(0);
+    let wait_until_lost_is = |expected: bool| {
+        wait_for(&format!("worker_lost to be {expected}"), || {
+            (new.cli(&["get", "web.w", "-o", "json"]).json()?["worker_lost"] == expected)
+                .then_some(())
+        });
+    };
+    wait_until_lost_is(true);
+    assert_eq!(new.cli(&["worker", "get", "w", "-o", "json"]).ok()["phase"], "UNVERIFIED");
+
+    new.worker("spare", 40_063);
+    fill_slot(&new, "spare");
+
+    let _agent = start_agent(&new);
+    wait_until_lost_is(false);
 }

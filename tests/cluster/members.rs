@@ -1,6 +1,6 @@
 //! Membership changes through the CLI, most of them while clients write.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
@@ -200,7 +200,10 @@ fn member_add_and_join_work_in_either_order() {
     cluster.cli(&add).ok();
     cluster.cli(&add).ok();
     let mut promotion = Spawned::cli(&cluster, &["member", "promote", "4", "--timeout", "3m"]);
-    cluster.cli(&["member", "promote", "4"]).refused(4, "has not joined yet");
+    let began = Instant::now();
+    cluster.cli(&["member", "promote", "4", "--timeout", "10s"]).refused(4, "has not joined yet");
+    assert!(began.elapsed().as_secs() >= 10, "the promotion gave up before its timeout");
+
     let status = cluster.cli(&["status", "-o", "json"]).ok();
     assert!(status["problems"].to_string().contains("member 4 was added and has not joined"));
     let pending = || member(&cluster, 4).map(|member| member["pending"].clone());
