@@ -9,7 +9,7 @@
 //! read C arrives          C waits for the next round, because the leader may have chosen the index
 //!                         already
 //! the leader responds     a quorum has confirmed its leadership, and the index is 42
-//! entry 42 is applied     A and B get the table, and the round for C begins
+//! entry 42 is applied     A and B get the table
 //! ```
 //!
 //! A round fails with [`CallError::NotLeader`] if the leader sends no index, or if this node lags.
@@ -17,6 +17,7 @@
 //! never whether a table is current.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fail::fail_point;
@@ -35,13 +36,12 @@ use crate::reads::{ROUND_TIMEOUT, Rounds};
 const APPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Runs the rounds until the node stops.
-pub(super) async fn run(node: Node, mut rounds: Rounds) {
-    let mut follower = Follower { node: &node, last_read_index: 0 };
-    let serve = async {
-        while let Some(round) = rounds.next().await {
-            round.finish(follower.catch_up().await.ok_or(CallError::NotLeader { leader: None }));
-        }
-    };
+pub(super) async fn run(node: Node, rounds: Rounds) {
+    let follower = &Follower { node: &node, missed_index: AtomicU64::new(0) };
+    let serve = rounds.serve(move || async move {
+        follower.catch_up().await.ok_or(CallError::NotLeader { leader: None })
+    });
+
     tokio::select! {
         () = serve => {}
         () = node.inner.network.closed() => {}
@@ -50,25 +50,30 @@ pub(super) async fn run(node: Node, mut rounds: Rounds) {
 
 struct Follower<'a> {
     node: &'a Node,
-    /// While this index is not applied, the node lags. Rounds then fail at once, and do not each
-    /// wait for the timeout.
-    last_read_index: u64,
+    /// The highest read index that was not applied in time. Until it is, rounds fail at once, and
+    /// do not each wait for the timeout.
+    missed_index: AtomicU64,
 }
 
 impl Follower<'_> {
     /// Returns a table with everything that was committed before this call, or `None` if the leader
     /// must answer.
-    async fn catch_up(&mut self) -> Option<Arc<Table>> {
+    async fn catch_up(&self) -> Option<Arc<Table>> {
         let view = &self.node.inner.view;
-        if !view.with_table(|table| table.has_applied(self.last_read_index)) {
+        if !view.with_table(|table| table.has_applied(self.missed_index.load(Ordering::Relaxed))) {
             return None;
         }
+
         let index = self.request_read_index().await?;
         if planted::is(Bug::ReadBeforeApply) {
             return Some(view.table());
         }
-        self.last_read_index = index;
-        timeout(APPLY_TIMEOUT, view.wait_for(|table| table.has_applied(index))).await.ok()
+
+        let applied = timeout(APPLY_TIMEOUT, view.wait_for(|table| table.has_applied(index))).await;
+        if applied.is_err() {
+            self.missed_index.fetch_max(index, Ordering::Relaxed);
+        }
+        applied.ok()
     }
 
     /// Returns `None` after any error. The forwarded reads then retry, and report the error if it

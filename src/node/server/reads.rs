@@ -10,17 +10,21 @@
 //! 2. It waits until its table has applied that index.
 //! 3. All readers of the round get the same copy of the table, which costs O(1).
 //!
-//! A reader that arrives during a round waits for the next one. [Followers](crate::follower_reads)
-//! have rounds too.
+//! A reader that arrives during a round waits for the next one. That begins when all earlier rounds
+//! have ended, or [`OVERLAP_DELAY`] after the last one began. So readers share rounds on a fast
+//! network, and do not wait for each other on a slow one. [Followers](crate::follower_reads) have
+//! rounds too.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use openraft::ReadPolicy;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::{Raft, Table, TableView};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::outcome::{CallError, RETRY_AFTER, read_error};
 
@@ -30,10 +34,16 @@ const READERS_MAX: usize = 16_384;
 const URGENT_READERS_MAX: usize = 4_096;
 /// Timeout of a round. Without a quorum, readers get an error and can look for another leader.
 pub(super) const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the next round waits for the rounds in flight.
+const OVERLAP_DELAY: Duration = Duration::from_millis(5);
+/// No further round begins while this many readers are in rounds. This limits the rounds in flight,
+/// and keeps the rounds of a busy node large.
+const OVERLAP_READERS_MAX: usize = 64;
 
 const OVERLOADED: CallError = CallError::Overloaded { retry_after: RETRY_AFTER };
 
-type Answer = oneshot::Sender<Result<Arc<Table>, CallError>>;
+type ReadResult = Result<Arc<Table>, CallError>;
+type Answer = oneshot::Sender<ReadResult>;
 
 /// The entry point for readers.
 pub(super) struct Reads {
@@ -44,7 +54,7 @@ impl Reads {
     /// Returns the entry point, and the rounds for the task that answers its readers.
     pub fn new() -> (Reads, Rounds) {
         let (waiting, queue) = mpsc::channel(READERS_MAX + URGENT_READERS_MAX);
-        (Reads { waiting }, Rounds { queue, readers: Vec::new() })
+        (Reads { waiting }, Rounds { queue })
     }
 
     /// Returns a copy of the table that contains every change that was acknowledged before this
@@ -71,48 +81,73 @@ impl Reads {
 /// Divides the waiting readers into rounds.
 pub(super) struct Rounds {
     queue: mpsc::Receiver<Answer>,
-    /// The readers of the current round.
-    readers: Vec<Answer>,
 }
 
 /// A round that has begun. No further reader can join it.
-pub(super) struct Round<'a> {
-    rounds: &'a mut Rounds,
+struct Round {
+    readers: Vec<Answer>,
     started: Instant,
 }
 
 impl Rounds {
-    /// Waits for a reader, and begins a round with all that wait. Returns `None` once [`Reads`] is
-    /// dropped.
-    pub async fn next(&mut self) -> Option<Round<'_>> {
-        let count = self.queue.recv_many(&mut self.readers, READERS_MAX + URGENT_READERS_MAX).await;
-        (count > 0).then(|| Round { rounds: self, started: Instant::now() })
-    }
-}
+    /// Calls `confirm` for each round, after all its readers have arrived, and sends them the
+    /// result. Returns once [`Reads`] is dropped.
+    pub async fn serve<F: Future<Output = ReadResult>>(mut self, mut confirm: impl FnMut() -> F) {
+        let mut in_flight = FuturesUnordered::new();
+        let mut readers = 0;
+        let mut latest = Instant::now();
 
-impl Round<'_> {
-    /// Sends the result to all readers of the round.
-    pub fn finish(self, result: Result<Arc<Table>, CallError>) {
-        let Rounds { queue, readers } = self.rounds;
-        while planted::is(Bug::ReadJoinsRound)
-            && let Ok(late) = queue.try_recv()
-        {
-            readers.push(late);
+        loop {
+            let not_before = (readers > 0).then_some(latest + OVERLAP_DELAY);
+            tokio::select! {
+                biased;
+                Some((round, result)) = in_flight.next() => readers -= self.finish(round, result),
+                round = self.next(not_before), if readers < OVERLAP_READERS_MAX => {
+                    let Some(round) = round else { return };
+                    readers += round.readers.len();
+                    latest = round.started;
+
+                    let confirmed = confirm();
+                    in_flight.push(async move { (round, confirmed.await) });
+                }
+            }
         }
+    }
+
+    /// Waits for a reader, and begins a round with all that wait. This is cancel safe.
+    async fn next(&mut self, not_before: Option<Instant>) -> Option<Round> {
+        if let Some(time) = not_before {
+            sleep_until(time).await;
+        }
+
+        let mut readers = Vec::new();
+        let count = self.queue.recv_many(&mut readers, READERS_MAX + URGENT_READERS_MAX).await;
+        (count > 0).then(|| Round { readers, started: Instant::now() })
+    }
+
+    /// Sends the result to all readers of the round, and returns their number.
+    fn finish(&mut self, Round { readers, started }: Round, result: ReadResult) -> usize {
+        while planted::is(Bug::ReadJoinsRound)
+            && let Ok(late) = self.queue.try_recv()
+        {
+            let _ = late.send(result.clone());
+        }
+
+        let count = readers.len();
         metrics::histogram!("portwarden_read_round_seconds")
-            .record(self.started.elapsed().as_secs_f64());
-        metrics::histogram!("portwarden_read_round_readers").record(readers.len() as f64);
-        for reader in readers.drain(..) {
+            .record(started.elapsed().as_secs_f64());
+        metrics::histogram!("portwarden_read_round_readers").record(count as f64);
+
+        for reader in readers {
             let _ = reader.send(result.clone());
         }
+        count
     }
 }
 
 /// Runs the rounds of the leader. They fail on any other node.
-pub(super) async fn run(raft: Raft, view: TableView, mut rounds: Rounds) {
-    while let Some(round) = rounds.next().await {
-        round.finish(confirm_leadership(&raft, &view).await);
-    }
+pub(super) async fn run(raft: Raft, view: TableView, rounds: Rounds) {
+    rounds.serve(|| confirm_leadership(&raft, &view)).await;
 }
 
 /// Confirms that this node leads, and returns a copy of the table with everything that was
@@ -166,18 +201,41 @@ mod tests {
         assert!(reads.read(deadline).now_or_never().is_none());
     }
 
-    #[tokio::test]
+    /// Sends one read at each of these times to rounds that take `round_ms`. Returns for each read
+    /// when its round began.
+    async fn round_starts_ms(round_ms: u64, arrivals_ms: &[u64]) -> Vec<u64> {
+        let ms = Duration::from_millis;
+        let (reads, rounds) = Reads::new();
+        let began = Instant::now();
+        tokio::spawn(rounds.serve(move || async move {
+            let table = at(began.elapsed().as_millis() as u64);
+            tokio::time::sleep(ms(round_ms)).await;
+            Ok(table)
+        }));
+
+        let read = async |arrival: &u64| {
+            sleep_until(began + ms(*arrival)).await;
+            reads.read(began + ms(60_000)).await.unwrap().state.revision.0
+        };
+        futures::future::join_all(arrivals_ms.iter().map(read)).await
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn reader_that_arrives_during_a_round_waits_for_the_next() {
-        let (reads, mut rounds) = Reads::new();
-        let deadline = Instant::now() + Duration::from_secs(60);
-        let read = || Box::pin(async { reads.read(deadline).await.unwrap().state.revision.0 });
-        let (mut first, mut second) = (read(), read());
-        assert_eq!(first.as_mut().now_or_never(), None);
-        let first_round = rounds.next().await.unwrap();
-        assert_eq!(second.as_mut().now_or_never(), None);
-        first_round.finish(Ok(at(7)));
-        assert_eq!(second.as_mut().now_or_never(), None, "the second reader still waits");
-        rounds.next().await.unwrap().finish(Ok(at(9)));
-        assert_eq!((first.await, second.await), (7, 9));
+        assert_eq!(round_starts_ms(3, &[0, 1, 2]).await, [0, 3, 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_rounds_overlap() {
+        assert_eq!(round_starts_ms(80, &[0, 1, 2, 30]).await, [0, 5, 5, 30]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rounds_in_flight_are_limited() {
+        let arrivals: Vec<_> = (0..=OVERLAP_READERS_MAX as u64).map(|reader| 10 * reader).collect();
+        let starts = round_starts_ms(1000, &arrivals).await;
+
+        assert_eq!(starts[..OVERLAP_READERS_MAX], arrivals[..OVERLAP_READERS_MAX]);
+        assert_eq!(starts[OVERLAP_READERS_MAX], 1000);
     }
 }
