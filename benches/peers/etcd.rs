@@ -16,6 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
+use super::delay::Proxies;
 use super::processes::{end_with_parent, free_ports};
 
 #[derive(Clone, PartialEq, Message)]
@@ -126,13 +127,30 @@ where
 /// A running cluster of three etcd nodes.
 pub struct Etcd {
     dir: PathBuf,
+    /// The three client ports, and then the three peer ports.
     ports: Vec<u16>,
+    /// The ports at which the nodes reach each other.
+    advertised: Vec<u16>,
     nodes: Vec<Process>,
 }
 
 impl Etcd {
     pub async fn start(dir: &Path) -> anyhow::Result<Etcd> {
-        let mut etcd = Etcd { dir: dir.to_path_buf(), ports: free_ports(6)?, nodes: Vec::new() };
+        Etcd::start_behind(None, dir).await
+    }
+
+    /// Starts nodes that reach each other through proxies, if there are any.
+    pub async fn start_behind(proxies: Option<&mut Proxies>, dir: &Path) -> anyhow::Result<Etcd> {
+        let mut ports = free_ports(9)?;
+        let proxy_ports = ports.split_off(6);
+        let advertised = if proxies.is_some() { proxy_ports } else { ports[3..].to_vec() };
+        if let Some(proxies) = proxies {
+            for (&from, &to) in advertised.iter().zip(&ports[3..]) {
+                proxies.add(([127, 0, 0, 1], from).into(), ([127, 0, 0, 1], to).into()).await?;
+            }
+        }
+
+        let mut etcd = Etcd { dir: dir.to_path_buf(), ports, advertised, nodes: Vec::new() };
         for at in 0..3 {
             let node = etcd.start_node(at)?;
             etcd.nodes.push(node);
@@ -144,12 +162,14 @@ impl Etcd {
     fn start_node(&self, at: usize) -> anyhow::Result<Process> {
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let (client, peer) = (url(self.ports[at]), url(self.ports[3 + at]));
-        let all: Vec<_> = (0..3).map(|at| format!("n{at}={}", url(self.ports[3 + at]))).collect();
+        let advertised = |at: usize| url(self.advertised[at]);
+        let all: Vec<_> = (0..3).map(|at| format!("n{at}={}", advertised(at))).collect();
+
         let mut command = Command::new("etcd");
         command
             .args(["--name", &format!("n{at}"), "--initial-cluster", &all.join(",")])
             .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
+            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &advertised(at)])
             .args(["--initial-cluster-state", "new", "--log-level", "error"])
             .args(["--quota-backend-bytes", "8000000000", "--data-dir"])
             .arg(self.dir.join(format!("etcd-{at}")));
@@ -218,8 +238,17 @@ impl Etcd {
     pub async fn callers(&self, name: &str, clients: u32) -> anyhow::Result<Vec<Box<dyn Caller>>> {
         let leader = self.leader().await?;
         let nodes = if name == "get-spread" { vec![0, 1, 2] } else { vec![leader; 4] };
-        let channels =
-            nodes.into_iter().map(|at| self.channel(at)).collect::<Result<Vec<_>, _>>()?;
+        self.callers_at(&nodes, name, clients).await
+    }
+
+    /// Creates callers that share one connection to each of `nodes`.
+    pub async fn callers_at(
+        &self,
+        nodes: &[usize],
+        name: &str,
+        clients: u32,
+    ) -> anyhow::Result<Vec<Box<dyn Caller>>> {
+        let channels = nodes.iter().map(|at| self.channel(*at)).collect::<Result<Vec<_>, _>>()?;
         let key = |i: u32| format!("bench/{i}").into_bytes();
         let hot = b"bench/hot".to_vec();
         let first = |i: u32| (i * ANY_PORTS / clients) as usize;

@@ -7,15 +7,18 @@
 //! 1. The rates and latencies of [`WORKLOADS`]. In each round, each workload runs for a few
 //!    seconds.
 //! 2. The loss of a leader ([`failover`]).
-//! 3. The start of a job, the hand-over between jobs, and an array ([`jobs`]).
-//! 4. A cluster with many agents ([`agents`]), and one with a long queue ([`queue`]).
+//! 3. The latency with a delay between the nodes ([`network`]).
+//! 4. The start of a job, the hand-over between jobs, and an array ([`jobs`]).
+//! 5. A cluster with many agents ([`agents`]), and one with a long queue ([`queue`]).
 
 mod agents;
 mod bare;
+mod delay;
 mod etcd;
 mod failover;
 mod growth;
 mod jobs;
+mod network;
 mod ours;
 mod postgres;
 mod processes;
@@ -115,7 +118,7 @@ impl Args {
 }
 
 /// The parts of a run besides the workloads.
-const PARTS: [&str; 4] = ["failover", "jobs", "agents", "queue"];
+const PARTS: [&str; 5] = ["failover", "network", "jobs", "agents", "queue"];
 
 /// The size of a run.
 struct Effort {
@@ -126,6 +129,8 @@ struct Effort {
     clients_max: u32,
     workers: u32,
     failovers: u32,
+    /// The calls of each caller in a round with a delay between the nodes.
+    network_calls: usize,
     /// The jobs that each system starts in a round, one at a time.
     starts: usize,
     /// The jobs that each system gets in a round, all at once.
@@ -142,6 +147,7 @@ const FULL: Effort = Effort {
     clients_max: u32::MAX,
     workers: 1000,
     failovers: 15,
+    network_calls: 30,
     starts: 20,
     jobs: 40,
     array_jobs: 200,
@@ -152,6 +158,7 @@ const QUICK: Effort = Effort {
     rounds: 3,
     duration: Some(Duration::from_secs(2)),
     failovers: 7,
+    network_calls: 9,
     starts: 10,
     jobs: 16,
     ..FULL
@@ -163,6 +170,7 @@ const CHECK: Effort = Effort {
     clients_max: 8,
     workers: 10,
     failovers: 2,
+    network_calls: 2,
     starts: 1,
     jobs: 5,
     array_jobs: 5,
@@ -383,6 +391,9 @@ async fn measure_parts(args: &Args, dir: &Path, results: &mut Results) -> anyhow
     let effort = args.effort();
     if args.wants("failover") || !args.workloads().is_empty() {
         compare_servers(args, dir, results).await?;
+    }
+    if args.wants("network") {
+        results.network = network::measure(&args.binary, dir, &effort).await?;
     }
     if args.wants("jobs") {
         results.jobs = jobs::measure(&args.binary, dir, &effort).await?;

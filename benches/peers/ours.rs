@@ -13,9 +13,12 @@ use portwarden_runner::{Node, PEER_PORT, http_get, loopback_addresses, metric};
 use rustix::process::Signal;
 
 use super::Effort;
+use super::delay::Proxies;
 use super::processes::{end_with_parent, output};
 
 pub const MIB: f64 = 1_048_576.0;
+/// The port of the proxy in front of a node.
+const PROXY_PORT: u16 = PEER_PORT + 1;
 
 /// A running cluster of three portwarden nodes.
 pub struct Ours {
@@ -56,8 +59,26 @@ impl Leftovers {
 
 impl Ours {
     pub async fn start(binary: &Path, dir: &Path, workers: u32) -> anyhow::Result<Ours> {
+        Ours::start_behind(None, binary, dir, workers).await
+    }
+
+    /// Starts nodes that reach each other through proxies, if there are any.
+    pub async fn start_behind(
+        proxies: Option<&mut Proxies>,
+        binary: &Path,
+        dir: &Path,
+        workers: u32,
+    ) -> anyhow::Result<Ours> {
+        let addresses = &loopback_addresses()[..3];
+        let peer_port = if proxies.is_some() { PROXY_PORT } else { PEER_PORT };
+        if let Some(proxies) = proxies {
+            for &address in addresses {
+                proxies.add((address, PROXY_PORT).into(), (address, PEER_PORT).into()).await?;
+            }
+        }
+
         std::fs::create_dir_all(dir)?;
-        let nodes = Mutex::new(Node::new_cluster(&loopback_addresses()[..3], PEER_PORT, dir));
+        let nodes = Mutex::new(Node::new_cluster(addresses, peer_port, dir));
         let ours = Ours { binary: binary.to_path_buf(), dir: dir.to_path_buf(), workers, nodes };
         (0..3).try_for_each(|at| ours.start_node(at))?;
         ours.healthy().await?;
@@ -72,6 +93,7 @@ impl Ours {
         let mut nodes = self.nodes();
         let mut command = Command::new(&self.binary);
         command.args(nodes[at].serve_args()).args(["--log-level", "warn"]);
+        command.args(["--advertise-peer", &nodes[at].peer()]);
         nodes[at].start(end_with_parent(&mut command, Signal::KILL))
     }
 

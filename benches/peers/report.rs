@@ -16,6 +16,7 @@ use super::Workload;
 use super::agents::Agents;
 use super::failover::LeaderMove;
 use super::jobs::Jobs;
+use super::network::Latency;
 use super::queue::Queue;
 
 /// The name of a ratio, and the two series that it divides. A series has one value for each round.
@@ -153,6 +154,7 @@ pub struct Results {
     pub failover_ms: Failovers,
     pub stopped_ms: Failovers,
     pub leader_move: LeaderMove,
+    pub network: Vec<Latency>,
     pub jobs: Vec<Jobs>,
     pub agents: Option<Agents>,
     pub queue: Option<Queue>,
@@ -302,6 +304,7 @@ impl Results {
                 DETAILS.iter().filter_map(|ratio| row(ratio.0, ratio)),
             ),
             self.failovers_text(),
+            network_text(&self.network),
             self.agents.as_ref().and_then(agents_text),
             self.queue.as_ref().and_then(queue_text),
         ];
@@ -409,6 +412,16 @@ fn table(head: &str, rows: impl IntoIterator<Item = String>) -> Option<String> {
     let rows = rows.into_iter().map(|row| format!("\n| {row} |")).join("");
     let rule = "|---".repeat(head.split(" | ").count());
     (!rows.is_empty()).then(|| format!("| {head} |\n{rule}|{rows}"))
+}
+
+fn network_text(rows: &[Latency]) -> Option<String> {
+    let rows = rows.iter().map(|Latency { round_trip_ms, what, portwarden_ms, etcd_ms }| {
+        let ratios = portwarden_ms.iter().zip(etcd_ms).map(|(ours, etcd)| ours / etcd);
+        let ratio = spread(&ratios.collect_vec(), 2);
+        let [ours, etcd] = [portwarden_ms, etcd_ms].map(|rounds| median(rounds.iter().copied()));
+        format!("{round_trip_ms} ms | {what} | {ours:.1} | {etcd:.1} | {ratio}")
+    });
+    table("round trip | callers | portwarden, p50 ms | etcd, p50 ms | ratio (min–max)", rows)
 }
 
 fn agents_text(agents: &Agents) -> Option<String> {

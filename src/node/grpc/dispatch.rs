@@ -9,7 +9,7 @@
 //! | attempt | write | read |
 //! |---|---|---|
 //! | this node or the peer is not the leader; the request was not sent | retried within the deadline | retried |
-//! | the connection broke; the outcome is unknown at the leader | `OUTCOME_UNKNOWN`, never retried here | retried |
+//! | the connection broke; a silent leader was replaced; the outcome is unknown at the leader | `OUTCOME_UNKNOWN`, never retried here | retried |
 //! | the node is not ready or overloaded, or the deadline passed before the command was proposed | returned: nothing was changed | the same |
 //! | the table answered, also with a refusal | returned | returned |
 
@@ -162,8 +162,29 @@ impl Api {
             Ok(None) => Attempt::local(method, node.id(), self.run_as_leader(run, context).await),
             // The future of a gRPC client is large. The box keeps it out of the future of the calls
             // that are not forwarded.
-            Ok(Some(peer)) => Box::pin(self.forward(peer, method, request.clone(), context)).await,
+            Ok(Some(peer)) => {
+                Box::pin(self.forward_to_leader(peer, method, request.clone(), context)).await
+            }
             Err(error) => Attempt::Done(Err(errors::call(error))),
+        }
+    }
+
+    /// Forwards a request, and stops waiting after a failover. The connection to a leader without
+    /// power would only time out seconds after the election.
+    async fn forward_to_leader(
+        &self,
+        leader: NodeId,
+        method: MethodInfo,
+        request: Bytes,
+        context: &Context,
+    ) -> Attempt {
+        tokio::select! {
+            biased;
+            attempt = self.forward(leader, method, request, context) => attempt,
+            () = self.inner.node.wait_for_failover(leader) => {
+                let why = "it stopped responding, and another leader was elected";
+                Attempt::forwarded(method, leader, Err(ForwardError::Broken(why.into())))
+            }
         }
     }
 

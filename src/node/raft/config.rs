@@ -3,6 +3,7 @@
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
@@ -19,6 +20,9 @@ const HEARTBEAT_MS: u64 = 150;
 /// lease, and then for a random time from this range. So a leader that stops is replaced after 1.2
 /// to 1.6 s.
 const ELECTION_MS: RangeInclusive<u64> = 400..=800;
+/// A follower refuses to vote for this time after a message from its leader. Reads never rely on
+/// it.
+pub const LEADER_LEASE: Duration = Duration::from_millis(*ELECTION_MS.end());
 /// Maximum number of entries in one append request. The log reader limits the size in bytes.
 const APPEND_ENTRIES_MAX: u64 = 1024;
 /// openraft aborts a snapshot transfer without progress after this time. The peer client measures

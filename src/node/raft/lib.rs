@@ -49,7 +49,7 @@ mod types;
 pub use backup::{
     Backup, RESTORED_INDEX, RestoreError, predecessor, restore, restore_into, salvage, write_backup,
 };
-pub use config::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES, raft_config};
+pub use config::{CALL_MAX_BYTES, LEADER_LEASE, PEER_MESSAGE_MAX_BYTES, raft_config};
 pub use convert::read_log_id;
 #[doc(hidden)]
 pub use convert::reread_entry;

@@ -127,8 +127,8 @@ pub struct PeerNetwork {
     demands: Arc<Mutex<ShutdownDemands>>,
     refusal: Arc<watch::Sender<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
-    /// The node that last sent entries or a heartbeat to this node, and when.
-    led: Arc<Mutex<Option<(NodeId, Instant)>>>,
+    /// When each current or former leader last sent entries or a heartbeat to this node.
+    led: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     leader_suspected: Arc<Notify>,
     closed: Arc<watch::Sender<bool>>,
     /// The sequence number of the last forwarded call. It identifies a call that must be cancelled.
@@ -302,11 +302,16 @@ impl PeerNetwork {
     /// The node that last sent entries or a heartbeat to this node, as only a leader does, and
     /// when.
     pub fn last_led(&self) -> Option<(NodeId, Instant)> {
-        *guard(&self.led)
+        guard(&self.led).iter().map(|(leader, at)| (*leader, *at)).max_by_key(|(_, at)| *at)
+    }
+
+    /// The time at which `leader` last sent entries or a heartbeat to this node, if it ever has.
+    pub fn last_led_by(&self, leader: NodeId) -> Option<Instant> {
+        guard(&self.led).get(&leader).copied()
     }
 
     pub(super) fn note_led(&self, by: NodeId) {
-        *guard(&self.led) = Some((by, Instant::now()));
+        guard(&self.led).insert(by, Instant::now());
         // Another node is the leader now, so this node no longer replicates its log.
         guard(&self.failing).clear();
     }

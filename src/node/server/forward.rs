@@ -12,13 +12,15 @@
 //! be handled. There is no stronger guarantee for their order.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::future::pending;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use fail::fail_point;
+use openraft::async_runtime::WatchReceiver as _;
 use portwarden_identity::{CertificateId, Principal};
 use portwarden_proto::peer;
-use portwarden_raft::{NodeId, PeerHooks};
+use portwarden_raft::{LEADER_LEASE, NodeId, PeerHooks};
 use portwarden_util::guard;
 use prost::bytes::Bytes;
 use tokio::time::{Instant, timeout};
@@ -70,6 +72,23 @@ impl Node {
                 tonic::Status::with_details(status.code.into(), status.message, status.details),
             )),
             None => Err(ForwardError::Broken(format!("node {to} sent an empty response"))),
+        }
+    }
+
+    /// Returns once `leader` has fallen silent and was replaced, so that a call to it is unlikely
+    /// to get a response. Never returns if it transfers its leadership, because it then still
+    /// responds.
+    pub async fn wait_for_failover(&self, leader: NodeId) {
+        // Unlike the full metrics, these do not change with each log entry.
+        let mut metrics = self.inner.raft.server_metrics();
+        while metrics.borrow_watched().current_leader.is_none_or(|current| current == leader) {
+            if metrics.changed().await.is_err() {
+                return pending().await;
+            }
+        }
+
+        if self.inner.network.last_led_by(leader).is_none_or(|at| at.elapsed() < LEADER_LEASE) {
+            pending().await
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Tests of one whole node. Its disk is simulated and its clock is paused, so a timeout passes only
 //! when all tasks wait.
 
+mod failover;
+
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
@@ -37,8 +39,13 @@ async fn start_leader() -> (Node, TempDir) {
 
 async fn start_at(peer_address: &str, dir: &TempDir, disk: SimulatedDisk) -> Node {
     let data = DataDir::simulated(dir.path(), 1, disk).unwrap();
+    let peers = stream::pending::<io::Result<Connection>>();
+    Node::start_with(config(peer_address, dir), data, peers, Dial::default()).await.unwrap()
+}
+
+fn config(peer_address: &str, dir: &TempDir) -> NodeConfig {
     let history = Retention { bytes: 0, ..Retention::default() };
-    let config = NodeConfig {
+    NodeConfig {
         id: 1,
         data_dir: dir.path().into(),
         entry: ClusterStart::Create([(1, PEER_ADDRESS.into())].into()),
@@ -50,9 +57,7 @@ async fn start_at(peer_address: &str, dir: &TempDir, disk: SimulatedDisk) -> Nod
         backups: None,
         initial_sizing: None,
         machine: None,
-    };
-    let peers = stream::pending::<io::Result<Connection>>();
-    Node::start_with(config, data, peers, Dial::default()).await.unwrap()
+    }
 }
 
 async fn wait_until_leading(node: &Node) {
