@@ -14,6 +14,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      # If a training exhausts the memory of the machine, this class protects the pod from eviction and the OOM killer.
+      priorityClassName: system-node-critical
       # The agent reports the ports and the processes of the machine, not of its container.
       hostNetwork: true
       hostPID: true

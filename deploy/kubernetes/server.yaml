@@ -33,6 +33,17 @@ spec:
   selector:
     matchLabels: {app: portwarden}
 ---
+# Some clusters, such as those of GKE, admit the priority class of the nodes and agents only in a namespace with a quota.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: portwarden-critical-pods
+spec:
+  hard: {pods: "10000"}
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical]}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -51,6 +62,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      # If a training exhausts the memory of the machine, this class protects the pod from eviction and the OOM killer.
+      priorityClassName: system-node-critical
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true

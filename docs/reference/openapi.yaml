@@ -2260,7 +2260,9 @@ components:
           description: 'The slot of the claim. Empty: none.'
         workerLost:
           type: boolean
-          description: 'The worker is LOST, so `phase` may be outdated: the instance may have died with its machine, or may still run.'
+          description: |-
+            The worker is LOST, or it is UNVERIFIED after a restore and its agent has stayed silent. So `phase` may be outdated:
+            the instance may have died with its machine, or may still run.
         firstToken:
           format: uint64
           pattern: ^[0-9]+$
@@ -3249,7 +3251,8 @@ components:
           type: string
           description: |-
             The memory that a desktop or the server of MPS uses. Shares can get only the rest, but the GPU can still be granted
-            whole. The agent keeps this up to date.
+            whole. If the compute mode admits only one program, this is all the memory that could be granted. The agent keeps
+            this up to date.
     GpuUsage:
       type: object
       required:

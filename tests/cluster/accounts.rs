@@ -152,7 +152,7 @@ fn subordinate_ids_share_the_quota_of_their_user() {
     machine.cli("root", "quota set --default --gpus 1").ok();
     let allocate = |uid| machine.cli(uid, &format!("allocate a{uid} --worker w1 --gpus 1 -o json"));
     assert_eq!(allocate("100001").ok()["owner"], "unix:bob");
-    allocate("100002").refused(5, "bob holds 1 of 1 GPUs");
+    allocate("100002").refused(5, "bob holds 1 of 1 GPU of");
     assert_eq!(allocate("200003").ok()["owner"], "unix:uid/200000");
 }
 

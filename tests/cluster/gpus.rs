@@ -174,9 +174,11 @@ fn k8s_device_plugin_546() {
     let library = StandIn::new(&(gpus + "nvlink 12 0 2\npcie 10 0 1\n"));
     let (cluster, _agent) = cluster_with_gpus(&library);
     let row = "GPU0  X     PIX   NV12  SYS   Stand-in";
-    wait_for("the links", || {
-        cluster.cli(&["worker", "get", "w"]).stdout().contains(row).then_some(())
+    let shown = wait_for("the GPUs", || {
+        Some(cluster.cli(&["worker", "get", "w"]).stdout()).filter(|text| text.contains("GPU 0"))
     });
+    assert!(shown.contains(row), "the GPUs must not be offered before their links: {shown}");
+
     assert_eq!(allocate(&cluster, "single"), "GPU-d");
     let pair = |command, model| {
         cluster.cli(&[

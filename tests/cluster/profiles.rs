@@ -135,6 +135,7 @@ fn check_day(expected: &Expected, flags: &str) {
     machine.sh("alice", "portwarden run --ports 1 -- true");
     if let Some(problem) = expected.problem {
         machine.wait_for_status(problem);
+        machine.try_sh("alice", "portwarden run --gpu 0 -- true").refused(5, problem);
     }
     let Some(gpu) = expected.gpu else { return };
     wait_for("a report with the GPU", || {
@@ -192,4 +193,69 @@ fn server_of_mps_keeps_a_gpu_only_through_its_clients() {
     machine.wait_for_status(&format!("because process {server}"));
     machine.driver.shows(&with_server);
     machine.sh("bob", "portwarden run --gpus 1 --wait 60s -- true");
+}
+
+/// Field failure jade-hpc-gpu-59: two jobs got one GPU, on which CUDA admitted only one process.
+#[test]
+#[ignore = "needs root"]
+fn jade_hpc_gpu_59() {
+    let prohibited = "gpu GPU-a 16384 0\nvalue compute_mode 2\n";
+    let idle = format!("{prohibited}gpu GPU-b 16384 0\nvalue compute_mode 3\n");
+    let machine = Machine::new(&idle);
+    let _up = machine.up("");
+    let checked = machine.sh("alice", "portwarden doctor -o json");
+    assert!(checked.contains("exclusive process") && checked.contains("prohibited"), "{checked}");
+
+    // The GPU in exclusive mode is granted only whole, and the other one is not offered.
+    let share = |name| format!("portwarden allocate {name} --gpus 1 --gpu-memory 6GiB");
+    machine.try_sh("alice", &share("a")).refused(5, "cannot share GPU 1");
+    machine.sh("alice", "portwarden allocate whole --gpus 1 --dry-run");
+    machine.wait_for_status("nvidia-smi -c DEFAULT -i 0");
+
+    // A waiting share starts as soon as MPS serves the GPU, and a second one fits beside it.
+    let _waiting = machine
+        .spawn("alice", "portwarden run a --gpus 1 --gpu-memory 6GiB --listens none -- sleep 600");
+    machine.wait_for(
+        "bob",
+        "portwarden queue -o json | grep -o 'cannot be shared'",
+        "cannot be shared",
+    );
+    let server = machine.driver.spawn(&json!({ "name": "nvidia-cuda-mps-server" }));
+    machine.driver.shows(&format!("{idle}process C {server} 28\n"));
+    machine.wait_for("alice", "portwarden get a -o json | grep -o BOUND", "BOUND");
+    machine.sh("alice", &share("b"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn small_foreign_process_withholds_a_gpu_in_exclusive_mode() {
+    let machine = Machine::new("");
+    let pid = machine.driver.spawn(&json!({ "name": "python" }));
+    machine.driver.shows(&format!("gpu GPU-a 16384 300 {pid} 300\nvalue compute_mode 3\n"));
+    let _up = machine.up("");
+
+    machine.wait_for_status("occupies it");
+    machine.try_sh("bob", "portwarden allocate a --gpu 0").refused(5, "quarantined");
+}
+
+/// Field failure nvidia-docker-1483: in a container, the driver listed the pids of the host.
+#[test]
+#[ignore = "needs root"]
+fn nvidia_docker_1483() {
+    let machine = Machine::new("gpu GPU-a 1000 0\n");
+    let checked = machine.sh("root", "unshare --pid --fork --mount-proc portwarden doctor");
+    assert!(checked.contains("processes: warning") && checked.contains("--pid=host"), "{checked}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn new_worker_is_registered_with_its_links_and_compute_modes() {
+    let machine =
+        Machine::new("gpu GPU-a 1024 0\nvalue compute_mode 3\ngpu GPU-b 1024 0\nnvlink 12 0 1\n");
+    let _up = machine.up("");
+
+    let worker = machine.try_sh("bob", "portwarden worker get w -o json").ok();
+    assert_eq!(worker["version"], worker["created"]);
+    assert_eq!(worker["gpu_links"][0]["link"], "NV12");
+    assert_eq!(worker["gpus"][0]["resident_bytes"], 1 << 30);
 }

@@ -238,3 +238,26 @@ fn history_leaves_the_rest_of_the_disk_to_the_log() {
     wait_for("the record", || history().stdout().contains("forced").then_some(()));
     cluster.kill_all();
 }
+
+#[test]
+#[ignore = "needs root"]
+fn restore_needs_a_directory_below_a_mount_point() {
+    let cluster = Cluster::start(1);
+    let disk = Disk::mount(&cluster.dir().join("volume"), "128m");
+    let backup = cluster.dir().join("backup").display().to_string();
+    cluster.cli(&["snapshot", "save", &backup]).ok();
+
+    let restore = |dir: &Path| {
+        let dir = format!("--data-dir={}", dir.display());
+        cluster.cli(&[
+            "snapshot",
+            "restore",
+            &backup,
+            &dir,
+            "--id=1",
+            "--initial-cluster=1=127.0.0.1:1",
+        ])
+    };
+    restore(&disk.0).refused(4, "is a mount point");
+    restore(&disk.0.join("data")).ok();
+}

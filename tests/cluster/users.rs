@@ -409,6 +409,9 @@ fn service_never_runs_a_program_that_a_user_can_replace() {
     assert_eq!(root("stat -c '%U %a' /usr/local/bin/portwarden").stdout(), "root 755\n");
     let again = root("/usr/local/bin/portwarden up --install").stdout();
     assert!(again.contains("starts at each boot") && !again.contains("copy"), "{again}");
+
+    root("install -d -o alice /var/open && portwarden up --install --data-dir /var/open/data")
+        .refused(0, "another user can replace its data");
 }
 
 #[test]
@@ -428,6 +431,7 @@ fn installed_unit_has_the_flags_and_the_variables_and_reads_the_file() {
     let unit = machine.sh("root", "cat /etc/systemd/system/portwarden-up.service").stdout();
     let flags = "--data-dir=/var/data --config=/var/up.toml --quarantine=1m --low-space=0";
     assert!(unit.contains(&format!("ExecStart=/usr/local/bin/portwarden up {flags}\n")), "{unit}");
+    assert!(unit.contains("\nOOMScoreAdjust=-900\n"), "{unit}");
     machine.sh("root", "sed -i s/1h/1s/ /var/up.toml").ok();
     let _up = machine.up("root", flags);
     machine.cli("alice", "allocate a --worker w1 --ports 1").ok();

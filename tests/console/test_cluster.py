@@ -10,7 +10,7 @@ from subprocess import CalledProcessError, Popen, call, check_call, check_output
 
 import pytest
 from nodes import BINARY, Cluster
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
 HOSTILE = "<img src=x onerror=alert(1)></div><script>alert(1)</script>"
 STAND_IN = Path(__file__).parents[2] / "src/worker/probes/stand_in.c"
@@ -155,6 +155,19 @@ def test_actions_need_a_confirmation(page: Page, link: str, cluster: Cluster) ->
     confirm(page, "Lift", "the quarantine of port 40009")
     expect(page.get_by_role("heading", name="Quarantines")).to_be_hidden()
     allocate(cluster, "lifted", "actions", "--gpu=0", "--port=40009")
+
+
+def test_ordinary_unix_account_is_shown_as_a_user(
+    page: Page, cluster: Cluster, serve: Callable[..., str]
+) -> None:
+    def as_alice(route: Route) -> None:
+        status = route.fetch().json()
+        route.fulfill(json={**status, "caller": "unix:alice", "callerRole": "scheduler"})
+
+    page.route("**/*Status", as_alice)
+    visit(page, serve("ui", "--port=0", *cluster.client_flags), "fleet")
+    expect(page.get_by_text("alice (user)")).to_be_visible()
+    page.unroute_all(behavior="ignoreErrors")
 
 
 def test_reader_gets_no_actions(page: Page, cluster: Cluster, serve: Callable[..., str]) -> None:

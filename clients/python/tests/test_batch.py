@@ -110,6 +110,14 @@ def test_unsuitable_calls_are_sent_alone(node: Fake) -> None:
     assert (batch_sizes(node), len(node.held)) == ([2], 5)
 
 
+def test_batch_stays_below_the_request_limit_of_an_account(node: Fake) -> None:
+    claims = [replace(claim(f"n{n}"), labels={"a": "b" * 1400}) for n in range(60)]
+    run(node, lambda pw: asyncio.gather(*map(pw.allocate, claims)))
+
+    largest = max(int(headers["Content-Length"]) for headers in node.headers)
+    assert 32 << 10 < largest <= 64 << 10
+
+
 def test_short_deadline_does_not_end_other_calls(node: Fake) -> None:
     async def test(pw: AsyncClient) -> None:
         await pw.allocate(claim("a"))

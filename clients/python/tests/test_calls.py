@@ -19,6 +19,7 @@ from portwarden_client import (
     Gpus,
     HistoryLost,
     InvalidRequest,
+    Liveness,
     NameTaken,
     NoCapacity,
     NotFound,
@@ -259,6 +260,16 @@ def test_lingering_allocation_is_confirmed_again(node: Fake, pw: Client) -> None
     node.answers["Allocator/Confirm"].append(precondition("VERSION"))
     assert pw.confirm(allocation).phase == "BOUND"
     assert node.requests[-1][1]["version"] == "50"
+
+
+def test_unknown_confirmation_counts_only_with_its_handle(node: Fake, pw: Client) -> None:
+    allocation = pw.allocate(WEB)
+    node.held["web"].update(phase="BOUND", liveness={"bootId": "b", "cgroup": "/first"})
+    node.answers["Allocator/Confirm"].extend([(502, {}), precondition("VERSION")] * 2)
+
+    assert pw.confirm(allocation, liveness=Liveness("b", cgroup="/first")).phase == "BOUND"
+    with pytest.raises(OutcomeUnknown):
+        pw.confirm(allocation, liveness=Liveness("b", cgroup="/second"))
 
 
 @pytest.mark.parametrize(("uid", "created"), [("", True), ("shared", False)])

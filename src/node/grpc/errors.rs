@@ -10,7 +10,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_proto::{DOMAIN, Precondition, REPLACED_FACT, Reason};
 use portwarden_server::leader::membership::NotChanged;
-use portwarden_server::{CallError, RETRY_AFTER};
+use portwarden_server::{CallError, Node, RETRY_AFTER};
 use portwarden_table::{
     Allocation, InstanceName, Invalid, Lack, PortUnavailable, Refusal, ReleaseReason, Request,
     Revision, Shortage, Tombstone, WorkerName,
@@ -215,18 +215,29 @@ fn nothing_fits(text: String, name: &InstanceName, shortage: &Shortage) -> Statu
     if shortage.is_temporary() { ports_closing(text, facts) } else { capacity(text, facts) }
 }
 
-/// Like [`refusal`], and adds the time after which a retry can succeed, if there is one.
-///
-/// `lost_after` is the time without reports after which another agent can take over a worker.
-pub fn timed_refusal(refused: Refusal, lost_after: Duration) -> Status {
-    let waits = matches!(refused, Refusal::AgentReports { .. });
+/// Like [`refusal`], and adds the facts that the leader has outside the table: the time after which
+/// another agent can take a worker over, and the reason why a worker lacks a GPU.
+pub fn refusal_on_leader(refused: Refusal, node: &Node) -> Status {
+    let retry_delay =
+        matches!(refused, Refusal::AgentReports { .. }).then(|| node.worker_lost_after());
+    let cause = match &refused {
+        Refusal::NothingFits { shortage, .. } | Refusal::NeverFits { shortage, .. } => {
+            shortage.worker_short_of_gpus().and_then(|worker| node.why_gpus_are_missing(worker))
+        }
+        _ => None,
+    };
+
     let status = refusal(refused);
-    if !waits {
-        return status;
+    if let Some(cause) = cause {
+        let text = format!("{}; {cause}", status.message());
+        return Status::with_error_details(status.code(), text, status.get_error_details());
     }
-    let mut details = status.get_error_details();
-    details.set_retry_info(Some(lost_after));
-    Status::with_error_details(status.code(), status.message(), details)
+    if retry_delay.is_some() {
+        let mut details = status.get_error_details();
+        details.set_retry_info(retry_delay);
+        return Status::with_error_details(status.code(), status.message(), details);
+    }
+    status
 }
 
 /// `ALREADY_EXISTS` with the current holder of the name, and the first field in which the requests
@@ -366,6 +377,7 @@ fn lack_facts(worker: &WorkerName, lack: &Lack) -> HashMap<String, String> {
         | Lack::GpuBusy { index, .. }
         | Lack::GpuQuarantined { index, .. }
         | Lack::GpuUnsuitable { index, .. }
+        | Lack::GpuUnshareable { index }
         | Lack::GpuSizeUnknown { index } => {
             add("gpu", index.to_string());
         }

@@ -387,6 +387,17 @@ const ITEM_WEIGHT_BYTES: usize = 160;
 /// This many port numbers or GPU indexes weigh as much as one item.
 const NUMBERS_PER_ITEM: usize = 16;
 
+/// The weight of a claim, in items.
+fn weight_items(claim: &Claim) -> usize {
+    let handle = if claim.adopt.is_some() { 8 } else { 0 };
+    let holder = claim.holder.data_bytes().div_ceil(ITEM_WEIGHT_BYTES);
+    let models = claim.gpus.as_ref().map_or(0, |gpus| gpus.filter.models.len());
+    let exclusions: usize =
+        claim.exclusions.values().map(|gpus| 2 + gpus.len() / NUMBERS_PER_ITEM).sum();
+
+    8 + claim.ports.len() + claim.labels.len() + handle + holder + models + exclusions
+}
+
 impl Command {
     /// All values of [`Command::kind`].
     pub const KINDS: &[&str] = Command::VARIANTS;
@@ -431,14 +442,7 @@ impl Command {
             Command::VerifyWorker { name, by } => (Urgent, Steady, 0, by.leader(), Worker(name)),
             Command::RemoveWorker { name, .. } => (Normal, Steady, 0, None, Worker(name)),
             Command::Allocate { claims, .. } | Command::Submit { claims, .. } => {
-                let handle = |c: &Claim| if c.adopt.is_some() { 8 } else { 0 };
-                let holder = |c: &Claim| c.holder.data_bytes().div_ceil(ITEM_WEIGHT_BYTES);
-                let models = |c: &Claim| c.gpus.as_ref().map_or(0, |gpus| gpus.filter.models.len());
-                let items = claims
-                    .iter()
-                    .map(|c| 8 + c.ports.len() + c.labels.len() + handle(c) + holder(c) + models(c))
-                    .sum();
-
+                let items = claims.iter().map(|claim| weight_items(claim)).sum();
                 let wait = match self {
                     Command::Submit { terms, .. } => terms.wait,
                     _ => None,

@@ -13,6 +13,10 @@ use super::name::{InstanceName, Port, RangeName, WorkerName};
 use super::ports::PortUnavailable;
 use super::worker::{Worker, WorkerSpec};
 
+/// The advice for a GPU on which the agent has left no memory for shares.
+pub(super) const UNSHAREABLE_ADVICE: &str =
+    "request it whole, or check its compute mode with `portwarden doctor`";
+
 /// The reason why a claim could not be placed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Shortage {
@@ -166,6 +170,8 @@ pub enum Lack {
     GpuQuarantined { index: u32, reason: String },
     #[error("cannot share GPU {index}, which reports no memory size: request it whole (exclusive)")]
     GpuSizeUnknown { index: u32 },
+    #[error("cannot share GPU {index}: {UNSHAREABLE_ADVICE}")]
+    GpuUnshareable { index: u32 },
     #[error("cannot grant GPU {index} exclusively{}", in_use_by(.holders))]
     GpuBusy { index: u32, holders: Vec<InstanceName> },
     #[error(
@@ -288,6 +294,7 @@ impl Lack {
             | Lack::GpuSizeUnknown { .. }
             | Lack::GpuModel { .. }
             | Lack::GpuUnsuitable { .. }
+            | Lack::GpuUnshareable { .. }
             | Lack::GpuLinks { .. }
             | Lack::Counted { .. } => &[],
         }
@@ -337,7 +344,7 @@ impl Lack {
             Lack::Ports { .. } => LackKind::Ports,
             Lack::Contiguous { .. } => LackKind::Contiguous,
             Lack::NoGpu(_) => LackKind::NoGpu,
-            Lack::GpuMemory { .. } => LackKind::GpuMemory,
+            Lack::GpuMemory { .. } | Lack::GpuUnshareable { .. } => LackKind::GpuMemory,
             Lack::GpuBusy { .. } => LackKind::GpuBusy,
             Lack::Gpus { .. } => LackKind::Gpus,
             Lack::GpuQuarantined { .. } => LackKind::GpuQuarantined,
@@ -359,6 +366,18 @@ impl Shortage {
                 reasons.iter().any(|(kind, _)| *kind == LackKind::Closing)
             }
             Shortage::Unfinished { found, .. } => found.is_temporary(),
+        }
+    }
+
+    /// The worker that the message names, if it has too few GPUs or lacks the requested one.
+    pub fn worker_short_of_gpus(&self) -> Option<&WorkerName> {
+        match self {
+            Shortage::OnWorker { worker, lack } => {
+                matches!(lack, Lack::NoGpu(_) | Lack::Gpus { .. } | Lack::GpuModel { .. })
+                    .then_some(worker)
+            }
+            Shortage::OnSelection { example, .. } => example.as_ref()?.worker_short_of_gpus(),
+            Shortage::Unfinished { found, .. } => found.worker_short_of_gpus(),
         }
     }
 

@@ -108,8 +108,8 @@ pub struct GpuSpec {
     pub vendor: String,
     /// The GPU has no memory of its own, so `memory_bytes` is that of the host.
     pub unified_memory: bool,
-    /// The memory that a desktop uses. New shares cannot have it, but it does not prevent an
-    /// exclusive grant.
+    /// The memory that new shares cannot have: that of a desktop, or the whole capacity if the GPU
+    /// admits only one program. It does not prevent an exclusive grant.
     pub resident_bytes: u64,
 }
 
@@ -337,6 +337,11 @@ impl Gpu {
     /// The memory that all shares together can get at present.
     pub(super) fn shareable_bytes(&self) -> u64 {
         self.capacity_bytes.saturating_sub(self.resident_bytes)
+    }
+
+    /// Whether the agent has left no memory for shares.
+    pub(super) fn is_unshareable(&self) -> bool {
+        self.resident_bytes > 0 && self.shareable_bytes() == 0
     }
 
     pub fn free_bytes(&self) -> u64 {

@@ -258,9 +258,9 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
              --max-time TIME`"
         }
         (Code::PermissionDenied, _) if refused.status.message().starts_with("unix:") => {
-            "users can change only their own allocations (`portwarden list --mine`); root and the \
-             user of `portwarden up` can change all, except on a machine that has joined as a \
-             worker"
+            "users can change only their own allocations (`portwarden list --mine`); for anything \
+             else, use sudo or the account of `portwarden up`, on a machine that has not joined as \
+             a worker"
         }
         (Code::PermissionDenied, _) => {
             "use the token or the certificate of a client whose role and scope allow this; \

@@ -458,6 +458,10 @@ pub fn part_of<N: Default + PartialEq + std::fmt::Display>(part: N, whole: N) ->
 fn free_memory(gpu: &v1::GpuUse, resident_bytes: u64) -> String {
     match gpu.memory_bytes {
         0 => "an unknown size".into(),
+        // Such a GPU is only granted whole.
+        size if resident_bytes >= size && gpu.holder_count == 0 => {
+            part_of(bytes(size), bytes(size))
+        }
         size => part_of(bytes(size.saturating_sub(gpu.held_bytes + resident_bytes)), bytes(size)),
     }
 }
@@ -514,7 +518,9 @@ fn gpu_lines(gpu: &v1::GpuUse, resident_bytes: u64) -> Vec<String> {
     };
 
     let mut lines = vec![usage];
-    if resident_bytes > 0 {
+    if gpu.memory_bytes > 0 && resident_bytes >= gpu.memory_bytes {
+        lines.push(format!("GPU {index}: it is only granted whole; `portwarden doctor` says why"));
+    } else if resident_bytes > 0 {
         lines.push(format!("GPU {index}: {} are kept for a desktop", bytes(resident_bytes)));
     }
     if let Some(v1::GpuQuarantine { reason, since, .. }) = &gpu.quarantine {

@@ -20,10 +20,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use portwarden_probes::Seen;
 use portwarden_probes::gpus::{GpuSeen, Look};
 use portwarden_proto::v1;
 use portwarden_table::GpuLinks;
-use portwarden_table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX};
+use portwarden_table::limits::{GPU_INDEX_MAX, GPU_MEMORY_MAX_BYTES, GPUS_PER_WORKER_MAX};
 
 /// The record has the memory of residents in steps of this size, so that a desktop causes few log
 /// entries.
@@ -109,6 +110,19 @@ pub fn follow_residents(
         // residents.
         if !(seen.hides_processes && held.contains(&gpu.index)) {
             gpu.resident_bytes = recorded_resident_bytes(gpu.resident_bytes, seen.resident_bytes);
+        }
+    }
+}
+
+/// Leaves no memory for shares on the GPUs that admit only one program, so that they are granted
+/// whole (decision 39). [`follow_residents`] undoes that, and so must be called first.
+pub fn follow_compute_modes(record: &mut [v1::GpuSpec], overcommit_percent: u32, seen: &Seen) {
+    let Some(look) = &seen.gpus else { return };
+    for gpu in record {
+        if look.find(gpu.index, &gpu.uuid).is_some_and(|shown| seen.admits_one_program(shown)) {
+            let capacity =
+                gpu.memory_bytes.saturating_mul(overcommit_percent.max(100).into()) / 100;
+            gpu.resident_bytes = capacity.min(GPU_MEMORY_MAX_BYTES);
         }
     }
 }
@@ -252,6 +266,16 @@ mod tests {
         let mut look = look(&[(0, "A"), (1, "B")]);
         look.gpus[0].fault = Some("it needs a reset".into());
         assert_eq!(followed(&[], &[], &look, false), named(&[(1, "B")]));
+    }
+
+    #[test]
+    fn overcommitment_leaves_no_share_of_a_gpu_in_exclusive_mode() {
+        let two = [(0, "A"), (1, "B")];
+        let (mut record, mut look) = (record(&two), look(&two));
+        look.gpus[0].is_in_exclusive_mode = true;
+
+        follow_compute_modes(&mut record, 150, &Seen { gpus: Some(look), ..Seen::default() });
+        assert_eq!((record[0].resident_bytes, record[1].resident_bytes), (12, 0));
     }
 
     #[test]

@@ -49,7 +49,8 @@ impl GpuReport {
                 report.add_use(gpu.index, shown, &holders, seen, ended);
             }
 
-            if let Some(mut reason) = fault(gpu, seen, follows_driver) {
+            let blocked = || describe_blocker(shown.filter(|_| holders.is_empty())?, seen);
+            if let Some(mut reason) = fault(gpu, seen, follows_driver).or_else(blocked) {
                 for held in holders.iter().filter(|_| shown.is_none()) {
                     let doubt = describe_doubt(held, gpu.index, &Use::HiddenProcesses, ended);
                     report.problems.extend(doubt);
@@ -192,6 +193,19 @@ fn foreign_processes(
     let largest =
         described.sorted_by_key(|process| (process.resident, Reverse(process.used_bytes)));
     largest.take(FOREIGN_PROCESSES_MAX).collect()
+}
+
+/// Names the foreign process that would make any program fail on a GPU without holders. A process
+/// that the agent cannot read does not count, because it may be the server of MPS.
+fn describe_blocker(gpu: &GpuSeen, seen: &Seen) -> Option<String> {
+    if !seen.admits_one_program(gpu) {
+        return None;
+    }
+
+    let users = GpuUsers::new(seen, gpu, &[]);
+    let known = users.strangers.iter().filter(|pid| seen.gpu_programs.contains_key(pid));
+    let process = known.map(|pid| users.describe(*pid)).find(v1::ForeignProcess::competes)?;
+    Some(format!("{process} occupies it in the compute mode \"exclusive process\""))
 }
 
 /// Returns the reason why a GPU of the record must not be granted, if that is certain.

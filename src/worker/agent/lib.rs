@@ -59,7 +59,6 @@ use std::time::Duration;
 use futures::future::{FutureExt as _, OptionFuture, join};
 use portwarden_client::{Client, ClientError};
 use portwarden_enforce::{Enforcer, Scope};
-use portwarden_probes::gpus::Look;
 use portwarden_probes::{Host, LocalPorts, Seen, loopback};
 use portwarden_proto::{Precondition, Reason, v1};
 use portwarden_util::{REPEAT_WARNING_AFTER, RepeatedWarning, guard, spawn_blocking};
@@ -261,23 +260,38 @@ impl Agent {
         }
     }
 
-    /// Adds the GPUs of the driver to the settings, so that a new worker has them from its
-    /// registration on. An existing record follows the driver with each report.
+    /// Adds the GPUs of the driver to the settings, with their compute modes and links. The queue
+    /// can grant them as soon as a new worker is registered. An existing record follows the driver
+    /// with each report.
     async fn find_gpus(&mut self) {
-        if !self.options.spec.gpus.is_empty() || self.lists_gpus() {
+        if self.lists_gpus() && self.options.spec.gpus.is_empty() {
             return;
         }
+
         // Without an answer, the first reports add the GPUs.
         let host = self.host.clone();
         let Ok(Ok(seen)) = spawn_blocking(move || host.look(&Default::default())).await else {
             return;
         };
-        for (index, why) in seen.gpus.iter().flat_map(|look| &look.unsupported) {
-            warn!("GPU {index} is not offered: {why}");
+        let Some(look) = &seen.gpus else { return };
+
+        let declares_links = self.declares_links();
+        let spec = &mut self.options.spec;
+        if spec.gpus.is_empty() {
+            for (index, why) in &look.unsupported {
+                warn!("GPU {index} is not offered: {why}");
+            }
+            spec.gpus = gpu_record::follow(&[], &BTreeSet::new(), look, true).unwrap_or_default();
         }
-        let found =
-            seen.gpus.and_then(|look| gpu_record::follow(&[], &BTreeSet::new(), &look, true));
-        self.options.spec.gpus = found.unwrap_or_default();
+
+        gpu_record::follow_compute_modes(&mut spec.gpus, spec.gpu_overcommit_percent, &seen);
+        if !declares_links {
+            spec.gpu_links = gpu_record::links(&spec.gpus, look).unwrap_or_default();
+        }
+    }
+
+    fn declares_links(&self) -> bool {
+        self.options.fields.iter().any(|field| field == register::GPU_LINKS)
     }
 
     /// Whether the flags of the agent list the GPUs, so that the record does not follow the driver.
@@ -432,10 +446,7 @@ impl Agent {
         };
         // The next sample continues after a timeout.
         let _ = tokio::time::timeout(loopback::RECORD_TIMEOUT, record_all).await;
-        if let Some(look) = &seen.gpus {
-            self.follow_gpus(&client, view, look, &gpus_in_use).await;
-            self.follow_links(&client, view, look).await;
-        }
+        self.follow_gpus(&client, view, &seen, &gpus_in_use).await;
         Ok(())
     }
 
@@ -553,12 +564,14 @@ impl Agent {
     /// Writes the links that the driver shows to the worker's record, if the driver's links have
     /// changed or the record has none. So links that an operator has declared stay as long as the
     /// driver's do not change.
-    async fn follow_links(&mut self, client: &Client, view: &WorkerView, look: &Look) {
-        let Some(record) = view.spec() else { return };
-        let Some(links) = gpu_record::links(&record.gpus, look) else { return };
-        let is_declared = self.options.fields.iter().any(|field| field == register::GPU_LINKS);
+    async fn follow_links(
+        &mut self,
+        client: &Client,
+        record: &v1::WorkerSpec,
+        links: Vec<v1::GpuLink>,
+    ) {
         let is_due = links != self.recorded_links || record.gpu_links.is_empty();
-        if is_declared || !is_due {
+        if self.declares_links() || !is_due {
             return;
         }
 
@@ -577,21 +590,28 @@ impl Agent {
     }
 
     /// Updates the GPUs in the worker's record to those that the driver shows, unless the agent's
-    /// flags list the GPUs. The memory of residents follows the driver in both cases.
+    /// flags list the GPUs. Residents, compute modes and links follow the driver in both cases.
     async fn follow_gpus(
         &mut self,
         client: &Client,
         view: &WorkerView,
-        look: &Look,
+        seen: &Seen,
         in_use: &[v1::GpuInUse],
     ) {
-        let Some(record) = view.spec() else { return };
+        let Some((record, look)) = view.spec().zip(seen.gpus.as_ref()) else { return };
+
         let held = view.held_gpus();
         let exact = self.options.gpus_of_driver;
         let followed =
             gpu_record::follow(&record.gpus, &held, look, exact).filter(|_| !self.lists_gpus());
         let mut gpus = followed.unwrap_or_else(|| record.gpus.clone());
         gpu_record::follow_residents(&mut gpus, in_use, &held);
+        gpu_record::follow_compute_modes(&mut gpus, record.gpu_overcommit_percent, seen);
+
+        // The links come first, because the queue can grant a new GPU at once.
+        if let Some(links) = gpu_record::links(&gpus, look) {
+            self.follow_links(client, record, links).await;
+        }
         if gpus == record.gpus {
             return;
         }

@@ -27,7 +27,7 @@ use super::nvidia::links::Links;
 /// How long one sample waits for the driver.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a GPU may take to answer before it counts as failed. Without persistence mode, each of
-/// its 15 queries can take seconds.
+/// its 16 queries can take seconds.
 pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Distance between the first slice indexes of two GPUs. It is larger than the number of slices
 /// that a GPU can have.
@@ -135,6 +135,8 @@ pub struct GpuSeen {
     pub memory_bytes: u64,
     /// The GPU uses the memory of the host.
     pub has_unified_memory: bool,
+    /// The compute mode is "exclusive process", so CUDA admits one process at a time.
+    pub is_in_exclusive_mode: bool,
     pub used_bytes: u64,
     /// The part of `used_bytes` that belongs to a desktop whose processes the driver does not list.
     pub unlisted_desktop_bytes: u64,

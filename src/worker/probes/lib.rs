@@ -157,6 +157,15 @@ impl Seen {
         self.gpu_programs.get(&pid).is_some_and(|program| program.is_resident(pid, gpu))
     }
 
+    /// Whether a second program would fail on this GPU because of its compute mode.
+    ///
+    /// If the one process is the server of MPS, it computes for many programs. The control daemon
+    /// of MPS proves nothing, because it may serve only the GPUs of one job.
+    pub fn admits_one_program(&self, gpu: &GpuSeen) -> bool {
+        let mut programs = gpu.processes.keys().filter_map(|pid| self.gpu_programs.get(pid));
+        gpu.is_in_exclusive_mode && !programs.any(GpuProgram::is_mps_server)
+    }
+
     /// Finds a process that may be an orphan of the allocation's instance: it runs on a GPU that
     /// only this allocation holds, is no resident, and was started after the process of the handle.
     /// This finds daemons that have left the session and cleared their environment.

@@ -206,6 +206,9 @@ int nvmlDeviceGetGpuInstanceId(void *device, unsigned *id) {
 int nvmlDeviceGetComputeInstanceId(void *device, unsigned *id) {
     return answer(device, "compute_instance", id);
 }
+int nvmlDeviceGetComputeMode(void *device, unsigned *mode) {
+    return answer(device, "compute_mode", mode);
+}
 int nvmlDeviceGetDisplayActive(void *device, unsigned *is_active) {
     return answer(device, "display_active", is_active);
 }

@@ -47,6 +47,7 @@ from .types import (
     Stop,
     WaitingRequest,
     Worker,
+    decode,
 )
 
 T = TypeVar("T")
@@ -395,7 +396,12 @@ class Core(Generic[E]):
                 request["version"] = str(found.version)
                 response = await self._caller.call(calls.CONFIRM, request, deadline, unknown)
                 return response.allocation
-            if found.phase == "BOUND" and unknown and allocation.lease in (0, found.lease):
+
+            # An earlier confirmation, with another handle, may have made the allocation BOUND.
+            handle = request.get("liveness")
+            has_handle = handle is None or decode(Liveness, handle) == found.liveness
+            has_lease = allocation.lease in (0, found.lease)
+            if unknown and found.phase == "BOUND" and has_handle and has_lease:
                 return found
         raise failure
 

@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use portwarden_identity::{Principal, Role};
+use portwarden_listener::connections::Caller;
 use portwarden_proto::v1;
 use portwarden_table::{
     self as table, Actor, Claim, Command, GpuChoice, GpuShare, Millis, Origin, Outcome, Placement,
@@ -191,7 +192,9 @@ impl Adoption {
     fn apply_to(&self, view: &State, claim: Claim) -> Result<Outcome, Refusal> {
         let command = Command::allocate([claim], self.confirm_within);
         let origin = Origin { caller: Some(self.caller.clone()), ..Origin::default() };
-        table::apply(&mut view.clone(), &origin, &command).0.outcome
+        let outcome = table::apply(&mut view.clone(), &origin, &command).0.outcome;
+        outcome
+            .map_err(|refusal| convert::refusal_for(&Caller::Known(self.caller.clone()), refusal))
     }
 
     /// Returns why the finding forbids the adoption. A Unix user can adopt only its own processes.

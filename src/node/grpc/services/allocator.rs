@@ -602,7 +602,9 @@ impl Simulation {
         let origin =
             Origin { caller: self.context.caller.principal().cloned(), ..Origin::default() };
         let (applied, _) = table::apply(copy, &origin, &command);
-        let outcome = applied.outcome.map_err(errors::refusal)?;
+        let refused =
+            |refusal| errors::refusal(convert::refusal_for(&self.context.caller, refusal));
+        let outcome = applied.outcome.map_err(refused)?;
         let Outcome::Allocated { allocations, repeated } = outcome else {
             return Ok((Vec::new(), false));
         };

@@ -114,7 +114,9 @@ impl Method for Batch {
                     Err(errors::outcome_unknown("the results of the batch are too large"))
                 }
                 (ParsedCommand::Allocate(_) | ParsedCommand::Write(_), _) => match applied.next() {
-                    Some(Ok(written)) => respond(node, written, write_answer).map_err(Status::from),
+                    Some(Ok(written)) => {
+                        respond(node, written, context, write_answer).map_err(Status::from)
+                    }
                     Some(Err(error)) => Err(errors::call(error)),
                     None => Err(errors::outcome_unknown("the command got no answer")),
                 },

@@ -19,9 +19,9 @@ use portwarden_table::{
     Allocation, Claim, ClaimList, Counted, Exclusions, Gpu, GpuChoice, GpuFilter, GpuLinks,
     GpuRequest, GpuShare, GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue, Labels,
     Lease, LeaseId, Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest,
-    Ports, RangeName, RangeSpec, Revision, Selector, SmallList, Source, Specs, State, Token, Uid,
-    Worker, WorkerIdentity, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_count,
-    check_text, limits,
+    Ports, RangeName, RangeSpec, Refusal, Revision, Selector, SmallList, Source, Specs, State,
+    Token, Uid, Worker, WorkerIdentity, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec,
+    check_count, check_text, limits,
 };
 use tonic::Status;
 
@@ -587,6 +587,17 @@ pub fn allocation_for(caller: &Caller, held: &Allocation, lookup: &dyn Lookup) -
         shown.hide_tokens();
     }
     shown
+}
+
+/// Hides the token of the allocation that has caused a refusal, as [`allocation_for`] does.
+pub fn refusal_for(caller: &Caller, mut refusal: Refusal) -> Refusal {
+    if let Refusal::NameTaken { holder, .. } | Refusal::SlotFilled { occupant: holder, .. } =
+        &mut refusal
+        && !sees_token(caller, holder)
+    {
+        Arc::make_mut(holder).token = Token(0);
+    }
+    refusal
 }
 
 /// Returns true if the caller can see the fencing token of an allocation.

@@ -49,7 +49,7 @@ impl Method for Ensure {
             return Ok(Encoded::new(&v1::EnsureResponse { allocation, created: false, revision }));
         }
 
-        Ok(Encoded::new(&respond(node, written, created)?))
+        Ok(Encoded::new(&respond(node, written, context, created)?))
     }
 }
 

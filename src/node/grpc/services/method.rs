@@ -21,7 +21,7 @@ use prost::Message;
 use prost::bytes::Bytes;
 use tonic::Status;
 
-use super::convert::{Lookup, NodeLookup};
+use super::convert::{Lookup, NodeLookup, refusal_for};
 use super::freshness::Freshness;
 use super::pagination::{Page, PageToken, Paged, fill};
 use super::state::Services;
@@ -174,7 +174,7 @@ pub(super) async fn propose<R>(
     context: &Context,
     answer: Answer<R>,
 ) -> Result<R, Failure> {
-    respond(node, commit(node, command, context).await?, answer)
+    respond(node, commit(node, command, context).await?, context, answer)
 }
 
 /// Proposes a command on this node, and waits until it is applied.
@@ -191,9 +191,14 @@ pub(super) async fn commit(
 }
 
 /// Creates the response to an applied command. A refusal by the table is an error.
-pub(super) fn respond<R>(node: &Node, written: Written, answer: Answer<R>) -> Result<R, Failure> {
+pub(super) fn respond<R>(
+    node: &Node,
+    written: Written,
+    context: &Context,
+    answer: Answer<R>,
+) -> Result<R, Failure> {
     let Written { applied, specs } = written;
-    let refused = |refusal| errors::timed_refusal(refusal, node.worker_lost_after());
+    let refused = |refusal| errors::refusal_on_leader(refusal_for(&context.caller, refusal), node);
     let lookup = NodeLookup { specs: &specs, node };
     let response = answer(applied.revision.0, applied.outcome.map_err(refused)?, &lookup);
     // The change is made at this point, so an error must not suggest that it was not.

@@ -473,4 +473,23 @@ mod tests {
         assert_eq!(node.state().allocation_count(), 3002);
         assert!(entries() > before + 1, "one entry was enough");
     }
+
+    #[tokio::test]
+    async fn taken_name_or_slot_shows_the_same_token_as_get() {
+        let node = TestNode::start().await;
+        let allocate = async |user, name: &str, uid: &str, dry_run| {
+            let claims = vec![v1::Claim { uid: uid.into(), slot: "web".into(), ..claim(name) }];
+            let request = v1::AllocateRequest { claims, dry_run, ..Default::default() };
+            call(&node, user, methods::ALLOCATE, request).await
+        };
+        let token = allocate("alice", "web.1", "first", false).await.unwrap().allocations[0].token;
+
+        for (user, shown) in [("alice", token), ("root", token), ("bob", 0)] {
+            for (name, dry_run) in [("web.1", false), ("web.1", true), ("web.2", false)] {
+                let refused = allocate(user, name, "second", dry_run).await.unwrap_err();
+                let facts = refused.get_details_error_info().unwrap().metadata;
+                assert_eq!(facts["token"], shown.to_string(), "{user} {name} {dry_run}");
+            }
+        }
+    }
 }

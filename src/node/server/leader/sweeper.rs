@@ -76,6 +76,12 @@ impl Node {
         usage::of_worker(state, worker, last.as_deref(), self.worker_lost_after())
     }
 
+    /// Returns the agent's reasons if a worker lacks GPUs that have never worked. Only the leader
+    /// has them.
+    pub fn why_gpus_are_missing(&self, worker: &WorkerName) -> Option<String> {
+        self.inner.leader.sweeper.sweeps().why_gpus_are_missing(worker)
+    }
+
     /// Accepts a sample of an agent. Works only on the leader. The commands that follow from the
     /// sample are proposed in the background.
     pub async fn report(

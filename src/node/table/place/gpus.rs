@@ -164,6 +164,13 @@ fn with_room(
     {
         return Err(lack);
     }
+    if share != GpuShare::Exclusive
+        && wanted <= total
+        && let Some(first) = worker.gpus.first()
+        && worker.gpus.iter().all(Gpu::is_unshareable)
+    {
+        return Err(Lack::GpuUnshareable { index: first.index });
+    }
 
     Err(Lack::Gpus {
         wanted,
@@ -379,6 +386,7 @@ fn gpu_lack(worker: &Worker, gpu: &Gpu, share: GpuShare) -> Option<Lack> {
     Some(match share {
         GpuShare::Exclusive => Lack::GpuBusy { index, holders },
         GpuShare::MemoryBytes(_) if gpu.memory_bytes == 0 => Lack::GpuSizeUnknown { index },
+        GpuShare::MemoryBytes(_) if gpu.is_unshareable() => Lack::GpuUnshareable { index },
         GpuShare::MemoryBytes(wanted_bytes) => Lack::GpuMemory {
             index,
             wanted_bytes,

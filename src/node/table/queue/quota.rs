@@ -162,6 +162,8 @@ impl fmt::Display for Excess {
             Limit::Cpus => ("CPUs", |count| count.to_string()),
             Limit::Memory => ("host memory", rounded_size),
         };
+        let unit = if self.allowed == 1 { unit.trim_end_matches('s') } else { unit };
+
         let [allowed, held, wanted] = [self.allowed, self.held, self.wanted].map(show);
         let owner = self.owner.short();
         if self.is_beyond_quota() {

@@ -15,7 +15,7 @@ use crate::counted::Counted;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::name::{InstanceName, Millis, WorkerName};
 use crate::place::{Budget, Order, Place, candidates_for, usable_gpus};
-use crate::shortage::{HOLDERS_SHOWN, after_colon};
+use crate::shortage::{HOLDERS_SHOWN, UNSHAREABLE_ADVICE, after_colon};
 use crate::state::State;
 use crate::worker::{Gpu, Worker, WorkerPhase};
 
@@ -192,25 +192,30 @@ impl State {
     ) -> Option<Busy> {
         let worker = self.worker(&place.worker)?;
         let lacks = |gpu: &Gpu, wanted: &HeldGpu| !gpu.fits(wanted.share());
-        let is_missing =
-            |gpu: &Gpu| place.gpus.iter().any(|w| w.index == gpu.index && lacks(gpu, w));
+        let usable = usable_gpus(worker, claim, &mut Budget::default());
+        let ahead = search.ahead_on(&worker.name, budget);
+        let is_open = |gpu: &Gpu| {
+            let mut places = ahead.iter().flat_map(|head| head.reserved_on(&worker.name));
+            worker.offers(gpu)
+                && !places.any(|(_, other)| other.gpus.iter().any(|held| held.index == gpu.index))
+        };
+
+        // A claim that lacks only CPUs or memory may have reserved the GPU of their holder.
+        let is_free =
+            |gpu: &Gpu| is_open(gpu) && place.gpus.iter().all(|wanted| !lacks(gpu, wanted));
+        let lacks_only_counted = worker.lacking(claim).next().is_some()
+            && usable.iter().filter(|gpu| is_free(gpu)).count() >= place.gpus.len();
+        let is_missing = |gpu: &Gpu| {
+            !lacks_only_counted
+                && place.gpus.iter().any(|wanted| wanted.index == gpu.index && lacks(gpu, wanted))
+        };
         let missing_gpus = worker.gpus.iter().filter(|gpu| is_missing(gpu)).count();
 
         // Another busy GPU can replace a missing one, unless an earlier head has reserved it.
-        let ahead = search.ahead_on(&worker.name, budget);
-        let is_reserved = |gpu: &Gpu| {
-            let mut places = ahead.iter().flat_map(|head| head.reserved_on(&worker.name));
-            places.any(|(_, other)| other.gpus.iter().any(|held| held.index == gpu.index))
-        };
-        let would_do = |gpu: &Gpu| {
-            missing_gpus > 0
-                && worker.offers(gpu)
-                && lacks(gpu, &place.gpus[0])
-                && !is_reserved(gpu)
-        };
+        let would_do = |gpu: &Gpu| missing_gpus > 0 && is_open(gpu) && lacks(gpu, &place.gpus[0]);
         let is_spare = |gpu: &Gpu| place.gpus.iter().all(|wanted| wanted.index != gpu.index);
-        let usable = usable_gpus(worker, claim, &mut Budget::default()).into_iter();
-        let gpus = usable.filter(|gpu| is_missing(gpu) || is_spare(gpu) && would_do(gpu));
+        let gpus =
+            usable.into_iter().filter(|gpu| is_missing(gpu) || is_spare(gpu) && would_do(gpu));
 
         let numbers = place.ports.iter().map(|port| port.number);
         let ports = numbers.filter(|port| worker.pool_of(*port).is_none_or(|p| !p.is_free(*port)));
@@ -317,9 +322,13 @@ impl WaitReason {
                     .into()
             }
             WaitReason::GpuWithheld(worker, index) => {
+                let gpu = worker.gpus.iter().find(|gpu| gpu.index == *index);
                 let why = match worker.gpu_quarantine(*index) {
                     Some(quarantine) => {
                         format!("which is quarantined{}", after_colon(&quarantine.reason))
+                    }
+                    None if gpu.is_some_and(Gpu::is_unshareable) => {
+                        format!("which cannot be shared: {UNSHAREABLE_ADVICE}")
                     }
                     None => "on which a desktop uses too much memory for this share".into(),
                 };

@@ -11,3 +11,11 @@ fn gpu_quarantine_is_urgent_and_its_weight_covers_its_texts() {
     assert!(weight_bytes > texts_bytes, "{weight_bytes}");
     assert_eq!((lane, lift_gpus("w", &[0]).properties().lane), (Lane::Urgent, Lane::Urgent));
 }
+
+#[test]
+fn weight_of_a_claim_covers_its_exclusions() {
+    let exclusions =
+        (0..16).map(|number| (worker(&format!("w{number:0250}")), [0].into())).collect();
+    let command = allocate(&[Claim { exclusions, ..claim("a", "w").count(1) }]);
+    assert!(command.properties().weight_bytes > 16 * 250);
+}

@@ -464,6 +464,27 @@ fn handovers(now: u64) -> Vec<Command> {
     ]
 }
 
+/// Two slots on a lost worker. Only the one without a `run` gets a replacement. The table is at
+/// revision `now`.
+fn slots_on_a_lost_worker(now: u64) -> Vec<Command> {
+    let (lease, token) = (LeaseId(now + 1), Token(now + 3));
+    let identity = Some(golden_identity("b-8"));
+    let replica = |slot: &str, worker: &str| Claim {
+        slot: Some(instance(slot)),
+        holder: Holder::Handover,
+        ..claim(&format!("{slot}.{worker}"), worker).count(1)
+    };
+    vec![
+        grant_lease(10_000),
+        register("s1", WorkerSpec { identity, ..spec(&[("service", 47000, 47003)], &[]) }),
+        allocate(&[replica("sa", "s1"), replica("sb", "s1")]),
+        collect("sa.s1", token, lease, 7),
+        lose("s1"),
+        allocate(&[replica("sa", "h1")]),
+        allocate(&[replica("sb", "h1")]),
+    ]
+}
+
 fn golden_identity(boot: &str) -> WorkerIdentity {
     let (machine_id, boot_id) = ("m-1".into(), boot.into());
     WorkerIdentity { machine_id, boot_id, namespace: 4026531840, cookie: 0 }
@@ -497,6 +518,15 @@ fn play(level: u32) -> String {
     if level >= SERVICES_LEVEL {
         let commands = handovers(state.revision.0);
         played += &play_group(&mut state, "handovers", commands);
+        let commands = slots_on_a_lost_worker(state.revision.0);
+        played += &play_group(&mut state, "slots on a lost worker", commands);
+
+        let moved = WorkerPatch { address: Some("10.8.8.8".into()), ..WorkerPatch::default() };
+        played += &play_group(&mut state, "a new address", vec![update("h1", moved)]);
+
+        state = state.restored(Millis(0));
+        played += &play_group(&mut state, "a silent worker after a restore", vec![lose("s1")]);
+        played += &play_group(&mut state, "its first report", vec![find("s1")]);
     }
     played
 }

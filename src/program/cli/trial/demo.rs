@@ -148,7 +148,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
          \n\
          portwarden: {unique} unique ports for {replicas} instances, {conflicts} conflicts, 1 \
          leader killed\n\
-         without portwarden: {naive_conflicts} of {replicas} collide\n\
+         without portwarden: {naive_conflicts} of {replicas} instances got a port that was already \
+         taken\n\
          \n\
          {NEXT_STEPS}",
         instances.render(Format::Wide),

@@ -286,3 +286,37 @@ impl Relay {
         bail!(why)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use portwarden_client::{Options, replaced_clusters_dir};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn after_a_replacement_no_tunnel_leads_to_a_node_that_does_not_serve_the_agent() {
+        let dir = tempfile::tempdir().unwrap();
+        let trusted = async || {
+            let options = Options {
+                members_dir: Some(dir.path().into()),
+                timeout: Duration::from_millis(50),
+                ..Options::default()
+            };
+            let relay = Relay {
+                own: None,
+                agent: Client::connect(vec!["127.0.0.1:1".to_string()], options).unwrap(),
+                tunnels: watch::Sender::new(None),
+                accounts: Accounts::new(LOCAL_CONNECTIONS_MAX),
+                refusals: Semaphore::new(REFUSALS_MAX),
+                started: Instant::now(),
+            };
+            relay.trusted_endpoints().await
+        };
+        assert_eq!(trusted().await.len(), 1);
+
+        let replaced = replaced_clusters_dir(dir.path());
+        fs::create_dir_all(&replaced).unwrap();
+        fs::write(replaced.join("11111111-1111-4111-8111-111111111111"), "").unwrap();
+        assert!(trusted().await.is_empty());
+    }
+}

@@ -44,6 +44,8 @@ pub enum Query {
     /// The minor number of the device node.
     Minor,
     DisplayActive,
+    /// `nvmlComputeMode_t`. It does not apply to a GPU in MIG mode.
+    ComputeMode,
     /// It has an answer only if the GPU's memory is a NUMA node of the host.
     NumaNode,
     GpuInstance,
@@ -95,6 +97,7 @@ impl Answers {
         if answers.is_in_mig_mode() {
             answers.read_slices(&device, driver_version);
         } else {
+            answers.record(Query::ComputeMode, device.compute_mode().map(|mode| mode.as_c()));
             answers.record(Query::NumaNode, device.numa_node_id());
             answers.read_usage(&device, driver_version);
         }

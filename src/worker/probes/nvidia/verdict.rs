@@ -1,8 +1,9 @@
 //! Interprets the answers of NVIDIA's driver: whether a GPU is healthy, and how much memory it has.
 //!
-//! A GPU has a fault if the driver asks for a recovery action, or if its memory has failed since
-//! the last reset. Xids do not count, because many are the fault of a program, and neither does the
-//! lifetime count of ECC errors. A query that the driver does not support is never a fault.
+//! A GPU has a fault if the driver asks for a recovery action, if its memory has failed since the
+//! last reset, or if its compute mode admits no program. Xids do not count, because many are the
+//! fault of a program, and neither does the lifetime count of ECC errors. A query that the driver
+//! does not support is never a fault.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +20,13 @@ const NO_ACTION: u64 = 0;
 const REBOOT: u64 = 2;
 const DRAIN_PEER_TRAFFIC: u64 = 3;
 
+/// The values of `nvmlComputeMode_t` that restrict a GPU.
+const PROHIBITED: u64 = 2;
+const EXCLUSIVE_PROCESS: u64 = 3;
+
 /// The queries without which a GPU cannot be described. The driver need not support them.
-const ESSENTIAL: [Query; 5] = [
+const ESSENTIAL: [Query; 6] = [
+    Query::ComputeMode,
     Query::MigMode,
     Query::Slices,
     Query::TotalMib,
@@ -73,6 +79,9 @@ fn fault(answers: &Answers, index: u32) -> Option<String> {
         NO_ACTION if is_set(Query::RemapPending) || is_set(Query::RetirementPending) => {
             format!("a repair of its memory is pending; {reset}")
         }
+        NO_ACTION if answers.value(Query::ComputeMode) == Some(PROHIBITED) => {
+            format!("its compute mode is \"prohibited\"; run `nvidia-smi -c DEFAULT -i {index}`")
+        }
         NO_ACTION => {
             let mut errors = answers.errors.values().map(|code| NvmlError::from(*code));
             let error =
@@ -120,6 +129,7 @@ fn usage(answers: &Answers) -> GpuSeen {
         uuid: answers.uuid.clone(),
         model: answers.model.clone(),
         memory_bytes: bytes(Query::TotalMib).saturating_sub(bytes(Query::ReservedMib)),
+        is_in_exclusive_mode: answers.value(Query::ComputeMode) == Some(EXCLUSIVE_PROCESS),
         used_bytes: bytes(Query::UsedMib),
         utilization_percent: answers.value(Query::UtilizationPercent).map(|percent| percent as u32),
         processes: answers

@@ -66,6 +66,7 @@
 //! - A sample carries the revision that the agent knew before it looked. It proves nothing about
 //!   newer changes. Without this rule, a sweep with an outdated view frees ports in use (field
 //!   failures kubernetes-54885 and kubernetes-64349).
+//! - A GPU is never vacant while the driver's answer for it is pending.
 //! - The count starts again when the agent was silent, when it restarts, and when the leader
 //!   changes.
 //! - If two agents report for one worker, only the one that started last counts. The other one
@@ -346,7 +347,11 @@ fn end_evidence(held: &Allocation, context: SampleContext<'_>, was_open: bool) -
 
     // A process on a GPU that only this allocation holds must be its instance, even if the ports
     // are closed: a model may load for longer than the confirm deadline.
-    if facts.gpus.whole_gpu_in_use && !facts.of_earlier_boot {
+    if facts.gpus.may_use_whole_gpu && !facts.of_earlier_boot {
+        return None;
+    }
+    // The rule for a boot decides once the driver has responded.
+    if facts.booted_since && facts.gpus.await_data() {
         return None;
     }
 
@@ -394,10 +399,10 @@ enum HandleState {
 struct GpuFacts {
     /// A GPU has responded, and is not vacant.
     in_use: bool,
-    /// Such a GPU is held exclusively.
-    whole_gpu_in_use: bool,
     /// Such a GPU lists its processes.
     visibly_in_use: bool,
+    /// A GPU that is held exclusively is not vacant, or its data is pending.
+    may_use_whole_gpu: bool,
     /// The sample has no data for a GPU.
     lacks_data: bool,
     /// The driver may still respond for some GPUs of the worker.
@@ -409,11 +414,14 @@ impl GpuFacts {
         let mut facts = GpuFacts { driver_pending: sample.gpus_pending, ..GpuFacts::default() };
         for gpu in &held.gpus {
             match sample.gpus.get(&gpu.index) {
-                None => facts.lacks_data = true,
+                None => {
+                    facts.lacks_data = true;
+                    facts.may_use_whole_gpu |= gpu.exclusive && sample.gpus_pending;
+                }
                 Some(seen) if seen.vacated.contains(&held.token) => {}
                 Some(seen) => {
                     facts.in_use = true;
-                    facts.whole_gpu_in_use |= gpu.exclusive;
+                    facts.may_use_whole_gpu |= gpu.exclusive;
                     facts.visibly_in_use |= !seen.hides_processes;
                 }
             }
@@ -425,11 +433,14 @@ impl GpuFacts {
         !self.in_use && !self.lacks_data
     }
 
-    /// A GPU without data counts as vacant unless the driver may still respond. On a host without a
-    /// driver, the closed ports are the only evidence that will ever come.
+    /// Whether a GPU without data may be in use. On a host without a driver, no data will ever
+    /// come, and so the other evidence must suffice.
+    fn await_data(&self) -> bool {
+        self.lacks_data && self.driver_pending
+    }
+
     fn count_as_vacant(&self) -> bool {
-        let awaits_data = self.lacks_data && self.driver_pending;
-        !self.in_use && !awaits_data
+        !self.in_use && !self.await_data()
     }
 }
 
@@ -515,12 +526,12 @@ impl Facts<'_> {
     }
 
     fn namespace_has_ended(&self) -> Option<Evidence> {
-        let applies = self.ports_closed && !self.gpus.whole_gpu_in_use;
-        let proof = if self.gpus.in_use {
-            // The process may belong to another instance that shares the GPU.
-            Proof::For(self.zombie_after)
-        } else {
+        let applies = self.ports_closed && !self.gpus.may_use_whole_gpu;
+        let proof = if self.gpus.count_as_vacant() {
             Proof::Samples(GONE_SAMPLES)
+        } else {
+            // A process may belong to another instance that shares the GPU.
+            Proof::For(self.zombie_after)
         };
         applies.then(|| (proof, "the network namespace in which it was started has ended".into()))
     }
@@ -528,7 +539,7 @@ impl Facts<'_> {
     /// No process survives a boot, so a GPU whose processes are hidden counts as vacant here.
     fn worker_has_booted(&self) -> Option<Evidence> {
         let has_handle = self.held.liveness.is_some();
-        let is_unused = self.ports_closed && !self.gpus.visibly_in_use;
+        let is_unused = self.ports_closed && !self.gpus.visibly_in_use && !self.gpus.await_data();
         let applies = self.booted_since && (has_handle || is_unused);
         let samples = if has_handle { 1 } else { GONE_SAMPLES };
         applies.then(|| (Proof::Samples(samples), "its worker has booted since".into()))
@@ -538,7 +549,7 @@ impl Facts<'_> {
         let applies = !self.held.confirmed
             && self.handle_state == HandleState::Ended
             && self.ports_closed
-            && !self.gpus.driver_pending;
+            && !self.gpus.await_data();
         let reason = "its `portwarden run` has ended before the start was confirmed";
         applies.then(|| (Proof::Samples(GONE_SAMPLES), reason.into()))
     }

@@ -42,6 +42,7 @@ struct WorkerSamples {
     /// The differences that the last sample reported.
     drift: Drift,
     missing_gpus: u32,
+    why_gpus_are_missing: Option<String>,
     /// The first `Bound` allocations that do not listen at their address.
     closed: Vec<InstanceName>,
     /// The allocations that no evidence can end.
@@ -138,6 +139,7 @@ impl Sweeps {
 
         samples.closed = sample.not_listening.iter().take(NAMED_MAX + 1).cloned().collect();
         samples.reported = reported_problems(context);
+        samples.why_gpus_are_missing = why_gpus_are_missing(context);
         let before = std::mem::replace(&mut samples.drift, sample.drift);
         let proposing = samples.proposing;
         let missing_before = std::mem::replace(&mut samples.missing_gpus, sample.missing_gpus);
@@ -149,6 +151,10 @@ impl Sweeps {
 
     pub(super) fn measurement(&self, worker: &WorkerName) -> Option<Arc<Measurement>> {
         self.workers.get(worker)?.measurement.clone()
+    }
+
+    pub(super) fn why_gpus_are_missing(&self, worker: &WorkerName) -> Option<String> {
+        self.workers.get(worker)?.why_gpus_are_missing.clone()
     }
 
     /// The last measurement of each worker, unless it is older than `max_age`.
@@ -225,6 +231,18 @@ fn reported_problems(context: SampleContext<'_>) -> Vec<String> {
     let of_gpus =
         sample.gpu_problems.iter().map(|what| format!("on worker {}, {what}", worker.name));
     unknown.into_iter().chain(foreign).chain(of_gpus).chain(gaps).collect()
+}
+
+/// The agent lists the problems of missing GPUs first. It reports a failure of the whole driver as
+/// an unknown.
+fn why_gpus_are_missing(SampleContext { sample, .. }: SampleContext<'_>) -> Option<String> {
+    if sample.missing_gpus == 0 {
+        return None;
+    }
+    if sample.gpu_problems.is_empty() {
+        return (!sample.unknown.is_empty()).then(|| format!("its agent {}", sample.unknown));
+    }
+    Some(sample.gpu_problems.iter().take(sample.missing_gpus as usize).join("; "))
 }
 
 impl ApplyObserver for Sweeper {

@@ -5,7 +5,7 @@ use std::io;
 use portwarden_probes::answers::{NO_SLICES, Query};
 use portwarden_probes::devices::nvidia_cards;
 use portwarden_probes::gpus::{AMD, GpuSeen, Look};
-use portwarden_probes::{GpuUsers, Seen};
+use portwarden_probes::{GpuUsers, Seen, processes};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
@@ -43,6 +43,7 @@ pub fn check(seen: &Seen) -> io::Result<Vec<Check>> {
             .map(|(index, verdict, text)| Check::new(format!("GPU {index}"), verdict, text)),
     );
     checks.extend(device_nodes(&look));
+    checks.extend(visibility().filter(|_| has_usable));
     Ok(checks)
 }
 
@@ -87,8 +88,20 @@ fn describe(gpu: &GpuSeen, seen: &Seen) -> (u32, Verdict, String) {
     if let resident_bytes @ 1.. = users.resident_bytes() {
         text += &format!("; a desktop uses {}", bytes(resident_bytes));
     }
+    if gpu.is_in_exclusive_mode {
+        text += "; its compute mode is \"exclusive process\"";
+        if !seen.admits_one_program(gpu) {
+            text += ", and MPS shares it";
+        }
+    }
 
-    let limit = if gpu.hides_processes {
+    let limit = if seen.admits_one_program(gpu) {
+        format!(
+            "it is only granted whole, unless a server of MPS runs on it or you run `nvidia-smi -c \
+             DEFAULT -i {}`",
+            gpu.index
+        )
+    } else if gpu.hides_processes {
         "the driver cannot list its processes, so end each hold with `portwarden release NAME \
          --force`"
             .into()
@@ -106,6 +119,17 @@ fn describe(gpu: &GpuSeen, seen: &Seen) -> (u32, Verdict, String) {
         return (gpu.index, Verdict::Ok, text);
     };
     (gpu.index, Verdict::Warning, format!("{text}; {limit}"))
+}
+
+/// Warns if the pids that the driver lists may be invisible here, as in a container.
+fn visibility() -> Option<Check> {
+    let why = processes::blind_spot()?;
+    let text = format!(
+        "{why}; an agent with this view cannot tell whose process uses a GPU, so an ended hold \
+         keeps its share until all programs have left that GPU; run the agent as root on the host, \
+         or in a container with --pid=host"
+    );
+    Some(Check::new("processes", Verdict::Warning, text))
 }
 
 /// Checks that this user can open the nodes that programs need for the GPUs.

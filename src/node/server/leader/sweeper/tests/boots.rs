@@ -184,3 +184,26 @@ async fn boot_does_not_delay_reclaim() {
     s.report(1).await;
     assert!(!s.is_held("a"), "the rule for closed ports still applies after a boot");
 }
+
+#[tokio::test(start_paused = true)]
+async fn gpu_whose_data_is_pending_is_not_vacant() {
+    let events: [fn(&mut Scene); 3] = [
+        |s| s.reboot("b2"),
+        |s| s.change_identity(WorkerIdentity { cookie: 5, namespace: 8, ..identity("b") }),
+        |_| {}, // only the confirm deadline has passed
+    ];
+    for (number, event) in events.into_iter().enumerate() {
+        let mut s = Scene::new();
+        s.ok(make::allocate(&[make::claim("a", "w").count(1).gpus_alone(1)]));
+        s.miss_deadline("a");
+        event(&mut s);
+
+        s.sample.gpus_pending = true;
+        s.report(10).await;
+        assert!(s.is_held("a"), "event {number}");
+
+        s.sample.gpus.insert(0, gpu_use(0));
+        s.report(3).await;
+        assert!(!s.is_held("a"), "event {number}");
+    }
+}

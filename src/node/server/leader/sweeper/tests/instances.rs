@@ -225,6 +225,20 @@ async fn unconfirmed_start_is_reclaimed_once_its_run_has_ended() {
     assert!(!s.is_held("a"));
 }
 
+/// The agent of a draining worker has closed the driver, and reports its GPUs as pending.
+#[tokio::test(start_paused = true)]
+async fn ended_run_without_gpus_does_not_wait_for_the_driver() {
+    let mut s = Scene::new();
+    s.allocate_port("a", false);
+    let held = s.held("a").clone();
+    s.miss_deadline("a");
+
+    s.sample.handles.insert(held.name().clone(), (held.token, false));
+    s.sample.gpus_pending = true;
+    s.report(3).await;
+    assert!(s.reclaim_reason("a").contains("`portwarden run` has ended"));
+}
+
 #[tokio::test(start_paused = true)]
 async fn gpu_allocation_is_reclaimed_after_its_gpu_stays_idle() {
     let mut s = Scene::new();
