@@ -70,18 +70,17 @@ impl Host {
         }
 
         let here = Host::new(runner, self.own_address.map_or(Ok(None), source_for)?)?;
-        if self.own_address != here.own_address {
+        let has_same_name = self.name == here.name;
+        let has_same_address = self.own_address.is_some() && self.own_address == here.own_address;
+        let is_same_machine = match self.machine_id {
+            Some(_) => self.machine_id == here.machine_id && has_same_address,
+            None => has_same_name,
+        };
+
+        if !is_same_machine {
             return Ok(Relation::Unknown);
         }
-
-        let has_same_id = self.machine_id == here.machine_id;
-        Ok(if self.name == here.name && (has_same_id || self.machine_id.is_none()) {
-            Relation::Rebooted
-        } else if has_same_id {
-            Relation::Renamed
-        } else {
-            Relation::Unknown
-        })
+        Ok(if has_same_name { Relation::Rebooted } else { Relation::Renamed })
     }
 }
 
@@ -136,6 +135,7 @@ mod tests {
             (json!({"boot_id": "other", "machine_id": "other"}), Unknown),
             (json!({"boot_id": "clone", "own_address": "198.51.100.77"}), Unknown),
             (json!({"boot_id": "clone", "own_address": "198.51.100.77", "host": "b"}), Unknown),
+            (json!({"boot_id": "clone", "own_address": null}), Unknown),
         ] {
             let mut recorded = json!(here);
             recorded.as_object_mut().unwrap().extend(differences.as_object().unwrap().clone());
