@@ -357,10 +357,14 @@ impl Globals {
 
     /// Creates a client with only the stored settings, whatever cluster this command uses.
     pub fn client_of(&self, stored: &Connection) -> anyhow::Result<Client> {
+        self.with_only(stored).client()
+    }
+
+    /// Replaces all settings of the connection, also those from environment variables.
+    pub fn with_only(&self, stored: &Connection) -> Globals {
         let Connection { endpoints, only_endpoints, ca, cert, key, token_file, client_config } =
             stored.clone();
         Globals { endpoints, only_endpoints, ca, cert, key, token_file, client_config, ..*self }
-            .client()
     }
 
     /// Whether the caller is a Unix user. An administrator counts as one also while the socket is

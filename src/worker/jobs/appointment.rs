@@ -37,13 +37,16 @@ pub(crate) enum Precedence {
     Origin,
 }
 
-/// A scheduler that can serve a submission.
+/// A scheduler that may serve a submission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Candidate {
     pub lease: u64,
     pub precedence: Precedence,
     /// The worker of its machine.
     pub worker: String,
+    /// Its probes have found workers on which the jobs can start. The scheduler of the submitting
+    /// machine always counts as able.
+    pub is_able: bool,
 }
 
 /// The latest appointment that was read. The default is that of a new submission.
@@ -55,16 +58,16 @@ pub(crate) struct Appointment {
 }
 
 /// A candidate without the names of its fields, so that it also fits on a full disk.
-type Stored = Option<(u64, Precedence, String)>;
+type Stored = Option<(u64, Precedence, String, bool)>;
 
 impl Candidate {
     /// Whether this scheduler replaces one whose lease still exists. A lock admits one scheduler on
     /// each machine, so an older lease from the same machine is that of a dead process.
     pub fn supersedes(&self, incumbent: &Candidate) -> bool {
-        self.precedence > incumbent.precedence
-            || self.precedence == incumbent.precedence
-                && self.worker == incumbent.worker
-                && self.lease > incumbent.lease
+        let is_restart = self.precedence == incumbent.precedence
+            && self.worker == incumbent.worker
+            && self.lease > incumbent.lease;
+        self.is_able && (!incumbent.is_able || self.precedence > incumbent.precedence || is_restart)
     }
 }
 
@@ -84,14 +87,19 @@ impl Appointment {
                 stored => stored?.flatten(),
             };
             self.number += 1;
-            self.incumbent =
-                stored.map(|(lease, precedence, worker)| Candidate { lease, precedence, worker });
+            self.incumbent = stored.map(|(lease, precedence, worker, is_able)| Candidate {
+                lease,
+                precedence,
+                worker,
+                is_able,
+            });
         }
     }
 
     /// Stores the next appointment unless another scheduler has done that, and reads the result.
     pub fn replace(&mut self, dir: &Path, next: Option<Candidate>) -> io::Result<()> {
-        let stored: Stored = next.map(|next| (next.lease, next.precedence, next.worker));
+        let stored: Stored =
+            next.map(|next| (next.lease, next.precedence, next.worker, next.is_able));
         match files::create_link(&self.next_file(dir), &stored) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => self.refresh(dir),
@@ -131,8 +139,14 @@ mod tests {
     #[test]
     fn only_one_of_two_successors_is_appointed() {
         let dir = tempfile::tempdir().unwrap();
-        let candidate =
-            |lease| Some(Candidate { lease, precedence: Precedence::Remote, worker: "w".into() });
+        let candidate = |lease| {
+            Some(Candidate {
+                lease,
+                precedence: Precedence::Remote,
+                worker: "w".into(),
+                is_able: true,
+            })
+        };
         let (mut first, mut second) = (Appointment::default(), Appointment::default());
 
         first.replace(dir.path(), candidate(1)).unwrap();

@@ -292,6 +292,7 @@ mod tests {
         (spec.job.grant.nodes, spec.job.requeue) = (Some(2), true);
         let mut job = Submission::create(dir.path(), &spec).unwrap();
         job.refresh().unwrap();
+
         let begin = |job: &mut Submission, uid: &str| {
             let version = job.jobs[&0].version;
             let on = |worker: &str| {
@@ -299,10 +300,12 @@ mod tests {
                     v1::Allocation { uid: uid.into(), worker: worker.into(), ..Default::default() };
                 Start::new(&held, own_runner().unwrap()).unwrap()
             };
+
             job.attempt(uid).record_ready(0, &Ready { version, start: on("v") }).unwrap();
             assert_eq!(job.other_ranks(uid, version).unwrap(), None);
             job.attempt(uid).record_ready(1, &Ready { version, start: on("w") }).unwrap();
             assert_eq!(job.other_ranks(uid, version + 1).unwrap(), None);
+
             let mut start = on("v");
             start.others = job.other_ranks(uid, version).unwrap().unwrap();
             let running =
@@ -310,6 +313,7 @@ mod tests {
             assert!(job.advance(0, running).unwrap());
             start
         };
+
         let first = begin(&mut job, "a");
         job.reap_if(|start| Ok(start.worker == "w")).unwrap();
         assert_eq!(job.attempt("a").read().unwrap().failure().unwrap().unwrap().rank, 1);

@@ -86,12 +86,14 @@ async fn run_job(
     let rank = RankRunner::of(&submission, index, offer);
     let number = rank.as_ref().map_or(0, |rank| rank.number);
     let log = is_detached.then(|| submission.open_log(index, number)).transpose()?;
+
     let machine = Arc::new(ThisMachine);
     let grant = match submission.collect(&client, machine, index, offer).await {
         // The job waits again, and the machine is not at fault.
         Err(RunError::GrantLost(_)) if is_detached => return Ok(accept(None)?),
         collected => collected?,
     };
+
     let mut signals = Signals::listen()?;
     let mut grant = match &rank {
         Some(rank) => rank.get_ready(&client, &submission, version, grant, &mut signals).await?,
@@ -100,6 +102,7 @@ async fn run_job(
     if is_detached {
         accept(log.as_ref())?;
     }
+
     // A rank waits only now, because its worker gets no further order until it has accepted this
     // one.
     if let Some(rank) = &rank {
@@ -108,9 +111,11 @@ async fn run_job(
             None => return Ok(()),
         }
     }
+
     if let Err(error) = submission.context().and_then(|context| context.warn_of_differences()) {
         warn!("cannot check the limits of the job: {error}");
     }
+
     let job = submission.spec.job_of(index);
     let finish = || rank.as_ref().map_or_else(|| submission.finish(index), RankRunner::finish);
     let mut rendezvous = Rendezvous::of(grant.allocation(), submission.spec.nodes());
@@ -134,6 +139,7 @@ async fn run_job(
         Ok(_) => (State::Failed, String::new()),
         Err(error) => (State::Failed, error.to_string()),
     };
+
     let continues = matches!(ended, Err(RunError::Expired(_))) && submission.may_continue(index);
     let program_code = ended.as_ref().ok().copied();
     let code = ended.unwrap_or_else(report);
@@ -146,10 +152,12 @@ async fn run_job(
             info!(target: SUMMARY_TARGET, "the program of attempt {attempt} has ended with exit \
                                            code {code}{cause}");
         }
+
         // NFS sends the output to its server at each close, so `logs` sees all of it before the
         // end.
         drop(log);
     }
+
     match rank {
         Some(rank) => {
             rank.end(&mut submission, End { state, code: Some(code), reason, continues }).await

@@ -242,6 +242,7 @@ mod tests {
             let held = v1::Allocation { worker: worker.into(), gpus, ..Default::default() };
             let mut start = Start::new(&held, own_runner().unwrap()).unwrap();
             start.at_ms = second * 1000;
+
             let (state, run_ms) = match result {
                 "ok" => (State::Succeeded, 500),
                 "runs" => (State::Running, 0),

@@ -68,11 +68,13 @@ pub fn check_writable(dir: &Path) -> io::Result<()> {
         // NFS reports a full disk only now.
         file.sync_data()
     });
+
     written.map_err(|error| {
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.into());
         let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
         let disk =
             dir.ancestors().take_while(|path| device(path) == device(&dir)).last().unwrap_or(&dir);
+
         let text = format!(
             "cannot write to the disk {}, which has {}: {error}",
             disk.display(),

@@ -126,15 +126,18 @@ impl InCluster {
         let is_further_rank = |held: &v1::Allocation| {
             rank_of(held).is_some_and(|(job, rank)| job == name && rank > 0)
         };
+
         // Only the name of a user can be that of an array.
         if name.contains('/') || held.iter().any(|held| rank_of(held).is_some()) {
             let request = v1::ListQueueRequest { name_prefix: name.into(), ..Default::default() };
             found.waiting = client.queue(request).await?.items;
             found.waiting.retain(|request| request.array() == Some(name));
+
             let request = v1::ListRequest { name_prefix: name.into(), ..Default::default() };
             found.held = client.list(request).await?.items;
             found.held.retain(|held| held.array() == Some(name) || is_further_rank(held));
         }
+
         found.waiting.extend(waiting);
         found.held.extend(held);
         Ok(found)

@@ -70,8 +70,9 @@ pub struct Order {
     pub worker: String,
     /// The order does not both come from the submitting machine and stay there.
     pub is_remote: bool,
-    /// The connection of a successor on the machine of the receiver.
-    connection: Option<Connection>,
+    /// The connection of a successor on the machine of the receiver. It replaces all settings of
+    /// the submitter, also those in the job's environment.
+    pub connection: Option<Connection>,
     /// A file that the sender has created in the working directory.
     marker: Option<PathBuf>,
 }
@@ -96,7 +97,7 @@ pub fn deliver(
 }
 
 impl Action {
-    fn needs_directory(&self) -> bool {
+    pub(crate) fn needs_directory(&self) -> bool {
         matches!(self, Action::Probe | Action::Start { .. })
     }
 }
@@ -108,7 +109,7 @@ pub struct Sender {
     /// The destinations that `ssh` tries. A worker on this machine has none.
     hosts: Vec<String>,
     dir: PathBuf,
-    /// The working directory, if this machine is known to have that of the submitter.
+    /// The working directory, if a marker in it would prove that of the receiver.
     working_dir: Option<PathBuf>,
     /// The connection of a successor whose orders stay on its machine.
     connection: Option<Connection>,
@@ -155,9 +156,11 @@ impl Sender {
             return Err(unproven_directory(spec));
         }
 
+        // A marker proves nothing to its own sender.
+        let sends_marker = is_proven_here && worker.name != seat.worker;
         Ok(Sender {
             hosts: if is_local { Vec::new() } else { hosts_of(worker) },
-            working_dir: is_proven_here.then(|| spec.directory.clone()),
+            working_dir: sends_marker.then(|| spec.directory.clone()),
             connection: is_local.then(|| seat.connection.clone()),
             ..Sender::new(submission, worker)
         })
@@ -339,13 +342,16 @@ impl Order {
         Ok((order, Submission::open(dir)?))
     }
 
-    /// The settings with which the receiver reaches the cluster.
-    pub fn connection(&self, spec: &Spec) -> Connection {
-        match &self.connection {
-            Some(connection) => connection.clone(),
-            None if spec.local.contains(&self.worker) => spec.connection.clone(),
-            None => spec.connection.elsewhere(),
+    /// The settings of the submitter for the receiver. On another machine, they also name the other
+    /// members, so that they work while the submitting machine is down.
+    pub fn inherited_connection(&self, spec: &Spec) -> Connection {
+        if spec.local.contains(&self.worker) {
+            return spec.connection.clone();
         }
+
+        let members = spec.succession.iter().flat_map(|succession| &succession.endpoints);
+        let endpoints = spec.connection.endpoints.iter().chain(members).unique().cloned().collect();
+        Connection { endpoints, ..spec.connection.elsewhere() }
     }
 
     /// Fails unless this machine has the working directory of the submitter. The proof of a marker
@@ -468,4 +474,32 @@ pub(crate) fn accept(log: Option<&File>) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::succession::Succession;
+
+    #[test]
+    fn runner_on_another_machine_gets_the_endpoints_of_all_members() {
+        let members = vec!["gpu2:7601".into(), "gpu1:7601".into()];
+        let spec = Spec {
+            local: vec!["gpu1".into()],
+            connection: Connection { endpoints: vec!["gpu1:7601".into()], ..Connection::default() },
+            succession: Some(Succession { endpoints: members, ..Succession::default() }),
+            ..Spec::default()
+        };
+
+        for (worker, expected) in [("gpu1", "gpu1:7601"), ("gpu3", "gpu1:7601,gpu2:7601")] {
+            let order = Order {
+                action: Action::Probe,
+                worker: worker.into(),
+                is_remote: true,
+                connection: None,
+                marker: None,
+            };
+            assert_eq!(order.inherited_connection(&spec).endpoints.join(","), expected);
+        }
+    }
 }

@@ -102,6 +102,7 @@ impl Plan {
                     worker.name,
                 )
             };
+
             let mut probes = stream::iter(self.remote.clone()).map(probe).buffered(PROBES_AT_ONCE);
             while let Some((probed, worker)) = probes.next().await {
                 match probed {
@@ -134,7 +135,14 @@ impl Plan {
         client.lease_revoke(request.wait_lease).await?;
         tried?;
 
-        self.spec.succession = Some(Succession { caller: lease.owner, stamps });
+        let mut endpoints = Vec::new();
+        if self.spec.connection.has_seed_endpoints() {
+            let members = client.member_endpoints().await?.into_iter();
+            endpoints.extend(
+                members.map(|member| member.endpoint).filter(|endpoint| !endpoint.is_empty()),
+            );
+        }
+        self.spec.succession = Some(Succession { caller: lease.owner, stamps, endpoints });
         Ok(())
     }
 

@@ -164,6 +164,7 @@ mod tests {
         ] {
             let dir = tempfile::tempdir().unwrap();
             let (mut job, start) = running(dir.path(), difference != "no requeue");
+
             let end = Some(v1::HistoryEnd { lost_worker_removed: true, ..Default::default() });
             let mut record = v1::HistoryRecord { uid: "now".into(), end, ..Default::default() };
             let mark = |cause: Cause| Some(v1::Stop { cause: cause.into(), ..Default::default() });

@@ -6,6 +6,7 @@ use std::io;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 
+use portwarden_client::UNIX_SCHEME;
 use portwarden_proto::v1;
 use portwarden_run::{JobSpec, split_rank};
 use serde::de::IgnoredAny;
@@ -97,6 +98,13 @@ impl Connection {
              cert: {cert:?}, key: {key:?}, token_file: {token_file:?}, client_config: \
              {client_config:?} }}"
         )
+    }
+
+    /// Whether the settings name some nodes, and allow the use of the others.
+    pub(crate) fn has_seed_endpoints(&self) -> bool {
+        let is_node =
+            |endpoint: &String| !endpoint.trim().is_empty() && !endpoint.contains(UNIX_SCHEME);
+        !self.only_endpoints && self.endpoints.iter().any(is_node)
     }
 
     /// The settings for another machine, which has its own `client.toml`.

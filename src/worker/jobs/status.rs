@@ -120,6 +120,9 @@ pub struct View {
     pub has_resumed: bool,
     /// The worker of the live scheduler of each submission with waiting jobs, by its id.
     pub schedulers: BTreeMap<String, String>,
+    /// The ids of the submissions that were found to have no live scheduler. After an error, a
+    /// submission is neither here nor in `schedulers`.
+    pub unserved: BTreeSet<String>,
 }
 
 impl Status {
@@ -232,6 +235,8 @@ impl View {
                     && let Some(incumbent) = appointment.incumbent
                 {
                     self.schedulers.insert(submission.id(), incumbent.worker);
+                } else {
+                    self.unserved.insert(submission.id());
                 }
             }
         }
@@ -323,6 +328,7 @@ impl View {
         let is_in_doubt =
             |start: &&Start| self.has_cluster || !matches!(start.is_alive(), Ok(Some(true)));
         let unconfirmed = submission.unconfirmed(index, &self.held).into_iter().find(is_in_doubt);
+
         let trouble = self.trouble(submission, index);
         let reason = match (&trouble, unconfirmed) {
             (Some(Trouble::ClusterIsDown), _) if !waits => {
@@ -339,7 +345,7 @@ impl View {
             }
             (Some(Trouble::UnrecordedStop), _) => "it was stopped, and will not start".into(),
             (Some(Trouble::NoScheduler { allows_takeover: true }), _)
-                if self.disk_error.is_none() =>
+                if self.disk_error.is_none() && self.unserved.contains(&submission.id()) =>
             {
                 format!("no scheduler serves it now; it was submitted on {}", spec.origin)
             }
@@ -444,6 +450,7 @@ mod tests {
     use portwarden_probes::own_runner;
 
     use super::*;
+    use crate::succession::Succession;
 
     fn status(record: &Record, held: Option<(v1::Phase, &str)>) -> Status {
         let held = held.map(|(phase, uid)| {
@@ -504,6 +511,19 @@ mod tests {
             let view = View { schedulers, has_cluster: true, ..View::default() };
             assert!(view.statuses(&job)[0].next_step("a").contains(expected), "{worker}");
         }
+    }
+
+    #[test]
+    fn scheduler_that_was_not_looked_up_is_not_reported_as_missing() {
+        let mut job = Submission { jobs: [(0, Record::default())].into(), ..Default::default() };
+        job.spec.succession = Some(Succession::default());
+        let reason = |view: &View| view.statuses(&job).remove(0).reason.unwrap();
+
+        let mut view = View { has_cluster: true, ..View::default() };
+        assert_eq!(reason(&view), "not seen in the queue");
+
+        view.unserved.insert(job.id());
+        assert!(reason(&view).starts_with("no scheduler serves it"));
     }
 
     #[test]

@@ -383,6 +383,7 @@ mod tests {
             records.set_modified(now - Duration::from_hours(age_hours)).unwrap();
             added.id()
         };
+
         add(Spec::default(), State::Failed, 721);
         let needed = add(Spec::default(), State::Succeeded, 721);
         let after = vec![Dependency { id: needed.clone(), name: String::new(), may_fail: false }];
@@ -393,6 +394,7 @@ mod tests {
             add(Spec { origin: "other".into(), ..Spec::default() }, State::Failed, 721),
         ];
         kept.sort();
+
         store.expire("").unwrap();
         let names = store.names().unwrap().into_iter().filter(|name| store.dir.join(name).is_dir());
         assert_eq!(names.sorted().collect_vec(), kept);
@@ -408,10 +410,12 @@ mod tests {
             store.add(&spec)
         };
         let refusal = |name, array| add(name, array).err().unwrap().to_string();
+
         let mut first = add("s", "1-3").unwrap();
         assert!(
             refusal("s", "4").contains("still waits") && refusal("s-2", "").contains("still waits")
         );
+
         for (index, state) in (1..).zip([State::Succeeded, State::Failed, State::Interrupted]) {
             first.set(index, state, "").unwrap();
         }

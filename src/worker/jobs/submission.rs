@@ -194,6 +194,7 @@ impl Submission {
             created = files::create_link(&file, &brief);
             next = brief.after(&self.jobs[&index]);
         }
+
         let stored = match created {
             // NFS also reports this error for a retransmission of the successful request.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -201,6 +202,7 @@ impl Submission {
             }
             created => created.map(|()| next.clone())?,
         };
+
         let is_stored = stored == next;
         self.jobs.insert(index, stored);
         Ok(is_stored)
@@ -241,6 +243,7 @@ impl Submission {
         if lines == 0 {
             return Ok(length);
         }
+
         let mut block = [0; 8192];
         // A newline at the very end begins no further line.
         let mut end = length.saturating_sub(1);
@@ -248,6 +251,7 @@ impl Submission {
             let start = end.saturating_sub(block.len() as u64);
             let block = &mut block[..(end - start) as usize];
             file.read_exact_at(block, start)?;
+
             for newline in block.iter().positions(|byte| *byte == b'\n').rev() {
                 lines -= 1;
                 if lines == 0 {

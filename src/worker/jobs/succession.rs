@@ -25,6 +25,10 @@ pub struct Succession {
     pub caller: String,
     /// The stamps from the probes of `submit`.
     pub(crate) stamps: Stamps,
+    /// The endpoints of all members, if the submitter has named some. It may have named only its
+    /// own machine.
+    #[serde(default)]
+    pub(crate) endpoints: Vec<String>,
 }
 
 /// The machine on which a scheduler runs, and its own way to the cluster.

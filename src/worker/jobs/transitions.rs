@@ -360,7 +360,9 @@ impl Submission {
                 "{name} was submitted on {origin} with version 0.4.0; retry it there"
             )));
         }
+
         self.reap(&self.spec.local.clone())?;
+
         let mut count = 0;
         let generation = files::now_ms();
         for index in states.iter().flat_map(|state| self.in_state(*state)).sorted().dedup() {

@@ -177,8 +177,12 @@ async fn read_cluster(
 ) -> anyhow::Result<()> {
     let client = globals.client()?.with_timeout(globals.optional_timeout());
     view.read_cluster(&client, &account::prefix()).await?;
+
     for submission in of.iter_mut() {
-        submission.reap_lost(&client, &view.held).await?;
+        if let Err(error) = submission.reap_lost(&client, &view.held).await {
+            output::note(&format!("cannot check for removed machines: {error}"));
+            break;
+        }
     }
     view.read_schedulers(&client, of).await?;
     view.read_stops(&client, of).await?;

@@ -32,12 +32,16 @@ pub(super) struct Backlog {
     pub appointment: Appointment,
     /// No live scheduler is appointed, or about to be.
     pub is_vacant: bool,
-    /// This scheduler, if it can serve the submission.
+    /// This scheduler, if it may serve the submission.
     pub candidate: Option<Candidate>,
     /// This process has stored an appointment since it loaded the submission.
     /// A submission that returns after `--retry` can still have an older one.
     pub has_taken_over: bool,
-    /// The workers that had proven the working directory when a successor took over.
+    /// This standby has been appointed as an able one since the submitting machine last served.
+    pub has_had_turn: bool,
+    /// The ready workers on which this standby has had no successful probe, or has an outage.
+    pub doubtful: Vec<String>,
+    /// The workers that had proven the working directory when this standby became a candidate.
     pub proven: Vec<String>,
     /// The allocations of the jobs, the oldest first.
     pub grants: Vec<v1::Allocation>,
@@ -54,8 +58,11 @@ pub(super) struct Backlog {
     pub waiting_since: BTreeMap<u32, Instant>,
     /// No request is sent for a while after a refusal.
     pub refusal: Option<Refusal>,
-    /// The time of a recent error, for example of the disk. The submission holds nothing meanwhile.
+    /// The time of a recent error, after which the submission is suspended for a while.
     pub failed_at: Option<Instant>,
+    /// It is suspended because of its files, and so holds nothing meanwhile. After a refusal of the
+    /// cluster, the jobs keep their places in the queue.
+    pub has_disk_error: bool,
     /// The uid of a request whose outcome is unknown. Its retry has the same one.
     pub unanswered_uid: Option<String>,
 }
@@ -116,6 +123,16 @@ impl Backlog {
         self.has_taken_over
             && self.candidate.is_some()
             && self.candidate == self.appointment.incumbent
+    }
+
+    /// Whether this scheduler may store an appointment as this candidate. A standby replaces an
+    /// able one only once, because its starts can fail although its probes succeed.
+    pub fn admits(&self, own: &Candidate) -> bool {
+        self.is_vacant
+            || self.appointment.incumbent.as_ref().is_some_and(|incumbent| {
+                let must_wait = self.has_had_turn && incumbent.is_able;
+                incumbent.lease == own.lease || own.supersedes(incumbent) && !must_wait
+            })
     }
 
     /// The only worker that this scheduler can use, if it is confined to one.

@@ -10,6 +10,7 @@
 //! and its successor needs no recovery, on this machine or on another one.
 
 mod backlog;
+mod candidacy;
 mod observe;
 mod perform;
 mod round;

@@ -13,13 +13,12 @@ use std::io;
 use std::time::Duration;
 
 use portwarden_client::{ClientError, LeaseStatus};
-use portwarden_proto::v1::claim::Placement;
-use portwarden_proto::{ms, v1};
+use portwarden_proto::v1;
 use tokio::time::Instant;
 
 use super::backlog::{Backlog, Backlogs};
+use super::candidacy::Lookups;
 use super::state::{ROUND_INTERVAL, Scheduler, lease_ttl};
-use crate::appointment::{Candidate, Liveness, Precedence};
 use crate::avoidance::record_outage;
 use crate::cluster::Cluster;
 use crate::dependency::Verdict;
@@ -37,21 +36,6 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The scheduler relies on the probes of `submit` for this long.
 const PROBE_TTL_MS: u64 = 60_000;
-
-/// The results of a round's lookups, which many submissions share.
-#[derive(Default)]
-struct Lookups {
-    liveness: Liveness,
-    reach: Vec<(Option<Placement>, Reach)>,
-}
-
-/// The workers of a placement that the cluster grants to the scheduler of another machine.
-#[derive(Clone, Copy)]
-enum Reach {
-    All,
-    OwnWorker { has_gpus: bool },
-    Nothing,
-}
 
 impl Scheduler {
     /// Finds new and deleted submissions.
@@ -112,6 +96,10 @@ impl Scheduler {
         for (id, backlog) in backlogs.iter_mut() {
             backlog.refusal.take_if(|refusal| refusal.at + RETRY_DELAY <= now);
             let resumes = backlog.failed_at.take_if(|at| *at + RETRY_DELAY <= now).is_some();
+            if resumes {
+                backlog.has_disk_error = false;
+            }
+
             let earlier = backlog.submission.spec.after.iter().map(|dependency| &dependency.id);
             let is_in_motion =
                 backlog.is_served() && earlier.chain([id]).any(|id| in_motion.contains(id));
@@ -155,10 +143,6 @@ impl Scheduler {
         }
         self.cluster = Some(cluster);
         Ok(())
-    }
-
-    fn is_of_cluster(&self, backlog: &Backlog) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| backlog.submission.spec.belongs_to(cluster))
     }
 
     /// Notes the leases that have ended, and replaces that of the scheduler itself.
@@ -240,104 +224,6 @@ impl Scheduler {
             backlog.submission.set_avoided(failing);
         }
         Ok(())
-    }
-
-    /// Checks the appointed scheduler of a submission, and returns this one if it could serve it.
-    async fn assess(
-        &mut self,
-        backlog: &mut Backlog,
-        lookups: &mut Lookups,
-    ) -> Result<Option<Candidate>> {
-        let spec = &backlog.submission.spec;
-        let lease = self.observed.lease.filter(|_| self.is_of_cluster(backlog));
-        let is_new = backlog.appointment.number == 0;
-
-        let (lease, worker) = match (lease, &self.service.standby, &spec.succession) {
-            (None, None, _) => return Ok(None),
-            (Some(lease), None, _) => {
-                backlog.is_vacant =
-                    !lookups.liveness.of(&self.client, &backlog.appointment).await?;
-                let worker = spec.origin.clone();
-                return Ok(Some(Candidate { lease, precedence: Precedence::Origin, worker }));
-            }
-            (Some(lease), Some(standby), Some(succession)) if succession.caller == self.caller => {
-                (lease, standby.worker.clone())
-            }
-            _ => {
-                self.foreign.insert(backlog.submission.id());
-                return Ok(None);
-            }
-        };
-
-        // The scheduler of the submitting machine may still be starting.
-        let age_ms = self.observed.now_ms.abs_diff(spec.submitted_at_ms);
-        backlog.is_vacant = if is_new {
-            age_ms > ms(lease_ttl(backlog))
-        } else {
-            !lookups.liveness.of(&self.client, &backlog.appointment).await?
-        };
-
-        let incumbent = backlog.appointment.incumbent.as_ref();
-        if !backlog.is_vacant
-            && incumbent.is_none_or(|other| other.precedence == Precedence::Origin)
-        {
-            return Ok(None);
-        }
-        let precedence = self.precedence(&backlog.submission, &worker, lookups).await?;
-        Ok(precedence.map(|precedence| Candidate { lease, precedence, worker }))
-    }
-
-    /// The precedence of this scheduler for a submission of another machine. `None` if it cannot
-    /// start the jobs anywhere.
-    async fn precedence(
-        &self,
-        submission: &Submission,
-        worker: &str,
-        lookups: &mut Lookups,
-    ) -> Result<Option<Precedence>> {
-        let claim = submission.spec.claim();
-        if claim.placement == Some(Placement::Worker(worker.into())) {
-            return Ok(Some(Precedence::Local));
-        }
-
-        let reach = match lookups.reach.iter().find(|(known, _)| *known == claim.placement) {
-            Some((_, reach)) => *reach,
-            None => {
-                let reach = self.find_reach(claim, worker).await?;
-                lookups.reach.push((claim.placement.clone(), reach));
-                reach
-            }
-        };
-
-        Ok(match reach {
-            Reach::All => Some(Precedence::Remote),
-            Reach::OwnWorker { has_gpus } => {
-                let fits = submission.spec.nodes().is_none() && (has_gpus || claim.gpus.is_none());
-                let is_usable = fits && submission.has_proven_directory(worker)?;
-                is_usable.then_some(Precedence::Confined)
-            }
-            Reach::Nothing => None,
-        })
-    }
-
-    async fn find_reach(&self, claim: &v1::Claim, worker: &str) -> Result<Reach> {
-        match self.client.allocate_dry_run(vec![claim.clone()]).await {
-            Err(error) if error.is_denied() => {}
-            Ok(_) | Err(ClientError::Refused(_)) => return Ok(Reach::All),
-            Err(error) => return Err(error.into()),
-        }
-
-        let selector = match &claim.placement {
-            Some(Placement::Worker(_)) => return Ok(Reach::Nothing),
-            Some(Placement::Select(selection)) => selection.selector.clone(),
-            None => String::new(),
-        };
-        let request = v1::ListWorkersRequest { selector, ..Default::default() };
-        let allowed = self.client.worker_list(request).await?.items;
-
-        let own = allowed.iter().find(|own| own.name == worker);
-        let ready = own.filter(|own| own.phase() == v1::WorkerPhase::Ready);
-        Ok(ready.map_or(Reach::Nothing, |own| Reach::OwnWorker { has_gpus: !own.gpus.is_empty() }))
     }
 
     /// Returns the places on which the jobs fail at once, if a working one is left.

@@ -117,15 +117,16 @@ impl Scheduler {
     }
 
     fn appoint(&mut self, backlog: &mut Backlog, candidate: Option<Candidate>) -> Result<Outcome> {
+        let is_able = candidate.as_ref().is_some_and(|own| own.is_able);
         backlog.appointment.replace(&backlog.submission.dir, candidate)?;
         backlog.is_vacant = false;
         backlog.has_taken_over = true;
         self.refresh_at = Instant::now();
 
         if backlog.is_served() && self.service.standby.is_some() {
-            backlog.proven = backlog.submission.stamps()?.into_keys().collect();
+            backlog.has_had_turn |= is_able;
             let spec = &backlog.submission.spec;
-            warn!(name = spec.claim().name, origin = spec.origin, "taking over a submission");
+            warn!(name = spec.claim().name, origin = spec.origin, is_able, "serving a submission");
         }
         Ok(Outcome::Outdated)
     }
@@ -319,8 +320,19 @@ impl Scheduler {
         self.observed.busy.remove(&in_flight(&worker, &action));
         self.observed.is_disk_suspect |= error.is_some();
 
-        let served = backlogs.get_mut(&id).filter(|backlog| backlog.is_served());
-        let Some(backlog) = served else { return Ok(()) };
+        let Some(backlog) = backlogs.get_mut(&id) else { return Ok(()) };
+        let is_probe = matches!(action, Action::Probe);
+        if action.needs_directory() && error.is_none() {
+            let is_new = self.reached.entry(backlog.needs()).or_default().insert(worker.clone());
+            if (is_new || is_probe) && backlog.candidate.as_ref().is_some_and(|own| !own.is_able) {
+                // An audit assesses this standby again.
+                self.audit_at = Instant::now();
+            }
+        }
+        if !is_probe && !backlog.is_served() {
+            return Ok(());
+        }
+
         let outages = self.observed.outages.entry(backlog.needs()).or_default();
         let submission = &mut backlog.submission;
 

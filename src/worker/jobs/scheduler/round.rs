@@ -113,7 +113,7 @@ pub(super) enum Step {
     CheckProcesses(String),
     /// Check whether the worker of a running job was removed.
     CheckRemovals,
-    /// Send the order to check a worker on which no job could start.
+    /// Send the order to check whether a job can start on a worker.
     ProbeWorker(String),
     /// Move a job from the queue to a failing place, if that is free.
     ProbePlace(u32, FailingPlace),
@@ -150,13 +150,19 @@ pub(super) fn decide(observed: &Observed, backlogs: &Backlogs) -> Round {
     let mut groups = Vec::new();
     for backlog in backlogs.values() {
         if backlog.failed_at.is_some() {
-            planner.retreat(backlog);
-        } else if !backlog.is_served() {
+            if backlog.has_disk_error || !backlog.is_served() {
+                planner.retreat(backlog);
+            }
+            continue;
+        }
+
+        if !backlog.is_served() {
             planner.stand_by(backlog);
         } else if let Some(places) = planner.serve(backlog) {
             let own = backlog.groups(&observed.held, &places);
             groups.extend(own.into_iter().map(|group| (backlog, group)));
         }
+        planner.qualify(backlog);
     }
 
     // A job that is losing its request or its grant gets the next one before the later jobs do.
@@ -216,13 +222,8 @@ impl Planner<'_> {
     fn stand_by(&mut self, backlog: &Backlog) {
         let Backlog { submission, appointment, .. } = backlog;
         let is_appointed = appointment.lease().is_some_and(|id| Some(id) == self.observed.lease);
-        let is_entitled = |own: &&Candidate| {
-            is_appointed
-                || backlog.is_vacant
-                || appointment.incumbent.as_ref().is_some_and(|other| own.supersedes(other))
-        };
 
-        if let Some(own) = backlog.candidate.as_ref().filter(is_entitled)
+        if let Some(own) = backlog.candidate.as_ref().filter(|own| backlog.admits(own))
             && submission.is_active()
         {
             // An audit finds the requests of a predecessor. That of 0.4.0 has no appointment.
@@ -239,6 +240,23 @@ impl Planner<'_> {
         }
         if is_appointed {
             self.push(backlog, Step::Appoint(None));
+        }
+    }
+
+    /// Probes the workers for a standby that is not able, unless a success would change nothing.
+    fn qualify(&mut self, backlog: &Backlog) {
+        let Some(own) = backlog.candidate.clone().filter(|own| !own.is_able) else { return };
+        if !backlog.submission.is_active() || !backlog.admits(&Candidate { is_able: true, ..own }) {
+            return;
+        }
+
+        let observed = self.observed;
+        let outages = observed.outages.get(&backlog.needs());
+        for worker in &backlog.doubtful {
+            let outage = outages.and_then(|outages| outages.get(worker));
+            if outage.is_none_or(|outage| outage.probe_at_ms <= observed.now_ms) {
+                self.push_order(backlog, worker, Step::ProbeWorker(worker.clone()));
+            }
         }
     }
 

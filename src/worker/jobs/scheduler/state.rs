@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, Needs};
 use super::round::Observed;
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
@@ -38,6 +38,8 @@ pub(super) struct Scheduler {
     pub leases: BTreeMap<u64, Holding>,
     /// The ids of the submissions that this scheduler can never serve.
     pub foreign: BTreeSet<String>,
+    /// The workers on which a probe or a start has ever succeeded.
+    pub reached: BTreeMap<Needs, BTreeSet<String>>,
     pub orders: JoinSet<Sent>,
     pub audit_at: Instant,
     /// The time at which the files of the idle submissions are read again.
@@ -73,12 +75,17 @@ impl Scheduler {
             caller: String::new(),
             leases: BTreeMap::new(),
             foreign: BTreeSet::new(),
+            reached: BTreeMap::new(),
             orders: JoinSet::new(),
             audit_at: now,
             refresh_at: now,
             dry_runs_at: now,
             last_error: String::new(),
         }
+    }
+
+    pub fn is_of_cluster(&self, backlog: &Backlog) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| backlog.submission.spec.belongs_to(cluster))
     }
 
     /// Creates a lease, and renews it from now on. Each request needs one, so no request reaches
@@ -99,7 +106,10 @@ impl Scheduler {
     /// error is returned, and ends the round.
     pub fn suspend(&mut self, backlog: &mut Backlog, error: JobError) -> Result {
         match error {
-            JobError::Store(_) => self.observed.is_disk_suspect = true,
+            JobError::Store(_) => {
+                self.observed.is_disk_suspect = true;
+                backlog.has_disk_error = true;
+            }
             JobError::Cluster(ClientError::Refused(_)) => {}
             _ => return Err(error),
         }

@@ -29,7 +29,7 @@ struct Scene {
 
 fn candidate(precedence: &str, worker: &str, lease: u64) -> Option<Candidate> {
     let precedence: Precedence = serde_json::from_value(precedence.into()).unwrap();
-    Some(Candidate { lease, precedence, worker: worker.into() })
+    Some(Candidate { lease, precedence, worker: worker.into(), is_able: true })
 }
 
 fn record(state: &str) -> Record {
@@ -84,7 +84,13 @@ impl Scene {
                 backlog.appointment.incumbent = candidate(other, worker, lease.parse().unwrap());
             }
             ["vacant"] => backlog.is_vacant = true,
-            ["unable"] => backlog.candidate = None,
+            ["barred"] => backlog.candidate = None,
+            ["unable"] => backlog.candidate.as_mut().unwrap().is_able = false,
+            ["incumbent", "unable"] => {
+                backlog.appointment.incumbent.as_mut().unwrap().is_able = false
+            }
+            ["had", "turn"] => backlog.has_had_turn = true,
+            [worker, "doubtful"] => backlog.doubtful.push(worker.into()),
 
             [worker, "unreachable"] => {
                 let outages = observed.outages.entry(backlog.needs()).or_default();
@@ -103,6 +109,7 @@ impl Scene {
             [worker, "unconfirmed"] => backlog.unconfirmed.extend([worker.into()]),
             ["audit"] => observed.queue = Some(observed.queue.take().unwrap_or_default()),
             ["full", "disk"] => observed.is_disk_suspect = true,
+            ["unreadable"] => backlog.has_disk_error = true,
             ["suspended"] => backlog.failed_at = Some(observed.now),
             ["lease", "gone"] => backlog.lease.as_mut().unwrap().is_gone = true,
             ["later"] => {
@@ -180,6 +187,7 @@ impl Scene {
 
 fn describe(step: &Step) -> String {
     match step {
+        Step::Appoint(Some(own)) if !own.is_able => "serve as unable".into(),
         Step::Appoint(Some(_)) => "take over".into(),
         Step::Appoint(None) => "resign".into(),
         Step::Request(index, Places { placement, exclude }) => {
@@ -270,7 +278,8 @@ fn grant_is_used_or_given_back_unless_it_has_a_program() {
         ("1 granted v, 1 marked", "mark 1, again"),
         ("1 granted v, 1 marked, 1 retried", "give back 1, again"),
         ("1 granted v, full disk", "give back 1, again"),
-        ("1 granted v, 2 queued, suspended", "withdraw, give back 1"),
+        ("1 granted v, 2 queued, suspended, unreadable", "withdraw, give back 1"),
+        ("1 granted v, 2 queued, suspended", ""),
         ("1 running, 2 failed, v unconfirmed, audit", "check removals, check v"),
     ]);
 }
@@ -320,7 +329,7 @@ fn one_scheduler_serves_and_a_replaced_one_only_withdraws() {
         ("Remote finds Origin v 7, 1 granted v", ""),
         ("Remote finds Remote v 7", ""),
         ("Remote finds Origin v 7, vacant", "take over, audit"),
-        ("Remote finds Origin v 7, vacant, unable", ""),
+        ("Remote finds Origin v 7, vacant, barred", ""),
         ("Remote finds Origin v 7, vacant, 1 failed, 2 succeeded", ""),
         ("Remote finds Confined v 70", "take over, audit"),
         ("Origin finds Local v 70", "take over, audit"),
@@ -329,6 +338,32 @@ fn one_scheduler_serves_and_a_replaced_one_only_withdraws() {
         ("1 granted v, 2 queued, Remote finds Remote v 70", "withdraw"),
         ("1 granted v, 2 queued, Remote finds Remote v 70, suspended", "withdraw"),
         ("serving as Confined, 1 granted v", "request 2 here"),
-        ("serving as Confined, 1 queued, unable", "withdraw, resign"),
+        ("serving as Confined, 1 queued, barred", "withdraw, resign"),
+    ]);
+}
+
+#[test]
+fn unable_standby_displaces_nobody_and_probes_only_if_that_could_change() {
+    check(&[
+        ("Remote finds Confined v 7, unable, w doubtful", "probe w"),
+        ("Remote finds Confined v 7, unable, w doubtful, w unreachable", ""),
+        ("Remote finds Confined v 7, unable, w doubtful, w unreachable, later", "probe w"),
+        ("Remote finds Confined v 7, unable, w doubtful, had turn", ""),
+        ("Remote finds Remote v 7, unable, w doubtful", ""),
+        ("Remote finds Remote v 7, unable, w doubtful, incumbent unable", "probe w"),
+        ("Remote finds Remote here 7, unable", ""),
+        ("Remote finds Origin v 7, unable, vacant", "serve as unable, audit"),
+    ]);
+}
+
+#[test]
+fn unable_successor_serves_until_an_able_one_replaces_it_for_good() {
+    check(&[
+        ("serving as Remote, 1 queued, unable", "serve as unable, audit"),
+        ("serving as Remote, unable, incumbent unable, 1 granted v", "start 1, request 2"),
+        ("serving as Remote, 1 queued, incumbent unable, had turn", "take over, audit"),
+        ("Confined finds Remote v 7, incumbent unable", "take over, audit"),
+        ("Confined finds Remote v 7, incumbent unable, had turn", "take over, audit"),
+        ("Remote finds Confined v 7, had turn", ""),
     ]);
 }

@@ -39,7 +39,10 @@ pub async fn run(role: &Path, file: &Path, globals: Globals) -> anyhow::Result<(
 async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
     let (order, submission) = Order::read(file)?;
     start_log(&submission.spec.log)?;
-    let globals = globals.with_connection(order.connection(&submission.spec));
+    let globals = match &order.connection {
+        Some(of_successor) => globals.with_only(of_successor),
+        None => globals.with_connection(order.inherited_connection(&submission.spec)),
+    };
 
     let is_attempt = matches!(order.action, Action::Start { .. }) && !submission.spec.is_attached;
     let here = Seat { worker: order.worker.clone(), connection: globals.connection()? };
