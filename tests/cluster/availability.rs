@@ -57,6 +57,8 @@ fn assert_status_after_cuts(count: u8, cuts: &[(usize, usize)], expected: &str) 
     let addresses = (1..=count).map(|id| Ipv4Addr::new(10, 65, 0, id)).collect_vec();
     let nodes = Node::new_cluster(&addresses, PEER_PORT, hosts[0].files.dir());
     let start = |(host, node): (&Host, &Node)| {
+        // The commands of a host need this file, which only `up` would write.
+        std::fs::write(host.files.dir().join("client.toml"), "").expect("the file is written");
         let args = node.serve_args();
         host.spawn(&args.iter().map(String::as_str).chain(["--insecure"]).collect_vec())
     };
