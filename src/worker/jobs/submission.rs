@@ -110,16 +110,20 @@ impl Submission {
         self.in_state(state).into_iter().map(|index| self.spec.name_of(index))
     }
 
-    pub(crate) fn terms(&self, index: u32) -> QueueSettings {
+    pub(crate) fn queue_settings(&self, index: u32) -> QueueSettings {
         self.jobs[&index]
             .terms
             .unwrap_or((self.spec.job.grant.priority, self.spec.job.grant.time_ms))
     }
 
-    /// Changes the terms of a job, unless its record has changed since it was read.
-    pub(crate) fn set_terms(&mut self, index: u32, terms: QueueSettings) -> io::Result<bool> {
+    /// Changes the settings of a job, unless its record has changed since it was read.
+    pub(crate) fn set_queue_settings(
+        &mut self,
+        index: u32,
+        settings: QueueSettings,
+    ) -> io::Result<bool> {
         let next = self.jobs[&index].next(State::Waiting, "");
-        self.advance(index, Record { terms: Some(terms), ..next })
+        self.advance(index, Record { terms: Some(settings), ..next })
     }
 
     /// The latest stamp of each worker that has proven to share the working directory.

@@ -290,7 +290,7 @@ impl Submission {
         let mut updated = Vec::new();
         for &index in indexes {
             while self.jobs[&index].state == State::Waiting {
-                if self.set_terms(index, update.apply(self.terms(index)))? {
+                if self.set_queue_settings(index, update.apply(self.queue_settings(index)))? {
                     updated.push(index);
                     break;
                 }
@@ -303,7 +303,7 @@ impl Submission {
     pub async fn check_terms(&self, client: &Client, index: u32, update: Update) -> Result {
         let claim = v1::Claim { name: client.new_uid(), ..self.spec.claim().clone() };
         let mut trial = v1::AllocateRequest { dry_run: true, ..self.spec.job.grant.request(claim) };
-        (trial.priority, trial.time_ms) = update.apply(self.terms(index));
+        (trial.priority, trial.time_ms) = update.apply(self.queue_settings(index));
         match client.submit(trial).await {
             Err(error) if error.is_denied() => return Err(error.into()),
             // The job does not have to fit now.
@@ -366,7 +366,7 @@ impl Submission {
         let mut count = 0;
         let generation = files::now_ms();
         for index in states.iter().flat_map(|state| self.in_state(*state)).sorted().dedup() {
-            let terms = Some(update.apply(self.terms(index)));
+            let terms = Some(update.apply(self.queue_settings(index)));
             if self.advance(index, Record { terms, ..self.jobs[&index].retried(generation) })? {
                 self.log(index, "the job was submitted again");
                 count += 1;

@@ -178,7 +178,7 @@ impl Backlog {
 
     /// Derives the grants, the open requests and the unsent jobs from the records and the user's
     /// allocations.
-    pub fn take_stock(&mut self, held: &Held, now: Instant) {
+    pub fn classify_jobs(&mut self, held: &Held, now: Instant) {
         let id = self.submission.id();
         let is_own = |held: &&v1::Allocation| held.job().is_some_and(|job| job.submission == id);
         let own = held.values().filter(is_own).sorted_by_key(|held| held.token);
@@ -232,7 +232,8 @@ impl Backlog {
         let mut groups = BTreeMap::<QueueSettings, Group>::new();
         for index in self.waiting() {
             let queued = self.queued.get(&index);
-            let settings = queued.map_or(self.submission.terms(index), |queued| queued.recorded);
+            let settings =
+                queued.map_or(self.submission.queue_settings(index), |queued| queued.recorded);
             let group = groups.entry(settings).or_insert_with(|| Group {
                 demand: Demand::of(&spec.job.grant, settings, places),
                 ..Group::default()
@@ -256,7 +257,7 @@ impl Backlog {
         let spec = &self.submission.spec;
         let claim = v1::Claim { placement, exclude, holder, ..spec.claim_of(index) };
 
-        let (priority, time_ms) = self.submission.terms(index);
+        let (priority, time_ms) = self.submission.queue_settings(index);
         v1::AllocateRequest { priority, time_ms, ..spec.job.grant.request(claim) }
     }
 
@@ -264,7 +265,7 @@ impl Backlog {
         let queued = Queued {
             id: v1::ClaimId { name: request.name().into(), uid: request.uid.clone() },
             holder: request.job().cloned(),
-            recorded: self.submission.terms(index),
+            recorded: self.submission.queue_settings(index),
             listed: (request.priority, request.time_ms),
         };
         self.queued.insert(index, queued);

@@ -111,7 +111,7 @@ impl Scheduler {
                 self.suspend(backlog, error)?;
             }
             if backlog.is_served() {
-                backlog.take_stock(&self.observed.held, now);
+                backlog.classify_jobs(&self.observed.held, now);
             }
         }
         backlogs.retain(|id, _| !self.foreign.contains(id));

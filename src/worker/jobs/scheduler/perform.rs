@@ -243,7 +243,7 @@ impl Scheduler {
 
     /// If the cluster refuses the change, the record returns to the settings of the request.
     async fn update_request(&self, backlog: &mut Backlog, index: u32, ticket: u64) -> Result {
-        let recorded = backlog.submission.terms(index);
+        let recorded = backlog.submission.queue_settings(index);
         let queued = backlog.queued.get_mut(&index).expect("the request is tracked");
         let update = Update::between(queued.recorded, recorded);
         let time = update.time_ms.map(Duration::from_millis);
@@ -254,7 +254,7 @@ impl Scheduler {
                 queued.listed = update.apply(queued.listed);
             }
             Err(ClientError::Refused(_)) => {
-                backlog.submission.set_terms(index, queued.recorded)?;
+                backlog.submission.set_queue_settings(index, queued.recorded)?;
             }
             Err(error) => return Err(error.into()),
         }
@@ -380,8 +380,8 @@ fn waits(submission: &Submission, index: u32) -> bool {
 
 fn adopt(backlog: &mut Backlog, index: u32, request: &v1::WaitingRequest) -> io::Result<()> {
     let listed = (request.priority, request.time_ms);
-    if listed != backlog.submission.terms(index) {
-        backlog.submission.set_terms(index, listed)?;
+    if listed != backlog.submission.queue_settings(index) {
+        backlog.submission.set_queue_settings(index, listed)?;
     }
 
     if backlog.lease.as_ref().is_some_and(|lease| lease.id == request.lease) {
@@ -391,12 +391,12 @@ fn adopt(backlog: &mut Backlog, index: u32, request: &v1::WaitingRequest) -> io:
 }
 
 fn update_record(backlog: &mut Backlog, index: u32, listed: QueueSettings) -> io::Result<()> {
-    let recorded = backlog.submission.terms(index);
+    let recorded = backlog.submission.queue_settings(index);
     let queued = backlog.queued.get_mut(&index).expect("the request is tracked");
     let update = Update::between(queued.listed, listed);
 
     let changed = update.apply(recorded);
-    if changed == recorded || backlog.submission.set_terms(index, changed)? {
+    if changed == recorded || backlog.submission.set_queue_settings(index, changed)? {
         queued.recorded = update.apply(queued.recorded);
         queued.listed = listed;
     }

@@ -151,7 +151,7 @@ pub(super) fn decide(observed: &Observed, backlogs: &Backlogs) -> Round {
     for backlog in backlogs.values() {
         if backlog.failed_at.is_some() {
             if backlog.has_disk_error || !backlog.is_served() {
-                planner.retreat(backlog);
+                planner.release_claims(backlog);
             }
             continue;
         }
@@ -206,7 +206,7 @@ impl Planner<'_> {
     }
 
     /// Gives up the requests and the uncollected grants. This needs no disk.
-    fn retreat(&mut self, backlog: &Backlog) {
+    fn release_claims(&mut self, backlog: &Backlog) {
         if backlog.lease.is_some() {
             self.push(backlog, Step::Withdraw);
         }
@@ -553,7 +553,7 @@ fn reconcile(backlog: &Backlog, index: u32, request: Option<&v1::WaitingRequest>
     let listed = (request.priority, request.time_ms);
     if listed != queued.listed {
         Some(Step::UpdateRecord(index, listed))
-    } else if backlog.submission.terms(index) != queued.recorded {
+    } else if backlog.submission.queue_settings(index) != queued.recorded {
         // The job has joined the queue after the user's `update` had listed it.
         Some(Step::UpdateRequest { index, ticket: request.ticket })
     } else {

@@ -113,7 +113,7 @@ impl Scene {
             ["suspended"] => backlog.failed_at = Some(observed.now),
             ["lease", "gone"] => backlog.lease.as_mut().unwrap().is_gone = true,
             ["later"] => {
-                backlog.take_stock(&observed.held, observed.now);
+                backlog.classify_jobs(&observed.held, observed.now);
                 observed.now += Duration::from_secs(60);
                 observed.now_ms += 60_000;
             }
@@ -226,7 +226,7 @@ fn check(rows: &[(&str, &str)]) {
             scene.add(fact);
         }
         let Scene { observed, mut backlog } = scene;
-        backlog.take_stock(&observed.held, observed.now);
+        backlog.classify_jobs(&observed.held, observed.now);
 
         let round = decide(&observed, &[(String::new(), backlog)].into());
         let next = match round.next {
