@@ -102,8 +102,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 
     let Args { replicas, schedulers } = args;
     let naive = naive(&args).await;
-    let Outcome { placed, table: stored, killed, nodes } =
-        place(&args, globals.timeout().max(CALL_TIMEOUT)).await?;
+    let bar = output::progress_bar("{spinner} running three nodes ({elapsed})", 0);
+    bar.enable_steady_tick(Duration::from_millis(200));
+    let outcome = place(&args, globals.timeout().max(CALL_TIMEOUT)).await;
+    bar.finish_and_clear();
+    let Outcome { placed, table: stored, killed, nodes } = outcome?;
 
     // The responses must contain no port twice, and must match the state of the cluster.
     let granted = placed.iter().map(|placed| &placed.allocation);

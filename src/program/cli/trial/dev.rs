@@ -11,6 +11,8 @@ use crate::settings::{refused_by, with_variable};
 use crate::user::ui::bind_console;
 use crate::{output, parse};
 
+pub(crate) const NODES_MAX: u16 = 5;
+
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     args(refused_by("dev")),
@@ -32,7 +34,11 @@ at each start with the same data."
 )]
 pub struct Args {
     /// Number of nodes
-    #[arg(long, default_value = "3", value_parser = parse::choice(["1", "3", "5"], [1_u16, 3, 5]))]
+    #[arg(
+        long,
+        default_value = "3",
+        value_parser = parse::choice(["1", "3", "5"], [1, 3, NODES_MAX])
+    )]
     nodes: u16,
     /// Serve the web console of a busy, invented fleet; uses free ports, and a temporary directory
     /// in place of --data-dir
