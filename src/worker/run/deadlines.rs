@@ -41,6 +41,9 @@ pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// another time.
 const TORCHRUN_TIMEOUT: Duration = Duration::from_secs(30);
 const TORCHRUN_VARIABLE: &str = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT";
+/// A copy of the value that `run` has set. A job that is submitted from another job inherits both
+/// variables, and must not take that value for the user's.
+const TORCHRUN_COPY_VARIABLE: &str = "PORTWARDEN_TORCHRUN_TIMEOUT";
 /// Longest delay of a start for reading the quota.
 const QUOTA_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -158,18 +161,20 @@ impl Deadlines {
     }
 }
 
-/// Returns the variable with which torchrun leaves its workers as much time as `run` does, unless
-/// the user has set it.
+/// Returns the variables with which torchrun leaves its workers as much time as `run` does, unless
+/// the user has set another time.
 ///
 /// The time is not simply unlimited, because after Ctrl-C only torchrun kills a worker that hangs.
 pub async fn torchrun_timeout(
     client: &Client,
     held: &v1::Allocation,
     stop_timeout: Option<Duration>,
-) -> Option<(String, String)> {
-    if env::var_os(TORCHRUN_VARIABLE).is_some() {
-        return None;
+) -> Vec<(String, String)> {
+    let inherited = env::var_os(TORCHRUN_VARIABLE);
+    if inherited.is_some() && inherited != env::var_os(TORCHRUN_COPY_VARIABLE) {
+        return Vec::new();
     }
+
     let time = match stop_timeout {
         Some(time) => time,
         None => {
@@ -179,7 +184,9 @@ pub async fn torchrun_timeout(
             Duration::from_millis(own.or(default.max_grace_ms).unwrap_or(limits::GRACE_DEFAULT_MS))
         }
     };
-    Some((TORCHRUN_VARIABLE.into(), time.max(TORCHRUN_TIMEOUT).as_secs().to_string()))
+
+    let seconds = time.max(TORCHRUN_TIMEOUT).as_secs().to_string();
+    vec![(TORCHRUN_VARIABLE.into(), seconds.clone()), (TORCHRUN_COPY_VARIABLE.into(), seconds)]
 }
 
 #[cfg(test)]
