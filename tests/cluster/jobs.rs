@@ -466,13 +466,16 @@ fn jobs_and_their_names_belong_to_their_user() {
     machine.wait_for_states("", "running running waiting waiting waiting");
     wait_for("one row", || alice("queue").stdout().contains("alice/sweep (2 jobs)").then_some(()));
     assert_eq!(alice("get sweep-1 -o json").ok()["name"], "alice/sweep-1");
+    machine.cli("root", "get alice/eval").refused(3, "sudo -iu alice portwarden jobs");
 
     machine.cli("bob", "allocate alice/x --ports 1").refused(1, "belongs to that user");
     machine.sh("bob", "ls ../alice/.local/state/portwarden/jobs").refused(2, "Permission denied");
     machine.sh("root", "HOME=/home/alice portwarden jobs").refused(1, "belongs to another user");
     machine.cli("bob", &sweep).ok();
-    assert_eq!(machine.cli("bob", "stop --selector batch=1 --yes").code(), 0);
-    assert!(machine.jobs("bob", "").iter().all(|job| job["state"] == "stopped"));
+    assert_eq!(machine.cli("bob", "stop --selector batch=1 --yes --reason typo").code(), 0);
+    for job in machine.jobs("bob", "") {
+        assert!(job["state"] == "stopped" && job["reason"] == "typo", "{job}");
+    }
     assert_eq!(machine.cli("root", "stop --mine --yes").stdout(), "no allocation is selected\n");
 
     machine.cli("root", "stop alice/sweep-4").ok();
@@ -492,6 +495,22 @@ fn jobs_and_their_names_belong_to_their_user() {
     machine.wait_for_states("again", "failed");
     let logs = alice("logs again --follow");
     assert_eq!((logs.code(), logs.stdout().matches("alice/again on").count()), (7, 2));
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn job_from_another_job_inherits_only_the_torchrun_timeout_that_the_user_has_set() {
+    let (_switch, [machine]) = Machine::cluster(&[]);
+    let alice = |line: &str| machine.cli("alice", line);
+    let variable = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT";
+    let inner = format!("--gpus 1 --stop-timeout 90s -- printenv {variable}");
+    let script = format!("portwarden submit a {inner}; {variable}=7 portwarden submit b {inner}");
+    alice(&format!("submit outer --gpus 1 --stop-timeout 40s -- sh -c '{script}'")).ok();
+    machine.wait_for_states("", "succeeded succeeded succeeded");
+
+    for (name, seconds) in [("a", "90"), ("b", "7")] {
+        assert_eq!(alice(&format!("logs {name}")).stdout().lines().last(), Some(seconds));
+    }
 }
 
 #[test]

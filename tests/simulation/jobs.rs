@@ -24,7 +24,8 @@ use std::time::Duration;
 
 use portwarden_client::{Client, Clock, Options};
 use portwarden_jobs::{
-    Action, Courier, JobError, Seat, Service, Spec, State, Store, Submission, Succession, schedule,
+    Action, Courier, JobError, Location, Service, Spec, State, Store, Submission, Succession,
+    schedule,
 };
 use portwarden_proto::v1;
 use portwarden_run::{Acquirer, Grant, GrantSpec, JobSpec, Launch, Machine, Predecessor, RunError};
@@ -384,7 +385,10 @@ impl Lab {
         });
 
         let service = if sender == STANDBY {
-            Service::standby(&self.store, Seat { worker: "standby".into(), ..Seat::default() })
+            Service::standby(
+                &self.store,
+                Location { worker: "standby".into(), ..Location::default() },
+            )
         } else {
             Service::of(&self.store, &Spec::default())
         };

@@ -8,7 +8,7 @@ use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME};
 use portwarden_daemon::agent::worker_of_host;
 use portwarden_daemon::client_config::ClientConfig;
 use portwarden_daemon::paths;
-use portwarden_jobs::{Connection, Seat};
+use portwarden_jobs::{Connection, Location};
 use portwarden_listener::host_of;
 use portwarden_table::WorkerName;
 use tokio::time::{Instant, sleep};
@@ -337,8 +337,8 @@ impl Globals {
     }
 
     /// The settings of a job scheduler that this command starts.
-    pub fn seat(&self) -> anyhow::Result<Seat> {
-        Ok(Seat { worker: self.own_worker()?, connection: self.connection()? })
+    pub fn location(&self) -> anyhow::Result<Location> {
+        Ok(Location { worker: self.own_worker()?, connection: self.connection()? })
     }
 
     /// Applies the settings of [`Globals::connection`] as if they were flags.

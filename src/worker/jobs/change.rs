@@ -3,8 +3,30 @@
 //! The user's own command writes the records, so it reaches each job. An operator's command reaches
 //! only the requests in the queue.
 
-/// The priority of a job, and its time limit in milliseconds.
-pub(crate) type QueueSettings = (i32, u64);
+use portwarden_proto::v1;
+use portwarden_run::GrantSpec;
+
+/// The priority and the time limit of a job.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct QueueSettings {
+    pub priority: i32,
+    pub time_ms: u64,
+}
+
+impl QueueSettings {
+    pub fn of_grant(grant: &GrantSpec) -> QueueSettings {
+        QueueSettings { priority: grant.priority, time_ms: grant.time_ms }
+    }
+
+    pub fn of_request(request: &v1::WaitingRequest) -> QueueSettings {
+        QueueSettings { priority: request.priority, time_ms: request.time_ms }
+    }
+
+    /// Returns the pair that a record stores.
+    pub fn to_terms(self) -> (i32, u64) {
+        (self.priority, self.time_ms)
+    }
+}
 
 /// A new priority or time limit. `None` keeps a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,18 +36,18 @@ pub struct Update {
 }
 
 impl Update {
-    pub(crate) fn between(
-        (old_priority, old_time_ms): QueueSettings,
-        (priority, time_ms): QueueSettings,
-    ) -> Update {
+    pub(crate) fn between(old: QueueSettings, new: QueueSettings) -> Update {
         Update {
-            priority: (priority != old_priority).then_some(priority),
-            time_ms: (time_ms != old_time_ms).then_some(time_ms),
+            priority: (new.priority != old.priority).then_some(new.priority),
+            time_ms: (new.time_ms != old.time_ms).then_some(new.time_ms),
         }
     }
 
-    pub(crate) fn apply(self, (priority, time_ms): QueueSettings) -> QueueSettings {
-        (self.priority.unwrap_or(priority), self.time_ms.unwrap_or(time_ms))
+    pub(crate) fn apply(self, old: QueueSettings) -> QueueSettings {
+        QueueSettings {
+            priority: self.priority.unwrap_or(old.priority),
+            time_ms: self.time_ms.unwrap_or(old.time_ms),
+        }
     }
 }
 
@@ -35,6 +57,8 @@ mod tests {
 
     #[test]
     fn update_keeps_the_value_that_it_does_not_change() {
-        assert_eq!(Update::between((0, 1000), (5, 1000)).apply((1, 7000)), (5, 7000));
+        let settings = |priority, time_ms| QueueSettings { priority, time_ms };
+        let update = Update::between(settings(0, 1000), settings(5, 1000));
+        assert_eq!(update.apply(settings(1, 7000)), settings(5, 7000));
     }
 }

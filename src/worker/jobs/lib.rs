@@ -89,6 +89,6 @@ pub use self::status::{Status, View};
 pub use self::stop::{StopReport, mark_to_stop};
 pub use self::store::Store;
 pub use self::submission::Submission;
-pub use self::succession::{Seat, Succession};
+pub use self::succession::{Location, Succession};
 pub use self::targets::Targets;
 pub use self::update::{Unreached, UpdateReport};

@@ -35,7 +35,7 @@ use crate::host::is_on_machine;
 use crate::logout::{LOGOUT_KILLS, account_name, kills_sessions, lingers};
 use crate::spec::{Connection, Spec};
 use crate::submission::Submission;
-use crate::succession::{Seat, Stamp};
+use crate::succession::{Location, Stamp};
 
 const ORDER_TIMEOUT: Duration = Duration::from_secs(45);
 const ACCEPTED: &str = "portwarden has accepted the order";
@@ -77,20 +77,25 @@ pub struct Order {
     marker: Option<PathBuf>,
 }
 
-/// Delivers the orders of a scheduler, which passes its seat unless it is on the submitting
+/// Delivers the orders of a scheduler, which passes its location unless it is on the submitting
 /// machine. It is [`deliver`], except in the simulation.
 pub type Courier = Box<
-    dyn Fn(&Submission, &v1::Worker, Option<&Seat>, Action) -> BoxFuture<'static, io::Result<()>>,
+    dyn Fn(
+        &Submission,
+        &v1::Worker,
+        Option<&Location>,
+        Action,
+    ) -> BoxFuture<'static, io::Result<()>>,
 >;
 
 pub fn deliver(
     submission: &Submission,
     worker: &v1::Worker,
-    successor: Option<&Seat>,
+    successor: Option<&Location>,
     action: Action,
 ) -> BoxFuture<'static, io::Result<()>> {
     let sender = match successor {
-        Some(seat) => Sender::of_successor(submission, worker, seat, &action),
+        Some(location) => Sender::of_successor(submission, worker, location, &action),
         None => Ok(Sender::new(submission, worker)),
     };
     Box::pin(async move { sender?.send(action).await })
@@ -132,7 +137,7 @@ impl Sender {
     fn of_successor(
         submission: &Submission,
         worker: &v1::Worker,
-        seat: &Seat,
+        location: &Location,
         action: &Action,
     ) -> io::Result<Sender> {
         let spec = &submission.spec;
@@ -144,12 +149,12 @@ impl Sender {
                 let why = format!("it has no agent, so only {} can start jobs there", spec.origin);
                 return Err(io::Error::other(why));
             }
-            None => worker.name == seat.worker,
+            None => worker.name == location.worker,
         };
 
         // The receiver compares its stamp, but one of version 0.4.0 would not notice that it has
         // none.
-        let is_proven_here = submission.has_proven_directory(&seat.worker)?;
+        let is_proven_here = submission.has_proven_directory(&location.worker)?;
         let can_prove =
             is_proven_here || is_at_origin || submission.stamps()?.contains_key(&worker.name);
         if action.needs_directory() && !can_prove {
@@ -157,11 +162,11 @@ impl Sender {
         }
 
         // A marker proves nothing to its own sender.
-        let sends_marker = is_proven_here && worker.name != seat.worker;
+        let sends_marker = is_proven_here && worker.name != location.worker;
         Ok(Sender {
             hosts: if is_local { Vec::new() } else { hosts_of(worker) },
             working_dir: sends_marker.then(|| spec.directory.clone()),
-            connection: is_local.then(|| seat.connection.clone()),
+            connection: is_local.then(|| location.connection.clone()),
             ..Sender::new(submission, worker)
         })
     }

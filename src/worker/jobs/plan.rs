@@ -25,7 +25,7 @@ use crate::service::{Service, resume};
 use crate::spec::Spec;
 use crate::store::Store;
 use crate::submission::Submission;
-use crate::succession::{Seat, Stamp, Stamps, Succession};
+use crate::succession::{Location, Stamp, Stamps, Succession};
 
 const PROBES_AT_ONCE: usize = 16;
 /// The TTL of the lease for a dry run, which expires if the command is killed.
@@ -175,7 +175,7 @@ impl Plan {
     /// Stores the jobs, and starts their scheduler. It is an error if they would have none.
     pub fn submit(self, store: &Store, account: &str) -> Result<Submission> {
         let mut spec = self.spec;
-        let here = Seat { worker: spec.origin.clone(), connection: spec.connection.clone() };
+        let here = Location { worker: spec.origin.clone(), connection: spec.connection.clone() };
         let parent = env::var(SUBMISSION_VARIABLE).ok().and_then(|id| store.open(&id));
         // The job of a job is stored even while the scheduler is down, because nobody could repeat
         // the command.

@@ -188,7 +188,7 @@ mod tests {
         let (mut job, _) = running(dir.path(), true);
         let lost = || v1::Allocation { worker_lost: true, ..grant() };
         job.give_up(0, &[lost()]).unwrap();
-        assert!(job.stop().is_empty());
+        assert!(job.stop("").is_empty());
 
         for (grants, expected) in [
             (vec![], State::Running),

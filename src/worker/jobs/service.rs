@@ -22,16 +22,16 @@ use crate::order::executable;
 use crate::spec::{Connection, Spec};
 use crate::store::Store;
 use crate::submission::Submission;
-use crate::succession::Seat;
+use crate::succession::Location;
 
-/// The extension of the file in which a standby has its [`Seat`].
-const SEAT: &str = "seat";
+/// The extension of the file in which a standby has its [`Location`].
+const LOCATION_EXTENSION: &str = "location";
 
 /// Starts the schedulers of those submissions that are from this machine, and a standby if the user
 /// has active jobs from others. It also deletes old submissions.
 ///
 /// Returns false if a submission from this machine is left without its scheduler.
-pub fn resume(store: &Store, submissions: &[Submission], here: &Seat, account: &str) -> bool {
+pub fn resume(store: &Store, submissions: &[Submission], here: &Location, account: &str) -> bool {
     let active = submissions.iter().filter(|submission| submission.is_active());
     let own = active.map(|submission| &submission.spec).filter(|spec| spec.origin == here.worker);
 
@@ -52,7 +52,7 @@ pub fn resume(store: &Store, submissions: &[Submission], here: &Seat, account: &
 
 /// Makes sure that this machine has a scheduler after an attempt of the submission in `dir`. The
 /// caller is its runner, which has released the grant.
-pub fn resume_after_attempt(dir: &Path, spec: &Spec, here: &Seat, account: &str) {
+pub fn resume_after_attempt(dir: &Path, spec: &Spec, here: &Location, account: &str) {
     let store = Store { dir: dir.parent().unwrap_or(dir).into() };
     if !spec.local.contains(&here.worker) {
         return stand_by(&store, here, account);
@@ -69,11 +69,11 @@ pub fn resume_after_attempt(dir: &Path, spec: &Spec, here: &Seat, account: &str)
         warn!("your jobs wait until you run `portwarden jobs`: {error}");
     }
 
-    stand_by(&store, &Seat { worker: spec.origin.clone(), ..here.clone() }, account);
+    stand_by(&store, &Location { worker: spec.origin.clone(), ..here.clone() }, account);
 }
 
 /// Starts the standby of this machine if it is needed, and would outlive this process.
-fn stand_by(store: &Store, here: &Seat, account: &str) {
+fn stand_by(store: &Store, here: &Location, account: &str) {
     if check_outside_run().is_err() && !lingers(account) {
         return;
     }
@@ -84,7 +84,7 @@ fn stand_by(store: &Store, here: &Seat, account: &str) {
         {
             return Ok(());
         }
-        files::replace(&service.path().with_extension(SEAT), here)?;
+        files::replace(&service.path().with_extension(LOCATION_EXTENSION), here)?;
         Ok(service.start(account, None)?)
     };
     if let Err(error) = start() {
@@ -106,7 +106,7 @@ pub struct Service {
     pub(crate) store: Store,
     name: String,
     /// `None` for the service of the submitting machine.
-    pub(crate) standby: Option<Seat>,
+    pub(crate) standby: Option<Location>,
 }
 
 impl Service {
@@ -119,17 +119,18 @@ impl Service {
     }
 
     /// Returns the service of a machine for the submissions of all others.
-    pub fn standby(store: &Store, seat: Seat) -> Service {
-        let key = format!("{} {} {}", store.dir.display(), seat.worker, seat.connection.key());
+    pub fn standby(store: &Store, location: Location) -> Service {
+        let key =
+            format!("{} {} {}", store.dir.display(), location.worker, location.connection.key());
         let name = format!("portwarden-standby-{:08x}", crc32fast::hash(key.as_bytes()));
-        Service { store: store.clone(), name, standby: Some(seat) }
+        Service { store: store.clone(), name, standby: Some(location) }
     }
 
     /// Returns the service whose process has this path in its command line.
     pub fn at(path: &Path) -> io::Result<Service> {
-        let standby = match files::read(&path.with_extension(SEAT)) {
+        let standby = match files::read(&path.with_extension(LOCATION_EXTENSION)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            seat => Some(seat?),
+            location => Some(location?),
         };
 
         let store = Store { dir: path.parent().unwrap_or(path).into() };
@@ -139,7 +140,7 @@ impl Service {
 
     pub(crate) fn serves(&self, spec: &Spec) -> bool {
         match &self.standby {
-            Some(seat) => spec.succession.is_some() && spec.origin != seat.worker,
+            Some(location) => spec.succession.is_some() && spec.origin != location.worker,
             None => Service::of(&self.store, spec).name == self.name,
         }
     }
@@ -164,8 +165,8 @@ impl Service {
 
     /// The connection of the scheduler. `None` if no submission is left that would have it.
     pub fn connection(&self) -> io::Result<Option<Connection>> {
-        if let Some(seat) = &self.standby {
-            return Ok(Some(seat.connection.clone()));
+        if let Some(location) = &self.standby {
+            return Ok(Some(location.connection.clone()));
         }
 
         let mut specs =

@@ -110,7 +110,7 @@ impl Targets {
         // Later submissions go first, so that they do not fail because of a stopped dependency.
         let in_cluster = self.names_in_cluster();
         let submissions = self.submitted.iter_mut().chain(&mut self.elsewhere);
-        report.unrecorded.extend(submissions.rev().flat_map(Submission::stop));
+        report.unrecorded.extend(submissions.rev().flat_map(|submission| submission.stop(reason)));
         // The cluster remembers the stops of the others.
         report.unrecorded.retain(|(name, _)| !in_cluster.contains(name));
         for submission in &mut self.elsewhere {

@@ -111,9 +111,10 @@ impl Submission {
     }
 
     pub(crate) fn queue_settings(&self, index: u32) -> QueueSettings {
-        self.jobs[&index]
-            .terms
-            .unwrap_or((self.spec.job.grant.priority, self.spec.job.grant.time_ms))
+        match self.jobs[&index].terms {
+            Some((priority, time_ms)) => QueueSettings { priority, time_ms },
+            None => QueueSettings::of_grant(&self.spec.job.grant),
+        }
     }
 
     /// Changes the settings of a job, unless its record has changed since it was read.
@@ -123,7 +124,7 @@ impl Submission {
         settings: QueueSettings,
     ) -> io::Result<bool> {
         let next = self.jobs[&index].next(State::Waiting, "");
-        self.advance(index, Record { terms: Some(settings), ..next })
+        self.advance(index, Record { terms: Some(settings.to_terms()), ..next })
     }
 
     /// The latest stamp of each worker that has proven to share the working directory.

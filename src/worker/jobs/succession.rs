@@ -33,7 +33,7 @@ pub struct Succession {
 
 /// The machine on which a scheduler runs, and its own way to the cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Seat {
+pub struct Location {
     pub worker: String,
     pub connection: Connection,
 }

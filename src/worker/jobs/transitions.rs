@@ -17,7 +17,7 @@ use portwarden_run::{Acquirer, Grant, Launch, Machine, RunError};
 use tracing::warn;
 
 use crate::attempt::End;
-use crate::change::Update;
+use crate::change::{QueueSettings, Update};
 use crate::error::{JobError, Result};
 use crate::files;
 use crate::record::{Record, Start, State};
@@ -261,12 +261,13 @@ impl Submission {
 
     /// Stops the waiting jobs, and marks the running ones. None of them starts afterwards, except
     /// for those that are returned with the error of their record.
-    pub fn stop(&mut self) -> Vec<(String, io::Error)> {
+    pub fn stop(&mut self, reason: &str) -> Vec<(String, io::Error)> {
         let mut unrecorded = Vec::new();
         // The held-back jobs stop first, or the scheduler would refill the queue with them.
         for index in self.indexes().into_iter().rev() {
             while self.jobs[&index].state.is_active() && !self.jobs[&index].is_stopping {
-                if let Err(error) = self.advance(index, self.jobs[&index].stopping()) {
+                let next = Record { reason: reason.into(), ..self.jobs[&index].stopping() };
+                if let Err(error) = self.advance(index, next) {
                     unrecorded.push((self.spec.name_of(index), error));
                     break;
                 }
@@ -302,8 +303,10 @@ impl Submission {
     /// Fails if the quota forbids the terms that a job would have after an update.
     pub async fn check_terms(&self, client: &Client, index: u32, update: Update) -> Result {
         let claim = v1::Claim { name: client.new_uid(), ..self.spec.claim().clone() };
-        let mut trial = v1::AllocateRequest { dry_run: true, ..self.spec.job.grant.request(claim) };
-        (trial.priority, trial.time_ms) = update.apply(self.queue_settings(index));
+        let QueueSettings { priority, time_ms } = update.apply(self.queue_settings(index));
+        let request = self.spec.job.grant.request(claim);
+        let trial = v1::AllocateRequest { dry_run: true, priority, time_ms, ..request };
+
         match client.submit(trial).await {
             Err(error) if error.is_denied() => return Err(error.into()),
             // The job does not have to fit now.
@@ -366,7 +369,7 @@ impl Submission {
         let mut count = 0;
         let generation = files::now_ms();
         for index in states.iter().flat_map(|state| self.in_state(*state)).sorted().dedup() {
-            let terms = Some(update.apply(self.queue_settings(index)));
+            let terms = Some(update.apply(self.queue_settings(index)).to_terms());
             if self.advance(index, Record { terms, ..self.jobs[&index].retried(generation) })? {
                 self.log(index, "the job was submitted again");
                 count += 1;

@@ -148,7 +148,7 @@ pub(crate) async fn statuses(
             output::note(&format!("cannot record the end of a job: {error}"));
         }
     }
-    view.has_resumed = resume(&store, submissions, &globals.seat()?, account::name());
+    view.has_resumed = resume(&store, submissions, &globals.location()?, account::name());
 
     if submissions
         .iter()

@@ -257,7 +257,7 @@ impl Backlog {
         let spec = &self.submission.spec;
         let claim = v1::Claim { placement, exclude, holder, ..spec.claim_of(index) };
 
-        let (priority, time_ms) = self.submission.queue_settings(index);
+        let QueueSettings { priority, time_ms } = self.submission.queue_settings(index);
         v1::AllocateRequest { priority, time_ms, ..spec.job.grant.request(claim) }
     }
 
@@ -266,7 +266,7 @@ impl Backlog {
             id: v1::ClaimId { name: request.name().into(), uid: request.uid.clone() },
             holder: request.job().cloned(),
             recorded: self.submission.queue_settings(index),
-            listed: (request.priority, request.time_ms),
+            listed: QueueSettings::of_request(request),
         };
         self.queued.insert(index, queued);
     }

@@ -12,6 +12,7 @@ use super::state::{Scheduler, lease_ttl};
 use super::window::Demand;
 use crate::appointment::{Candidate, Liveness, Precedence};
 use crate::avoidance::{Places, excluding};
+use crate::change::QueueSettings;
 use crate::error::Result;
 use crate::spec::Spec;
 
@@ -174,7 +175,7 @@ impl Scheduler {
     ) -> Result<bool> {
         let grant = &spec.job.grant;
         let places = Places { placement: placement.clone(), exclude: Vec::new() };
-        let demand = Demand::of(grant, (grant.priority, grant.time_ms), &places);
+        let demand = Demand::of(grant, QueueSettings::of_grant(grant), &places);
         if let Some((_, fits)) = lookups.fits.iter().find(|(known, _)| *known == demand) {
             return Ok(*fits);
         }

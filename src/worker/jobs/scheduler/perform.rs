@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::backlog::{Backlog, Backlogs, Refusal, WaitLease};
-use super::round::{InFlight, Next, Round, Step};
+use super::round::{Next, Round, Step, in_flight};
 use super::state::{ROUND_INTERVAL, Scheduler, Sent, lease_ttl};
 use super::window::Demand;
 use crate::appointment::Candidate;
@@ -80,23 +80,18 @@ impl Scheduler {
                 self.update_request(backlog, index, ticket).await?;
             }
 
-            Step::Start { index, version, held } => {
-                let worker = held.worker.clone();
-                self.send(submission, worker, Action::Start { index, version, held }).await?;
-            }
+            Step::Order(worker, action) => self.send(submission, worker, action).await?,
             Step::GiveBack(index, held) => {
                 if held.uncollected || !submission.jobs[&index].has_started_in(&held) {
                     submission.give_back(&self.client, index, &held).await?;
                 }
             }
-            Step::CheckProcesses(worker) => self.send(submission, worker, Action::Reap).await?,
             Step::CheckRemovals => {
                 // Neither a missing history nor a full disk must hold up the other jobs.
                 if let Err(error) = submission.reap_lost(&self.client, &self.observed.held).await {
                     self.report(&error);
                 }
             }
-            Step::ProbeWorker(worker) => self.send(submission, worker, Action::Probe).await?,
             Step::ProbePlace(index, place) => return self.probe(backlog, index, &place).await,
 
             Step::MarkStopping(index) => {
@@ -368,18 +363,12 @@ enum Outcome {
     Outdated,
 }
 
-fn in_flight(worker: &str, action: &Action) -> InFlight {
-    let grant =
-        if let Action::Start { held, .. } = action { Some(held.name.clone()) } else { None };
-    (worker.into(), grant)
-}
-
 fn waits(submission: &Submission, index: u32) -> bool {
     submission.jobs[&index].state == State::Waiting
 }
 
 fn adopt(backlog: &mut Backlog, index: u32, request: &v1::WaitingRequest) -> io::Result<()> {
-    let listed = (request.priority, request.time_ms);
+    let listed = QueueSettings::of_request(request);
     if listed != backlog.submission.queue_settings(index) {
         backlog.submission.set_queue_settings(index, listed)?;
     }

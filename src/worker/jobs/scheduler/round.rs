@@ -28,6 +28,7 @@ use crate::appointment::{Candidate, Precedence};
 use crate::avoidance::{Avoidance, Fault, Outages, Places};
 use crate::change::QueueSettings;
 use crate::failures::FailingPlace;
+use crate::order::Action;
 use crate::record::{Record, State};
 use crate::status::{Held, Queue};
 
@@ -39,6 +40,12 @@ const LOCAL_ORDERS: usize = 4;
 
 /// An order in flight: its worker, and for a start the name of the grant.
 pub(super) type InFlight = (String, Option<String>);
+
+pub(super) fn in_flight(worker: &str, action: &Action) -> InFlight {
+    let grant =
+        if let Action::Start { held, .. } = action { Some(held.name.clone()) } else { None };
+    (worker.into(), grant)
+}
 
 /// The observations that concern all submissions.
 pub(super) struct Observed {
@@ -102,19 +109,11 @@ pub(super) enum Step {
         ticket: u64,
     },
 
-    /// Send the order to start a job whose record has this version.
-    Start {
-        index: u32,
-        version: u32,
-        held: Box<v1::Allocation>,
-    },
+    /// Send an order to this worker.
+    Order(String, Action),
     GiveBack(u32, Box<v1::Allocation>),
-    /// Send the order to check the processes on this worker.
-    CheckProcesses(String),
     /// Check whether the worker of a running job was removed.
     CheckRemovals,
-    /// Send the order to check whether a job can start on a worker.
-    ProbeWorker(String),
     /// Move a job from the queue to a failing place, if that is free.
     ProbePlace(u32, FailingPlace),
 
@@ -184,16 +183,14 @@ impl Planner<'_> {
         self.round.steps.push((backlog.submission.id(), step));
     }
 
-    fn push_order(&mut self, backlog: &Backlog, worker: &str, step: Step) {
+    fn push_order(&mut self, backlog: &Backlog, worker: &str, action: Action) {
         let is_at_origin =
             backlog.candidate.as_ref().is_some_and(|own| own.precedence == Precedence::Origin);
         let is_local = is_at_origin && backlog.submission.spec.local.contains(&worker.into());
         let most = if is_local { LOCAL_ORDERS } else { 1 };
 
-        let grant =
-            if let Step::Start { held, .. } = &step { Some(held.name.clone()) } else { None };
-        if self.count_orders(worker) < most && self.busy.insert((worker.into(), grant)) {
-            self.push(backlog, step);
+        if self.count_orders(worker) < most && self.busy.insert(in_flight(worker, &action)) {
+            self.push(backlog, Step::Order(worker.into(), action));
         }
     }
 
@@ -255,7 +252,7 @@ impl Planner<'_> {
         for worker in &backlog.doubtful {
             let outage = outages.and_then(|outages| outages.get(worker));
             if outage.is_none_or(|outage| outage.probe_at_ms <= observed.now_ms) {
-                self.push_order(backlog, worker, Step::ProbeWorker(worker.clone()));
+                self.push_order(backlog, worker, Action::Probe);
             }
         }
     }
@@ -361,7 +358,7 @@ impl Planner<'_> {
             self.push(backlog, Step::CheckRemovals);
         }
         for worker in &backlog.unconfirmed {
-            self.push_order(backlog, worker, Step::CheckProcesses(worker.clone()));
+            self.push_order(backlog, worker, Action::Reap);
         }
     }
 
@@ -404,7 +401,7 @@ impl Planner<'_> {
             self.count_orders(&held.worker),
             observed.held.values(),
         ) {
-            let start = Step::Start { index, version: record.version, held: held.clone().into() };
+            let start = Action::Start { index, version: record.version, held: held.clone().into() };
             self.push_order(backlog, &held.worker, start);
         }
     }
@@ -439,7 +436,7 @@ impl Planner<'_> {
             let worker = avoided.worker;
             match avoided.fault {
                 Fault::CannotStart(_) => {
-                    self.push_order(backlog, worker, Step::ProbeWorker(worker.into()));
+                    self.push_order(backlog, worker, Action::Probe);
                 }
                 Fault::JobsFail(place) => {
                     let is_probed = backlog.grants.iter().any(|held| avoided.contains(held));
@@ -550,7 +547,7 @@ fn reconcile(backlog: &Backlog, index: u32, request: Option<&v1::WaitingRequest>
     };
     let Some(request) = request else { return Some(Step::LookUp(index)) };
 
-    let listed = (request.priority, request.time_ms);
+    let listed = QueueSettings::of_request(request);
     if listed != queued.listed {
         Some(Step::UpdateRecord(index, listed))
     } else if backlog.submission.queue_settings(index) != queued.recorded {

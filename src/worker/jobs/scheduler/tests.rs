@@ -15,6 +15,7 @@ use super::round::{Next, Observed, REQUESTS_PER_ROUND, Step, decide};
 use crate::appointment::{Appointment, Candidate, Precedence};
 use crate::avoidance::{Avoidance, Places, record_outage};
 use crate::failures::FailingPlace;
+use crate::order::Action;
 use crate::record::{Record, Start, State};
 use crate::spec::Dependency;
 use crate::submission::Submission;
@@ -205,11 +206,14 @@ fn describe(step: &Step) -> String {
         Step::Adopt(index, _) => format!("adopt {index}"),
         Step::UpdateRecord(index, _) => format!("update record {index}"),
         Step::UpdateRequest { index, .. } => format!("update request {index}"),
-        Step::Start { index, .. } => format!("start {index}"),
+        Step::Order(worker, action) => match action {
+            Action::Start { index, .. } => format!("start {index}"),
+            Action::Reap => format!("check {worker}"),
+            Action::Probe => format!("probe {worker}"),
+            Action::Signal(_) => format!("signal {worker}"),
+        },
         Step::GiveBack(index, _) => format!("give back {index}"),
-        Step::CheckProcesses(worker) => format!("check {worker}"),
         Step::CheckRemovals => "check removals".into(),
-        Step::ProbeWorker(worker) => format!("probe {worker}"),
         Step::ProbePlace(index, place) => format!("probe {} with {index}", place.worker),
         Step::MarkStopping(index) => format!("mark {index}"),
         Step::Record(index, State::Waiting, why) => format!("{index}: {why}"),

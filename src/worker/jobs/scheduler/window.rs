@@ -54,7 +54,8 @@ pub(super) struct Demand {
 }
 
 impl Demand {
-    pub fn of(grant: &GrantSpec, (priority, time_ms): QueueSettings, places: &Places) -> Demand {
+    pub fn of(grant: &GrantSpec, settings: QueueSettings, places: &Places) -> Demand {
+        let QueueSettings { priority, time_ms } = settings;
         Demand {
             preemptible: grant.preemptible,
             priority,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use portwarden_daemon::logging::{LogFormat, log_to_stderr};
-use portwarden_jobs::{Action, Order, Seat, Service, deliver, resume_after_attempt, schedule};
+use portwarden_jobs::{Action, Location, Order, Service, deliver, resume_after_attempt, schedule};
 use portwarden_run::RunError;
 
 use crate::account;
@@ -45,7 +45,7 @@ async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
     };
 
     let is_attempt = matches!(order.action, Action::Start { .. }) && !submission.spec.is_attached;
-    let here = Seat { worker: order.worker.clone(), connection: globals.connection()? };
+    let here = Location { worker: order.worker.clone(), connection: globals.connection()? };
     let (dir, spec) = (submission.dir.clone(), submission.spec.clone());
     portwarden_jobs::execute(globals.patient_client()?, order, submission, report).await?;
 
