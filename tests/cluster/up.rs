@@ -388,31 +388,39 @@ fn machine_that_has_lost_its_data_bootstraps_no_second_cluster() {
 /// Runs short commands one after the other, until it is dropped. Each change must succeed.
 struct Writer {
     stop: Arc<AtomicBool>,
-    thread: Option<std::thread::JoinHandle<u32>>,
+    changes: Arc<AtomicU32>,
+    thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl Writer {
     fn start(host: Arc<Host>) -> Writer {
         let stop = Arc::new(AtomicBool::new(false));
-        let stopped = stop.clone();
+        let changes = Arc::new(AtomicU32::new(0));
+        let (stopped, counted) = (stop.clone(), changes.clone());
         let thread = std::thread::spawn(move || {
-            let mut writes = 0;
             while !stopped.load(Ordering::Relaxed) {
                 let args =
                     ["allocate", "written", "--worker", "batch", "--ports", "1", "-o", "json"];
                 let token = host.cli(&args).ok()["token"].to_string();
                 host.cli(&["release", "written", "--token", &token]).ok();
-                writes += 2;
+                counted.fetch_add(2, Ordering::Relaxed);
             }
-            writes
         });
-        Writer { stop, thread: Some(thread) }
+        Writer { stop, changes, thread: Some(thread) }
     }
 
-    /// Returns the number of changes.
-    fn finish(mut self) -> u32 {
+    /// Waits for `count` further changes.
+    fn wait_for_changes(&self, count: u32) {
+        let goal = self.changes.load(Ordering::Relaxed) + count;
+        wait_for("further changes", || {
+            assert!(!self.thread.as_ref().expect("it runs").is_finished(), "a change has failed");
+            (self.changes.load(Ordering::Relaxed) >= goal).then_some(())
+        });
+    }
+
+    fn finish(mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.take().expect("it runs").join().expect("every change succeeds")
+        self.thread.take().expect("it runs").join().expect("every change succeeds");
     }
 }
 
@@ -463,12 +471,16 @@ fn fleet_grows_from_one_machine_and_replaces_a_lost_one() {
         ["worker", "register", "batch", "--address", "10.65.0.9", "--range", "b=30000-30063"];
     remaining.cli(&batch).ok();
     let writer = Writer::start(remaining.clone());
+    writer.wait_for_changes(2);
     machines[at].kill();
     fs::remove_dir_all(hosts[at].files.dir().join("data")).expect("the removal");
+    writer.wait_for_changes(8);
     wait_for("three healthy voters without the lost one", || {
         healthy_voters(remaining)?.iter().all(|member| member["id"] != lost).then_some(())
     });
-    assert!(writer.finish() > 10);
+    writer.wait_for_changes(4);
+    writer.finish();
+
     for (program, name) in [(&mut web, "web"), (&mut model, "model")] {
         program.assert_running();
         let held = remaining.cli(&["get", name, "-o", "json"]).ok();
