@@ -71,6 +71,11 @@ fn forced_removal_of_a_lost_worker_interrupts_its_jobs() {
     assert!(first.detail("dropped", "reason").contains("w2, which is LOST"));
     alice("stop dropped").ok();
 
+    // On a terminal, which `script` provides, the removal asks first.
+    let declined = "echo n | script -qec 'portwarden member remove w2 --force' /dev/null >&2";
+    first.sh("root", declined).refused(1, "w2 has submitted jobs. Is the machine off? [y/N]");
+    first.assert_in_first_attempt("train");
+
     // The scheduler repeats both ranks of `train`, and `again`, without a command of their user.
     root("member remove w2 --force").refused(0, "w2 must be off; its removal interrupts");
     root("worker remove w3 --force --yes").refused(0, "w3 must be off; its removal interrupts");
@@ -83,7 +88,9 @@ fn forced_removal_of_a_lost_worker_interrupts_its_jobs() {
     first.sh("alice", "rm go").ok();
     first.start_jobs(&["early --requeue --worker w4"], 12);
     fourth.power_off();
-    root("member remove w4 --force").refused(0, "not LOST");
+    let confirmed = "echo y | script -qec 'portwarden member remove w4 --force' /dev/null >&2";
+    first.sh("root", confirmed).refused(0, "not LOST");
+    root("worker get w4").refused(3, "w4");
     first.assert_in_first_attempt("forced early");
     alice("stop forced early").ok();
 }
