@@ -5,7 +5,7 @@
 //! those named `baseline_*`. The data that the releases have written is in
 //! `tests/upgrade/VERSION.tar.gz`.
 //!
-//! While the file names no commit, this build is its own baseline.
+//! Without that variable, this build is its own baseline.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -220,11 +220,12 @@ impl Holders {
 
 /// Nodes of both versions bootstrap a cluster together, at the feature level that all support. Once
 /// the level is raised, the last release can neither continue nor join, and reports why. Its
-/// clients still work.
+/// clients still work. If this version has no new level, only the bootstrap is tested.
 #[test]
 #[ignore = "needs the last release: scripts/upgrade-test"]
 fn baseline_is_refused_after_the_feature_level_was_raised() {
     let old = baseline();
+    let old_level = highest_feature_level(&old);
     for old_at in [0, 2] {
         let mut cluster = Cluster::prepare(3);
         for at in 0..3 {
@@ -232,10 +233,12 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
         }
         cluster.leader();
         cluster.worker("w", 40_063);
-        if status(&cluster)["feature_level"] == FEATURE_LEVEL {
-            println!("both versions have feature level {FEATURE_LEVEL}");
-            return;
+        assert_eq!(status(&cluster)["feature_level"], old_level);
+        if old_level == FEATURE_LEVEL {
+            cluster.wait_until_healthy();
+            continue;
         }
+
         let mut watch = start_cli(&cluster, &old, &["watch", "-o", "json"]);
         let level = FEATURE_LEVEL.to_string();
         let raise = ["member", "set-feature-level", &level];
@@ -276,10 +279,24 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
         });
     }
 
-    // A cluster that begins with this version has the new level from its first log entry on.
+    if old_level != FEATURE_LEVEL {
+        assert_new_cluster_refuses(&old);
+    }
+}
+
+/// Returns the level of a cluster that the program bootstraps alone.
+fn highest_feature_level(program: &Path) -> Value {
+    let mut cluster = Cluster::prepare(1);
+    start(&mut cluster, 0, program);
+    cluster.leader();
+    status(&cluster)["feature_level"].clone()
+}
+
+/// A cluster that begins with this version has the new level from its first log entry on.
+fn assert_new_cluster_refuses(old: &Path) {
     let mut cluster = Cluster::start(1);
     assert_eq!(cluster.terminate(0), Some(0));
-    assert_refused(&mut cluster, 0, &old);
+    assert_refused(&mut cluster, 0, old);
 
     // 0.4.0 cannot decode a handover. It reports that or the level, whichever it meets first.
     cluster.spawn(0);
@@ -287,7 +304,7 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
     cluster.worker("w", 40_063);
     cluster.cli(&["allocate", "b", "--ports", "1", "--handover"]).ok();
     assert_eq!(cluster.terminate(0), Some(0));
-    start(&mut cluster, 0, &old);
+    start(&mut cluster, 0, old);
     assert_eq!(cluster.ended(0), Some(1));
     let log = cluster.log(0);
     let error = log.lines().rfind(|line| line.starts_with("error:")).expect("an error");
