@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use super::*;
 
 /// The feature levels of the releases. Their recordings are never overwritten.
-const RELEASED_LEVELS: &[u32] = &[7];
+const RELEASED_LEVELS: &[u32] = &[7, 8];
 
 /// The file with the recording of a level.
 fn recorded(level: u32) -> PathBuf {
