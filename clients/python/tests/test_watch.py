@@ -76,6 +76,14 @@ def test_lost_history_is_final_after_all_nodes_have_refused(node: Fake) -> None:
         assert lost.value.metadata == {"oldest_revision": "90"}
 
 
+def test_lost_history_is_final_although_other_nodes_are_down(node: Fake) -> None:
+    node.answers["Allocator/Watch"].extend([reason("out_of_range", "COMPACTED")] * 99)
+    endpoints = [node.url, "127.0.0.1:1", "127.0.0.1:2"]
+    with Client(endpoints) as pw, pytest.raises(HistoryLost):
+        names(pw, 1, from_revision=5)
+    assert len(node.requests) <= len(endpoints)
+
+
 def test_watch_can_continue_after_unavailable(node: Fake) -> None:
     not_ready = reason("unavailable", "NOT_READY")
     node.answers["Allocator/Watch"].extend([not_ready] * 99)

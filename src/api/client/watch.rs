@@ -14,7 +14,6 @@
 //! A node sends a progress message every 5 s at least. The watch leaves a node that has been silent
 //! for [`IDLE_TIMEOUT`].
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use portwarden_proto::methods::{self, Effect};
@@ -80,9 +79,8 @@ pub struct Watch {
     partial: Vec<v1::WatchEvent>,
     /// Set by [`Watch::in_parts`].
     returns_parts: bool,
-    /// The first `COMPACTED` refusal, and the endpoints that have failed since then. The refusal
-    /// becomes final when no endpoint has the requested revisions.
-    compacted: Option<(Box<Refused>, BTreeSet<String>)>,
+    /// The first `COMPACTED` refusal, and the number of failed attempts from that one on.
+    compacted: Option<(Box<Refused>, usize)>,
 }
 
 impl Client {
@@ -178,7 +176,7 @@ impl Watch {
         let error = ClientError::Refused(refused.clone());
         match error.reason() {
             Some(Reason::Compacted) => {
-                self.compacted.get_or_insert((refused, BTreeSet::new()));
+                self.compacted.get_or_insert((refused, 0));
                 Ok(why)
             }
             Some(Reason::SlowWatcher) => Ok(why),
@@ -186,15 +184,15 @@ impl Watch {
         }
     }
 
-    /// Returns the `COMPACTED` refusal if no endpoint had the requested revisions, or if the
-    /// deadline has passed.
+    /// Returns the `COMPACTED` refusal after as many failed attempts as there are endpoints, or if
+    /// the deadline has passed.
     ///
-    /// An unreachable node may still have them. The watch does not wait for it, because the caller
-    /// can list the table again.
+    /// The rotation can skip an unreachable node, which may still have the revisions. The watch
+    /// does not wait for it, because the caller can list the table again.
     fn check_compacted(&mut self, deadline: Instant) -> Result<()> {
-        let Some((refusal, tried)) = &mut self.compacted else { return Ok(()) };
-        tried.insert(self.rotation.endpoint().name.clone());
-        if tried.len() == self.rotation.len() || Instant::now() >= deadline {
+        let Some((refusal, attempts)) = &mut self.compacted else { return Ok(()) };
+        *attempts += 1;
+        if *attempts >= self.rotation.len() || Instant::now() >= deadline {
             return Err(ClientError::Refused(refusal.clone()));
         }
         Ok(())
@@ -324,7 +322,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn compacted_is_final_after_all_endpoints_failed() {
+    async fn compacted_becomes_final_although_an_endpoint_is_skipped() {
         let refused = || {
             let facts: [(String, String); 0] = [];
             let details = ErrorDetails::with_error_info(Reason::Compacted, DOMAIN, facts);
@@ -334,15 +332,12 @@ mod tests {
         let mut watch = watch(5);
         let later = Instant::now() + Duration::from_secs(9);
         assert!(watch.check_compacted(later).is_ok(), "no node has refused the revision yet");
-        for _ in 0..2 {
-            assert!(
-                watch.handle_refusal(refused()).is_ok(),
-                "only one of two nodes has refused it"
-            );
-            assert!(watch.check_compacted(later).is_ok());
-        }
-        // The other node does not answer.
-        watch.rotation.move_on(None);
+
+        watch.handle_refusal(refused()).unwrap();
+        assert!(watch.check_compacted(later).is_ok(), "only one of two nodes has refused it");
+
+        // The other node is down, so the next attempt reaches the same one.
+        watch.handle_refusal(refused()).unwrap();
         let error = watch.check_compacted(later).unwrap_err();
         assert_eq!(error.reason(), Some(Reason::Compacted));
     }

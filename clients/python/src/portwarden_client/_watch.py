@@ -48,9 +48,9 @@ class AsyncWatch:
         # Events of a revision that is not complete yet, and events for the next iterations.
         self._incomplete: list[Event] = []
         self._ready: deque[Event] = deque()
-        # The first refusal because of lost history, and the endpoints that have failed since then.
+        # The first refusal because of lost history, and the failed attempts from that one on.
         self._compacted: errors.HistoryLost | None = None
-        self._failed: set[str] = set()
+        self._attempts = 0
 
     @property
     def revision(self) -> int:
@@ -106,8 +106,9 @@ class AsyncWatch:
             elif failure.reason != "SLOW_WATCHER":
                 raise failure
         if self._compacted is not None:
-            self._failed.add(self._rotation.endpoint)
-            if len(self._failed) == self._rotation.size or time.monotonic() >= deadline:
+            # The rotation can skip unreachable endpoints, so not each of them has an attempt.
+            self._attempts += 1
+            if self._attempts >= self._rotation.size or time.monotonic() >= deadline:
                 raise self._compacted
 
     async def _receive(self) -> None:
@@ -176,7 +177,7 @@ class AsyncWatch:
             raise Uncertain(f"cannot decode the changes: {error!r}") from error
 
         self._caller.answered(self._rotation)
-        self._compacted, self._failed = None, set()
+        self._compacted, self._attempts = None, 0
 
         # The caller receives the events of a revision only when all of them have arrived.
         if not self._incomplete or self._incomplete[-1].revision <= complete:
