@@ -482,7 +482,11 @@ pub fn worker_text(worker: &v1::Worker, format: Format) -> String {
         None => "agent: none; allocations end together with their lease".into(),
     });
     if let Some(before) = phase_before(worker) {
-        lines.push(format!("{before} again when its agent reports, or when it is verified"));
+        lines.push(if worker.phase() == v1::WorkerPhase::Lost {
+            format!("{before} again when its agent reports")
+        } else {
+            format!("{before} again when it is verified; see `portwarden worker verify --help`")
+        });
     }
 
     if let cpus @ 1.. = spec(worker).cpus {

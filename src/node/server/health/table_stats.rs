@@ -156,7 +156,8 @@ impl TableStats {
             of_phase(WorkerPhase::Lost, "its agent does not report, so it gets no new allocations"),
             of_phase(
                 WorkerPhase::Unverified,
-                "it grants nothing until its agent reports or `worker verify` is run",
+                "it grants nothing until an agent has checked its ports and GPUs; if none can, run \
+                 `worker verify`",
             ),
             self.full.problem("full"),
             self.nearly_full.problem("nearly full"),

@@ -109,7 +109,7 @@ fn text(created: &Created) -> String {
          \n\
          Next, start this node as usual, for example with `portwarden up` or `systemctl start \
          portwarden-up`.\n\
-         Workers without an agent also need `portwarden worker verify`.",
+         If a worker stays UNVERIFIED, see `portwarden worker verify --help`.",
         data_dir.display(),
         old_data.as_ref().unwrap_or(data_dir).display(),
     )

@@ -85,7 +85,7 @@ Examples:
 
 The backup does not contain allocations that were made after it. So every worker
 is UNVERIFIED at first: it keeps its allocations, but gets no new ones until its
-agent has reported, or until `portwarden worker verify`.
+agent has checked its ports and GPUs, or until `portwarden worker verify`.
 
 The new cluster refuses the fencing tokens of the old one. To get its new token,
 an instance retries its allocate request with the same uid. Access tokens are not
@@ -196,8 +196,8 @@ pub(crate) fn print_created(
 
         format!(
             "created cluster {cluster_id} in {dir}, with {workers} workers and {allocations} \
-             allocations\n\nNext:\n  portwarden {start}\n  portwarden worker verify --all    # not \
-             needed for workers with an agent\n\nWorkers accept no new allocations until they are \
+             allocations\n\nNext:\n  portwarden {start}\n  portwarden worker verify --all    # for \
+             workers that no agent can check\n\nWorkers accept no new allocations until they are \
              verified."
         )
     })

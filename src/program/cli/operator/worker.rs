@@ -70,8 +70,10 @@ pub enum Args {
 
 A restored cluster does not contain allocations that were made after the backup.
 Before you verify a worker, check which ports are in use on it. Quarantine those
-that `portwarden list --worker` does not show. On a worker with an agent you
-need not do this: the agent reports the ports, and the cluster does the rest."
+that `portwarden list --worker` does not show.
+
+An agent verifies its worker automatically, unless a GPU has a process without
+an allocation, or no driver reports the processes of a GPU."
 )]
 pub struct Verify {
     /// Name of the worker
