@@ -85,7 +85,10 @@ def to_stop(service: Service, servers: list[Allocation]) -> list[Allocation]:
     loading = [held for held in unwanted if held.phase == "RESERVED"]
     if loading or not unwanted:
         return loading
-    ready = sum(held.phase == "BOUND" and answers(held) for held in servers)
+
+    # A surplus server gets no replacement, so the others must suffice without it.
+    counted = [held for held in servers if held not in surplus[:1]]
+    ready = sum(held.phase == "BOUND" and answers(held) for held in counted)
     return unwanted[:1] if ready >= service.count else []
 
 

@@ -17,6 +17,7 @@ from machine import HOMES, PROGRAMS, Machine
 from nodes import Cluster
 
 PYTHON = shlex.join(["env", f"PYTHONPATH={':'.join(sys.path)}", sys.executable])
+LLAMA_DIR = os.environ.get("LLAMA_DIR")
 NODES_ADDRESS = "10.0.0.1"
 WORKERS = {"gpu1": "10.0.0.11", "gpu2": "10.0.0.12"}
 # Without an address of its own, the bridge would change it whenever a worker is added.

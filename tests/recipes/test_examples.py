@@ -17,7 +17,7 @@ from unittest.mock import Mock
 
 import fleet
 import pytest
-from fleet import PYTHON, WORKERS, cut_power, servers
+from fleet import LLAMA_DIR, PYTHON, WORKERS, cut_power, servers
 from machine import HOMES, Machine, wait_for
 from nodes import BINARY
 from pages import ROOT, blocks
@@ -39,7 +39,13 @@ def test_tutorial(machine: Machine) -> None:
     (HOMES / "root/llm.conf.j2").write_text(TEMPLATE)
     machine.stand_in("python3", f'exec {PYTHON} "$@"')
     start_nginx(machine)
-    machine.replay("".join(blocks(page, "console")))
+    *with_stand_in, with_llama = blocks(page, "console")
+    machine.replay("".join(with_stand_in))
+
+    if LLAMA_DIR:
+        shutil.copy(f"{LLAMA_DIR}/tiny.gguf", HOMES / "root/model.gguf")
+        machine.stand_in("llama-server", f'exec "{LLAMA_DIR}/bin/llama-server" "$@"')
+        machine.replay(with_llama)
 
 
 def test_only_spare_servers_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,7 +73,7 @@ def test_only_spare_servers_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None
     # After a restore, `run` adopts its server without a slot if that is filled.
     adopted = server("", 2)
     assert to_stop(first, second, adopted) == [adopted]
-    dead += [first, second]
+    dead.append(second)
     assert to_stop(first, second, adopted) == []
 
 

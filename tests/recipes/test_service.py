@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import re
 import shutil
 import time
@@ -21,13 +20,12 @@ from pathlib import Path
 
 import fleet
 import pytest
-from fleet import PYTHON, WORKERS, Server
+from fleet import LLAMA_DIR, PYTHON, WORKERS, Server
 from machine import HOMES, Machine, wait_for
 from pages import ROOT
 from portwarden_client import Client
 from proxy import TEMPLATE, TRACING, Load, Request, needs_nginx, post, start_nginx
 
-LLAMA_DIR = os.environ.get("LLAMA_DIR")
 LLAMA_SERVER = """exec /run/llama/bin/llama-server "$@" --model /run/llama/tiny.gguf \
     --alias "$PORTWARDEN_NAME" --threads 1 --parallel 1 --log-disable"""
 OUTAGE_SECONDS = 40 if LLAMA_DIR else 5
