@@ -11,7 +11,7 @@ use portwarden_server::NodeId;
 use portwarden_storage::codec::Position;
 use portwarden_storage::{LogRecord, SimulatedDisk};
 
-use super::{NodeView, quorums};
+use super::{Leader, NodeView, quorums};
 
 #[derive(Default)]
 pub struct Commits {
@@ -19,6 +19,8 @@ pub struct Commits {
     entries: BTreeMap<u64, LogRecord>,
     /// The last checked commit index of each node.
     seen: BTreeMap<NodeId, u64>,
+    /// The last index that each leader has committed.
+    last_by_leader: BTreeMap<Leader, u64>,
 }
 
 impl Commits {
@@ -29,6 +31,11 @@ impl Commits {
 
     pub fn last(&self) -> Option<Position> {
         self.entries.last_key_value().map(|(_, record)| record.at)
+    }
+
+    /// The last index that this leader or an earlier one has committed.
+    pub fn last_until(&self, leader: Leader) -> Option<u64> {
+        self.last_by_leader.range(..=leader).map(|(_, index)| *index).max()
     }
 
     /// Checks the newly committed entries of a node.
@@ -72,6 +79,7 @@ impl Commits {
                 }
                 self.is_on_a_majority(view, record.at, disks)?;
                 self.entries.insert(index, record);
+                self.last_by_leader.insert(view.voted_for(), index);
                 Ok(())
             }
         }

@@ -82,6 +82,12 @@ impl NodeView {
         Ok(self.entries(index, index + 1)?.pop())
     }
 
+    /// The leader id in the vote of this node.
+    pub fn voted_for(&self) -> Leader {
+        let leader = self.metrics.vote.leader_id;
+        (leader.term, leader.node_id)
+    }
+
     /// The leader id, if this node is a leader.
     pub fn leads(&self) -> Option<Leader> {
         let leads = self.metrics.state == openraft::ServerState::Leader;
