@@ -22,7 +22,7 @@ use crate::runner::{self, Args};
 
 /// The bugs that the simulation rarely or never finds, each with a filter for the tests to try
 /// first.
-const NOT_SIMULATED: [(Bug, &str); 10] = [
+const NOT_SIMULATED: [(Bug, &str); 11] = [
     (Bug::RecoveredEarly, "restarted_node_refuses_stale_reads"),
     (Bug::WipedNodeVotes, "wiped_node_is_refused"),
     (Bug::MoveWithOldSelfAlive, "copy_is_refused_while_the_original_runs"),
@@ -32,6 +32,7 @@ const NOT_SIMULATED: [(Bug, &str); 10] = [
     (Bug::RenewedTooLate, "timer_queue::"),
     (Bug::GangInPart, "gang"),
     (Bug::UnboundedReservations, "scripts_have_the_recorded_output"),
+    (Bug::NeedlessVictims, "large_gang_can_preempt"),
     (Bug::DependsOnProcess, "follower_that_differs"),
 ];
 
@@ -39,6 +40,10 @@ const NOT_SIMULATED: [(Bug, &str); 10] = [
 const OTHER_TESTS: &str = "--lib";
 /// This target takes too long as a whole, so it runs only with a filter.
 const FILTERED_TESTS: &str = "--test=cluster";
+
+/// The search for a bug tries this many seeds. Unlike a limit on time, a count gives the same
+/// result on a slow machine.
+const SEEDS_MAX: u64 = 20;
 
 /// The search for a bug fails after this many runs of the simulation without a result.
 const CRASHES_MAX: usize = 5;
@@ -51,9 +56,10 @@ pub struct HuntArgs {
     /// and so on
     #[arg(long, value_delimiter = ',', value_parser = parse_bug)]
     bugs: Vec<ChosenBug>,
-    /// Time after which the search for a bug starts no further seed, in seconds
-    #[arg(long, default_value_t = 240)]
-    budget: u64,
+    /// Time after which the search for a bug starts no further seed, in seconds [default: a fixed
+    /// number of seeds]
+    #[arg(long)]
+    budget: Option<u64>,
     /// Duration of the faults in each run, in simulated seconds
     #[arg(long, default_value_t = 20)]
     seconds: u64,
@@ -154,8 +160,12 @@ fn search(args: &HuntArgs, chosen: &ChosenBug, clean_seeds: &Mutex<BTreeSet<u64>
     };
     let test = |test_args: &[&str], run| cargo_test(test_args, chosen.variable(run));
 
-    let until = real_now() + Duration::from_secs(args.budget);
-    let seeds = chosen.known_seed.into_iter().chain((1..).take_while(|_| real_now() < until));
+    let began = real_now();
+    let is_in_budget = |seed: &u64| match args.budget {
+        Some(seconds) => real_now() < began + Duration::from_secs(seconds),
+        None => *seed <= SEEDS_MAX,
+    };
+    let seeds = chosen.known_seed.into_iter().chain((1..).take_while(is_in_budget));
     let first = match NOT_SIMULATED.iter().find(|(bug, _)| *bug == chosen.bug) {
         Some((_, filter)) => by_tests(filter, test)?,
         None => by_simulation(seeds, simulate)?,
