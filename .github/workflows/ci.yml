@@ -22,7 +22,7 @@ jobs:
         # Each line is a job. .ci/run has the commands of the steps.
         steps:
           - format dependencies lints client docs
-          - tests ignored
+          - tests slow
           - python console site demo
           - api interop
           - gpustack

@@ -40,7 +40,7 @@ use portwarden_proto::batch::BATCH_COMMANDS_MAX;
 use portwarden_proto::v1::batch_command::Command;
 use portwarden_proto::v1::batch_result::Answer;
 use portwarden_proto::v1::{self, BatchCommand, BatchRequest, BatchResponse, BatchResult};
-use portwarden_runner::Process;
+use portwarden_runner::node::Process;
 use prost::Message;
 use rustix::process::Signal;
 use tokio::net::{TcpListener, TcpStream};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use portwarden_dialer::coalesce;
 use portwarden_loadgen::load::{Caller, Done};
-use portwarden_runner::Process;
+use portwarden_runner::node::Process;
 use prost::Message;
 use rustix::process::Signal;
 use tonic::codegen::http::uri::PathAndQuery;

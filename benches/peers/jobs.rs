@@ -17,7 +17,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
-use portwarden_runner::{Process, poll_within};
+use portwarden_runner::node::Process;
+use portwarden_runner::wait::poll_within;
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::time::sleep;

@@ -9,7 +9,7 @@ use portwarden_client::{Client, Options};
 use portwarden_loadgen::load::{Caller, Report};
 use portwarden_loadgen::workload::{Args, Bench, Workload, leader_first};
 use portwarden_proto::v1;
-use portwarden_runner::{Node, PEER_PORT, http_get, loopback_addresses, metric};
+use portwarden_runner::node::{Node, PEER_PORT, http_get, loopback_addresses, metric};
 use rustix::process::Signal;
 
 use super::Effort;

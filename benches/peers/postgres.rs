@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use portwarden_loadgen::load::{Caller, Done};
-use portwarden_runner::Process;
+use portwarden_runner::node::Process;
 use rustix::process::{Signal, geteuid};
 use tokio_postgres::{Client, NoTls, Statement};
 

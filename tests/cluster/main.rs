@@ -1,71 +1,17 @@
-//! Tests of the `portwarden` binary with real processes, sockets and disks. `support` starts the
-//! clusters.
-//!
-//! A test that is slow, or needs root or a tool, is `#[ignore]`d with that reason. `.ci/run` runs
-//! it, unless it is in [`stress`]. If it generates load, its name ends in `_under_load`, and only
-//! one such test runs at a time.
+//! The tests of `cargo test` that start the real program. They need neither root nor other
+//! programs, and must pass on a busy laptop. Begin with [`mission`].
 
-mod accounts;
-mod agent;
-mod agreement;
-mod availability;
-mod backup;
-mod bootstrap;
-mod cli;
-mod compaction;
-mod connections;
-mod containers;
-mod credentials;
-mod damage;
-mod discovery;
-mod durability;
-mod ending;
-mod enforcement;
-mod field_failures;
+mod allocation;
+mod api;
 mod gpus;
-mod grpc;
-mod handover;
-mod history;
-mod hostile_processes;
-mod identity;
-mod idle;
-mod invalid_input;
-mod jobs;
-mod json;
-mod leases;
-mod lifecycle;
-mod load;
-mod machines;
-mod members;
-mod monitoring;
-mod moves;
-mod namespaces;
-mod old_data;
-mod outcomes;
-mod pause;
-mod peer_attacks;
-mod profiles;
-mod queue;
-mod refusals;
-mod replacement;
-mod resolve;
-mod run;
-mod serving;
-mod settings;
-mod sizing;
-mod space;
-mod spawned;
-mod stress;
-mod supervision;
-mod support;
-mod survival;
-mod tables;
-mod terminal;
-mod time;
-mod tls;
-mod tokens;
-mod up;
-mod upgrade;
-mod users;
-mod watch;
-mod wire;
+mod membership;
+mod mission;
+mod programs;
+mod replication;
+mod security;
+mod storage;
+
+#[test]
+fn server_listens_on_all_its_ports() {
+    portwarden_runner::spawned::test_server();
+}

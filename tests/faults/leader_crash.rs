@@ -17,7 +17,7 @@ use portwarden_harness::caller::{Caller, Credentials};
 use portwarden_harness::history::{Record, Recorder};
 use portwarden_harness::watcher::Watcher;
 use portwarden_harness::workload::{self, Actor, WORKLOADS};
-use portwarden_runner::{Node, PEER_PORT, loopback_addresses};
+use portwarden_runner::node::{Node, PEER_PORT, loopback_addresses};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};

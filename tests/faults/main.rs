@@ -15,9 +15,9 @@
 //!    [`linearizability`]). Their verdicts and the charts of the run go into one HTML file
 //!    ([`report`]).
 //!
-//! `scripts/faults` starts a run with arguments; `.ci/run full` executes a few short ones, and
-//! `cargo test` has [`leader_crash`]. docs/internals/testing.md explains the faults and the results
-//! so far.
+//! `scripts/faults` starts a run with arguments, and `cargo test` has two short ones:
+//! [`runs_have_no_violations`] and [`leader_crash`]. docs/internals/testing.md explains the faults
+//! and the results so far.
 
 mod leader_crash;
 mod leaders;
@@ -171,21 +171,21 @@ fn execute(plan: Plan) -> Result<Verdict, String> {
     Ok(verdict)
 }
 
-/// Executes a short run with a fixed seed. Two kinds of processes re-execute this test for another
-/// purpose:
+/// Executes a short run with a fixed seed, and with faults that need no root. Two kinds of
+/// processes re-execute this test for another purpose:
 ///
 /// - `scripts/faults` passes the arguments of one run in the environment variable
 ///   `PORTWARDEN_FAULTS`.
 /// - A run with `--real` starts it as the program of an instance.
 #[test]
-#[ignore = "slow; as root, it needs ip, nft and FUSE"]
 fn runs_have_no_violations() {
     if std::env::var_os(real::SOCKET).is_some() {
         real::listen();
     } else if let Ok(arguments) = std::env::var("PORTWARDEN_FAULTS") {
         run_for_script(&arguments);
     } else {
-        let args = Args::parse_from(["faults", "--seconds=20", "--seed=1", "--clients=6"]);
+        let line = "faults --seconds=8 --seed=1 --clients=3 --nemesis=kill,kill-all,pause-leader";
+        let args = Args::parse_from(line.split(' '));
         assert_eq!(args.plan().and_then(execute), Ok(Verdict::Valid));
     }
 }

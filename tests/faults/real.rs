@@ -19,13 +19,14 @@ use std::time::{Duration, Instant};
 
 use portwarden_harness::checker::inspect::{REAL_WORKERS, SCHEDULER};
 use portwarden_harness::history::{Record, Recorder};
-use portwarden_runner::Process;
+use portwarden_runner::network::Host;
+use portwarden_runner::node::Process;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rustix::process::Signal;
 
 use crate::rig::certificates::Certificates;
-use crate::rig::net::{Host, Net};
+use crate::rig::net::Net;
 
 /// Environment variable with the path of the Unix socket of the test process.
 pub const SOCKET: &str = "PORTWARDEN_FAULTS_SOCKET";
@@ -77,7 +78,7 @@ impl Site {
     ) -> Result<Site, String> {
         let mut workers = Vec::new();
         for name in names() {
-            let host = net.host(&name)?;
+            let host = net.add_host();
             certificates.add_client(&name, "agent")?;
             let flags = certificates.flags(&name);
             workers.push(Worker { name, host, flags, agent: None });
@@ -240,7 +241,7 @@ impl Slot {
             .args(["--ports", "1", "--lease-ttl", lease, "--start-timeout", "15s"])
             .args(["--confirm-within", "15s", "--timeout", "8s", "--stop-timeout", "2s", "--"])
             .arg(program)
-            .args(["runs_have_no_violations", "--exact", "--ignored", "--nocapture"])
+            .args(["runs_have_no_violations", "--exact", "--nocapture"])
             .env(SOCKET, std::path::absolute(self.dir.join("socket")).expect("a path"));
         self.host.run_in(&mut command);
         let log = self.dir.join(format!("{}.log", self.name));

@@ -16,6 +16,7 @@ use portwarden_harness::watcher::Watcher;
 use portwarden_harness::workload::{self, Actor, REAL_WORKLOADS, WORKLOADS, Workload, queue};
 use portwarden_planted::CHOSEN;
 use portwarden_proto::v1;
+use portwarden_runner::network::Host;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use sha2::{Digest as _, Sha256};
@@ -25,7 +26,6 @@ use crate::nemesis::{self, Clients, End, Kind, Length, Needs, Planned};
 use crate::real::{self, Site};
 use crate::rig::certificates::TOKEN;
 use crate::rig::disk::Disk;
-use crate::rig::net::Host;
 use crate::rig::{NodeState, Options, Rig};
 use crate::verdicts::successes_needed;
 use crate::{leaders, recovery};
@@ -170,7 +170,7 @@ impl Run {
         let disk = |id: u64, at: &Path| match kinds[id as usize - 1] {
             _ if has("lie") => Disk::lossy_fs(at),
             0 | 1 if lossy => Disk::lossy_fs(at),
-            1 | 2 if small => Disk::small(at),
+            1 | 2 if small => Ok(Disk::small(at)),
             _ => Disk::plain(at),
         };
         let flags = flags(&plan, &mut rng);
@@ -186,10 +186,9 @@ impl Run {
             namespaces: plan.needs_root(),
         };
         let mut rig = Rig::prepare(&plan.dir, options, recorder.clone(), disk)?;
-        let host = rig.net.host("operator")?;
+        let host = rig.net.add_host();
         host.enter();
-        let clients: Result<Vec<_>, _> =
-            (0..plan.clients).map(|i| rig.net.host(&format!("client{i}"))).collect();
+        let clients = (0..plan.clients).map(|_| rig.net.add_host()).collect();
         if plan.real {
             let endpoints = rig.endpoints();
             let recorder = recorder.clone();
@@ -204,7 +203,7 @@ impl Run {
         let operator = admin_caller(recorder.clone(), &admin, &rig.endpoints(), 0);
         let flags = flags.join(" ");
         recorder.fault(format!("flags of serve: {flags}"));
-        Ok(Run { plan, rig, recorder, admin, schedulers, operator, clients: clients? })
+        Ok(Run { plan, rig, recorder, admin, schedulers, operator, clients })
     }
 
     /// Starts the cluster, and executes the phases of the run.
@@ -219,7 +218,7 @@ impl Run {
         let (recorder, admin) = (self.recorder.clone(), self.admin.clone());
         let endpoints = self.rig.endpoints();
         let sample = move || leaders::record(recorder, admin.connect(&endpoints));
-        let sampler = HostThread::start(self.rig.net.host("sampler")?, stopped, sample);
+        let sampler = HostThread::start(self.rig.net.add_host(), stopped, sample);
         let finished = if self.plan.recover {
             recovery::run(&mut self.rig, &self.plan, &self.admin).await
         } else {
@@ -343,7 +342,7 @@ impl Run {
     ) -> Result<Vec<(HostThread, Arc<AtomicU64>)>, String> {
         let mut watchers = Vec::new();
         for number in 0..=self.rig.nodes.len() {
-            let host = self.rig.net.host(&format!("watcher{number}"))?;
+            let host = self.rig.net.add_host();
             let filtered = number == self.rig.nodes.len();
             let first = self.workers().into_iter().next().unwrap_or_default();
             let worker = if filtered { first } else { String::new() };

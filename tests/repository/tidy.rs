@@ -46,6 +46,22 @@ fn may_depend(dependent: &str, dependency: &str) -> bool {
     level(dependent) <= level(dependency)
 }
 
+/// Shared code belongs in `tests/runner`, and a slow test in a suite that `cargo test` omits.
+#[test]
+fn test_files_export_nothing_and_only_system_ignores_tests() {
+    let files = ["src", "tests"].into_iter().flat_map(files_below);
+    for file in files.filter(|file| file.ends_with(".rs")) {
+        let text = read(&file);
+        let has_line = |start| text.lines().any(|line| line.trim_start().starts_with(start));
+        let is_in = |suite| file.starts_with(&format!("tests/{suite}/"));
+
+        assert!(is_in("system") || !has_line("#[ignore"), "{file} ignores a test");
+        if ["cluster", "slow", "system", "stress"].into_iter().any(is_in) {
+            assert!(!has_line("pub ") && !has_line("pub("), "{file} exports an item");
+        }
+    }
+}
+
 /// rustfmt wraps neither comments nor strings. URLs and the rows of tables cannot be wrapped.
 #[test]
 fn lines_have_the_width_of_rustfmt() {

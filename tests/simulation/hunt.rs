@@ -38,8 +38,8 @@ const NOT_SIMULATED: [(Bug, &str); 11] = [
 
 /// The test targets that run for a bug that no seed finds, as an argument of `cargo test`.
 const OTHER_TESTS: &str = "--lib";
-/// This target takes too long as a whole, so it runs only with a filter.
-const FILTERED_TESTS: &str = "--test=cluster";
+/// These targets take too long as a whole, so they run only with a filter.
+const FILTERED_TESTS: &[&str] = &["--test=cluster", "--test=slow"];
 
 /// The search for a bug tries this many seeds. Unlike a limit on time, a count gives the same
 /// result on a slow machine.
@@ -227,8 +227,8 @@ fn cargo_test(test_args: &[&str], bug: &str) -> Result<String, String> {
     let ran = Command::new("cargo")
         .args(["test", "--locked", "--no-fail-fast"])
         .arg(OTHER_TESTS)
-        .args((test_args != [""]).then_some(FILTERED_TESTS))
-        .args(["--", "--include-ignored"])
+        .args(if test_args == [""] { &[] } else { FILTERED_TESTS })
+        .arg("--")
         .args(test_args)
         .env(CHOSEN, bug)
         .stdin(Stdio::null())

@@ -113,7 +113,8 @@ const TESTS: &[Test] = &[
     ("short_runs_have_no_violations", short_runs),
 ];
 
-/// This test takes minutes without optimisation, so only `.ci/run full` runs it.
+/// This test takes minutes without optimisation, so it is listed only for `--ignored`, which
+/// `.ci/run simulation` passes. A target of its own would compile the simulation twice.
 const SLOW_TEST: Test = ("seed_has_same_trace_in_any_process_and_at_any_log_level", same_trace);
 
 /// Runs the tests with the options of other test binaries.
@@ -124,8 +125,12 @@ fn run_tests() -> ExitCode {
             Ok(())
         })
     };
-    let trials = TESTS.iter().map(trial).chain([trial(&SLOW_TEST).with_ignored_flag(true)]);
-    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
+    let arguments = Arguments::from_args();
+    let mut trials: Vec<_> = TESTS.iter().map(trial).collect();
+    if arguments.ignored || arguments.include_ignored {
+        trials.push(trial(&SLOW_TEST).with_ignored_flag(true));
+    }
+    libtest_mimic::run(&arguments, trials).exit_code()
 }
 
 fn short() -> Args {

@@ -299,7 +299,6 @@ async fn full_restart_keeps_the_table() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
 async fn new_member_receives_a_snapshot() {
     let Cluster { nodes, dirs: _dirs } = cluster(1, 10).await;
     for i in 0..30 {

@@ -4,10 +4,7 @@
 mod cluster;
 mod codec;
 mod corpora;
-mod damage;
-mod durable;
 mod examples;
 mod log;
 mod samples;
 mod snapshots;
-mod suite;

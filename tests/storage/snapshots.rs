@@ -112,7 +112,6 @@ fn snapshot_restores_the_table() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn snapshot_with_many_blocks_can_be_loaded() {
     let mut state = State::default();
     for i in 0..2000 {

@@ -3,8 +3,8 @@
 //! sled 0.34 syncs its files with `sync_file_range`. This call does not commit metadata, and does
 //! not flush the cache of the disk (sled issues 1351 and 1452). This module defines a function of
 //! the same name that calls `fdatasync`. The linker prefers it, so sled and everything else in the
-//! binary uses it. [`verify`] checks this at every start, and `tests/storage/durable.rs` counts the
-//! system calls of a running process.
+//! binary uses it. [`verify`] checks this at every start, and
+//! `tests/system/storage/system_calls.rs` counts the system calls of a running process.
 //!
 //! After a failed sync, it is unknown which pages are on the disk. The kernel reports the error
 //! only once, and a second sync can succeed although data is missing (Rebello et al., "Can

@@ -940,8 +940,8 @@ fn gpus_are_shown_as_indexes_with_their_shares() {
     assert_eq!(output::gpus_text(&gpus), "#0-1,#2:8GiB,#4");
 }
 
-/// These tables need a cluster with TLS or failed nodes. `tests/cluster/tables.rs` checks those of
-/// the other commands.
+/// These tables need a cluster with TLS or failed nodes. `tests/cluster/api/tables.rs` checks those
+/// of the other commands.
 #[test]
 fn tables_for_operators_fit_into_100_columns() {
     let (name, host) = ("inference-gateway-production-eu-west", "gpu-node-17.cluster.example.org");

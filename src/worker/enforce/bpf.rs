@@ -225,17 +225,3 @@ fn has_our_name(program: &OwnedFd) -> io::Result<bool> {
     unsafe { query.call(Command::Info) }?;
     Ok(info.ends_with(&NAME))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    #[ignore = "needs root"]
-    fn refused_program_has_the_log_of_the_verifier() {
-        // The program exits without a result.
-        let exit = Instruction { opcode: 0x95, registers: 0, offset: 0, immediate: 0 };
-        let error = Program::load(Hook::Device, &[exit]).err().unwrap().to_string();
-        assert!(error.contains("R0 !read_ok"), "{error}");
-    }
-}

@@ -1,10 +1,10 @@
 //! The disk of a node: a plain directory, a lossy file system, or a small one.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use portwarden_runner::lossy_fs::{Cut, Disk as LossyDisk};
+use portwarden_runner::mounts::Tmpfs;
 
 /// The disk of a node. Faults for another kind of disk have no effect.
 pub enum Disk {
@@ -12,7 +12,7 @@ pub enum Disk {
     /// A FUSE file system that loses unsynced writes on a power cut, and can delay syncs.
     Lossy(PathBuf, LossyDisk),
     /// A tmpfs with little space.
-    Small(PathBuf),
+    Small(Tmpfs),
 }
 
 /// The size of a small disk. It is enough for the log, two snapshots and the reserve.
@@ -30,21 +30,14 @@ impl Disk {
         Ok(Disk::Lossy(at.into(), mounted))
     }
 
-    pub fn small(at: &Path) -> Result<Disk, String> {
-        std::fs::create_dir_all(at).map_err(|e| format!("{}: {e}", at.display()))?;
-        let options = format!("size={SMALL},mode=700");
-        let mut mount = Command::new("mount");
-        let mounted = mount.args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(at).status();
-        if mounted.is_ok_and(|status| status.success()) {
-            Ok(Disk::Small(at.into()))
-        } else {
-            Err(format!("no tmpfs at {}", at.display()))
-        }
+    pub fn small(at: &Path) -> Disk {
+        Disk::Small(Tmpfs::mount(at, &format!("size={SMALL},mode=700")))
     }
 
     fn path(&self) -> &Path {
         match self {
-            Disk::Plain(path) | Disk::Lossy(path, _) | Disk::Small(path) => path,
+            Disk::Plain(path) | Disk::Lossy(path, _) => path,
+            Disk::Small(tmpfs) => tmpfs.path(),
         }
     }
 
@@ -83,34 +76,17 @@ impl Disk {
         matches!(self, Disk::Small(_))
     }
 
-    /// The file that takes up space on a full disk.
-    fn filler(&self) -> PathBuf {
-        self.path().join("ballast")
-    }
-
     /// Fills the disk until `leave_bytes` are free.
     pub fn fill(&self, leave_bytes: u64) {
-        let free = portwarden_storage::free_bytes(self.path()).unwrap_or(0);
-        let take = free.saturating_sub(leave_bytes);
-        let file = std::fs::File::options().append(true).create(true).open(self.filler());
-        if let (Ok(file), 1..) = (file, take) {
-            let length = file.metadata().map_or(0, |data| data.len());
-            let flags = rustix::fs::FallocateFlags::empty();
-            // The call may fail at the end, because the node writes at the same time.
-            let _ = rustix::fs::fallocate(&file, flags, length, take);
+        if let Disk::Small(tmpfs) = self {
+            tmpfs.fill(leave_bytes);
         }
     }
 
     /// Frees the space that [`Disk::fill`] took.
     pub fn free_space(&self) {
-        let _ = std::fs::remove_file(self.filler()); // it may not be there
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        if self.is_small() {
-            let _ = Command::new("umount").arg("--lazy").arg(self.path()).status();
+        if let Disk::Small(tmpfs) = self {
+            tmpfs.free_space();
         }
     }
 }

@@ -16,13 +16,14 @@ use std::time::Duration;
 use portwarden_harness::checker::inspect::ADMIN;
 use portwarden_harness::history::{Record, Recorder};
 use portwarden_runner::lossy_fs::Cut;
-use portwarden_runner::{self as runner, CLIENT_PORT, PEER_PORT};
+use portwarden_runner::network::Host;
+use portwarden_runner::node::{self as runner, CLIENT_PORT, PEER_PORT};
 use rustix::process::Signal;
 use rustix::thread::{CapabilitySet, capabilities};
 
 use self::certificates::Certificates;
 use self::disk::Disk;
-use self::net::{Host, Net};
+use self::net::Net;
 use self::proxy::Proxy;
 use crate::real::Site;
 
@@ -102,8 +103,7 @@ impl Rig {
         disk: impl Fn(u64, &Path) -> Result<Disk, String>,
     ) -> Result<Rig, String> {
         let mut net = if options.namespaces { Net::create()? } else { Net::loopback() };
-        let hosts = (1..=options.nodes).map(|id| net.host(&format!("node{id}")));
-        let hosts = hosts.collect::<Result<Vec<_>, _>>()?;
+        let hosts: Vec<_> = (0..options.nodes).map(|_| net.add_host()).collect();
         let addresses: Vec<_> = hosts.iter().map(|host| host.address).collect();
         let peer_port = if options.proxies { PROXY_PORT } else { PEER_PORT };
         let servers = runner::Node::new_cluster(&addresses, peer_port, dir);

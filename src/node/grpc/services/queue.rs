@@ -445,7 +445,6 @@ mod tests {
     }
 
     #[tokio::test]
-    #[ignore = "slow"]
     async fn leader_continues_when_the_grants_exceed_the_budget_of_an_entry() {
         let (node, name) =
             (TestNode::start().await, "w".parse::<portwarden_table::WorkerName>().unwrap());

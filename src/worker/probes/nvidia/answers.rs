@@ -1,7 +1,7 @@
 //! Queries one GPU, and records the answers of the driver without interpreting them.
 //!
 //! `portwarden doctor -o json` prints these records, and the tests replay them
-//! (`tests/cluster/profiles`).
+//! (`tests/system/gpus/profiles`).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The answers of NVIDIA's driver in the form that the tests replay (`tests/cluster/profiles`).
+//! The answers of NVIDIA's driver in the form that the tests replay (`tests/system/gpus/profiles`).
 //!
 //! A profile has no UUIDs and no pids. It names a program only if portwarden itself knows that
 //! name.

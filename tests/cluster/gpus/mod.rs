@@ -1,0 +1,3 @@
+//! GPUs, with a stand-in for their driver.
+
+mod reports;

@@ -1,0 +1,5 @@
+//! Real programs under `portwarden run`, and the agent that observes them.
+
+mod ending;
+mod run;
+mod time;

@@ -1,0 +1,369 @@
+//! `portwarden run` with real processes and sockets.
+//!
+//! `run` allocates ports, starts a program, waits until it listens, and confirms the allocation. It
+//! keeps the lease alive, and releases everything when the program ends.
+
+use std::io::Read as _;
+use std::net::{Ipv4Addr, TcpStream};
+use std::process::Command;
+
+use portwarden_runner::cli::binary;
+use portwarden_runner::cluster::Cluster;
+use portwarden_runner::json::port;
+use portwarden_runner::spawned::{
+    Spawned, child_of, foreign_listener, free_ports, is_free, is_listened_on, is_running, send,
+    server, tcp_socket,
+};
+use portwarden_runner::wait::wait_for;
+use portwarden_runner::worker::{
+    assert_nothing_left, get, run_program, run_server, wait_until_bound, worker_here,
+};
+
+/// Nomad granted a port that another program on the host used. `portwarden run` binds each port
+/// before it starts the program. If a port is in use, it reports the conflict and gets another
+/// port.
+#[test]
+fn run_skips_ports_in_use() {
+    let cluster = Cluster::start(1);
+    let first = worker_here(&cluster, 4);
+    let _listeners = [first, first + 1, first + 2].map(foreign_listener);
+    let mut run = run_server(&cluster, "a", &["--ports", "1"]);
+    let allocation = wait_until_bound(&cluster, "a");
+    assert_eq!(port(&allocation), first + 3);
+    assert!(is_listened_on(first + 3), "the program listens on its port");
+    let worker = cluster.cli(&["worker", "get", "w", "-o", "json"]).ok();
+    // Reports of holders can quarantine at most a quarter of a range, here one port. The other
+    // reported ports only move to the end of the queue.
+    assert_eq!(worker["ranges"][0]["quarantined_count"], 1);
+    let program = child_of(run.pid());
+    assert_eq!(run.terminate(), 128 + 15, "{}", run.stderr());
+    assert!(!is_running(program));
+    assert!(is_free(first + 3));
+    assert_nothing_left(&cluster);
+}
+
+/// `run` exits with the exit code of its program, with 128 plus the signal that killed it, or with
+/// the codes 126 and 127 of a shell. In each case it releases everything.
+#[test]
+fn run_exits_with_the_code_of_its_program() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 4);
+    for (program, code) in [
+        (&["sh", "-c", "exit 7"][..], 7),
+        (&["sh", "-c", "kill -KILL $$"][..], 128 + 9),
+        (&["true"][..], 0),
+        (&["/no/such/program"][..], 127),
+        (&["/"][..], 126),
+    ] {
+        let mut run = run_program(&cluster, "a", &["--ports", "1"], program);
+        assert_eq!(run.ended(), code, "{program:?}: {}", run.stderr());
+        assert_eq!(run.stderr().contains("was killed: signal: 9 (SIGKILL)"), code == 128 + 9);
+        assert_nothing_left(&cluster);
+    }
+    let sleep = ["sh", "-c", "exec sleep 1000"];
+    let flags = ["--ports", "1", "--start-timeout", "1s"];
+    let mut run = run_program(&cluster, "a", &flags, &sleep);
+    assert_eq!(run.ended(), 6, "{}", run.stderr());
+    assert!(run.stderr().contains("did not listen on"), "{}", run.stderr());
+    assert_nothing_left(&cluster);
+    run_program(&cluster, "a", &["--ports", "1"], &["x", "{port:http}"]).ended();
+}
+
+/// The program leaves a process behind that listens on one of its two ports. `run` must not mistake
+/// it for another program, and start the program again on the next port.
+#[test]
+fn failed_start_is_not_a_port_conflict() {
+    const PROGRAM: &str = "import os, socket, time
+listener = socket.create_server(('127.0.0.1', int(os.environ['PORT'])))
+if os.fork() == 0: time.sleep(1000)
+os._exit(3)";
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 4);
+    let mut run = run_program(&cluster, "a", &["--ports", "2"], &["python3", "-c", PROGRAM]);
+    assert_eq!(run.ended(), 3, "{}", run.stderr());
+    assert!(!run.stderr().contains("is in use"), "{}", run.stderr());
+    assert_nothing_left(&cluster);
+}
+
+/// Field failure itchysats-2916: CI repeated tests because of port conflicts, and so hid real
+/// failures. The closed connection of this program is no conflict, with or without SO_REUSEADDR.
+#[test]
+fn itchysats_2916() {
+    const SUITE: &str = "import os, socket as s, sys
+address = ('127.0.0.1', int(os.environ['PORT']))
+server = s.socket()
+server.setsockopt(s.SOL_SOCKET, s.SO_REUSEADDR, int(sys.argv[1]))
+server.bind(address)
+server.listen()
+client = s.create_connection(address)
+server.accept()[0].close()
+print('started')
+sys.exit(3)";
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 8);
+    for reuse in ["0", "1"] {
+        let program = ["python3", "-c", SUITE, reuse];
+        let mut run = run_program(&cluster, "a", &["--ports", "2"], &program);
+        assert_eq!((run.ended(), run.stdout().as_str()), (3, "started\n"), "{}", run.stderr());
+    }
+    assert_nothing_left(&cluster);
+}
+
+#[test]
+fn port_with_closing_connections_is_replaced_if_there_is_another() {
+    let cluster = Cluster::start(1);
+    let first = worker_here(&cluster, 2);
+    let leave_connection = |port| {
+        let listener = foreign_listener(port);
+        let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("it listens");
+        // The side that closes first keeps the connection in TIME_WAIT.
+        drop(listener.accept().expect("it connects"));
+        assert_eq!(client.read(&mut [0]).expect("the server closes the connection"), 0);
+    };
+    let port_of_program = |flags: &[&str]| {
+        let mut run = run_program(&cluster, "a", flags, &["echo", "{port}"]);
+        assert_eq!(run.ended(), 0, "{}", run.stderr());
+        run.stdout().trim().parse::<u16>().expect("a port")
+    };
+    leave_connection(first);
+    assert_eq!(port_of_program(&["--ports", "1"]), first + 1);
+    leave_connection(first + 1);
+    assert_eq!(port_of_program(&["--port", &(first + 1).to_string()]), first + 1);
+    port_of_program(&["--ports", "1"]);
+}
+
+/// Field failure llama-swap-804: a server that a script started without `exec` never got the signal
+/// to stop. Here the server gets one SIGTERM, whether the signal goes to `run` or to its process
+/// group, and outlives the script.
+#[test]
+fn llama_swap_804() {
+    const SERVER: &str = "import signal as s
+s.pthread_sigmask(s.SIG_BLOCK, {s.SIGTERM})
+print('started', flush=True)
+s.sigwait({s.SIGTERM})
+print('aborted' if s.sigtimedwait({s.SIGTERM}, 1) else 'saved')";
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 2);
+    for group in ["", "-"] {
+        let program = ["bash", "-c", "python3 -c \"$0\"; echo done", SERVER];
+        let flags = ["--ports", "1", "--listens", "none", "--stop-timeout", "30s"];
+        let mut run = run_program(&cluster, "a", &flags, &program);
+        wait_for("the server to start", || run.stdout().contains("started").then_some(()));
+        let target = format!("{group}{}", run.pid());
+        assert!(Command::new("kill").args(["--", &target]).status().expect("kill runs").success());
+        assert_eq!((run.ended(), run.stdout().as_str()), (128 + 15, "started\nsaved\n"));
+    }
+    assert_nothing_left(&cluster);
+}
+
+#[test]
+fn run_needs_no_name_prints_one_line_and_warns_of_a_loopback_address() {
+    const SERVER: &str = "import signal, socket, sys
+server = socket.create_server((sys.argv[1], int(sys.argv[2])))
+signal.pause()";
+    let cluster = Cluster::start(1);
+    let first = free_ports(2);
+    let range = format!("service={first}-{}", first + 1);
+    cluster.cli(&["worker", "register", "w", "--address", "10.0.0.2", "--range", &range]).ok();
+    let stderr_with = |host| {
+        let args = ["run", "--worker", "w", "--ports", "1", "--", "python3", "-c", SERVER];
+        let mut run = Spawned::cli(&cluster, &[&args[..], &[host, "{port}"]].concat());
+        let held = wait_for("the confirmation", || {
+            cluster.list().pop().filter(|held| held["phase"] == "BOUND")
+        });
+        assert_eq!(run.terminate(), 128 + 15);
+        assert_eq!(held["program"], "python3");
+        (held["name"].as_str().expect("a name").to_string(), run.stderr())
+    };
+    let (name, stderr) = stderr_with("0.0.0.0");
+    assert!(name.starts_with("python3-"), "{name}");
+    assert_eq!(stderr, format!("portwarden: {name} on 10.0.0.2, port {first}\n"));
+    let (_, stderr) = stderr_with("127.0.0.1");
+    assert!(stderr.contains("cannot reach it at 10.0.0.2; add --private"), "{stderr}");
+}
+
+/// A shell leaves such children to its last command: `run … 2> >(tee log)`.
+#[test]
+fn children_that_run_has_inherited_are_left_alone() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 2);
+    let mut command = Command::new("sh");
+    command.args(["-c", "sleep 1000 & echo $!; exec \"$@\"", "sh", binary()]);
+    command.args(["--endpoints", &cluster.endpoints(), "run", "--worker", "w", "--ports", "1"]);
+    command.args(["--", "sh", "-c", "setsid sleep 1000 & echo $!"]);
+    let mut run = Spawned::start(&cluster, "run with a child".into(), command);
+    assert_eq!(run.ended(), 0, "{}", run.stderr());
+    let pids: Vec<u32> = run.stdout().lines().map(|pid| pid.parse().expect("a pid")).collect();
+    assert_eq!((is_running(pids[0]), is_running(pids[1])), (true, false));
+    send(pids[0], "KILL");
+}
+
+/// Another program may already use the ports and the GPU memory.
+#[test]
+fn starting_program_is_stopped_when_its_allocation_is_released() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 1);
+    let flags = ["--ports", "1", "--lease-ttl", "3s", "--on-lease-lost", "keep"];
+    let mut run = run_program(&cluster, "a", &flags, &["sleep", "1000"]);
+    let program = child_of(run.pid());
+    cluster.cli(&["release", "a", "--force", "--reason", "test"]).ok();
+    assert_eq!(run.ended(), 4, "{}", run.stderr());
+    assert!(!is_running(program));
+}
+
+/// An inference engine chose its own second port, and another instance held that port. In
+/// portwarden one claim can have several named ports and a contiguous block. The program gets all
+/// of them in its environment and its arguments.
+#[test]
+fn gpustack_4312() {
+    let cluster = Cluster::start(1);
+    let first = worker_here(&cluster, 16);
+    // The second port is in use, and one in the middle of the block that would be granted first.
+    let _listeners = [first + 1, first + 4].map(foreign_listener);
+    let received = cluster.dir().join("received");
+    let script = format!(
+        "echo $PORT $PORT_HTTP $PORT_VLLM $PORTS \"$@\" > {0}.new && mv {0}.new {0}; exec sleep \
+         1000",
+        received.display()
+    );
+    let program = ["sh", "-c", &script, "sh", "--api={port:http}", "--vllm={port:vllm}", "{ports}"];
+    let flags =
+        ["--port", "http=any", "--port", "vllm=any", "--contiguous", "4", "--listens", "none"];
+    let mut run = run_program(&cluster, "a", &flags, &program);
+    let allocation = wait_until_bound(&cluster, "a");
+    let ports: Vec<u64> = allocation["ports"]
+        .as_array()
+        .expect("ports")
+        .iter()
+        .map(|port| port["number"].as_u64().expect("a number"))
+        .collect();
+    assert_eq!(ports.len(), 6);
+    let taken = [first + 1, first + 4].map(u64::from);
+    assert!(ports.iter().all(|port| !taken.contains(port)), "{ports:?}");
+    assert!(
+        ports[2..].windows(2).all(|pair| pair[1] == pair[0] + 1),
+        "a contiguous block: {ports:?}"
+    );
+    let all = ports.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+    let expected = format!("{0} {0} {1} {all} --api={0} --vllm={1} {all}\n", ports[0], ports[1]);
+    let output =
+        wait_for("the program to write its ports", || std::fs::read_to_string(&received).ok());
+    assert_eq!(output, expected);
+    assert_eq!(run.terminate(), 128 + 15);
+    assert_nothing_left(&cluster);
+}
+
+#[test]
+fn program_that_lost_its_port_is_restarted_on_the_next() {
+    let cluster = Cluster::start(1);
+    let first = worker_here(&cluster, 4);
+    // At its first start the program waits until another process has taken the port, and fails.
+    let started = cluster.dir().join("started");
+    let server = server().join(" ");
+    let script = format!(
+        "if [ ! -e {0} ]; then touch {0}; \
+         while ! grep -q $(printf :%04X $PORT) /proc/net/tcp; do sleep 0.02; done; exit 1; fi; \
+         exec {server}",
+        started.display()
+    );
+    let mut run = run_program(&cluster, "a", &["--ports", "1"], &["sh", "-c", &script]);
+    wait_for("the program to be started", || started.exists().then_some(()));
+    let _listener = foreign_listener(first);
+    let allocation = wait_until_bound(&cluster, "a");
+    assert_eq!(port(&allocation), first + 1, "{}", run.stderr());
+    run.wait_for_stderr(&format!("starting the program again, because port {first} is in use"));
+    assert_eq!(run.terminate(), 128 + 15);
+    assert_nothing_left(&cluster);
+}
+
+/// The program becomes a daemon: the process that holds the port leaves the process group and the
+/// session, and has no parent.
+#[test]
+fn daemon_is_stopped_before_its_port_is_released() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 4);
+    let (daemon, go) = (cluster.dir().join("daemon"), cluster.dir().join("go"));
+    let script = format!(
+        "(setsid {} & echo $! > {}); while [ ! -e {} ]; do sleep 0.02; done; exit 9",
+        server().join(" "),
+        daemon.display(),
+        go.display()
+    );
+    let flags = ["--ports", "1", "--listens", "none"];
+    let mut run = run_program(&cluster, "a", &flags, &["sh", "-c", &script]);
+    let at = port(&wait_until_bound(&cluster, "a"));
+    wait_for("the daemon to listen", || is_listened_on(at).then_some(()));
+    let daemon = std::fs::read_to_string(&daemon).expect("it was started");
+    let daemon: u32 = daemon.trim().parse().expect("a pid");
+    std::fs::write(&go, "").expect("the directory is there");
+    assert_eq!(run.ended(), 9, "{}", run.stderr());
+    run.wait_for_stderr("stopping its orphaned child processes");
+    assert!(!is_running(daemon));
+    assert!(is_free(at), "run released the port, so it must be free");
+    assert_nothing_left(&cluster);
+}
+
+#[test]
+fn listener_of_another_process_does_not_count_as_the_program() {
+    let cluster = Cluster::start(3);
+    let first = worker_here(&cluster, 2);
+    // The program starts on a free port and does not listen. Then another process listens on that
+    // port.
+    let started = cluster.dir().join("started");
+    let server = server().join(" ");
+    let script = format!(
+        "[ $PORT = {first} ] || exec {server}; touch {}; exec sleep 1000",
+        started.display()
+    );
+    let mut run = run_program(&cluster, "a", &["--ports", "1"], &["sh", "-c", &script]);
+    wait_for("the program to be started", || started.exists().then_some(()));
+    let _listener = foreign_listener(first);
+    assert_eq!(port(&wait_until_bound(&cluster, "a")), first + 1);
+    run.wait_for_stderr(&format!("process {} listens on it", std::process::id()));
+    assert_eq!(run.terminate(), 128 + 15);
+}
+
+/// If `run` is killed, the kernel kills its program, and the allocation ends with the lease.
+#[test]
+fn program_ends_with_its_supervisor() {
+    let cluster = Cluster::start(3);
+    worker_here(&cluster, 4);
+    let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "5s"]);
+    let at = port(&wait_until_bound(&cluster, "a"));
+    let program = child_of(run.pid());
+    run.kill();
+    wait_for("the program to die", || (!is_running(program)).then_some(()));
+    assert!(is_free(at));
+    wait_for("the allocation to be released", || get(&cluster, "a").is_none().then_some(()));
+    cluster.cli(&["get", "a"]).refused(3, "expired");
+}
+
+#[test]
+fn invalid_flags_are_refused_without_a_cluster() {
+    for (args, message) in [
+        (&["--worker", "w", "--ports", "1", "--", "x", "{port:http}"][..], "not requested"),
+        (&["--worker", "w", "--ports", "1"][..], "<CMD>"),
+        (&["--worker", "w", "--ports", "1", "--retries", "33", "--", "x"][..], "0..=32"),
+        (&["--worker", "w", "--ports", "1", "--lease-ttl", "1ms", "--", "x"][..], "1s to 24h"),
+    ] {
+        let output =
+            Command::new(binary()).args(["run", "a"]).args(args).output().expect("it runs");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{args:?}: {stderr}");
+        assert!(stderr.contains(message), "{args:?}: {stderr}");
+    }
+}
+
+/// A port is also in use if only a UDP socket has it, or a TCP socket that does not listen.
+#[test]
+fn sockets_that_do_not_listen_count_as_conflicts() {
+    let cluster = Cluster::start(3);
+    let first = worker_here(&cluster, 3);
+    let _udp = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, first)).expect("the port is free");
+    let tcp = tcp_socket();
+    let address = std::net::SocketAddr::from((Ipv4Addr::LOCALHOST, first + 1));
+    rustix::net::bind(&tcp, &address).expect("the port is free");
+    let mut run = run_server(&cluster, "a", &["--ports", "1"]);
+    assert_eq!(port(&wait_until_bound(&cluster, "a")), first + 2);
+    assert_eq!(run.terminate(), 128 + 15);
+}

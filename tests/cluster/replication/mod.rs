@@ -1,0 +1,4 @@
+//! The replicated table while nodes crash, pause or lose their links.
+
+mod availability;
+mod survival;

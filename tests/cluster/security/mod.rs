@@ -1,0 +1,3 @@
+//! Credentials, and callers that attack a node or each other.
+
+mod tls;

@@ -1,0 +1,3 @@
+//! Disks, damaged files, backups and restores.
+
+mod old_data;

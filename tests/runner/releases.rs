@@ -1,0 +1,40 @@
+//! The program and the data of earlier releases.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::cli::binary;
+use crate::cluster::Cluster;
+
+/// The environment variable with the path of the program of the last release.
+const BASELINE: &str = "PORTWARDEN_BASELINE";
+/// The directory with the data of the releases.
+pub const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade");
+
+pub fn baseline() -> PathBuf {
+    std::env::var_os(BASELINE).map_or(binary().into(), PathBuf::from)
+}
+
+/// The peer address of the node in the data of the releases. It has no port of this machine, so the
+/// data can be opened on each one.
+const PEER: &str = "node-1:7701";
+
+/// Prepares the node of a cluster whose directory has the data of a release, or will have it.
+pub fn prepare_for_data() -> Cluster {
+    let mut cluster = Cluster::prepare(1);
+    cluster.nodes[0].entry[1] = format!("1={PEER}");
+    cluster.flags = ["--advertise-peer", PEER, "--snapshot-every", "20"].map(String::from).into();
+    cluster
+}
+
+pub fn tar(command: &mut Command) {
+    let ran = command.status().expect("tar runs");
+    assert!(ran.success(), "tar ended with {ran}");
+}
+
+/// Prepares a cluster whose directory has the files of an archive.
+pub fn unpack(archive: &Path) -> Cluster {
+    let cluster = prepare_for_data();
+    tar(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(cluster.dir()));
+    cluster
+}

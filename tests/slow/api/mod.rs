@@ -1,0 +1,5 @@
+//! The command line, gRPC and JSON: requests, responses and errors.
+
+mod cli;
+mod discovery;
+mod grpc;

@@ -1,0 +1,4 @@
+//! GPUs, with a stand-in for their driver.
+
+mod idle;
+mod reports;

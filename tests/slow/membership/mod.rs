@@ -1,0 +1,7 @@
+//! Nodes that form a cluster, join it, move, or are replaced.
+
+mod bootstrap;
+mod identity;
+mod members;
+mod moves;
+mod sizing;

@@ -1,0 +1,3 @@
+//! Setting up, monitoring and upgrading a cluster.
+
+mod monitoring;

@@ -1,0 +1,21 @@
+//! Submitted jobs, on machines with real accounts, sshd and a shared `/home`.
+
+mod gangs;
+mod identities;
+mod removal;
+mod submit;
+mod takeover;
+mod training;
+mod upgrade;
+
+use portwarden_runner::machine::Machine;
+
+/// A program that records its start, and runs until the file `go` exists.
+const JOB: &str = "sh -c 'echo {i} >>starts; echo output {i}; until [ -e go ]; do sleep 0.2; done'";
+
+fn install_torchrun(machine: &Machine) {
+    // The default of these options crashes Debian 12's torchrun. They redirect only a process
+    // that does not exist.
+    let script = "#!/bin/sh\nPET_REDIRECTS=9:1 PET_TEE=9:1 exec /usr/bin/torchrun \"$@\"";
+    machine.write("root", "/run/bin/torchrun", script);
+}

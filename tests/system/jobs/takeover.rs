@@ -1,0 +1,88 @@
+//! Other machines take over the jobs of w2. The only voter is w1, so the cluster survives that.
+
+use portwarden_runner::json::text;
+use portwarden_runner::machine::Machine;
+use portwarden_runner::wait::wait_for;
+
+/// Records its start and its machine, and runs until the file `exit-INDEX` has its exit code.
+const STEP: &str = "--gpus 2 --lease-ttl 3s --timeout 3m -- sh -c '
+    echo {i} $(cat /etc/machine-id) >>~/starts
+    until [ -s ~/exit-{i} ]; do sleep 0.1; done; exit $(cat ~/exit-{i})'";
+
+/// Waits without any command, because that would start a scheduler.
+fn expect_starts(machine: &Machine, expected: &[&str]) {
+    let starts =
+        || Some(machine.lines("alice", "starts")).filter(|all| all.len() >= expected.len());
+    assert_eq!(wait_for(&expected.join(", "), starts), expected);
+}
+
+fn wait_for_appointment(machine: &Machine, worker: &str) {
+    let latest = "readlink $(ls -v .local/state/portwarden/jobs/*/scheduler-* | tail -n 1)";
+    wait_for(worker, || machine.sh("alice", latest).stdout().contains(worker).then_some(()));
+}
+
+fn wait_for_schedulers(machine: &Machine, count: usize) {
+    let pids = || machine.sh("alice", "pgrep --full 'internal [s]chedule'").stdout();
+    wait_for("the schedulers", || (pids().lines().count() == count).then_some(()));
+}
+
+#[test]
+fn jobs_of_a_dead_submitter_continue_only_where_their_flags_allow() {
+    let [node, mut submitter, worker] = Machine::cluster(&["node", "worker"]);
+    let selector = "--selector '@worker notin (w1,w2)'";
+    submitter.cli("alice", &format!("submit sweep {selector} --array 1-2%1 {STEP}")).ok();
+    submitter.cli("alice", &format!("submit home --after-any sweep --array 3 {STEP}")).ok();
+    let others = "others --selector @worker!=w3,@worker!=w2 --after home";
+    submitter.cli("alice", &format!("submit {others} --array 4 {STEP}")).ok();
+    expect_starts(&worker, &["1 w3"]);
+
+    // The end of an attempt starts the successor.
+    submitter.power_off();
+    worker.sh("alice", "echo 0 | tee exit-1 exit-3 >exit-4; echo 7 >exit-2").ok();
+    expect_starts(&worker, &["1 w3", "2 w3"]);
+    worker.wait_for_states("sweep", "succeeded failed");
+    worker.sh("alice", "echo 0 >exit-2; portwarden jobs sweep --retry").ok();
+    worker.wait_for_states("sweep", "succeeded succeeded");
+    wait_for_schedulers(&worker, 1);
+
+    // A machine that has joined as a worker cannot use others.
+    for name in ["home-3", "others-4"] {
+        let shown = worker.cli("alice", &format!("get {name}")).stdout();
+        assert!(shown.contains("no scheduler serves") && !shown.contains("automatic"), "{shown}");
+    }
+
+    // Nobody logs in to the rebooted machine.
+    submitter.power_on();
+    node.cli("alice", "submit unrelated -- true").ok();
+    expect_starts(&node, &["1 w3", "2 w3", "2 w3", "3 w2", "4 w1"]);
+    for machine in [&node, &submitter, &worker] {
+        wait_for_schedulers(&machine, 0);
+    }
+}
+
+#[test]
+fn successor_of_a_cut_off_scheduler_repeats_nothing_and_needs_the_proven_directory() {
+    let [node, submitter] = Machine::cluster(&["node"]);
+    let submit = format!("mkdir work; cd work; portwarden submit s --worker w1 --array 1-3 {STEP}");
+    submitter.sh("alice", &submit).ok();
+    expect_starts(&node, &["1 w1"]);
+
+    // The submitter keeps its processes and the shared files.
+    submitter.sh("root", "ip link set eth0 down").ok();
+    node.cli("alice", "jobs").ok();
+    wait_for_appointment(&node, "w1");
+    node.wait_for_states("s", "running waiting waiting");
+
+    node.sh("root", "mount -t tmpfs tmpfs ../alice/work; echo 0 >../alice/exit-1").ok();
+    let reason = || text(&node.jobs("alice", "s-2")[0]["reason"]);
+    wait_for("the reason", || reason().contains("not proven to be that of w2").then_some(()));
+    expect_starts(&node, &["1 w1"]);
+    node.sh("root", "umount ../alice/work").ok();
+    expect_starts(&node, &["1 w1", "2 w1"]);
+
+    submitter.sh("root", "ip link set eth0 up").ok();
+    wait_for_appointment(&node, "w2");
+    node.sh("alice", "echo 0 | tee exit-2 >exit-3").ok();
+    node.wait_for_states("s", "succeeded succeeded succeeded");
+    expect_starts(&node, &["1 w1", "2 w1", "3 w1"]);
+}

@@ -1,0 +1,175 @@
+//! Upgrades three busy machines of the last release, with the steps of `docs/guides/operations.md`.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_runner::cli::{CliOutput, binary};
+use portwarden_runner::json::text;
+use portwarden_runner::machine::{Kind, Machine};
+use portwarden_runner::releases::baseline;
+use portwarden_runner::spawned::Spawned;
+use portwarden_runner::wait::{wait_for, wait_within};
+use portwarden_table::FEATURE_LEVEL;
+use serde_json::Value;
+
+/// The environment variable with the directory of the last release's Python client and its
+/// dependencies.
+const BASELINE_PYTHON: &str = "PORTWARDEN_BASELINE_PYTHON";
+const TIMEOUT: Duration = Duration::from_secs(180);
+
+const GPUS: usize = 6;
+const JOBS: usize = 16;
+/// Job 7 runs until the file `end-7` exists.
+const JOB: &str = "sh -c 'echo {i} >>starts; until [ -e end-{i} ]; do sleep 0.5; done'";
+const SERVER: &str = "--ports 1 -- python3 -m http.server {port}";
+
+/// Holds a port on a lease during the whole upgrade, and then uses the new cluster once more. An
+/// ordinary user reaches only the local node, so the TTL must outlast its restart.
+const PYTHON: &str = r#"
+import os, socket
+from portwarden_client import Claim, Client, Ports
+
+client = Client()
+with client.hold(Claim("python", worker="w2", ports=[Ports("http")]), ttl=300) as held:
+    listener = socket.create_server(("", held.port("http")))
+    held.confirm(pid=os.getpid())
+    print("confirmed", flush=True)
+    while not held.stopping.wait(1):
+        assert not held.lost.is_set()
+    listener.close()
+assert client.run(Claim("again", ports=[Ports("http")]), ["true"]) == 0
+"#;
+
+/// Copies a file or a directory to this machine. It replaces a file as a package manager does,
+/// so running processes keep the old one.
+fn install(machine: &Machine, source: &Path, target: &str) {
+    let copy = format!("/proc/{}/root{target}.new", machine.first_process());
+    CliOutput::of(&["cp", target], Command::new("cp").arg("-r").arg(source).arg(copy)).ok();
+    machine.sh("root", &format!("mv {target}.new {target}")).ok();
+}
+
+fn restart_with(machine: &mut Machine, program: &Path) {
+    install(&machine, program, "/run/bin/portwarden");
+    machine.stop_up();
+    machine.start_up("");
+    wait_within(TIMEOUT, "healthy members", || {
+        (machine.cli("root", "status --check --members").code() == 0).then_some(())
+    });
+}
+
+/// The name, the uid and the ports of each allocation of bob, who has no jobs.
+fn list_servers(machine: &Machine) -> Vec<[Value; 3]> {
+    let listed = machine.cli("bob", "list --mine -o json").ok();
+    let fields = |held: &Value| ["name", "uid", "ports"].map(|field| held[field].clone());
+    listed.as_array().expect("an array").iter().map(fields).collect()
+}
+
+fn wait_for_starts(machine: &Machine, count: usize) {
+    let has_started = || (machine.lines("alice", "starts").len() == count).then_some(());
+    wait_within(TIMEOUT, &format!("{count} starts"), has_started);
+}
+
+/// Waits for three voters, and returns their positions with the leader last.
+fn followers_first(machine: &Machine) -> [usize; 3] {
+    let leader = wait_within(TIMEOUT, "three voters", || {
+        let status = machine.cli("root", "status -o json").json()?;
+        let members = status["members"].as_array()?;
+        let leader = members.iter().find(|member| member["id"] == status["leader"])?;
+        let votes = |member: &Value| !text(&member["role"]).eq_ignore_ascii_case("learner");
+        members.iter().all(votes).then(|| text(&leader["endpoint"]))
+    });
+
+    let mut order = [0, 1, 2];
+    order.sort_by_key(|at| leader.contains(&format!(".{}:", at + 1)));
+    order
+}
+
+/// Starts a server on each machine, the Python client, and a `run` that waits for a server's port.
+fn start_programs(machines: &[Machine; 3]) -> Vec<Spawned> {
+    let mut programs = Vec::new();
+    for machine in machines {
+        let name = format!("web-{}", machine.number());
+        programs.push(machine.spawn("bob", &format!("run {name} {SERVER}")));
+        machine.cli("bob", &format!("resolve {name} --wait --timeout 2m")).ok();
+    }
+
+    let [first, second, _] = machines;
+    let client = std::env::var(BASELINE_PYTHON).expect("scripts/upgrade-test sets the variable");
+    install(&second, client.as_ref(), "/run/python");
+    let command = second.command("bob", &format!("PYTHONPATH=/run/python python3 -c '{PYTHON}'"));
+    let python = Spawned::start(&second.files, "the Python client".into(), command);
+    wait_for("the Python client", || python.stdout().contains("confirmed").then_some(()));
+
+    let port = first.cli("bob", "get web-1 -o json").ok()["ports"][0]["number"].clone();
+    let waiting = first
+        .spawn("bob", &format!("run next --port {port} --lease-ttl 5m --listens none -- true"));
+    waiting.wait_for_stderr("in the queue");
+
+    programs.extend([python, waiting]);
+    programs
+}
+
+#[test]
+#[ignore = "needs the last release: scripts/upgrade-test"]
+fn baseline_servers_jobs_and_backups_survive_the_upgrade_of_their_machines() {
+    let (old, new) = (&*baseline(), Path::new(binary()));
+    let mut machines = Machine::boot_all::<3>(Kind::Rebootable);
+    for machine in &machines {
+        machine.sh("root", "umount /run/bin/portwarden").ok();
+        install(&machine, old, "/run/bin/portwarden");
+    }
+    Machine::form_cluster(&mut machines, &["node", "node"]);
+    let [follower, other, leader] = followers_first(&machines[0]);
+
+    let mut programs = start_programs(&machines);
+    let servers = list_servers(&machines[0]);
+    let sweep = format!("submit sweep --gpus 1 --array 1-{JOBS} --anywhere --timeout 3m -- {JOB}");
+    machines[0].cli("alice", &sweep).ok();
+    machines[0].cli("alice", "submit eval --after sweep --gpus 1 -- true").ok();
+    wait_for_starts(&machines[0], GPUS);
+    machines[0].cli("root", "snapshot save backup").ok();
+
+    // One machine goes back. After each restart, a job ends there, and the old scheduler starts the
+    // next one.
+    let steps = [(follower, new), (follower, old), (follower, new), (other, new), (leader, new)];
+    for (ended, (at, program)) in (1..).zip(steps) {
+        let machine = &mut machines[at];
+        restart_with(machine, program);
+
+        let worker = format!("w{}", machine.number());
+        let mut jobs = machine.jobs("alice", "sweep").into_iter();
+        let last = jobs.rposition(|job| job["state"] == "running" && job["worker"] == worker);
+        machine.sh("alice", &format!("touch end-{}", last.expect("a running job") + 1)).ok();
+        wait_for_starts(&machine, GPUS + ended);
+
+        programs.iter_mut().for_each(Spawned::assert_running);
+        assert_eq!(list_servers(&machine), servers);
+    }
+
+    // A new scheduler continues the array, of which old processes still run three jobs.
+    let first = &machines[0];
+    first.cli("root", &format!("member set-feature-level {FEATURE_LEVEL}")).ok();
+    first.sh("alice", "kill -9 $(pgrep -f 'internal [s]chedule')").ok();
+    first.sh("alice", &format!("touch $(seq -f end-%g {JOBS})")).ok();
+    first.wait_for_states("", &["succeeded"; JOBS + 1].join(" "));
+    let starts = first.lines("alice", "starts");
+    itertools::assert_equal(
+        starts.iter().map(|index| index.parse::<usize>().unwrap()).sorted(),
+        1..=JOBS,
+    );
+
+    first.cli("bob", "stop python web-1").ok();
+    for mut program in programs.split_off(machines.len()) {
+        assert_eq!(program.ended(), 0, "{}", program.stderr());
+        assert!(!program.stderr().contains("lost its place"), "{}", program.stderr());
+    }
+
+    // The new version restores the old backup, with the servers that still run.
+    machines.iter_mut().for_each(Machine::stop_up);
+    machines[0].restore("backup");
+    let restored = list_servers(&machines[0]);
+    assert!(servers[1..].iter().all(|server| restored.contains(server)), "{restored:?}");
+    programs[1..].iter_mut().for_each(Spawned::assert_running);
+}

@@ -1,0 +1,6 @@
+//! Real programs under `portwarden run`, and the agent that observes them.
+
+mod agent;
+mod containers;
+mod serving;
+mod supervision;

@@ -1,0 +1,3 @@
+//! The replicated table while nodes crash, pause or lose their links.
+
+mod availability;

@@ -1,0 +1,4 @@
+//! Credentials, and callers that attack a node or each other.
+
+mod accounts;
+mod users;
