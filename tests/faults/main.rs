@@ -19,6 +19,7 @@
 //! [`runs_have_no_violations`] and [`leader_crash`]. docs/internals/testing.md explains the faults
 //! and the results so far.
 
+mod checker;
 mod leader_crash;
 mod leaders;
 mod linearizability;

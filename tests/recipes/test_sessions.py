@@ -13,8 +13,8 @@ from pages import ROOT, blocks, sections
 # The binary of the tests takes the place of the build. The tests of Rust run anyway.
 CARGO = f"""
 case "$*" in
-    test) ;;
-    "run -- demo")
+    build | test) ;;
+    "run --features testing -- demo")
         mkdir -p target/debug && ln -s {PROGRAMS}/portwarden target/debug
         exec portwarden demo ;;
     *) exit 1 ;;

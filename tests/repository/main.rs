@@ -2,6 +2,7 @@
 //! matches the code.
 
 mod api_docs;
+mod builds;
 mod docs;
 mod imports;
 mod sources;

@@ -1,7 +1,7 @@
 //! Known bugs that tests enable, to prove that the other tests would find them
 //! (docs/internals/testing.md, `scripts/planted`).
 //!
-//! Each bug is a branch on [`is`], next to the code that it breaks. In the builds of `cargo test`,
+//! Each bug is a branch on [`is`], next to the code that it breaks. With the feature `testing`,
 //! the environment variable [`CHOSEN`] enables one bug for a process. In all other builds [`is`] is
 //! the constant `false`, so the compiler removes the branch.
 

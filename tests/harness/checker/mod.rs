@@ -23,8 +23,6 @@ mod replay;
 mod replicas;
 mod serving;
 mod survival;
-#[cfg(test)]
-mod tests;
 mod watches;
 mod whole;
 

@@ -51,7 +51,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// On a busy machine, earlier retries would only add to the load.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const NEXT_STEPS: &str = "\
-Try next (in a clone, write `cargo run --` for `portwarden`):
+Try next (in a clone, the program is target/debug/portwarden):
   portwarden dev --sample    # the web console, with an invented GPU fleet
   portwarden doctor          # check the GPUs and ports of this machine
   portwarden up              # start portwarden on this machine

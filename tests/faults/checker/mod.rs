@@ -6,12 +6,11 @@ mod queue;
 mod valid;
 
 use portwarden_grpc::replay::{Request, Response};
+use portwarden_harness::checker::inspect::{self, ADMIN, SCHEDULER};
+use portwarden_harness::checker::{Report, Rule, check};
+use portwarden_harness::history::{ClusterSize, Header, History, Nanos, Record};
 use portwarden_proto::v1;
 use portwarden_table::{Command, Leader, LeaseId, Millis, Sizing, State, apply};
-
-use super::inspect::{self, ADMIN, SCHEDULER};
-use super::{Report, Rule, check};
-use crate::history::{ClusterSize, Header, History, Nanos, Record};
 
 const MS: Nanos = 1_000_000;
 const WITHIN: Millis = Millis(600_000);
