@@ -16,6 +16,6 @@ pub fn seeded_random() -> StdRng {
     let seed = number_from_env("PORTWARDEN_SEED").unwrap_or_else(rand::random);
     let thread = std::thread::current();
     let test = thread.name().unwrap_or_default();
-    eprintln!("PORTWARDEN_SEED={seed} cargo test --test '*' {test}");
+    eprintln!("PORTWARDEN_SEED={seed} cargo test --test slow {test}");
     StdRng::seed_from_u64(seed)
 }

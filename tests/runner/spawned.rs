@@ -11,7 +11,7 @@ use portwarden_probes::sockets::sockets;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use serde_json::Value;
 
-use crate::cli::binary;
+use crate::cli::{binary, must_run};
 use crate::cluster::Cluster;
 use crate::node::{PROCESSES_MAX, process_number};
 use crate::wait::wait_for;
@@ -148,9 +148,7 @@ impl Drop for Spawned {
 
 /// Sends a signal to any process.
 pub fn send(pid: u32, signal: &str) {
-    let pid = pid.to_string();
-    let sent = Command::new("kill").args(["-s", signal, &pid]).status().expect("kill runs");
-    assert!(sent.success(), "kill -s {signal} {pid}");
+    must_run(Command::new("sh").arg("-c").arg(format!("kill -s {signal} {pid}")));
 }
 
 /// Whether a process has a thread that has not ended. A zombie is not running.

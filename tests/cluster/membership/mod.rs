@@ -1,4 +1,4 @@
-//! Nodes that form a cluster, join it, move, or are replaced.
+//! The bootstrap of a cluster, and changes of its members.
 
 mod bootstrap;
 mod members;

@@ -1,3 +1,3 @@
-//! Disks, damaged files, backups and restores.
+//! Data directories and backups.
 
 mod old_data;

@@ -14,7 +14,7 @@ use crate::mounts::Tmpfs;
 use crate::network::Host;
 use crate::spawned::Spawned;
 
-/// How the processes of a machine are separated from those of the test.
+/// The isolation between the processes of a machine and those of the test.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The machine has a PID namespace. So it can reboot, but its agent does not report the end of

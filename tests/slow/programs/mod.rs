@@ -3,5 +3,4 @@
 mod agent;
 mod ending;
 mod run;
-mod terminal;
 mod time;

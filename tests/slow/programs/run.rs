@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use portwarden_runner::cli::must_run;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::port;
 use portwarden_runner::spawned::{child_of, foreign_listener, is_free, is_listened_on, server};
@@ -35,27 +36,6 @@ fn run_lists_all_ports_that_it_tried() {
     assert_eq!(run.ended(), 5);
     assert!(run.stderr().contains("no port was free in 1 retries"), "{}", run.stderr());
     assert_nothing_left(&cluster);
-}
-
-/// Field failure web-1951: parallel test runners chose the same free port. Here every runner
-/// starts, although each leaves a closing connection behind, and all of them compete for the one
-/// spare port.
-#[test]
-fn web_1951() {
-    const RUNNER: &str = "import os, socket
-server = socket.create_server(('', int(os.environ['PORT'])))
-client = socket.create_connection(('127.0.0.1', server.getsockname()[1]))
-server.accept()[0].close()
-client.recv(1)";
-    let cluster = Cluster::start(1);
-    worker_here(&cluster, 5);
-    for _ in 0..10 {
-        let start =
-            |name| run_program(&cluster, name, &["--ports", "1"], &["python3", "-c", RUNNER]);
-        for mut run in ["a", "b", "c", "d"].map(start) {
-            assert_eq!(run.ended(), 0, "{}", run.stderr());
-        }
-    }
 }
 
 /// Without a terminal, SIGTSTP suspends only the program. It keeps its lease, and can still be
@@ -96,9 +76,7 @@ fn term_to_run_and_its_program_releases_everything() {
         let mut run = run_server(&cluster, "a", &["--ports", "1"]);
         wait_until_bound(&cluster, "a");
         let program = child_of(run.pid()).to_string();
-        let run_pid = run.pid().to_string();
-        let sent = Command::new("kill").args(["-s", "TERM", &program, &run_pid]).status();
-        assert!(sent.expect("kill runs").success());
+        must_run(Command::new("sh").arg("-c").arg(format!("kill {program} {}", run.pid())));
         assert_eq!(run.ended(), 128 + 15, "{}", run.stderr());
         assert_nothing_left(&cluster);
     }

@@ -6,6 +6,7 @@ use std::process::Command;
 use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::assert_unique;
+use portwarden_runner::spawned::send;
 use portwarden_runner::wait::wait_for;
 use portwarden_storage::LogStore;
 
@@ -55,9 +56,7 @@ fn follower_catches_up_by_snapshot_under_load() {
     let kept = applied(&cluster, leader) - purged(&cluster, leader);
     assert!(kept < 10.0 * EVERY, "{kept} entries are kept");
 
-    let pid = load.id().to_string();
-    let sent = Command::new("kill").args(["-s", "INT", &pid]).status();
-    assert!(sent.expect("kill runs").success());
+    send(load.id(), "INT");
     let done = load.wait_with_output().expect("the load ends");
     let report: serde_json::Value = serde_json::from_slice(&done.stdout).expect("JSON");
     assert_eq!(report["errors"], 0, "{report}");
@@ -83,10 +82,10 @@ fn follower_catches_up_by_snapshot_under_load() {
 /// could grow without bound.
 #[test]
 fn log_is_limited_in_bytes() {
-    const SPAN_BYTES: usize = 1 << 20;
+    const INTERVAL_BYTES: usize = 1 << 20;
     const GANG_BYTES: usize = 64 * 32 * 126;
-    /// The log keeps two spans, and the entries that arrive while a snapshot is written.
-    const KEPT_MAX_BYTES: usize = 3 * SPAN_BYTES;
+    /// The log keeps two snapshot intervals, and the entries that arrive during a snapshot.
+    const KEPT_MAX_BYTES: usize = 3 * INTERVAL_BYTES;
     let flags = ["--snapshot-every-bytes", "1MiB", "--low-space", "0"];
     let mut cluster = Cluster::start_with(1, &flags);
     cluster.worker("w", 59_999);
@@ -94,12 +93,12 @@ fn log_is_limited_in_bytes() {
     // A refused gang makes the log larger, but not the snapshots.
     cluster.large_gang("w", "gang").ok();
     let append = || cluster.large_gang("w", "gang").refused(4, "gang-0");
-    let gangs = 8 * SPAN_BYTES / GANG_BYTES;
+    let gangs = 8 * INTERVAL_BYTES / GANG_BYTES;
     (0..gangs).for_each(|_| append());
     wait_for("a purge", || {
         append();
         let kept = (applied(&cluster, 0) - purged(&cluster, 0)) as usize;
-        (kept * GANG_BYTES <= 2 * SPAN_BYTES).then_some(())
+        (kept * GANG_BYTES <= 2 * INTERVAL_BYTES).then_some(())
     });
     // The sync of a further entry also stores the purge.
     append();

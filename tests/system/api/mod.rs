@@ -1,4 +1,5 @@
 //! The command line, gRPC and JSON: requests, responses and errors.
 
+mod confirmation;
 mod discovery;
 mod json;

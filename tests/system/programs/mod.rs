@@ -2,5 +2,7 @@
 
 mod agent;
 mod containers;
+mod run;
 mod serving;
 mod supervision;
+mod terminal;
