@@ -1,4 +1,5 @@
-//! Checks that no import cycle within a crate has more than three files.
+//! Checks that no import cycle within a crate has more than three files, and that the imports
+//! between the layers of the table run one way.
 //!
 //! A file imports another one if it names an item that the other one defines, in a `use` or in a
 //! path such as `crate::a::b`. A re-export is followed to the definition. Tests, comments and `mod`
@@ -18,26 +19,49 @@ use crate::sources::product_sources;
 
 const CYCLE_FILES_MAX: usize = 3;
 
-/// A cycle that may exceed the limit.
-struct Exception {
-    /// One file of the cycle.
-    file: &'static str,
-    files_max: usize,
-    reason: &'static str,
-}
-
-const EXCEPTIONS: &[Exception] = &[Exception {
-    file: "node/table/state.rs",
-    files_max: 34,
-    reason: "The table is one data structure. `State` contains the queue and the indexes of the \
-             placement, and each of these types shares a file with the rules that read `State`.",
-}];
+/// The modules of `src/node/table`. Each one imports only from earlier ones.
+const TABLE_LAYERS: &[&str] = &[
+    "limits",
+    "levels",
+    "values",
+    "state",
+    "command",
+    "placement",
+    "rules",
+    "snapshot",
+    "lib",
+    "testing",
+];
 
 #[test]
 fn import_cycles_are_small() {
     let sources = product_sources();
-    let problems = problems(&imports(&sources), EXCEPTIONS);
+    let problems = cycle_problems(&imports(&sources));
     assert!(problems.is_empty(), "\n{}\n", problems.join("\n\n"));
+}
+
+#[test]
+fn imports_between_the_layers_of_the_table_run_one_way() {
+    let sources = product_sources();
+    let problems = layer_problems(&imports(&sources), "node/table/", TABLE_LAYERS);
+    assert!(problems.is_empty(), "see src/node/table/lib.rs for the layers: {problems:#?}");
+}
+
+// Layers.
+
+/// Describes each import from a later layer, within the crate in `directory`.
+fn layer_problems(imports: &Imports, directory: &str, layers: &[&str]) -> Vec<String> {
+    let layer_of = |file: &str| {
+        let module = file[directory.len()..].split(['/', '.']).next();
+        let found = layers.iter().position(|layer| Some(*layer) == module);
+        found.unwrap_or_else(|| panic!("{file} is in none of the layers {layers:?}"))
+    };
+
+    imports
+        .iter()
+        .filter(|((from, to), _)| from.starts_with(directory) && layer_of(from) < layer_of(to))
+        .map(|((from, to), names)| format!("{from} -> {to}: {}", names.iter().join(", ")))
+        .collect()
 }
 
 // Cycles.
@@ -45,21 +69,9 @@ fn import_cycles_are_small() {
 /// The names that one file takes from another, by the importing and the imported file.
 type Imports<'a> = BTreeMap<(&'a str, &'a str), BTreeSet<String>>;
 
-/// Describes each cycle that is too large, and each exception that is not needed.
-fn problems(imports: &Imports, exceptions: &[Exception]) -> Vec<String> {
-    let cycles = large_cycles(imports);
-    let too_large = cycles.iter().filter_map(|cycle| {
-        let exception = exceptions.iter().find(|exception| cycle.contains(exception.file));
-        let limit = exception.map_or(CYCLE_FILES_MAX, |exception| exception.files_max);
-        (cycle.len() > limit).then(|| describe(cycle, limit, imports))
-    });
-    let needless = exceptions
-        .iter()
-        .filter(|exception| !cycles.iter().any(|cycle| cycle.contains(exception.file)));
-    let needless = needless.map(|Exception { file, reason, .. }| {
-        format!("{file} is in no large cycle. Remove its exception: {reason}")
-    });
-    too_large.chain(needless).collect()
+/// Describes each cycle that is too large.
+fn cycle_problems(imports: &Imports) -> Vec<String> {
+    large_cycles(imports).iter().map(|cycle| describe(cycle, imports)).collect()
 }
 
 /// Returns the files of each cycle above [`CYCLE_FILES_MAX`].
@@ -84,14 +96,14 @@ fn reachable<'a>(imports: &Imports<'a>, start: &'a str) -> BTreeSet<&'a str> {
     found
 }
 
-fn describe(cycle: &BTreeSet<&str>, limit: usize, imports: &Imports) -> String {
+fn describe(cycle: &BTreeSet<&str>, imports: &Imports) -> String {
     let mut lines = imports
         .iter()
         .filter(|((from, to), _)| cycle.contains(from) && cycle.contains(to))
         .map(|((from, to), names)| format!("  {from} -> {to}: {}", names.iter().join(", ")));
     format!(
-        "{} files form an import cycle, and the limit is {limit}. Move the items that several of \
-         them need into a file that imports none of them.\n{}",
+        "{} files form an import cycle, and the limit is {CYCLE_FILES_MAX}. Move the items that \
+         several of them need into a file that imports none of them.\n{}",
         cycle.len(),
         lines.join("\n")
     )
@@ -305,23 +317,28 @@ fn imports_lead_to_the_defining_file() {
 }
 
 #[test]
-fn large_cycles_and_needless_exceptions_are_reported() {
-    let check = |last_import, files_max: Option<usize>| {
+fn large_cycles_are_reported() {
+    let check = |last_import| {
         let chain =
             [("a", "use super::b::B;"), ("b", "use super::c::C;"), ("c", "use super::d::D;")];
         let last = [("d", "use super::e::E;"), ("e", last_import), ("lib", "")];
-        let exception =
-            files_max.map(|files_max| Exception { file: "g/x/c.rs", files_max, reason: "" });
-        problems(&imports(&sources(&[chain, last].concat())), exception.as_slice()).join("\n")
+        cycle_problems(&imports(&sources(&[chain, last].concat()))).join("\n")
     };
     let [three, four, five] = ["use super::c::C;", "use super::b::B;", "use super::a::A;"];
-    assert_eq!(check(three, None), "");
-    let report = check(four, None);
+    assert_eq!(check(three), "");
+    let report = check(four);
     assert!(
         report.starts_with("4 files") && report.ends_with("g/x/e.rs -> g/x/b.rs: B"),
         "{report}"
     );
-    assert_eq!(check(four, Some(4)), "");
-    assert!(check(five, Some(4)).starts_with("5 files"));
-    assert!(check(three, Some(4)).contains("Remove its exception"));
+    assert!(check(five).starts_with("5 files"));
+}
+
+#[test]
+fn imports_from_later_layers_are_reported() {
+    let sources = sources(&[("lib", ""), ("a/mod", "use crate::b::B;"), ("b", "")]);
+    let check = |layers| layer_problems(&imports(&sources), "g/x/", layers).join("\n");
+
+    assert_eq!(check(&["b", "a"]), "");
+    assert_eq!(check(&["a", "b"]), "g/x/a/mod.rs -> g/x/b.rs: B");
 }

@@ -5,6 +5,23 @@
 //! the crate uses no clock, no I/O, no randomness, no floating-point numbers and no iteration in
 //! hash order.
 //!
+//! # Layers
+//!
+//! Each directory is a layer, and uses only those above it in this list. All of them use
+//! `limits.rs` and `levels.rs`.
+//!
+//! | layer | content | a change belongs here if it |
+//! |---|---|---|
+//! | `values` | claims, allocations, specs and other plain data | adds a field |
+//! | `state` | the [`State`], with its workers, its queue and its indexes | adds an index or a query |
+//! | `command` | each [`Command`], its validation and its results | adds a command, or a check that needs no state |
+//! | `placement` | the search for a worker, ports and GPUs | changes which resources a claim gets |
+//! | `rules` | the effect of each command, in one file for each subject | changes what is granted, refused or freed |
+//! | `snapshot` | the stored form, and the invariants | stores a new part of the state |
+//!
+//! Start with `rules/allocate.rs`, which grants a request, and `rules/release.rs`, which ends an
+//! allocation.
+//!
 //! # Life of an allocation
 //!
 //! 1. A client sends a [`Claim`]: a name, ports and GPUs, and either a worker or a selector.
@@ -66,94 +83,79 @@
 #![deny(clippy::disallowed_types, clippy::disallowed_methods, clippy::float_arithmetic)]
 #![warn(clippy::missing_errors_doc)]
 
-mod access;
-mod accounts;
-mod address;
-mod allocation;
-mod apply;
-mod builder;
-mod certificates;
-mod claim;
 mod command;
-mod counted;
-mod demand;
-mod digest;
-mod fence;
-mod free;
-mod gpu_filter;
-mod holder;
-mod holding;
-mod invariants;
-mod kept;
 mod levels;
 pub mod limits;
-mod links;
-mod name;
-mod outcome;
-mod owner;
-mod place;
-mod ports;
-mod predecessor;
-mod queue;
-mod records;
-mod refusal;
-mod restore;
+mod placement;
 mod rules;
-mod selector;
-mod shortage;
-mod sizing;
-mod slots;
-mod small;
+mod snapshot;
 mod state;
-mod stored;
 #[cfg(any(test, feature = "testing"))]
 mod testing;
 #[cfg(test)]
 mod tests;
-mod time;
-mod worker;
+mod values;
 
-pub use access::{AccessToken, AccessTokens, JOIN_TOKENS, TokenHash, WORKER_JOIN_TOKENS};
-pub use address::Site;
-pub use allocation::*;
-pub use apply::{EntryBudget, apply, settle};
-pub use builder::StateBuilder;
-pub use certificates::{CertificateRecord, Certificates, RecordKey};
-pub use claim::*;
-pub use command::{Command, Growth, Lane, Properties};
-pub use counted::Counted;
-pub use demand::Demand;
-pub use digest::{Digest, digest};
-pub use fence::{Fence, Fingerprint};
-pub use gpu_filter::{GpuFilter, GpuKind};
-pub use holder::{Holder, Runner, SubmittedJob};
-pub use invariants::check_invariants;
-pub use levels::*;
-pub use links::{GpuLinks, Link};
-pub use name::*;
-pub use outcome::{Applied, Event, Events, Granted, Outcome};
-pub use place::{Explanation, Place, explain, placement_order};
-pub use ports::{PastPortState, Pool, PoolRecord, PortUnavailable, Quarantine, Source};
-pub use predecessor::{Predecessor, PredecessorNode};
-pub use queue::{
-    Busy, Departure, Excess, Limit, Owner, QueueRecord, Quota, Rank, Request, Reservation, Scan,
-    Standing, Status, Terms, Usage, WaitReason,
-};
-pub use records::{Header, LeaseRecord, Record, WorkerRecord};
-pub use refusal::Refusal;
-pub use restore::RESTORE_GAP;
-pub use rules::access::Target;
-pub use rules::change::{Actor, Origin};
-pub use rules::cluster::Checkpoint;
-pub use rules::quarantines::SuspectGpu;
-pub use rules::release::{Authority, ReclaimReason, StopKind};
-pub use selector::{Selector, Term, Values};
-pub use shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
-pub use sizing::Sizing;
-pub use slots::Kept;
-pub use small::{SmallList, SmallMap};
+pub use command::Command;
+pub use command::arguments::{Actor, Authority, Checkpoint, ReclaimReason, StopKind, SuspectGpu};
+pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
+pub use command::properties::{Growth, Lane, Properties, Target};
+pub use command::refusal::Refusal;
+pub use command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
+pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, SERVICES_LEVEL, USER_TIME_LIMITS_LEVEL};
+pub use placement::explain::{Explanation, explain};
+pub use placement::gang::placement_order;
+pub use rules::apply::{EntryBudget, apply, settle};
+pub use rules::change::Origin;
+pub use rules::queue::wait_reason::{Busy, WaitReason};
+pub use snapshot::builder::StateBuilder;
+pub use snapshot::invariants::check_invariants;
+pub use snapshot::queue::QueueRecord;
+pub use snapshot::records::{Header, LeaseRecord, Record, WorkerRecord, digest};
+pub use snapshot::restore::RESTORE_GAP;
 pub use state::State;
+pub use state::access_tokens::{
+    AccessToken, AccessTokens, JOIN_TOKENS, TokenHash, WORKER_JOIN_TOKENS,
+};
+pub use state::addresses::Site;
+pub use state::certificates::{CertificateRecord, Certificates, RecordKey};
+pub use state::demand::Demand;
+pub use state::fence::{Fence, Fingerprint};
+pub use state::port_pool::{PastPortState, Pool, PoolRecord, PortUnavailable, Quarantine, Source};
+pub use state::port_states::Kept;
+pub use state::queue::scans::Scan;
+pub use state::worker::{Gpu, HeldAmounts, Worker, WorkerPhase};
 #[cfg(any(test, feature = "testing"))]
 pub use testing::{make, promises};
-pub use time::{Clock, TimeLimit};
-pub use worker::*;
+pub use values::allocation::{
+    Allocation, Cause, ChangeKind, HeldGpu, HeldPort, HeldPorts, LastChange, Lease, Phase,
+    ReleaseReason, Replacement, Stop, StopCause, Tombstone,
+};
+pub use values::claim::{
+    Claim, ClaimList, Exclusions, GpuChoice, GpuRequest, Placement, Policy, PortRequest,
+    PortRequests, Ports,
+};
+pub use values::clock::{Clock, TimeLimit};
+pub use values::collections::{SmallList, SmallMap};
+pub use values::counted_resources::Counted;
+pub use values::digest::Digest;
+pub use values::gpu_filter::{GpuFilter, GpuKind};
+pub use values::gpu_links::{GpuLinks, Link};
+pub use values::holder::{Holder, Runner, SubmittedJob};
+pub use values::invalid::{Invalid, check_count, check_text};
+pub use values::liveness::{Handle, Liveness};
+pub use values::names::{
+    InstanceName, LabelKey, LabelValue, Labels, Leader, LeaseId, Millis, Port, PortName, RangeName,
+    Revision, Token, Uid, WorkerName,
+};
+pub use values::owner::Owner;
+pub use values::place::Place;
+pub use values::predecessor::{Predecessor, PredecessorNode};
+pub use values::quota::{Excess, Limit, Quota, Usage};
+pub use values::request::{Departure, Rank, Request, Reservation, Standing, Status, Terms};
+pub use values::selector::{Selector, Term, Values};
+pub use values::sizing::Sizing;
+pub use values::worker_spec::{
+    GPU_OVERHEAD_BYTES, GpuShare, GpuSpec, RangeSpec, Specs, WorkerIdentity, WorkerPatch,
+    WorkerSpec,
+};

@@ -1,8 +1,8 @@
 //! All limits on the values and sizes that the table accepts.
 //!
-//! A value at its limit is accepted. A higher one is refused with an [`Invalid`](super::Invalid),
+//! A value at its limit is accepted. A higher one is refused with an [`Invalid`](crate::Invalid),
 //! which contains the field, the value and the limit. If a new limit changes the result of `apply`,
-//! it needs a new feature level (see [`State::feature_level`](super::State)), because all replicas
+//! it needs a new feature level (see [`State::feature_level`](crate::State)), because all replicas
 //! must apply the same limits.
 
 /// Longest name of an instance or a worker, in bytes. Names are ASCII.

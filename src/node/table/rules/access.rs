@@ -20,30 +20,16 @@ use std::sync::Arc;
 use portwarden_identity::{Principal, Role};
 
 use super::change::{Change, check_room};
-use crate::access::{AccessToken, TokenHash};
-use crate::allocation::{Allocation, Lease};
-use crate::claim::{Claim, Placement};
+use crate::command::outcome::{Event, Outcome};
+use crate::command::properties::Target;
+use crate::command::refusal::Refusal;
 use crate::limits::ACCESS_TOKENS_MAX;
-use crate::name::{InstanceName, LeaseId, Millis, Uid, WorkerName};
-use crate::outcome::{Event, Outcome};
-use crate::queue::Request;
-use crate::refusal::Refusal;
 use crate::state::State;
-
-/// The objects that a command changes, as far as the scope of its caller restricts them.
-#[derive(Debug, Clone, Copy)]
-pub enum Target<'a> {
-    /// The names, leases and workers of these claims, and the lease on which they wait.
-    Claims(&'a [Arc<Claim>], Option<LeaseId>),
-    /// The instances with these names.
-    Uids(&'a [(InstanceName, Uid)]),
-    /// An instance, and the lease to which it moves.
-    Instance(&'a InstanceName, Option<LeaseId>),
-    Worker(&'a WorkerName),
-    Lease(LeaseId),
-    /// No object that a scope restricts. The role of the caller is sufficient.
-    Cluster,
-}
+use crate::state::access_tokens::{AccessToken, TokenHash};
+use crate::values::allocation::Lease;
+use crate::values::claim::{Claim, Placement};
+use crate::values::names::{InstanceName, LeaseId, Millis, WorkerName};
+use crate::values::request::Request;
 
 /// Refuses a target that is outside the scope of the caller.
 pub(crate) fn check_access(
@@ -214,12 +200,6 @@ impl State {
             Some(owner) => *owner == caller.name || caller.role.allows(Role::Operator),
             None => !caller.is_limited_to_own(),
         }
-    }
-}
-
-impl Allocation {
-    pub fn is_owned_by(&self, caller: &Principal) -> bool {
-        self.granted_by.as_ref() == Some(&caller.name)
     }
 }
 

@@ -21,15 +21,15 @@
 use std::sync::Arc;
 
 use super::allocate::Grantee;
-use super::allocations::check_handle;
 use super::change::Change;
-use crate::allocation::Allocation;
-use crate::claim::{Claim, Placement, Ports};
-use crate::name::Invalid;
-use crate::place::place;
-use crate::ports::Source;
-use crate::refusal::Refusal;
-use crate::worker::{Worker, WorkerPhase};
+use super::confirm::check_handle;
+use crate::command::refusal::Refusal;
+use crate::placement::worker_search::place;
+use crate::state::port_pool::Source;
+use crate::state::worker::{Worker, WorkerPhase};
+use crate::values::allocation::Allocation;
+use crate::values::claim::{Claim, Placement, Ports};
+use crate::values::invalid::Invalid;
 
 impl Change<'_> {
     /// Grants a claim that adopts an instance.

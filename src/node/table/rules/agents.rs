@@ -13,11 +13,11 @@
 use portwarden_identity::Role;
 
 use super::change::{Change, check_room};
-use crate::address::is_plain;
+use crate::command::refusal::Refusal;
 use crate::limits::OPERATOR_LABELS_MAX;
-use crate::name::{LabelKey, WorkerName};
-use crate::refusal::Refusal;
-use crate::worker::WorkerSpec;
+use crate::state::addresses::is_plain;
+use crate::values::names::{LabelKey, WorkerName};
+use crate::values::worker_spec::WorkerSpec;
 
 impl Change<'_> {
     /// Checks the spec that an agent sends for its worker, and adds the labels of operators to it.

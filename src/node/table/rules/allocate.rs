@@ -4,25 +4,28 @@
 //! places all of its claims. `commit` then changes the table, and cannot fail. So a gang is atomic
 //! without a rollback.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use portwarden_planted::{self as planted, Bug};
 
 use super::access::may_change;
 use super::change::{Change, PORTS_PER_UNIT};
-use crate::accounts::Cap;
-use crate::allocation::{Allocation, Phase};
-use crate::claim::Claim;
-use crate::holder::Holder;
-use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
-use crate::name::{Invalid, Millis, Revision, Token, check_count};
-use crate::outcome::{Event, Granted, Outcome};
-use crate::place::{Budget, Place, Plan};
-use crate::queue::{Owner, QueueSearch, Rank, Terms};
-use crate::refusal::Refusal;
+use crate::command::outcome::{Event, Granted, Outcome};
+use crate::command::refusal::Refusal;
+use crate::limits::ALLOCATIONS_MAX;
+use crate::placement::budget::Budget;
+use crate::placement::gang::Plan;
+use crate::placement::queue_search::QueueSearch;
 use crate::state::State;
-use crate::worker::{Worker, WorkerPhase};
+use crate::state::accounts::Cap;
+use crate::state::worker::{Worker, WorkerPhase};
+use crate::values::allocation::{Allocation, Phase};
+use crate::values::claim::Claim;
+use crate::values::holder::Holder;
+use crate::values::names::{Millis, Revision, Token};
+use crate::values::owner::Owner;
+use crate::values::place::Place;
+use crate::values::request::{Rank, Terms};
 
 /// The sender of a request, and the rank that the request has or would have in the queue.
 pub(crate) struct Grantee {
@@ -287,7 +290,7 @@ impl Change<'_> {
     /// Refuses a claim that may be a late copy of a request whose allocation has already ended (see
     /// [`Fence`]). If one claim of a gang is refused, the whole gang is.
     ///
-    /// [`Fence`]: crate::fence::Fence
+    /// [`Fence`]: crate::Fence
     fn check_uids(&self, claims: &[Arc<Claim>], known: Revision) -> Result<(), Refusal> {
         let fence = &self.state.fence;
         let too_old = known != Revision(0) && known < fence.evicted();
@@ -385,35 +388,4 @@ impl Change<'_> {
 
 fn name_taken(holder: &Arc<Allocation>, difference: &'static str) -> Refusal {
     Refusal::NameTaken { name: holder.name().clone(), holder: holder.clone(), difference }
-}
-
-/// Checks the limits of a request and of each of its claims.
-pub(crate) fn check_claims(claims: &[Arc<Claim>], confirm_within: Millis) -> Result<(), Invalid> {
-    Millis::span("confirm_within", confirm_within.0)?;
-    if claims.is_empty() || claims.len() > CLAIMS_MAX {
-        let limit = format!("1 to {CLAIMS_MAX} claims");
-        return Err(Invalid::new("claims", claims.len(), limit));
-    }
-
-    let mut names = BTreeSet::new();
-    let mut slots = BTreeSet::new();
-    let mut ports: u32 = 0;
-    for (i, claim) in claims.iter().enumerate() {
-        claim.validate().map_err(|e| e.within(format!("claims[{i}]")))?;
-        if claim.adopt.is_some() && claims.len() > 1 {
-            return Err(Invalid::new("claims", claims.len(), "1 if a claim adopts"));
-        }
-        if claims.len() > 1 && !names.insert(&claim.name) {
-            let limit = "unique in the request";
-            return Err(Invalid::new(format!("claims[{i}].name"), &claim.name, limit));
-        }
-        if let Some(slot) = &claim.slot
-            && !slots.insert(slot)
-        {
-            return Err(Invalid::new(format!("claims[{i}].slot"), slot, "unique in the request"));
-        }
-        ports += claim.ports.iter().map(|request| request.ports.count()).sum::<u32>();
-    }
-
-    check_count("claims.ports", ports as usize, PORTS_PER_ALLOCATE_MAX)
 }

@@ -13,12 +13,13 @@
 use std::sync::Arc;
 
 use super::change::{Change, check_room};
-use crate::certificates::{CertificateRecord, RecordKey};
-use crate::limits::{ADDRESS_MAX_BYTES, CERTIFICATES_MAX, NAME_MAX_BYTES};
-use crate::name::{Invalid, WorkerName, check_text};
-use crate::outcome::{Event, Outcome};
-use crate::refusal::Refusal;
-use crate::worker::{Worker, WorkerPhase};
+use crate::command::outcome::{Event, Outcome};
+use crate::command::refusal::Refusal;
+use crate::limits::CERTIFICATES_MAX;
+use crate::state::certificates::{CertificateRecord, RecordKey};
+use crate::state::worker::{Worker, WorkerPhase};
+use crate::values::invalid::Invalid;
+use crate::values::names::WorkerName;
 
 impl Change<'_> {
     /// Records the certificates of machines. A retry changes nothing.
@@ -128,18 +129,4 @@ impl Change<'_> {
             let _ = self.revoke_certificates(&record.name);
         }
     }
-}
-
-pub(crate) fn check_records(records: &[CertificateRecord]) -> Result<(), Invalid> {
-    records.iter().try_for_each(|record| {
-        check_name(&record.name)?;
-        check_text("host", &record.host, ADDRESS_MAX_BYTES)
-    })
-}
-
-pub(crate) fn check_name(name: &str) -> Result<(), Invalid> {
-    if name.is_empty() {
-        return Err(Invalid::new("name", "", "the name in a certificate"));
-    }
-    check_text("name", name, NAME_MAX_BYTES)
 }

@@ -3,17 +3,16 @@
 
 use std::sync::Arc;
 
-use bincode::{BorrowDecode, Encode};
 use portwarden_identity::{Principal, Role};
 
-use crate::allocation::Allocation;
+use crate::command::outcome::{Event, Events, Outcome};
+use crate::command::refusal::Refusal;
 use crate::limits::OPERATOR_RESERVE_DIVISOR;
-use crate::name::{InstanceName, Leader, Millis, Revision, Token, WorkerName};
-use crate::outcome::{Event, Events, Outcome};
-use crate::place::Budget;
-use crate::refusal::Refusal;
+use crate::placement::budget::Budget;
 use crate::state::State;
-use crate::worker::Worker;
+use crate::state::worker::Worker;
+use crate::values::allocation::Allocation;
+use crate::values::names::{InstanceName, Leader, Millis, Revision, Token, WorkerName};
 
 /// The origin of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -26,25 +25,6 @@ pub struct Origin {
     /// The caller that sent the command. `None` if the leader originated it, or if the node did not
     /// identify its callers.
     pub caller: Option<Arc<Principal>>,
-}
-
-/// The origin of a command that both an operator and the leader can propose.
-///
-/// A leader bases its commands on timers and agent reports that only it has. So the table refuses
-/// them if another leader wrote the log entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
-pub enum Actor {
-    Operator,
-    Leader(Leader),
-}
-
-impl Actor {
-    pub(crate) fn leader(self) -> Option<Leader> {
-        match self {
-            Actor::Operator => None,
-            Actor::Leader(leader) => Some(leader),
-        }
-    }
 }
 
 /// The command that is being applied. Every change of the table adds an event.

@@ -1,32 +1,11 @@
 //! Rules for the cluster as a whole: its feature level, its size, and the comparison of its
 //! replicas.
 
-use bincode::{BorrowDecode, Encode};
-
 use super::change::Change;
-use crate::digest::Digest;
+use crate::command::outcome::{Event, Outcome};
+use crate::command::refusal::Refusal;
 use crate::levels::FEATURE_LEVEL;
-use crate::name::Revision;
-use crate::outcome::{Event, Outcome};
-use crate::refusal::Refusal;
-use crate::sizing::Sizing;
-
-/// A step in the comparison of the replicas' tables. `Take` comes first, and `Compare` later in the
-/// log.
-///
-/// Computing a digest takes time proportional to the size of the table, and `apply` must stay fast.
-/// So each replica computes its digest in the background, from a clone, and the comparison is a
-/// command of its own. A replica with a different digest stops. The [`Outcome`] does not mention
-/// this, because it must be the same on all replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
-pub enum Checkpoint {
-    /// Every replica takes the digest of its table at this position of the log.
-    Take,
-    /// The digest that most replicas computed at an earlier `Take`, which was command number
-    /// `command` (from 0) of log entry `entry`. A replica with another digest at that position
-    /// stops.
-    Compare { entry: u64, command: u32, revision: Revision, digest: Digest },
-}
+use crate::values::sizing::Sizing;
 
 impl Change<'_> {
     pub(crate) fn set_feature_level(&mut self, asked: u32) -> Result<Outcome, Refusal> {

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::change::Change;
-use crate::accounts::Cap;
-use crate::allocation::{Cause, Lease};
+use crate::command::outcome::{Event, Outcome};
+use crate::command::refusal::Refusal;
 use crate::limits::{LEASE_ALLOCATIONS_MAX, LEASES_MAX};
-use crate::name::{LeaseId, Millis};
-use crate::outcome::{Event, Outcome};
-use crate::queue::Departure;
-use crate::refusal::Refusal;
+use crate::state::accounts::Cap;
+use crate::values::allocation::{Cause, Lease};
+use crate::values::names::{LeaseId, Millis};
+use crate::values::request::Departure;
 
 impl Change<'_> {
     pub(crate) fn grant_lease(&mut self, ttl: Millis) -> Result<Outcome, Refusal> {

@@ -7,16 +7,22 @@
 //! result. An allocation keeps its claim and its last change, and the methods compare the command
 //! with them.
 
-pub(crate) mod access;
+mod access;
+mod accounts;
 mod adopt;
-pub(crate) mod agents;
-pub(crate) mod allocate;
-pub(crate) mod allocations;
-pub(crate) mod certificates;
+mod agents;
+mod allocate;
+pub(crate) mod apply;
+mod certificates;
 pub(crate) mod change;
 pub(crate) mod cluster;
-pub(crate) mod leases;
-pub(crate) mod quarantines;
-pub(crate) mod release;
+mod confirm;
+mod leases;
+mod port_conflicts;
+mod quarantines;
+pub(crate) mod queue;
+mod quotas;
+mod release;
 mod replicas;
-pub(crate) mod workers;
+mod time_limits;
+mod workers;

@@ -3,27 +3,14 @@
 
 use std::sync::Arc;
 
-use bincode::{BorrowDecode, Encode};
-
-use super::change::{Actor, Change};
-use crate::limits::{
-    GPU_INDEX_MAX, GPU_TEXT_MAX_BYTES, GPUS_PER_WORKER_MAX, QUARANTINE_PORTS_MAX, REASON_MAX_BYTES,
-};
-use crate::name::{Invalid, Port, Revision, WorkerName, check_text};
-use crate::outcome::Outcome;
-use crate::ports::{PortUnavailable, Quarantine, Source};
-use crate::refusal::Refusal;
-use crate::worker::Worker;
-
-/// A GPU to quarantine.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
-pub struct SuspectGpu {
-    pub index: u32,
-    /// The UUID of the GPU that had the problem. If another GPU has taken its index since, that one
-    /// is not quarantined. `None` means whichever GPU has this index.
-    pub uuid: Option<String>,
-    pub reason: String,
-}
+use super::change::Change;
+use crate::command::arguments::{Actor, SuspectGpu};
+use crate::command::outcome::Outcome;
+use crate::command::refusal::Refusal;
+use crate::state::port_pool::{PortUnavailable, Quarantine, Source};
+use crate::state::worker::Worker;
+use crate::values::invalid::Invalid;
+use crate::values::names::{Port, Revision, WorkerName};
 
 impl Change<'_> {
     /// Quarantines ports. An operator's request fails if a port is held or reserved. The leader's
@@ -211,34 +198,4 @@ fn no_gpu(worker: &WorkerName, index: u32) -> Refusal {
 
 fn not_free(worker: &WorkerName, port: Port, taken: PortUnavailable) -> Refusal {
     Refusal::PortNotFree { worker: worker.clone(), port, taken }
-}
-
-pub(crate) fn check_port_count(ports: &[Port]) -> Result<(), Invalid> {
-    match ports.len() {
-        1..=QUARANTINE_PORTS_MAX => Ok(()),
-        n => Err(Invalid::new("ports", n, format!("1 to {QUARANTINE_PORTS_MAX} ports"))),
-    }
-}
-
-pub(crate) fn check_suspect_gpus(gpus: &[SuspectGpu]) -> Result<(), Invalid> {
-    check_gpu_indexes(gpus.iter().map(|gpu| gpu.index))?;
-    gpus.iter().enumerate().try_for_each(|(i, SuspectGpu { uuid, reason, .. })| {
-        let uuid = uuid.as_deref().unwrap_or_default();
-        check_text(&format!("gpus[{i}].uuid"), uuid, GPU_TEXT_MAX_BYTES)?;
-        check_text("reason", reason, REASON_MAX_BYTES)
-    })
-}
-
-pub(crate) fn check_gpu_indexes(
-    indexes: impl ExactSizeIterator<Item = u32>,
-) -> Result<(), Invalid> {
-    if !(1..=GPUS_PER_WORKER_MAX).contains(&indexes.len()) {
-        let limit = format!("1 to {GPUS_PER_WORKER_MAX} GPUs");
-        return Err(Invalid::new("gpus", indexes.len(), limit));
-    }
-    let mut indexes = indexes;
-    match indexes.find(|index| *index > GPU_INDEX_MAX) {
-        Some(index) => Err(Invalid::new("gpus.index", index, format!("0 to {GPU_INDEX_MAX}"))),
-        None => Ok(()),
-    }
 }

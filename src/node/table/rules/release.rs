@@ -3,91 +3,24 @@
 
 use std::sync::Arc;
 
-use bincode::{BorrowDecode, Encode};
 use portwarden_planted::{self as planted, Bug};
 
 use super::change::{Change, check_holder, check_token};
-use crate::allocation::{
+use crate::command::arguments::{
+    Authority, InstanceReport, ReclaimReason, ReleaseFacts, Releaser, StopKind,
+};
+use crate::command::outcome::{Event, Outcome};
+use crate::command::refusal::Refusal;
+use crate::limits::GRACE_DEFAULT_MS;
+use crate::state::worker::{Worker, WorkerPhase};
+use crate::values::allocation::{
     Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
 };
-use crate::claim::Claim;
-use crate::holder::Holder;
-use crate::limits::GRACE_DEFAULT_MS;
-use crate::name::{InstanceName, Millis, Revision, Token};
-use crate::outcome::{Event, Outcome};
-use crate::queue::Departure;
-use crate::refusal::Refusal;
-use crate::worker::{Worker, WorkerIdentity, WorkerPhase};
-
-/// The authority for a release.
-///
-/// A GPU must not get a new holder while the last one still runs. So an allocation with GPUs or
-/// host memory lingers until the worker's agent has seen its instance end, unless the release
-/// states that it has ended (decision 22).
-#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
-pub enum Authority {
-    /// The holder is done with the allocation. If that has a handle, the instance may still run.
-    Holder(Token),
-    /// An operator overrides the holder. The table keeps the reason in a tombstone.
-    Operator { reason: String },
-    /// Like `Holder`, and the holder has checked that the ports are closed. They need no check by
-    /// the agent.
-    HolderSawClosed(Token),
-    /// A caller with the token gives the allocation up, although the instance may still run.
-    HolderMayRun(Token),
-    /// An operator overrides the holder, and reports that the instance has ended.
-    OperatorSawEnded { reason: String },
-    /// Like `HolderSawEnded`, with the exit code of the instance for the history.
-    HolderSawExit { token: Token, closed: bool, code: i32 },
-    /// The holder reports that the instance has ended. With `closed`, it has also checked that the
-    /// ports are closed.
-    HolderSawEnded { token: Token, closed: bool },
-}
-
-impl Authority {
-    /// Whether the release overrides the holder, and so needs no token.
-    pub fn is_forced(&self) -> bool {
-        matches!(self.facts().by, Releaser::Operator { .. })
-    }
-
-    /// The one place that translates the stored variants for the rules of a release.
-    fn facts(&self) -> ReleaseFacts<'_> {
-        use InstanceReport::{Ended, MayRun, Unstated};
-        use Releaser::{Holder, Operator};
-
-        let (by, instance, ports_closed) = match self {
-            Self::Holder(token) => (Holder(*token), Unstated, false),
-            Self::HolderSawClosed(token) => (Holder(*token), Unstated, true),
-            Self::HolderMayRun(token) => (Holder(*token), MayRun, false),
-            Self::HolderSawEnded { token, closed } | Self::HolderSawExit { token, closed, .. } => {
-                (Holder(*token), Ended, *closed)
-            }
-            Self::Operator { reason } => (Operator { reason }, MayRun, false),
-            Self::OperatorSawEnded { reason } => (Operator { reason }, Ended, false),
-        };
-        ReleaseFacts { by, instance, ports_closed }
-    }
-}
-
-/// The three facts that an [`Authority`] states.
-struct ReleaseFacts<'a> {
-    by: Releaser<'a>,
-    instance: InstanceReport,
-    /// The holder has checked that the ports are closed.
-    ports_closed: bool,
-}
-
-enum Releaser<'a> {
-    Holder(Token),
-    Operator { reason: &'a str },
-}
-
-/// The state of the instance, according to the caller of a release.
-enum InstanceReport {
-    Ended,
-    MayRun,
-    Unstated,
-}
+use crate::values::claim::Claim;
+use crate::values::holder::Holder;
+use crate::values::names::{InstanceName, Millis, Revision, Token};
+use crate::values::request::Departure;
+use crate::values::worker_spec::WorkerIdentity;
 
 impl ReleaseFacts<'_> {
     /// A holder needs the allocation's token, and an operator needs none. Returns the reason to
@@ -122,28 +55,6 @@ impl ReleaseFacts<'_> {
             Releaser::Operator { reason } => (StopCause::Forced, reason),
         }
     }
-}
-
-/// The reason why the leader takes an allocation back.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
-pub enum ReclaimReason {
-    /// The holder did not confirm the allocation in time. The instance may still run, so on a
-    /// worker with an agent the allocation becomes `Lingering` instead of being freed.
-    Unconfirmed,
-    /// The worker's agent has seen that the instance has ended. `identity` is the worker's identity
-    /// at that time, and `seen` is the table revision that the agent had when it took its sample.
-    Gone { identity: WorkerIdentity, seen: Revision, reason: String },
-}
-
-/// The meaning of a [`Command::Stop`](crate::Command).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, BorrowDecode)]
-pub enum StopKind {
-    #[default]
-    Instance,
-    /// For a job of an array, the table also refuses all further claims of that array.
-    Array,
-    /// The instance must leave its worker, and can start again. A waiting request stays.
-    Evict,
 }
 
 impl Change<'_> {

@@ -27,16 +27,18 @@ use std::sync::Arc;
 
 use portwarden_planted::{self as planted, Bug};
 
-use super::access::{Target, check_access};
-use super::allocations::{check_not_on_other_lease, lingers};
+use super::access::check_access;
 use super::change::Change;
-use crate::allocation::{Allocation, ChangeKind, LastChange, Phase, StopCause};
-use crate::claim::Claim;
-use crate::holder::Holder;
+use super::confirm::{check_not_on_other_lease, lingers};
+use crate::command::outcome::Outcome;
+use crate::command::properties::Target;
+use crate::command::refusal::Refusal;
 use crate::levels::SERVICES_LEVEL;
-use crate::name::{InstanceName, Invalid, LeaseId, Token};
-use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::values::allocation::{Allocation, ChangeKind, LastChange, Phase, StopCause};
+use crate::values::claim::Claim;
+use crate::values::holder::Holder;
+use crate::values::invalid::Invalid;
+use crate::values::names::{InstanceName, LeaseId, Token};
 
 impl Change<'_> {
     /// Moves an allocation to the lease of a new holder, and gives it a new token.

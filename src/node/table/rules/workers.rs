@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
-use super::change::{Actor, Change, PORTS_PER_UNIT, check_room};
-use crate::allocation::{Allocation, Cause, Phase, ReleaseReason};
+use super::change::{Change, PORTS_PER_UNIT, check_room};
+use crate::command::arguments::Actor;
+use crate::command::outcome::{Event, Outcome};
+use crate::command::refusal::Refusal;
 use crate::levels::SERVICES_LEVEL;
 use crate::limits::WORKERS_MAX;
-use crate::name::{Invalid, WorkerName};
-use crate::outcome::{Event, Outcome};
-use crate::refusal::Refusal;
-use crate::state::uuids;
-use crate::worker::{GpuSpec, Worker, WorkerPatch, WorkerPhase, WorkerSpec};
+use crate::state::worker::{Worker, WorkerPhase};
+use crate::values::allocation::{Allocation, Cause, Phase, ReleaseReason};
+use crate::values::invalid::Invalid;
+use crate::values::names::WorkerName;
+use crate::values::worker_spec::{GpuSpec, WorkerPatch, WorkerSpec, uuids};
 
 impl Change<'_> {
     pub(crate) fn register(
@@ -288,19 +290,6 @@ impl Worker {
         let worker = self.name.clone();
         let count = self.allocations.len() as u64;
         Err(Refusal::WorkerInUse { worker, count, example: example.clone() })
-    }
-}
-
-/// Checks that the actor may set this phase. An operator cannot set `Lost`, and the leader cannot
-/// set `Cordoned` or `Draining`. No command sets `Unverified`; only a restore from a backup does.
-pub(crate) fn check_phase_change(by: Actor, phase: WorkerPhase) -> Result<(), Invalid> {
-    use WorkerPhase::{Cordoned, Draining, Lost, Ready};
-    match (by, phase) {
-        (Actor::Operator, Ready | Cordoned | Draining) | (Actor::Leader(_), Ready | Lost) => Ok(()),
-        (Actor::Operator, _) => {
-            Err(Invalid::new("phase", phase.name(), "READY, CORDONED or DRAINING"))
-        }
-        (Actor::Leader(_), _) => Err(Invalid::new("phase", phase.name(), "READY or LOST")),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests of placement: the choice of a worker for a claim with a selector.
 
 use super::*;
-use crate::state::STALE_SCOPES_MAX;
+use crate::state::indexes::STALE_SCOPES_MAX;
 
 /// A table with the workers `w0`, `w1` and so on, which have these numbers of ports. For example,
 /// `w1` has the labels `n=1` and `parity=odd`.

@@ -1,0 +1,202 @@
+//! The expected ends of holders, which decide where a head reserves, and who may use its reserved
+//! GPUs meanwhile (decision 31).
+//!
+//! # Example
+//!
+//! `big` needs four GPUs and has waited for 2 hours, so its *horizon* is the minimum of one hour.
+//! Each worker has three free GPUs, and one holder:
+//!
+//! ```text
+//! worker  holder    age     remaining  expected to end within the horizon?
+//! w1      service   3 days  unknown    no: it has run for long, so it will probably continue
+//! w2      train     5 h     9 days     no: users declare the maximum,
+//!                                      so a late end is no information
+//! w3      eval      5 h     40 min     yes
+//! ```
+//!
+//! `big` reserves `w3`, and other jobs keep using `w1` and `w2`. A job with a time limit of up to
+//! 40 minutes may *backfill* the free GPUs of `w3`, because it ends before `eval`.
+
+use std::cell::LazyCell;
+
+use itertools::Itertools as _;
+
+use super::budget::Budget;
+use crate::state::State;
+use crate::values::allocation::Allocation;
+use crate::values::counted_resources::Counted;
+use crate::values::names::{InstanceName, Millis};
+use crate::values::place::Resources;
+use crate::values::request::Request;
+
+const HORIZON_MIN: Millis = Millis(3_600_000);
+/// The horizon of a head grows by one part in this many of its wait.
+const WAIT_DIVISOR: u64 = 8;
+/// The time for which backfilling expects a holder without a time limit to continue.
+const UNKNOWN_REMAINING: Millis = Millis(900_000);
+/// The steps to find a holder by its name, and to examine it.
+pub(super) const EXAMINE_HOLDER_STEPS: u64 = 5;
+
+/// The conditions under which later requests may use the resources that a head without victims has
+/// reserved.
+#[derive(Clone, Copy)]
+pub(crate) struct Loan {
+    /// The longest time limit with which a request may backfill.
+    pub backfill_window: Millis,
+    /// The reservation is behind old holders, and exists only because of the head's priority. So
+    /// requests of the same priority may ignore it.
+    pub binds_only_lower: bool,
+}
+
+impl State {
+    /// An eighth of the head's wait. Unlike the horizon, it has no minimum. It decides whether a
+    /// reservation moves.
+    pub(crate) fn short_horizon(&self, head: &Request) -> Millis {
+        Millis(self.clock.now.since(head.arrived_clock).0 / WAIT_DIVISOR)
+    }
+
+    fn horizon(&self, head: &Request) -> Millis {
+        self.short_horizon(head).max(HORIZON_MIN)
+    }
+
+    pub(crate) fn is_expected_to_end(&self, held: &Allocation, within: Millis) -> bool {
+        let is_young = self.clock.now.since(held.granted_clock) < within;
+        let ends = self.remaining(held).is_some_and(|remaining| remaining <= within);
+        !held.overdue && (is_young || ends || held.preemptible.is_some() || held.is_leaving())
+    }
+
+    /// Whether the head may reserve resources of this holder. Idle ports cost little, so the
+    /// holder's age matters only to a head that wants GPUs or CPUs.
+    pub(crate) fn may_wait_for(&self, head: &Request, held: &Allocation) -> bool {
+        let always = !head.computes() || head.priority > held.priority.min(0);
+        !held.overdue && (always || self.is_expected_to_end(held, self.horizon(head)))
+    }
+
+    /// The holders that keep the head from its reserved places after all others have ended. A
+    /// holder of a share is no obstacle if the GPU has room for both.
+    pub(crate) fn obstacles(
+        &self,
+        head: &Request,
+        stays: impl Fn(&Allocation) -> bool,
+    ) -> Vec<&Allocation> {
+        let staying =
+            |name: &InstanceName| self.allocation(name).map(|h| &**h).filter(|h| stays(h));
+        let mut found = Vec::new();
+
+        // Several claims can want the same GPU or counted resource. Only the largest of them has to
+        // be checked.
+        for worker in head.reserved_workers().filter_map(|name| self.worker(name)) {
+            let (claims, places): (Vec<_>, Vec<_>) = head.reserved_on(&worker.name).unzip();
+            for gpu in &worker.gpus {
+                let wanted =
+                    places.iter().flat_map(|at| &at.gpus).filter(|share| share.index == gpu.index);
+                let Some(wanted) = wanted.max_by_key(|share| (share.exclusive, share.memory_bytes))
+                else {
+                    continue;
+                };
+
+                let holders =
+                    gpu.holders().filter_map(|(name, share)| Some((staying(name)?, share)));
+                let holders = holders.collect_vec();
+                let taken: u64 = holders.iter().map(|(_, share)| gpu.taken_bytes(*share)).sum();
+                if wanted.exclusive || taken + wanted.memory_bytes > gpu.shareable_bytes() {
+                    found.extend(holders.into_iter().map(|(held, _)| held));
+                }
+            }
+
+            let ports = places.iter().flat_map(|at| &at.ports).map(|port| port.number);
+            found.extend(ports.filter_map(|port| staying(worker.pool_of(port)?.holder(port)?)));
+
+            for kind in Counted::ALL {
+                let lacking = claims.iter().filter(|claim| worker.lacking(claim).contains(&kind));
+                let Some(claim) = lacking.max_by_key(|claim| worker.need_of(claim, kind)) else {
+                    continue;
+                };
+
+                let holders = worker.allocations.keys().filter_map(staying);
+                let holders = holders
+                    .filter(|held| worker.competes_for(kind, claim, &held.claim))
+                    .collect_vec();
+                let taken: u64 = holders.iter().map(|held| worker.need_of(&held.claim, kind)).sum();
+                if taken + worker.need_of(claim, kind) > worker.spec.total(kind) {
+                    found.extend(holders);
+                }
+            }
+        }
+
+        found
+    }
+
+    /// An estimate of the steps to examine the expected ends of the head's obstacles.
+    pub(crate) fn obstacle_steps(&self, head: &Request) -> u64 {
+        let workers = head.reserved_workers().filter_map(|name| self.worker(name));
+        let holders = workers.map(|worker| worker.allocations.len() as u64);
+        if head.computes() && !head.has_victims() {
+            EXAMINE_HOLDER_STEPS * holders.sum::<u64>()
+        } else {
+            0
+        }
+    }
+
+    /// Whether all holders in the way of the head's reservation are expected to end within this
+    /// time.
+    pub(crate) fn is_expected_to_start(&self, head: &Request, within: Millis) -> bool {
+        self.obstacles(head, |held| !self.is_expected_to_end(held, within)).is_empty()
+    }
+
+    /// The longest time limit with which a request may use the head's reserved GPUs.
+    pub(crate) fn backfill_window(&self, head: &Request) -> Millis {
+        if head.has_victims() || !head.computes() {
+            return Millis(0);
+        }
+        let counts = |held: &Allocation| {
+            !held.backfilled && held.preemptible.is_none() && !held.is_leaving()
+        };
+        let holders = self.obstacles(head, counts).into_iter();
+        let last = holders.map(|held| self.remaining(held).unwrap_or(UNKNOWN_REMAINING)).max();
+        last.unwrap_or_default().min(self.horizon(head))
+    }
+
+    pub(super) fn loan_of(&self, head: &Request) -> Loan {
+        Loan {
+            backfill_window: self.backfill_window(head),
+            binds_only_lower: head.computes()
+                && !self.is_expected_to_start(head, self.horizon(head)),
+        }
+    }
+
+    /// The heads that have reserved a GPU or a port of this allocation, or lack a counted resource
+    /// that it holds.
+    pub(crate) fn heads_waiting_for<'a>(
+        &'a self,
+        held: &'a Allocation,
+    ) -> impl Iterator<Item = &'a Request> {
+        let heads = self.queue.reserved_on.values(held.worker.clone());
+        let heads = heads.map(|rank| &**self.queue.get(rank.arrived));
+        let overlaps = LazyCell::new(|| Resources::of(held).overlap_test());
+        heads.filter(move |head| {
+            head.reserved_on(&held.worker).any(|(claim, place)| {
+                overlaps(Resources::of_place(place))
+                    || self.worker(&held.worker).is_some_and(|worker| {
+                        worker
+                            .lacking(claim)
+                            .any(|kind| worker.competes_for(kind, claim, &held.claim))
+                    })
+            })
+        })
+    }
+
+    /// The head that limits the remaining time of a backfilled allocation the most, and that limit.
+    pub(crate) fn narrowest_backfill(
+        &self,
+        held: &Allocation,
+        budget: &mut Budget,
+    ) -> Option<(InstanceName, Millis)> {
+        let heads = held.backfilled.then(|| self.heads_waiting_for(held))?;
+        let windows = heads.map(|head| {
+            budget.add_overhead(self.obstacle_steps(head));
+            (head.name().clone(), self.backfill_window(head))
+        });
+        windows.min_by_key(|(_, window)| *window)
+    }
+}

@@ -1,0 +1,251 @@
+//! The command `Dispatch`, which runs the pending scans and serves their heads.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use portwarden_identity::is_user_name;
+use portwarden_planted::{self as planted, Bug};
+
+use crate::command::outcome::{Event, Outcome};
+use crate::limits::ACCOUNT_BACKTRACKING_STEPS_MAX;
+use crate::placement::budget::Budget;
+use crate::placement::queue_search::QueueSearch;
+use crate::rules::allocate::Grantee;
+use crate::rules::change::Change;
+use crate::state::State;
+use crate::state::queue::scans::Scan;
+use crate::values::allocation::Phase;
+use crate::values::names::{Millis, WorkerName};
+use crate::values::place::Place;
+use crate::values::request::{Departure, Rank, Request, Status};
+
+/// The units of work to update the indexes for one head.
+pub(super) const HEAD_WORK: u64 = 8;
+
+impl Change<'_> {
+    /// Runs the pending scans until a head changes, which adds an event. Stopping there gives each
+    /// grant a revision, and therefore a fencing token, of its own.
+    pub(crate) fn dispatch(&mut self) -> Outcome {
+        while self.events.is_empty()
+            && self.work < self.dispatch_work_max
+            && let Some((cursor, scan)) = self.state.queue.scans.pop()
+        {
+            self.work += 1;
+            let Some(rank) = self.state.next_head(&scan, cursor) else { continue };
+            let scans = &mut self.state.queue.scans;
+            if scans.lowest_cursor().is_some_and(|other| other < rank) {
+                scans.schedule(scan, rank);
+                continue;
+            }
+            if !matches!(scan, Scan::Head(_)) {
+                scans.schedule(scan.clone(), rank.successor());
+            }
+            let head = self.state.queue.get(rank.arrived).clone();
+            self.serve(&head, &scan);
+        }
+        Outcome::Dispatched
+    }
+
+    /// Checks a head. If it must still wait, it preempts, reserves, or moves its reservation.
+    fn serve(&mut self, head: &Arc<Request>, scan: &Scan) {
+        let is_of_user = head.requested_by.as_deref().is_some_and(is_user_name);
+        self.budget.backtracking_steps_max =
+            is_of_user.then_some(ACCOUNT_BACKTRACKING_STEPS_MAX * head.claims.len() as u64);
+        let still_waits = self.with_budget(|state, budget| concerns(state, scan, head, budget))
+            && self.check(head, scan.worker());
+        if still_waits && !head.preemptible && !self.preempt(head) {
+            self.reserve(head, scan.worker());
+        }
+    }
+
+    /// Takes the first of these steps that applies to a head: correct its standing, mark it as over
+    /// quota, grant it, or drop a reservation that can no longer be met. Returns true if none
+    /// applies. The search for its place starts at the worker `changed`.
+    fn check(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) -> bool {
+        if self.state.standing_of(head) != head.standing {
+            let head = self.change_head(Request::clone(head));
+            self.state.queue.scans.schedule_head(head.rank());
+            return false;
+        }
+
+        if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.rank()) {
+            let fit = |state: &State, budget: &mut _| {
+                QueueSearch::of(state, head).fit_on_own_gpus(budget)
+            };
+            let limit = (!excess.is_beyond_quota()).then_some(excess.limit);
+            match self.with_budget(fit) {
+                Some(places) => self.grant(head, places),
+                None => self.set_status(head, Status::OverQuota(limit)),
+            }
+            return false;
+        }
+
+        if let Some(places) = self.find_free_places(head, changed) {
+            self.grant(head, places);
+            return false;
+        }
+
+        if matches!(head.status, Status::OverQuota(_))
+            || !self.with_budget(|state, budget| state.can_be_met(head, changed, budget))
+        {
+            // If the head is now the first of its shape, this change schedules it again, and it can
+            // then reserve.
+            self.set_status(head, Status::Waiting);
+            return false;
+        }
+
+        true
+    }
+
+    fn find_free_places(
+        &mut self,
+        head: &Request,
+        changed: Option<&WorkerName>,
+    ) -> Option<Vec<Place>> {
+        if head.claims.iter().any(|claim| claim.has_selector()) {
+            // Fast path: a head usually takes the resources that a release has just freed. The
+            // worker's entry in the index of free capacity is then correct again, without a
+            // refresh.
+            let fit = |state: &State, budget: &mut _| {
+                QueueSearch::of(state, head).fit_on(changed?, budget)
+            };
+            if let Some(places) = self.with_budget(fit) {
+                return Some(places);
+            }
+            self.state.refresh_free_index();
+        }
+        self.with_budget(|state, budget| QueueSearch::of(state, head).fit(changed, budget))
+    }
+
+    pub(super) fn set_status(&mut self, head: &Request, status: Status) {
+        if head.status != status {
+            self.change_head(Request { status, ..head.clone() });
+        }
+    }
+
+    fn change_head(&mut self, head: Request) -> Arc<Request> {
+        let head = self.state.put_head(head);
+        self.state.schedule_quota(&head.owner);
+        self.work += HEAD_WORK;
+        self.events.push(Event::RequestChanged(head.clone()));
+        head
+    }
+
+    /// Returns the request as it is when its line has just had a turn.
+    pub(super) fn after_turn(&self, request: Request) -> Request {
+        Request { turn: self.revision, turn_clock: self.state.clock.now, ..request }
+    }
+
+    fn grant(&mut self, head: &Arc<Request>, places: Vec<Place>) {
+        self.dequeue(head, Departure::Granted);
+        self.use_up_turns(head, &places);
+        let grantee = Grantee {
+            owner: head.owner.clone(),
+            by: head.requested_by.clone(),
+            rank: head.rank(),
+            terms: head.terms(),
+            confirm_within: head.confirm_within,
+            waited: Millis(self.at.0.saturating_sub(head.requested_at.0)),
+        };
+        self.grant_places(&head.claims, places, &grantee);
+    }
+
+    /// Ends the owner's turn after a grant: each of its heads that arrived later and could have
+    /// used the granted resources moves behind the heads of other owners.
+    ///
+    /// - All such lines of the owner move, so an owner gains no turns by varying the shapes of its
+    ///   requests.
+    /// - Other lines stay, so a grant of a T4 does not delay the owner's request for an A100.
+    /// - Heads that arrived before the granted request stay, so an owner's small jobs cannot starve
+    ///   its earlier large one.
+    fn use_up_turns(&mut self, granted: &Request, places: &[Place]) {
+        let queue = &self.state.queue;
+        let now = self.revision;
+        let named_workers = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
+        let heads = named_workers
+            .flat_map(|named| queue.heads_by_owner.values((granted.owner.clone(), named)));
+        let later: BTreeSet<_> = heads.filter(|arrived| *arrived > granted.arrived).collect();
+        for arrived in later {
+            let head = self.state.queue.get(arrived).clone();
+            let competes = (head.priority, head.preemptible)
+                == (granted.priority, granted.preemptible)
+                && head.turn < now
+                && self.with_budget(|state, budget| state.can_use(&head, places, budget));
+            if competes && !planted::is(Bug::TurnsIgnored) {
+                self.state.put_head(self.after_turn(Request::clone(&head)));
+                self.work += HEAD_WORK;
+            }
+        }
+    }
+
+    /// Schedules the heads that the events of the command concern. Every change of a worker, an
+    /// allocation or a quota has an event, so the rules of other commands need not consider the
+    /// queue.
+    pub(crate) fn schedule_for_events(&mut self) {
+        if self.state.queue.is_empty() {
+            return;
+        }
+
+        for at in 0..self.events.len() {
+            // The standings come first, because a scan starts at the rank that its first head has
+            // now.
+            if let Event::Allocated(held) | Event::Released { allocation: held, .. } =
+                &self.events[at]
+            {
+                self.update_standings(&held.clone());
+            }
+
+            match &self.events[at] {
+                Event::Worker(worker) => self.state.schedule_worker_scan(&worker.name),
+                Event::WorkerRemoved(name) => self.state.schedule_worker_scan(name),
+                Event::Released { allocation, .. } => {
+                    self.state.schedule_worker_scan(&allocation.worker);
+                    self.state.schedule_quota(&allocation.owner);
+                }
+                Event::Allocated(held) => self.state.schedule_quota(&held.owner),
+                // After a port conflict, the allocation may have got a port that a head has
+                // reserved.
+                Event::Changed(held) if held.phase == Phase::Reserved && held.swaps > 0 => {
+                    self.displace(&held.clone(), Rank::default());
+                }
+                Event::Quota(_) | Event::FeatureLevel(_) => self.state.schedule_all(),
+                // The expected end has changed, so heads may now reserve behind this holder, or
+                // backfill beside it.
+                Event::Updated(held) | Event::Stopping(held) => {
+                    let places = self.state.heads_waiting_for(held).flat_map(|head| head.places());
+                    let workers = places.map(|place| &place.worker).chain([&held.worker]);
+                    for worker in workers.cloned().collect::<BTreeSet<_>>() {
+                        self.state.schedule_worker_scan(&worker);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Whether the change that caused a scan can affect this head. This cheap check saves most
+/// searches.
+fn concerns(state: &State, scan: &Scan, head: &Request, budget: &mut Budget) -> bool {
+    let Some(name) = scan.worker() else { return true };
+    if head.reserved_workers().any(|worker| worker == name) {
+        return true;
+    }
+    let Some(worker) = state.worker(name) else { return false };
+    let mut accepting = head.claims.iter().filter(|claim| claim.placement.accepts(worker));
+    if matches!(scan, Scan::ReservationEnded(_)) || state.indexes.preemptible_on.contains_key(name)
+    {
+        return accepting.next().is_some();
+    }
+    let search = QueueSearch::of(state, head);
+    accepting.any(|claim| search.has_something_for(claim, worker, budget))
+}
+
+impl Scan {
+    fn worker(&self) -> Option<&WorkerName> {
+        match self {
+            Scan::WorkerChanged(worker) | Scan::ReservationEnded(worker) => Some(worker),
+            Scan::Head(_) | Scan::Owner(_) | Scan::All => None,
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Reservations, which keep resources for a head until its whole gang fits.
+//!
+//! A head reserves only if a later request could otherwise take a resource that it can use. For
+//! example, a head that needs two GPUs reserves when the first one becomes free. A head that needs
+//! one GPU just takes it, and never reserves.
+//!
+//! A head reserves only behind holders that are expected to end: see `placement/backfill.rs`.
+//!
+//! A reservation overlaps those of earlier heads only if there is no other place. A head ignores
+//! the reservations of later heads, so two gangs cannot deadlock with half of the GPUs each.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+use portwarden_planted::{self as planted, Bug};
+
+use crate::limits::{
+    LINES_MAX, PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR,
+};
+use crate::placement::budget::{Budget, LOOKUP_STEPS};
+use crate::placement::candidates::Order;
+use crate::placement::queue_search::{QueueSearch, could_serve};
+use crate::placement::worker_copies::{candidates_for, usable_gpus};
+use crate::rules::change::Change;
+use crate::state::State;
+use crate::state::port_pool::PortUnavailable;
+use crate::state::queue::{ResourceKind, named_workers};
+use crate::state::worker::{Worker, WorkerPhase};
+use crate::values::allocation::Allocation;
+use crate::values::claim::{Claim, Ports};
+use crate::values::names::{InstanceName, WorkerName};
+use crate::values::place::Place;
+use crate::values::quota::Usage;
+use crate::values::request::{Rank, Request, Reservation, Status};
+
+impl Worker {
+    /// Whether all GPUs and ports of a place exist, and are not quarantined.
+    fn can_provide(&self, place: &Place) -> bool {
+        use PortUnavailable::{Closing, Held, Kept};
+        let has_port = |number| {
+            let taken = self.pool_of(number).map(|pool| pool.taken(number));
+            matches!(taken, Some(None | Some(Held(_) | Closing | Kept(_))))
+        };
+        self.phase == WorkerPhase::Ready
+            && place.ports.iter().all(|port| has_port(port.number))
+            && place.gpus.iter().all(|wanted| {
+                self.gpus.iter().zip(&self.spec.gpus).any(|(gpu, spec)| {
+                    (gpu.index, &spec.uuid) == (wanted.index, &wanted.uuid)
+                        && (wanted.exclusive || gpu.shareable_bytes() >= wanted.memory_bytes)
+                        && self.offers(gpu)
+                })
+            })
+    }
+}
+
+impl State {
+    /// Whether the head could use a GPU or port of these places, and so competes for them. A claim
+    /// with GPUs competes only for ports that it requests by number, and a claim for only counted
+    /// resources competes for all places without GPUs.
+    pub(super) fn can_use(&self, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
+        let names_ports = head.claims.iter().any(|claim| claim.names_ports());
+        places.iter().any(|place| {
+            let numbers = place.ports.iter().map(|port| u32::from(port.number));
+            let numbers: BTreeSet<_> = numbers.take_while(|_| names_ports).collect();
+            budget.add_overhead(numbers.len() as u64);
+
+            head.claims.iter().any(|claim| {
+                budget.spend(LOOKUP_STEPS);
+                let worker = self.worker(&place.worker).filter(|w| claim.placement.accepts(w));
+                let Some(worker) = worker else { return false };
+
+                let for_ports = claim.ports.iter().any(|ask| match ask.ports {
+                    Ports::Specific(first, count) => {
+                        let first = u32::from(first.get());
+                        numbers.range(first..first + count).next().is_some()
+                    }
+                    _ => claim.gpus.is_none() && !place.ports.is_empty(),
+                });
+                let is_in_place = |index| place.gpus.iter().any(|gpu| gpu.index == index);
+                for_ports
+                    || claim.is_only_counted() && place.gpus.is_empty()
+                    || usable_gpus(worker, claim, budget).iter().any(|gpu| is_in_place(gpu.index))
+            })
+        })
+    }
+
+    /// Whether the head's reservation on this worker can still be met once the holders have ended.
+    /// It cannot if, for example, the worker was cordoned or a reserved GPU was quarantined, or if
+    /// a holder has become too old.
+    pub(super) fn can_be_met(
+        &self,
+        head: &Request,
+        worker: Option<&WorkerName>,
+        budget: &mut Budget,
+    ) -> bool {
+        budget.add_overhead(self.obstacle_steps(head));
+        if head.computes()
+            && !head.has_victims()
+            && !self.obstacles(head, |held| !self.may_wait_for(head, held)).is_empty()
+        {
+            return false;
+        }
+
+        // Without `worker`, all reserved workers are checked.
+        let is_checked = |name| worker.is_none_or(|worker| worker == name);
+        let places = head.claims.iter().zip(head.places());
+        places.filter(|(_, place)| is_checked(&place.worker)).all(|(claim, place)| {
+            self.worker(&place.worker).is_some_and(|worker| {
+                worker.can_provide(place) && could_serve(self, worker, claim, budget)
+            })
+        })
+    }
+
+    /// The heads with reservations on workers that the head may accept. A head can appear several
+    /// times.
+    fn neighbours<'a>(
+        &'a self,
+        head: &Request,
+    ) -> impl Iterator<Item = &'a Arc<Request>> + use<'a> {
+        let index = &self.queue.reserved_on;
+        let ranks = named_workers(&head.claims).into_iter().flat_map(move |named| match named {
+            Some(worker) => itertools::Either::Left(index.values(worker)),
+            None => itertools::Either::Right(index.all().take(PLACEMENT_CANDIDATES_MAX)),
+        });
+        ranks.map(|rank| self.queue.get(rank.arrived))
+    }
+
+    /// Whether `more` further workers may get reservations. The bound is a quarter of all workers,
+    /// rounded up, because reserved resources stay idle.
+    fn is_within_bound(&self, more: usize) -> bool {
+        self.queue.reserved_workers.len() + more
+            <= self.worker_count().div_ceil(RESERVED_WORKERS_DIVISOR)
+            || planted::is(Bug::UnboundedReservations)
+    }
+
+    /// Whether no worker of the places is at its limit of reservations.
+    pub(super) fn has_room_for(&self, places: &[Place]) -> bool {
+        let count = |place: &Place| self.queue.reserved_workers.get(&place.worker).copied();
+        places.iter().all(|place| count(place).unwrap_or(0) < RESERVATIONS_MAX)
+    }
+
+    /// The indexes of the reserved GPUs of a worker, each with its claim, in the order of the
+    /// queue. A GPU can appear several times.
+    pub fn reserved_gpus<'a>(
+        &'a self,
+        worker: &'a WorkerName,
+    ) -> impl Iterator<Item = (u32, &'a InstanceName)> {
+        let heads = self.queue.reserved_on.values(worker.clone());
+        let places = heads.flat_map(|head| self.queue.get(head.arrived).reserved_on(worker));
+        places.flat_map(|(claim, place)| place.gpus.iter().map(|gpu| (gpu.index, &claim.name)))
+    }
+
+    /// The reserved ports of a worker. A port can appear several times.
+    pub(crate) fn reserved_ports(&self, worker: &WorkerName) -> Vec<u16> {
+        let heads = self.queue.reserved_on.values(worker.clone());
+        let places = heads.flat_map(|head| self.queue.get(head.arrived).reserved_on(worker));
+        places.flat_map(|(_, place)| place.ports.iter().map(|port| port.number)).collect()
+    }
+
+    /// The resources that are free, but reserved. A GPU counts if it is idle. Takes
+    /// O(reservations).
+    pub fn idle_reserved(&self) -> Usage {
+        let mut idle = Usage::default();
+        for worker in self.queue.reserved_workers.keys().filter_map(|name| self.worker(name)) {
+            let mut rest = Worker::clone(worker);
+            for head in self.queue.reserved_on.values(worker.name.clone()) {
+                let places = self.queue.get(head.arrived).reserved_on(&worker.name);
+                for (claim, place) in places {
+                    rest.withhold(claim, place);
+                }
+            }
+            let free_bytes = |w: &Worker| w.gpus.iter().map(|gpu| gpu.free_bytes()).sum::<u64>();
+            idle.gpus += worker.idle_gpus() - rest.idle_gpus();
+            idle.gpu_memory_bytes += free_bytes(worker) - free_bytes(&rest);
+            idle.ports += worker.free_ports() - rest.free_ports();
+        }
+        idle
+    }
+}
+
+impl Change<'_> {
+    /// Gives a head a reservation if it needs one and may have one, or moves its reservation to a
+    /// better place.
+    pub(super) fn reserve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
+        let found = self.with_budget(|state, budget| find(state, head, changed, budget));
+        let Some((places, own_rivals)) = found else { return };
+        let reservation = Reservation { places, has_victims: false };
+        self.set_status(head, Status::Reserved(Arc::new(reservation)));
+        for rival in own_rivals.iter() {
+            self.set_status(rival, Status::Waiting);
+        }
+        self.displace_lower_priorities(head);
+    }
+
+    /// Ends competing reservations of lower priorities, the last in the order first, until the
+    /// reserved workers are within the bound again. The first head may always reserve, so each
+    /// arrival of a higher priority would otherwise add one.
+    fn displace_lower_priorities(&mut self, head: &Request) {
+        if self.state.is_within_bound(0) {
+            return;
+        }
+        let lower = self.state.neighbours(head).filter(|other| other.priority < head.priority);
+        let lower: BTreeSet<_> = lower.map(|other| other.rank()).collect();
+        for rank in lower.into_iter().rev() {
+            let other = self.state.queue.get(rank.arrived).clone();
+            if !self.state.is_within_bound(0)
+                && !other.has_victims()
+                && self.with_budget(|state, budget| state.can_use(head, other.places(), budget))
+            {
+                self.set_status(&other, Status::Waiting);
+            }
+        }
+    }
+
+    /// Ends the reservations that overlap with a new allocation, if their heads rank after `rank`.
+    /// These heads keep their ranks, and reserve again.
+    pub(crate) fn displace(&mut self, held: &Allocation, rank: Rank) {
+        let displaced = self.state.heads_waiting_for(held).filter(|head| head.rank() > rank);
+        for head in displaced.cloned().collect_vec() {
+            self.set_status(&head, Status::Waiting);
+        }
+    }
+}
+
+/// Finds the places for a new or a better reservation. Also returns the later heads of the same
+/// owner that compete for these places, and must give up their reservations.
+///
+/// The first of several competing heads may always reserve. The others may reserve only within the
+/// bound on reserved workers, and only if no competing head of their own owner has reserved before
+/// them.
+fn find(
+    state: &State,
+    head: &Request,
+    changed: Option<&WorkerName>,
+    budget: &mut Budget,
+) -> Option<(Vec<Place>, Vec<Arc<Request>>)> {
+    let search = QueueSearch::of(state, head);
+    let rank = head.rank();
+    let soon = Some(state.short_horizon(head)).filter(|h| h.0 > 0 && head.computes());
+    let is_moving = head.reservation().is_some();
+    if is_moving && soon.is_none_or(|soon| state.is_expected_to_start(head, soon)) {
+        return None;
+    }
+    if !head.claims.iter().any(|claim| could_lose(search, claim, budget)) {
+        return None;
+    }
+
+    let own = state.queue.reserved_by.values(head.owner.clone()).take(PLACEMENT_CANDIDATES_MAX);
+    let own = own.map(|other| state.queue.get(other.arrived)).filter(|other| !other.has_victims());
+    let own = own.collect_vec();
+    let mut is_ahead =
+        |other: &Request| other.rank() < rank && state.can_use(head, other.places(), budget);
+    let is_first = !state.neighbours(head).any(|other| is_ahead(other));
+    if !is_first && (!state.is_within_bound(0) || own.iter().any(|other| is_ahead(other))) {
+        return None;
+    }
+
+    // Places whose holders are expected to end soon come first. A reservation moves only to these.
+    let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
+    let clear = |rank, budget: &mut _| {
+        let may_end = |held: &Allocation| state.may_wait_for(head, held);
+        Some(QueueSearch { rank, ..search }.clear(names, may_end, |_| 0, budget)?.places)
+    };
+    let best = soon.and_then(|soon| {
+        // Each release can lead here. Only the changed worker can have become better, so a single
+        // claim tries no other.
+        let names = |claim, budget: &mut _| match changed.filter(|_| head.claims.len() == 1) {
+            Some(worker) => Box::new(std::iter::once(worker)),
+            None => names(claim, budget),
+        };
+        let may_end = |held: &Allocation| state.is_expected_to_end(held, soon);
+        Some(search.clear(names, may_end, |_| 0, budget)?.places)
+    });
+    let places = match best {
+        Some(places) => places,
+        None if is_moving => return None,
+        // If no place avoids the reservations of earlier heads, this one overlaps them, and the
+        // head is served after them. That is only worthwhile if it protects a resource that is free
+        // now.
+        None => clear(rank, budget).or_else(|| {
+            clear(Rank::default(), budget).filter(|places| search.has_part_of(places, budget))
+        })?,
+    };
+
+    if !is_moving && would_jump_ahead(state, head, &places, budget) {
+        return None;
+    }
+
+    let workers: BTreeSet<_> = places.iter().map(|place| &place.worker).collect();
+    let new = workers.iter().filter(|name| !state.queue.reserved_workers.contains_key(**name));
+    let is_allowed =
+        (is_first || state.is_within_bound(new.count())) && state.has_room_for(&places);
+    let later = own.into_iter().filter(|other| other.rank() > rank);
+    let rivals = later.filter(|other| state.can_use(other, &places, budget)).cloned().collect();
+    is_allowed.then_some((places, rivals))
+}
+
+/// Whether a reservation would put the head before another owner's, which competes for the same
+/// GPUs and has had no reason to reserve yet. For example, a head that names a port can reserve on
+/// a full worker, and a plain one cannot.
+fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
+    let rank = head.rank();
+    let named = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
+    let earlier = named.flat_map(|named| {
+        let firsts = state.queue.first_of_shape.values((ResourceKind::Gpus, named));
+        firsts.take_while(|other| *other < rank).take(LINES_MAX)
+    });
+    head.wants_gpus()
+        && earlier.map(|other| state.queue.get(other.arrived)).any(|other| {
+            let search = QueueSearch::of(state, other);
+            (other.priority, &other.status) == (head.priority, &Status::Waiting)
+                && other.owner != head.owner
+                && state.can_use(other, places, budget)
+                && !other.claims.iter().any(|claim| could_lose(search, claim, budget))
+        })
+}
+
+/// Whether a later request could now take something that the claim competes for.
+fn could_lose(search: QueueSearch<'_>, claim: &Claim, budget: &mut Budget) -> bool {
+    let names = candidates_for(search.state, claim, Order::MostFree, budget);
+    let mut workers = names.take(PLACEMENT_CANDIDATES_MAX).filter_map(|w| search.state.worker(w));
+    claim.names_ports()
+        || workers.any(|worker| {
+            budget.spend(LOOKUP_STEPS);
+            claim.placement.accepts(worker) && search.has_something_for(claim, worker, budget)
+        })
+}

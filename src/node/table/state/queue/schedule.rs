@@ -1,0 +1,110 @@
+//! Schedules the scans of the queue, and finds the next head of each.
+
+use super::ResourceKind;
+use super::scans::Scan;
+use crate::state::State;
+use crate::state::worker::Worker;
+use crate::values::names::WorkerName;
+use crate::values::owner::Owner;
+use crate::values::quota::Limit;
+use crate::values::request::Rank;
+
+impl State {
+    /// Whether [`Command::Dispatch`](crate::Command) has work to do.
+    pub fn needs_dispatch(&self) -> bool {
+        !self.queue.scans.cursors.is_empty()
+    }
+
+    /// The next head of a scan: the first one at or after the cursor.
+    pub(crate) fn next_head(&self, scan: &Scan, cursor: Rank) -> Option<Rank> {
+        let queue = &self.queue;
+        let (name, with_gpus) = match scan {
+            Scan::Head(arrived) => {
+                return Some(queue.requests.get(arrived)?.0.rank())
+                    .filter(|rank| queue.heads.contains(rank));
+            }
+            Scan::Owner(owner) => return queue.reserved_by.first_from(owner, cursor),
+            Scan::All => return queue.heads.get_next(&cursor).copied(),
+            Scan::ReservationEnded(name) => (name, true),
+            Scan::WorkerChanged(name) => {
+                (name, self.worker(name).is_some_and(|w| self.offers_gpus(w)))
+            }
+        };
+
+        let for_gpus =
+            with_gpus.then(|| self.next_first_of_shape(name, ResourceKind::Gpus, cursor)).flatten();
+        let for_others = self.next_first_of_shape(name, ResourceKind::Others, cursor);
+        [for_gpus, for_others, queue.reserved_on.first_from(name, cursor)]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// The next head from the cursor on that is the first of its shape, and that names this worker
+    /// or has a selector.
+    fn next_first_of_shape(
+        &self,
+        worker: &WorkerName,
+        kind: ResourceKind,
+        cursor: Rank,
+    ) -> Option<Rank> {
+        let named_workers = [Some(worker.clone()), None].into_iter();
+        named_workers
+            .filter_map(|named| self.queue.first_of_shape.first_from(&(kind, named), cursor))
+            .min()
+    }
+
+    fn offers_gpus(&self, worker: &Worker) -> bool {
+        worker.gpus.iter().any(|gpu| worker.has_room_on(gpu))
+            || self.indexes.preemptible_on.contains_key(&worker.name)
+    }
+
+    /// Whether a pending scan may still give this kind of resource of the worker to a head that
+    /// ranks before `rank`.
+    pub(crate) fn is_promised(&self, worker: &WorkerName, kind: ResourceKind, rank: Rank) -> bool {
+        let scans = [Scan::WorkerChanged, Scan::ReservationEnded].map(|scan| scan(worker.clone()));
+        let mut cursors = scans.iter().filter_map(|scan| self.queue.scans.cursors.get(scan));
+        cursors.any(|cursor| {
+            self.next_first_of_shape(worker, kind, *cursor).is_some_and(|head| head < rank)
+        })
+    }
+
+    pub(crate) fn schedule_all(&mut self) {
+        if !self.queue.is_empty() {
+            self.queue.scans.schedule(Scan::All, Rank::default());
+        }
+    }
+
+    /// Schedules all heads if a quota may count another size for their whole GPUs now.
+    pub(crate) fn schedule_for_gpus(&mut self, old: Option<&Worker>, new: Option<&Worker>) {
+        let [old, new] =
+            [old, new].map(|worker| worker.map_or(&[][..], |worker| &worker.spec.gpus));
+        if !self.queue.is_empty() && old != new && self.quotas != Default::default() {
+            self.schedule_all();
+        }
+    }
+
+    pub(crate) fn schedule_worker_scan(&mut self, worker: &WorkerName) {
+        let scan = Scan::WorkerChanged(worker.clone());
+        if let Some(first) = self.next_head(&scan, Rank::default()) {
+            self.queue.scans.schedule(scan, first);
+        }
+    }
+
+    /// Schedules the heads that may have become over quota, or within it, after a change of the
+    /// owner's usage or reservations. Of the heads that are over a limit, only the first is
+    /// scheduled: if it proceeds, this is called again.
+    pub(crate) fn schedule_quota(&mut self, owner: &Owner) {
+        if !self.is_limited(owner) {
+            return;
+        }
+        for limit in Limit::ALL {
+            if let Some(head) = self.queue.over_quota.first(&(owner.clone(), limit)) {
+                self.queue.scans.schedule_head(head);
+            }
+        }
+        if let Some(first) = self.queue.reserved_by.first(owner) {
+            self.queue.scans.schedule(Scan::Owner(owner.clone()), first);
+        }
+    }
+}

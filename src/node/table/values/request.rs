@@ -1,0 +1,275 @@
+//! Waiting requests, and their order.
+
+use std::sync::Arc;
+
+use bincode::{BorrowDecode, Encode};
+use itertools::Itertools as _;
+use portwarden_planted::{self as planted, Bug};
+use smallvec::SmallVec;
+use strum::IntoStaticStr;
+
+use super::claim::Claim;
+use super::digest::Hasher;
+use super::invalid::Invalid;
+use super::names::{InstanceName, LeaseId, Millis, Revision, Token, WorkerName};
+use super::owner::Owner;
+use super::place::Place;
+use super::quota::Limit;
+use crate::limits::PRIORITY_MAX;
+
+/// The conditions under which claims compete with others. The default is that of `Allocate`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, BorrowDecode)]
+pub struct Terms {
+    /// A higher priority goes first.
+    pub priority: i32,
+    /// The claims may use reserved capacity and exceed the quota. They are asked to end when others
+    /// need their place.
+    pub preemptible: bool,
+    /// If the claims do not fit now, they wait while this lease exists.
+    pub wait: Option<LeaseId>,
+    /// The allocations are asked to end this long after their grant.
+    pub time: Option<Millis>,
+}
+
+/// A gang of claims that waits in the queue. No other request or allocation can use their names
+/// meanwhile.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
+pub struct Request {
+    pub claims: Vec<Arc<Claim>>,
+    /// The time to confirm after the grant, for claims that do not set their own.
+    pub confirm_within: Millis,
+    pub priority: i32,
+    pub preemptible: bool,
+    /// The request leaves the queue when this lease ends. Its allocations get only the leases of
+    /// their claims.
+    pub lease: LeaseId,
+    pub owner: Owner,
+    /// The caller that sent the request. It differs from `owner` in a team.
+    pub requested_by: Option<Arc<str>>,
+    /// The revision at which the request joined the queue. It identifies the request.
+    pub arrived: Revision,
+    /// The leader's wall clock at that time, for display only.
+    pub requested_at: Millis,
+    /// The revision by which the request is ordered among those of equal priority. It is `arrived`
+    /// at first. A competing grant to the same owner sets it to the revision of that grant, which
+    /// lets other owners go first.
+    pub turn: Revision,
+    pub status: Status,
+    /// The time limit for its allocations.
+    pub time: Option<Millis>,
+    /// The cluster clock at the arrival.
+    pub arrived_clock: Millis,
+    /// The cluster clock when the request became the head of its line, or when `turn` last changed.
+    pub turn_clock: Millis,
+    /// It has the default value unless the request is the head of its line.
+    pub standing: Standing,
+}
+
+/// The order of the heads of one priority, before their turns decide. The default value is the
+/// lowest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
+pub enum Standing {
+    /// The head has had a reservation since this revision.
+    Reserved(Revision),
+    /// The head's line has had no turn for an hour.
+    PassedOver,
+    /// The owner is on this many GPUs.
+    Holds(u64),
+}
+
+impl Default for Standing {
+    fn default() -> Self {
+        Standing::Reserved(Revision(0))
+    }
+}
+
+/// A request that is not the head of its line is always `Waiting`.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
+pub enum Status {
+    Waiting,
+    /// The request waits until its owner holds less of this resource. `None`: the request alone
+    /// exceeds the quota, which was lowered after its arrival.
+    OverQuota(Option<Limit>),
+    Reserved(Arc<Reservation>),
+}
+
+/// The position of a request in the order of the queue. The fields are compared from top to bottom,
+/// and the lowest rank goes first. The default value is before all requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Encode, BorrowDecode)]
+pub struct Rank {
+    pub preemptible: bool,
+    /// `PRIORITY_MAX` minus the priority, so that a higher priority sorts first.
+    pub priority_gap: u32,
+    pub standing: Standing,
+    pub turn: Revision,
+    pub arrived: Revision,
+}
+
+impl Rank {
+    /// The rank of a request that arrives at this revision.
+    pub(crate) fn new(terms: Terms, standing: Standing, arrived: Revision) -> Rank {
+        let priority = if planted::is(Bug::PriorityIgnored) { 0 } else { terms.priority };
+        let priority_gap = PRIORITY_MAX.abs_diff(priority);
+        Rank { preemptible: terms.preemptible, priority_gap, standing, turn: arrived, arrived }
+    }
+
+    /// The lowest rank after this one.
+    pub(crate) fn successor(self) -> Rank {
+        Rank { arrived: Revision(self.arrived.0 + 1), ..self }
+    }
+}
+
+/// A hash of the priority and the time limit of a request, and of the workers and resources that
+/// its claims ask for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Shape(pub u128);
+
+impl Request {
+    /// The name of the first claim.
+    pub fn name(&self) -> &InstanceName {
+        &self.claims[0].name
+    }
+
+    /// The token with which `Stop` removes the request. Its grant gets another one.
+    pub fn token(&self) -> Token {
+        Token(self.arrived.0)
+    }
+
+    pub fn terms(&self) -> Terms {
+        let Request { priority, preemptible, lease, time, .. } = *self;
+        Terms { priority, preemptible, wait: Some(lease), time }
+    }
+
+    pub fn rank(&self) -> Rank {
+        Rank { turn: self.turn, ..Rank::new(self.terms(), self.standing, self.arrived) }
+    }
+
+    pub(crate) fn wants_gpus(&self) -> bool {
+        self.claims.iter().any(|claim| claim.gpus.is_some())
+    }
+
+    /// Whether the request has GPUs or CPUs. Unlike ports, these are costly to keep idle in a
+    /// reservation.
+    pub(crate) fn computes(&self) -> bool {
+        self.claims.iter().any(|claim| claim.gpus.is_some() || claim.cpus > 0)
+    }
+
+    /// Returns a copy without the fields that only a head has: its status, standing and turn.
+    pub(crate) fn behind_head(&self) -> Request {
+        Request {
+            status: Status::Waiting,
+            standing: Standing::default(),
+            turn: self.arrived,
+            turn_clock: self.arrived_clock,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the request with the later of the two turns, so that it gains no place in the order.
+    pub(crate) fn not_before(self, other: &Request) -> Request {
+        let turn = self.turn.max(other.turn);
+        let turn_clock = self.turn_clock.max(other.turn_clock);
+        Request { turn, turn_clock, ..self }
+    }
+
+    pub fn reservation(&self) -> Option<&Reservation> {
+        match &self.status {
+            Status::Reserved(reservation) => Some(reservation),
+            Status::Waiting | Status::OverQuota(_) => None,
+        }
+    }
+
+    /// The leases whose limit of allocations the request counts against. Each claim counts once on
+    /// the waiting lease, and once on its own lease if that is another one.
+    pub(crate) fn leases(&self) -> impl Iterator<Item = LeaseId> {
+        let own = |claim: &Claim| claim.lease.filter(|own| *own != self.lease);
+        self.claims.iter().flat_map(move |claim| std::iter::once(self.lease).chain(own(claim)))
+    }
+
+    /// The claims that have reserved a place on this worker.
+    pub(crate) fn reserved_on<'a>(
+        &'a self,
+        worker: &'a WorkerName,
+    ) -> impl Iterator<Item = (&'a Arc<Claim>, &'a Place)> {
+        self.claims.iter().zip(self.places()).filter(move |(_, place)| place.worker == *worker)
+    }
+
+    /// The reserved places. Empty without a reservation.
+    pub(crate) fn places(&self) -> &[Place] {
+        self.reservation().map_or(&[], |reservation| &reservation.places)
+    }
+
+    /// The workers of the reserved places, without duplicates.
+    pub(crate) fn reserved_workers(&self) -> impl Iterator<Item = &WorkerName> {
+        self.reservation().into_iter().flat_map(Reservation::workers)
+    }
+
+    /// An estimate of the memory for the reserved places.
+    pub fn reservation_bytes(&self) -> usize {
+        let bytes = |place: &Place| {
+            size_of_val(place) + size_of_val(place.ports.as_slice()) + size_of_val(&*place.gpus)
+        };
+        self.places().iter().map(bytes).sum()
+    }
+
+    pub(crate) fn has_victims(&self) -> bool {
+        self.reservation().is_some_and(|reservation| reservation.has_victims)
+    }
+}
+
+/// The reason why a request has left the queue.
+#[derive(Debug, Clone, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Departure {
+    Granted,
+    Cancelled,
+    Stopped {
+        reason: String,
+    },
+    /// The waiting lease or the lease of a claim has ended.
+    LeaseEnded,
+}
+
+impl Departure {
+    pub fn name(&self) -> &'static str {
+        self.into()
+    }
+}
+
+/// The GPUs, ports and counted resources that a head gets when their holders have ended, unless it
+/// fits elsewhere sooner.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
+pub struct Reservation {
+    /// In the order of the claims.
+    pub places: Vec<Place>,
+    /// The current holders were preempted for this head. Other reservations lend their idle
+    /// resources to preemptible requests, and this one does not.
+    pub has_victims: bool,
+}
+
+impl Reservation {
+    /// The workers of the places, without duplicates.
+    pub fn workers(&self) -> SmallVec<[&WorkerName; 1]> {
+        self.places.iter().map(|place| &place.worker).sorted().dedup().collect()
+    }
+}
+
+/// Computes the shape of a request.
+pub(crate) fn shape(claims: &[Arc<Claim>], terms: Terms) -> Shape {
+    let mut hasher = Hasher::default();
+    hasher.add((terms.priority, terms.preemptible, terms.time));
+    for claim in claims {
+        hasher.add(claim.distinct_worker);
+        hasher.add((&claim.placement, &claim.ports, &claim.gpus, claim.memory_bytes));
+        hasher.add((claim.cpus, &claim.exclusions));
+    }
+    let hash = hasher.finish();
+    Shape(u128::from_be_bytes(std::array::from_fn(|i| hash[i])))
+}
+
+pub(crate) fn check_priority(field: &str, priority: i32) -> Result<(), Invalid> {
+    if (-PRIORITY_MAX..=PRIORITY_MAX).contains(&priority) {
+        return Ok(());
+    }
+    Err(Invalid::new(field, priority, format!("-{PRIORITY_MAX} to {PRIORITY_MAX}")))
+}
