@@ -19,8 +19,8 @@
 //!
 //! # Steps
 //!
-//! A claim that names its worker gets that one or is refused. A claim with a selector is placed as
-//! follows:
+//! The rules call [`decision::decide`]. A claim that names its worker gets that one or is refused.
+//! A claim with a selector is placed as follows:
 //!
 //! 1. [`candidates`] orders the ready workers by the policy of the claim, with the index of free
 //!    capacity.
@@ -29,13 +29,14 @@
 //!    [`PLACEMENT_LOOKAHEAD_MAX`](crate::limits::PLACEMENT_LOOKAHEAD_MAX) workers is preferred.
 //! 3. [`gpus`] and [`ports`] choose the resources on that worker.
 //!
-//! [`gang`] places the claims of one request together, and [`worker_copies`] lets the queue place them on
-//! modified copies of workers. Every search is limited, and a refusal names the limit that has
-//! ended it. All replicas must choose the same worker, so the code uses integers only.
+//! [`gang`] places the claims of one request together, and [`worker_copies`] lets the queue place
+//! them on modified copies of workers. Every search is limited, and a refusal names the limit that
+//! has ended it. All replicas must choose the same worker, so the code uses integers only.
 
 mod backfill;
 pub(crate) mod budget;
 pub(crate) mod candidates;
+pub(crate) mod decision;
 pub(crate) mod explain;
 pub(crate) mod gang;
 mod gpus;
@@ -44,3 +45,4 @@ pub(crate) mod queue_search;
 mod topology;
 pub(crate) mod worker_copies;
 pub(crate) mod worker_search;
+

@@ -20,27 +20,25 @@
 
 use std::sync::Arc;
 
-use super::allocate::Grantee;
 use super::change::Change;
 use super::confirm::check_handle;
+use crate::command::outcome::Outcome;
 use crate::command::refusal::Refusal;
+use crate::placement::decision::Grantee;
 use crate::placement::worker_search::place;
 use crate::state::port_pool::Source;
 use crate::state::worker::{Worker, WorkerPhase};
-use crate::values::allocation::Allocation;
 use crate::values::claim::{Claim, Placement, Ports};
 use crate::values::invalid::Invalid;
+use crate::values::request::Rank;
 
 impl Change<'_> {
     /// Grants a claim that adopts an instance.
-    pub(super) fn adopt(
-        &mut self,
-        claim: &Arc<Claim>,
-        to: &Grantee,
-    ) -> Result<Arc<Allocation>, Refusal> {
+    pub(super) fn adopt(&mut self, claim: &Arc<Claim>, to: Grantee) -> Result<Outcome, Refusal> {
         let (Placement::Worker(name), Some(handle)) = (&claim.placement, &claim.adopt) else {
             unreachable!("the claim was validated");
         };
+        self.check_slots(std::slice::from_ref(claim))?;
         self.check_allocation_room(std::slice::from_ref(claim))?;
         self.check_lease(claim.lease, 0)?;
         let before = self.worker(name)?;
@@ -74,7 +72,11 @@ impl Change<'_> {
             self.put_worker(Worker { version: self.revision, ..worker });
         }
 
-        Ok(self.create_allocation(claim, grant, to))
+        // The instance already runs, so it displaces every reservation, even if it is preemptible.
+        let rank = Rank { preemptible: to.terms.preemptible, ..Rank::default() };
+        let held = self.create_allocation(claim, grant, &Grantee { rank, ..to });
+        self.displace(&held, Rank::default());
+        Ok(Outcome::Allocated { allocations: [held].into(), repeated: false })
     }
 }
 

@@ -1,8 +1,11 @@
-//! Rules for granting claims.
+//! The rule for granting a request. It has four steps:
 //!
-//! A request is granted in two steps. `decide` reads the table and either refuses the request or
-//! places all of its claims. `commit` then changes the table, and cannot fail. So a gang is atomic
-//! without a rollback.
+//! 1. **Recognise a retry**, which gets the result of the first attempt.
+//! 2. **Check** that the request is no late copy, and is within the limits of its caller.
+//! 3. **Place** all claims. A request that does not fit is refused, or waits in the queue.
+//! 4. **Commit**: take the resources, and store the allocations.
+//!
+//! Only the last step takes resources, and it cannot fail. So a gang is atomic without a rollback.
 
 use std::sync::Arc;
 
@@ -14,45 +17,15 @@ use crate::command::outcome::{Event, Granted, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::ALLOCATIONS_MAX;
 use crate::placement::budget::Budget;
-use crate::placement::gang::Plan;
-use crate::placement::queue_search::QueueSearch;
-use crate::state::State;
+use crate::placement::decision::{Decision, Grantee, decide};
 use crate::state::accounts::Cap;
-use crate::state::worker::{Worker, WorkerPhase};
+use crate::state::worker::WorkerPhase;
 use crate::values::allocation::{Allocation, Phase};
 use crate::values::claim::Claim;
 use crate::values::holder::Holder;
-use crate::values::names::{Millis, Revision, Token};
-use crate::values::owner::Owner;
+use crate::values::names::{LeaseId, Millis, Revision, Token};
 use crate::values::place::Place;
 use crate::values::request::{Rank, Terms};
-
-/// The sender of a request, and the rank that the request has or would have in the queue.
-pub(crate) struct Grantee {
-    pub owner: Owner,
-    pub by: Option<Arc<str>>,
-    pub rank: Rank,
-    pub terms: Terms,
-    /// The time to confirm, for claims that do not set their own.
-    pub confirm_within: Millis,
-    /// The time that the request has spent in the queue.
-    pub waited: Millis,
-}
-
-impl Grantee {
-    pub fn search<'a>(&'a self, state: &'a State, claims: &'a [Arc<Claim>]) -> QueueSearch<'a> {
-        QueueSearch { state, claims, owner: &self.owner, rank: self.rank, time: self.terms.time }
-    }
-}
-
-/// The resources that the claims of a request get.
-#[allow(clippy::large_enum_variant)] // one exists at a time, and most are plans
-enum Decision {
-    Plan(Plan),
-    /// The ordinary plan considers neither the reservations of waiting requests nor kept ports.
-    /// These places do.
-    Detour(Vec<Place>),
-}
 
 impl Change<'_> {
     /// Grants all claims or none. If they may wait and do not fit now, they join the queue.
@@ -63,193 +36,52 @@ impl Change<'_> {
         known: Revision,
         terms: Terms,
     ) -> Result<Outcome, Refusal> {
-        let adoption = claims.first().filter(|claim| claim.adopt.is_some());
-        if adoption.is_some() {
+        if let Some(earlier) = self.recognise_retry(claims, terms)? {
+            return Ok(earlier);
+        }
+
+        let to = self.grantee(claims, confirm_within, terms);
+        if let Some(claim) = adoption(claims) {
+            return self.adopt(claim, to);
+        }
+        self.check_request(claims, known, &to)?;
+
+        let decision = match self.place(claims, &to)? {
+            Placed::Now(decision) => decision,
+            Placed::Later(lease) => return self.enqueue(claims, terms, lease, to),
+        };
+
+        self.work += claims.iter().map(|claim| claim.port_count()).sum::<u64>() / PORTS_PER_UNIT;
+        let allocations = self.commit(decision, claims, &to);
+        Ok(Outcome::Allocated { allocations, repeated: false })
+    }
+
+    fn grantee(&self, claims: &[Arc<Claim>], confirm_within: Millis, terms: Terms) -> Grantee {
+        let owner = self.state.owner_of(self.caller);
+        let standing = self.state.standing_of_new(&owner, claims, terms.preemptible);
+        let rank = Rank::new(terms, standing, self.revision);
+        Grantee { owner, by: self.by(), rank, terms, confirm_within, waited: Millis(0) }
+    }
+
+    // Step 1: recognise a retry.
+
+    /// Returns the result of an earlier copy of the request, if that is granted or waits.
+    fn recognise_retry(
+        &self,
+        claims: &[Arc<Claim>],
+        terms: Terms,
+    ) -> Result<Option<Outcome>, Refusal> {
+        if adoption(claims).is_some() {
             // The uid of a running instance may be arbitrarily old, for example after a restore, so
             // its age is not checked. Ended uids are refused before anything else, so that a holder
             // can tell an allocation that has ended from one that the table never had.
             self.check_uids(claims, Revision(0))?;
         }
 
-        // A retry gets the result of the first attempt.
-        if let Some(repeated) = self.find_repeated(claims)? {
-            return Ok(Outcome::Allocated { allocations: repeated, repeated: true });
+        if let Some(allocations) = self.find_repeated(claims)? {
+            return Ok(Some(Outcome::Allocated { allocations, repeated: true }));
         }
-        if let Some(request) = self.find_waiting(claims, terms)? {
-            return Ok(Outcome::Waiting(request));
-        }
-        self.check_slots(claims)?;
-
-        let owner = self.state.owner_of(self.caller);
-        let standing = self.state.standing_of_new(&owner, claims, terms.preemptible);
-        let rank = Rank::new(terms, standing, self.revision);
-        let to = Grantee { owner, by: self.by(), rank, terms, confirm_within, waited: Millis(0) };
-
-        if let Some(claim) = adoption {
-            let rank = Rank { preemptible: terms.preemptible, ..Rank::default() };
-            let held = self.adopt(claim, &Grantee { rank, ..to })?;
-            // The instance already runs, so it displaces every reservation, even if it is
-            // preemptible.
-            self.displace(&held, Rank::default());
-            return Ok(Outcome::Allocated { allocations: [held].into(), repeated: false });
-        }
-
-        self.check_uids(claims, known)?;
-        for claim in claims {
-            self.check_not_stopped(claim, to.by.as_deref())?;
-        }
-        self.check_allocation_room(claims)?;
-        self.check_max_priority(&to.owner, terms.priority)?;
-        let gpu_time = terms.time.filter(|_| claims.iter().any(|claim| claim.gpus.is_some()));
-        self.check_max_time(&to.owner, to.by.as_deref(), gpu_time)?;
-
-        // The index is derived data, so a request that is refused later may still update it.
-        if claims.iter().any(|claim| claim.has_selector()) {
-            self.state.refresh_free_index();
-        }
-        if let Some(lease) = terms.wait
-            && (self.state.lease(lease).is_none() || self.must_wait(claims, terms, &to))
-        {
-            return self.enqueue(claims, terms, lease, to);
-        }
-
-        let mut budget = Budget::default();
-        let decision = self.decide(claims, &to, &mut budget);
-        self.work += budget.work();
-        let allocations = match (decision, terms.wait) {
-            (Ok(decision), _) => self.commit(decision, claims, &to),
-            (Err(refusal), Some(lease)) if refusal.allows_waiting() => {
-                return self.enqueue(claims, terms, lease, to);
-            }
-            (Err(refusal), _) => return Err(refusal),
-        };
-
-        self.work += claims.iter().map(|claim| claim.port_count()).sum::<u64>() / PORTS_PER_UNIT;
-        Ok(Outcome::Allocated { allocations, repeated: false })
-    }
-
-    /// Checks the limits on allocations. Waiting claims count too, so that their later grant cannot
-    /// exceed them.
-    pub(super) fn check_allocation_room(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
-        self.check_caps(&[(Cap::Gang, claims.len())])?;
-        self.check_caps(&Cap::of_claims(claims))?;
-        let have = self.state.allocation_count() + self.state.queue.claim_count();
-        self.check_shared_room("allocations", have, claims.len(), ALLOCATIONS_MAX)
-    }
-
-    /// Decides whether and where all claims are granted now.
-    fn decide(
-        &self,
-        claims: &[Arc<Claim>],
-        to: &Grantee,
-        budget: &mut Budget,
-    ) -> Result<Decision, Refusal> {
-        if let Some(excess) = self.state.excess(&to.owner, claims, to.rank) {
-            let places = to.search(self.state, claims).fit_on_own_gpus(budget);
-            let places = places.ok_or(Refusal::OverQuota(excess))?;
-            self.check_leases(claims)?;
-            return self.detour(claims, places, to);
-        }
-
-        let plan = match self.plan(claims, budget) {
-            Err(refusal) if self.may_lack_kept_ports(claims, &refusal) => {
-                let places = to.search(self.state, claims).fit(None, budget).ok_or(refusal)?;
-                self.check_leases(claims)?;
-                return self.detour(claims, places, to);
-            }
-            plan => plan?,
-        };
-
-        if self.state.queue.is_empty() {
-            return Ok(Decision::Plan(plan));
-        }
-
-        // The plan ignores the queue, so it may take resources that a head has reserved.
-        let search = to.search(self.state, claims);
-        let rival = plan
-            .workers()
-            .find_map(|(i, worker)| Some((i, search.rival_on(worker, &claims[i], budget)?)));
-        let Some((i, rival)) = rival else {
-            for (i, worker) in plan.workers() {
-                self.check_unpromised(&claims[i], worker, to)?;
-            }
-            return Ok(Decision::Plan(plan));
-        };
-
-        let reserved =
-            || Refusal::Reserved { name: claims[i].name.clone(), request: rival.clone() };
-        self.detour(claims, search.fit(None, budget).ok_or_else(reserved)?, to)
-    }
-
-    /// Whether the ordinary plan may have failed only because it cannot grant [`Kept`](crate::Kept)
-    /// ports.
-    fn may_lack_kept_ports(&self, claims: &[Arc<Claim>], refusal: &Refusal) -> bool {
-        matches!(refusal, Refusal::NothingFits { shortage, .. } if shortage.is_temporary())
-            && claims.iter().any(|claim| claim.names_ports())
-    }
-
-    fn detour(
-        &self,
-        claims: &[Arc<Claim>],
-        places: Vec<Place>,
-        to: &Grantee,
-    ) -> Result<Decision, Refusal> {
-        claims
-            .iter()
-            .zip(&places)
-            .try_for_each(|(claim, at)| self.check_unpromised(claim, &at.worker, to))?;
-        Ok(Decision::Detour(places))
-    }
-
-    /// Places the claims without regard to the queue, and checks their leases.
-    fn plan(&self, claims: &[Arc<Claim>], budget: &mut Budget) -> Result<Plan, Refusal> {
-        let plan = Plan::new(self.state, claims, budget);
-        // If a claim does not fit, only the leases up to that claim are checked. So the error is
-        // that of the earliest claim.
-        let checked = plan.as_ref().map_or_else(|refused| refused.0 + 1, |_| claims.len());
-        self.check_leases(&claims[..checked])?;
-        plan.map_err(|refused| refused.1)
-    }
-
-    fn check_leases(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
-        for (i, claim) in claims.iter().enumerate() {
-            if claim.lease.is_some() {
-                let planned = claims[..i].iter().filter(|other| other.lease == claim.lease).count();
-                self.check_lease(claim.lease, planned)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Carries out a decision, and returns the new allocations in the order of the claims. This
-    /// cannot fail.
-    fn commit(&mut self, decision: Decision, claims: &[Arc<Claim>], to: &Grantee) -> Granted {
-        match decision {
-            Decision::Detour(places) => self.grant_places(claims, places, to),
-            Decision::Plan(plan) => {
-                let places = plan.take(self.state, claims).into_iter();
-                places.map(|(i, place)| self.create_allocation(&claims[i], place, to)).collect()
-            }
-        }
-    }
-
-    /// Grants places that a search has found on copies of the workers.
-    pub(crate) fn grant_places(
-        &mut self,
-        claims: &[Arc<Claim>],
-        places: Vec<Place>,
-        to: &Grantee,
-    ) -> Granted {
-        let grant = |(claim, place): (&Arc<Claim>, Place)| {
-            let hold = |worker: &mut Worker| {
-                worker.free_kept_ports(&place.ports);
-                worker.hold(claim, &place.ports, &place.gpus)
-            };
-            let held = self.state.change_worker(&place.worker, hold);
-            assert_eq!(held, Some(Ok(())), "the place is free on the real worker too");
-            self.create_allocation(claim, place, to)
-        };
-        claims.iter().zip(places).map(grant).collect()
+        Ok(self.find_waiting(claims, terms)?.map(Outcome::Waiting))
     }
 
     /// Finds the allocations that an earlier copy of the same request created; `None` if no claim
@@ -287,6 +119,28 @@ impl Change<'_> {
         }
     }
 
+    // Step 2: check.
+
+    fn check_request(
+        &self,
+        claims: &[Arc<Claim>],
+        known: Revision,
+        to: &Grantee,
+    ) -> Result<(), Refusal> {
+        self.check_slots(claims)?;
+        self.check_uids(claims, known)?;
+        for claim in claims {
+            self.check_not_stopped(claim, to.by.as_deref())?;
+        }
+
+        self.check_allocation_room(claims)?;
+        self.check_max_priority(&to.owner, to.terms.priority)?;
+        if claims.iter().any(|claim| claim.gpus.is_some()) {
+            self.check_max_time(&to.owner, to.by.as_deref(), to.terms.time)?;
+        }
+        Ok(())
+    }
+
     /// Refuses a claim that may be a late copy of a request whose allocation has already ended (see
     /// [`Fence`]). If one claim of a gang is refused, the whole gang is.
     ///
@@ -312,6 +166,69 @@ impl Change<'_> {
             Some(name) => Err(Refusal::JobStopped { name: name.clone() }),
             None => Ok(()),
         }
+    }
+
+    /// Checks the limits on allocations. Waiting claims count too, so that their later grant cannot
+    /// exceed them.
+    pub(super) fn check_allocation_room(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
+        self.check_caps(&[(Cap::Gang, claims.len())])?;
+        self.check_caps(&Cap::of_claims(claims))?;
+        let have = self.state.allocation_count() + self.state.queue.claim_count();
+        self.check_shared_room("allocations", have, claims.len(), ALLOCATIONS_MAX)
+    }
+
+    // Step 3: place.
+
+    fn place(&mut self, claims: &[Arc<Claim>], to: &Grantee) -> Result<Placed, Refusal> {
+        // The index is derived data, so a request that is refused later may still update it.
+        if claims.iter().any(|claim| claim.has_selector()) {
+            self.state.refresh_free_index();
+        }
+        if let Some(lease) = to.terms.wait
+            && (self.state.lease(lease).is_none() || self.must_wait(claims, to.terms, to))
+        {
+            return Ok(Placed::Later(lease));
+        }
+
+        let mut budget = Budget::default();
+        let decision = decide(self.state, claims, to, &mut budget);
+        self.work += budget.work();
+
+        // If a claim does not fit, only the leases up to that claim are checked. So the error is
+        // that of the earliest claim.
+        let checked = decision.as_ref().err().map_or(claims.len(), |unplaced| unplaced.claim_count);
+        self.check_leases(&claims[..checked])?;
+
+        match (decision, to.terms.wait) {
+            (Ok(decision), _) => Ok(Placed::Now(decision)),
+            (Err(unplaced), Some(lease)) if unplaced.refusal.allows_waiting() => {
+                Ok(Placed::Later(lease))
+            }
+            (Err(unplaced), _) => Err(unplaced.refusal),
+        }
+    }
+
+    fn check_leases(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
+        for (i, claim) in claims.iter().enumerate() {
+            if claim.lease.is_some() {
+                let planned = claims[..i].iter().filter(|other| other.lease == claim.lease).count();
+                self.check_lease(claim.lease, planned)?;
+            }
+        }
+        Ok(())
+    }
+
+    // Step 4: commit.
+
+    /// Carries out a decision, and returns the new allocations in the order of the claims.
+    pub(super) fn commit(
+        &mut self,
+        decision: Decision,
+        claims: &[Arc<Claim>],
+        to: &Grantee,
+    ) -> Granted {
+        let places = decision.take(self.state, claims).into_iter();
+        places.map(|(i, place)| self.create_allocation(&claims[i], place, to)).collect()
     }
 
     pub(super) fn create_allocation(
@@ -384,6 +301,18 @@ impl Change<'_> {
         self.displace(&allocation, to.rank);
         allocation
     }
+}
+
+#[allow(clippy::large_enum_variant)] // one exists at a time
+enum Placed {
+    Now(Decision),
+    /// The request must wait in the queue, on this lease.
+    Later(LeaseId),
+}
+
+/// The claim of a request that adopts a running instance. Such a request has no other claim.
+fn adoption(claims: &[Arc<Claim>]) -> Option<&Arc<Claim>> {
+    claims.first().filter(|claim| claim.adopt.is_some())
 }
 
 fn name_taken(holder: &Arc<Allocation>, difference: &'static str) -> Refusal {

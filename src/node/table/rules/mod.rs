@@ -26,3 +26,4 @@ mod release;
 mod replicas;
 mod time_limits;
 mod workers;
+

@@ -6,3 +6,4 @@ pub(crate) mod invariants;
 pub(crate) mod queue;
 pub(crate) mod records;
 pub(crate) mod restore;
+

@@ -26,6 +26,7 @@ pub(crate) mod quotas;
 mod teams;
 pub(crate) mod worker;
 
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

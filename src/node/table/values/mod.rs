@@ -25,3 +25,4 @@ pub(crate) mod request;
 pub(crate) mod selector;
 pub(crate) mod sizing;
 pub(crate) mod worker_spec;
+

@@ -9,15 +9,15 @@ use crate::command::arguments::Authority;
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::{LINES_MAX, QUEUE_MAX, WAITING_DEFAULT_MAX};
+use crate::placement::decision::Grantee;
 use crate::placement::queue_search::QueueSearch;
 use crate::rules::access::may_change;
 use crate::rules::accounts::capped_account;
-use crate::rules::allocate::Grantee;
 use crate::rules::change::{Change, check_token};
 use crate::state::accounts::Cap;
-use crate::state::queue::{ResourceKind, named_workers};
+use crate::state::queue::named_workers;
 use crate::values::claim::Claim;
-use crate::values::names::{InstanceName, LeaseId, Millis, Token, Uid, WorkerName};
+use crate::values::names::{InstanceName, LeaseId, Millis, Token, Uid};
 use crate::values::request::{Departure, Request, Shape, Standing, Status, Terms, shape};
 
 impl Change<'_> {
@@ -68,27 +68,6 @@ impl Change<'_> {
                 || self.with_budget(|state, budget| {
                     to.search(state, claims).fit(None, budget).is_none()
                 }))
-    }
-
-    /// Refuses a new claim on a worker whose free resources an earlier head may still get from a
-    /// pending scan. Scans stay pending only after the queue has spent its budget in a log entry,
-    /// so the refusal is transient.
-    pub(crate) fn check_unpromised(
-        &self,
-        claim: &Claim,
-        worker: &WorkerName,
-        to: &Grantee,
-    ) -> Result<(), Refusal> {
-        let takes = [
-            (ResourceKind::Gpus, claim.gpus.is_some()),
-            (ResourceKind::Others, !claim.ports.is_empty() || claim.is_only_counted()),
-        ];
-        let is_promised =
-            |(kind, is_taken)| is_taken && self.state.is_promised(worker, kind, to.rank);
-        if self.state.needs_dispatch() && takes.into_iter().any(is_promised) {
-            return Err(Refusal::Overloaded);
-        }
-        Ok(())
     }
 
     /// Queues claims that cannot be granted now. Refuses them if they would not fit an idle

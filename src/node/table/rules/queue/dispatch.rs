@@ -9,8 +9,8 @@ use portwarden_planted::{self as planted, Bug};
 use crate::command::outcome::{Event, Outcome};
 use crate::limits::ACCOUNT_BACKTRACKING_STEPS_MAX;
 use crate::placement::budget::Budget;
+use crate::placement::decision::{Decision, Grantee};
 use crate::placement::queue_search::QueueSearch;
-use crate::rules::allocate::Grantee;
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::state::queue::scans::Scan;
@@ -147,7 +147,7 @@ impl Change<'_> {
             confirm_within: head.confirm_within,
             waited: Millis(self.at.0.saturating_sub(head.requested_at.0)),
         };
-        self.grant_places(&head.claims, places, &grantee);
+        self.commit(Decision::from_places(places), &head.claims, &grantee);
     }
 
     /// Ends the owner's turn after a grant: each of its heads that arrived later and could have

@@ -56,3 +56,4 @@ mod idle_gpus;
 mod preemption;
 mod reservation;
 pub(crate) mod wait_reason;
+

@@ -5,6 +5,7 @@ mod multimap;
 pub(crate) mod scans;
 mod schedule;
 
+
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};

@@ -1,0 +1,167 @@
+//! The entry point of placement: [`decide`] chooses the resources for all claims of a new request.
+//!
+//! Most requests need only a [`Plan`], which is fast because it ignores owners and the queue. The
+//! slower [`QueueSearch`] takes over in three cases:
+//!
+//! - The owner is at its quota of GPUs, but may get another share of a GPU that it already uses.
+//! - A requested port is closing, and may be kept for this claim.
+//! - A waiting request has reserved resources on a planned worker.
+
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use super::budget::Budget;
+use super::gang::Plan;
+use super::queue_search::QueueSearch;
+use crate::command::refusal::Refusal;
+use crate::state::State;
+use crate::state::queue::ResourceKind;
+use crate::values::claim::Claim;
+use crate::values::names::{Millis, WorkerName};
+use crate::values::owner::Owner;
+use crate::values::place::Place;
+use crate::values::request::{Rank, Terms};
+
+/// The sender of a request, and the rank that the request has or would have in the queue.
+pub(crate) struct Grantee {
+    pub owner: Owner,
+    pub by: Option<Arc<str>>,
+    pub rank: Rank,
+    pub terms: Terms,
+    /// The time to confirm, for claims that do not set their own.
+    pub confirm_within: Millis,
+    /// The time that the request has spent in the queue.
+    pub waited: Millis,
+}
+
+impl Grantee {
+    pub fn search<'a>(&'a self, state: &'a State, claims: &'a [Arc<Claim>]) -> QueueSearch<'a> {
+        QueueSearch { state, claims, owner: &self.owner, rank: self.rank, time: self.terms.time }
+    }
+}
+
+/// The resources that the claims of a request get. It is valid until a worker changes.
+pub(crate) struct Decision(Found);
+
+#[allow(clippy::large_enum_variant)] // one exists at a time, and most are plans
+enum Found {
+    Plan(Plan),
+    /// The result of a [`QueueSearch`], in the order of the claims.
+    Places(Vec<Place>),
+}
+
+/// The reason why a request cannot be granted now.
+pub(crate) struct Unplaced {
+    pub refusal: Refusal,
+    /// The refusal concerns only this many claims, from the start of the request.
+    pub claim_count: usize,
+}
+
+/// Decides whether and where all claims are granted now. If a claim has a selector, the index of
+/// free capacity must be up to date.
+pub(crate) fn decide(
+    state: &State,
+    claims: &[Arc<Claim>],
+    to: &Grantee,
+    budget: &mut Budget,
+) -> Result<Decision, Box<Unplaced>> {
+    let search = to.search(state, claims);
+    let unplaced = |refusal, claim_count| Box::new(Unplaced { refusal, claim_count });
+
+    let found = if let Some(excess) = state.excess(&to.owner, claims, to.rank) {
+        let places = search.fit_on_own_gpus(budget);
+        Found::Places(places.ok_or_else(|| unplaced(Refusal::OverQuota(excess), 0))?)
+    } else {
+        match Plan::new(state, claims, budget) {
+            Ok(plan) if state.queue.is_empty() => Found::Plan(plan),
+            Ok(plan) => avoid_reservations(search, plan, budget)
+                .map_err(|refusal| unplaced(refusal, claims.len()))?,
+            Err(refused) => {
+                let (position, refusal) = *refused;
+                let places = fit_on_kept_ports(search, &refusal, budget);
+                Found::Places(places.ok_or_else(|| unplaced(refusal, position + 1))?)
+            }
+        }
+    };
+
+    if state.needs_dispatch() && is_promised(search, &found) {
+        return Err(unplaced(Refusal::Overloaded, claims.len()));
+    }
+    Ok(Decision(found))
+}
+
+/// Keeps the plan, unless it may take resources that an earlier head has reserved.
+fn avoid_reservations(
+    search: QueueSearch<'_>,
+    plan: Plan,
+    budget: &mut Budget,
+) -> Result<Found, Refusal> {
+    let rival = plan.workers().find_map(|(i, worker)| {
+        let claim = &search.claims[i];
+        Some((claim, search.rival_on(worker, claim, budget)?))
+    });
+    let Some((claim, head)) = rival else { return Ok(Found::Plan(plan)) };
+
+    match search.fit(None, budget) {
+        Some(places) => Ok(Found::Places(places)),
+        None => Err(Refusal::Reserved { name: claim.name.clone(), request: head.clone() }),
+    }
+}
+
+/// Searches again if the plan may have failed only because it cannot grant [`Kept`](crate::Kept)
+/// ports.
+fn fit_on_kept_ports(
+    search: QueueSearch<'_>,
+    refusal: &Refusal,
+    budget: &mut Budget,
+) -> Option<Vec<Place>> {
+    let Refusal::NothingFits { shortage, .. } = refusal else { return None };
+    if !shortage.is_temporary() || !search.claims.iter().any(|claim| claim.names_ports()) {
+        return None;
+    }
+    search.fit(None, budget)
+}
+
+/// Whether an earlier head may still get the free resources of a chosen worker from a pending scan.
+/// Scans stay pending only after the queue has spent its budget in a log entry, so this is
+/// transient.
+fn is_promised(search: QueueSearch<'_>, found: &Found) -> bool {
+    let competes = |(i, worker): (usize, &WorkerName)| {
+        let claim = &search.claims[i];
+        let is_promised = |kind| search.state.is_promised(worker, kind, search.rank);
+        let takes_others = !claim.ports.is_empty() || claim.is_only_counted();
+        claim.gpus.is_some() && is_promised(ResourceKind::Gpus)
+            || takes_others && is_promised(ResourceKind::Others)
+    };
+
+    match found {
+        Found::Plan(plan) => plan.workers().any(competes),
+        Found::Places(places) => places.iter().map(|place| &place.worker).enumerate().any(competes),
+    }
+}
+
+impl Decision {
+    /// Accepts the places that a [`QueueSearch`] has found.
+    pub fn from_places(places: Vec<Place>) -> Decision {
+        Decision(Found::Places(places))
+    }
+
+    /// Takes the resources from the workers. Returns the position and the place of each claim, in
+    /// the order of the request.
+    pub fn take(self, state: &mut State, claims: &[Arc<Claim>]) -> SmallVec<[(usize, Place); 1]> {
+        let places = match self.0 {
+            Found::Plan(plan) => return plan.take(state, claims),
+            Found::Places(places) => places,
+        };
+
+        for (claim, place) in claims.iter().zip(&places) {
+            let held = state.change_worker(&place.worker, |worker| {
+                worker.free_kept_ports(&place.ports);
+                worker.hold(claim, &place.ports, &place.gpus)
+            });
+            assert_eq!(held, Some(Ok(())), "the place is free on the real worker too");
+        }
+        places.into_iter().enumerate().collect()
+    }
+}
