@@ -313,11 +313,8 @@ fn with_members() -> State {
 }
 
 fn with_handover() -> State {
-    let state = samples::state_of(&[
-        Command::SetFeatureLevel { level: portwarden_table::SERVICES_LEVEL },
-        make::register("w", make::spec(&[("s", 1, 9)], &[])),
-        handover(),
-    ]);
+    let state =
+        samples::state_of(&[make::register("w", make::spec(&[("s", 1, 9)], &[])), handover()]);
     assert_eq!(state.allocation_count(), 1);
     state
 }

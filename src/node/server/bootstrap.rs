@@ -325,3 +325,21 @@ pub(super) fn listed(members: &BTreeMap<NodeId, String>) -> Vec<peer::InitialMem
 fn shown(members: &[peer::InitialMember]) -> String {
     members.iter().map(|member| format!("{}={}", member.id, member.peer)).join(",")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_below_the_lowest_feature_level_is_refused() {
+        let check_peer = |feature_level_max| {
+            let answer =
+                peer::ProbeResponse { pristine: true, feature_level_max, ..Default::default() };
+            check(1, 2, &BTreeMap::new(), &answer)
+        };
+
+        let refused = check_peer(FEATURE_LEVEL_MIN - 1);
+        assert!(matches!(refused, Err(BootstrapError::TooOld { peer: 2, .. })), "{refused:?}");
+        check_peer(FEATURE_LEVEL_MIN).unwrap();
+    }
+}

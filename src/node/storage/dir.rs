@@ -3,7 +3,7 @@
 //! The identity file is text, so an operator can read it:
 //!
 //! ```text
-//! portwarden data directory, format 7
+//! portwarden data directory, format 8
 //! node 1
 //! incarnation 0b9bd6a5-6f3c-4f0e-9a56-5b6b7a1f8d0e
 //! cluster 5be0a9a1-1f0e-4b43-8f27-8c5d5dbe2f6b
@@ -580,8 +580,8 @@ mod tests {
 
     #[test]
     fn identity_file_is_parsed_strictly() {
-        let fixture = "portwarden data directory, format 7\nnode 7\nincarnation a-b\ncluster c-d\n\
-                       crc32 9c563acd\n";
+        let fixture = "portwarden data directory, format 8\nnode 7\nincarnation a-b\ncluster c-d\n\
+                       crc32 74c2fe6c\n";
         let path = Path::new("identity");
         let identity = IdentityFile::parse(path, fixture).unwrap();
         assert_eq!(identity.text(), fixture);
@@ -589,17 +589,17 @@ mod tests {
         for wrong in [
             "",
             "something else\n",
-            "portwarden data directory, format 7\nnode x\nincarnation a\n",
-            "portwarden data directory, format 7\nnode 7\nincarnation a\nmore\n",
+            "portwarden data directory, format 8\nnode x\nincarnation a\n",
+            "portwarden data directory, format 8\nnode 7\nincarnation a\nmore\n",
             &fixture.replace("node 7", "node 6"),
             &fixture.replace("c-d", "c-e"),
-            "portwarden data directory, format 7\nnode 7\nincarnation a-b\ncluster c-d\n",
+            "portwarden data directory, format 8\nnode 7\nincarnation a-b\ncluster c-d\n",
         ] {
             let error = IdentityFile::parse(path, wrong).unwrap_err().to_string();
             assert!(error.contains("not an identity file"), "{error}");
         }
-        let newer = fixture.replace("format 7", "format 8");
+        let newer = fixture.replace("format 8", "format 9");
         let error = IdentityFile::parse(path, &newer).unwrap_err().to_string();
-        assert!(error.contains("format version 8, this build reads 7"), "{error}");
+        assert!(error.contains("format version 9, this build reads 8"), "{error}");
     }
 }

@@ -6,14 +6,7 @@
 //! on it in the rule. Until then, the rules change freely.
 
 /// The highest feature level that this build supports, and the level of a new table.
-pub const FEATURE_LEVEL: u32 = 8;
+pub const FEATURE_LEVEL: u32 = 9;
 /// The lowest feature level whose rules this build has. A node refuses a snapshot of a lower level,
 /// and a log that begins at one.
-pub const FEATURE_LEVEL_MIN: u32 = 7;
-
-/// The level of the rules for services, such as the handover of a grant to `portwarden run`
-/// (decision 45).
-pub const SERVICES_LEVEL: u32 = 8;
-/// The level from which a time limit also ends the plain allocation of a Unix user
-/// ([`State::reclaim_grace`](crate::State::reclaim_grace)).
-pub const USER_TIME_LIMITS_LEVEL: u32 = 8;
+pub const FEATURE_LEVEL_MIN: u32 = 9;

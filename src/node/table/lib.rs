@@ -102,7 +102,7 @@ pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
 pub use command::properties::{Growth, Lane, Properties, Target};
 pub use command::refusal::Refusal;
 pub use command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
-pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, SERVICES_LEVEL, USER_TIME_LIMITS_LEVEL};
+pub use levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 pub use placement::explain::{Explanation, explain};
 pub use placement::gang::placement_order;
 pub use rules::apply::{EntryBudget, apply, settle};

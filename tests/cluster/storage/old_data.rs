@@ -23,7 +23,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn old_directory_and_backup_are_refused_untouched() {
-    let cluster = unpack(&Path::new(RELEASES).join("refused/0.3.0.tar.gz"));
+    let cluster = unpack(&Path::new(RELEASES).join("refused/0.5.0.tar.gz"));
     let before = files(cluster.dir());
     let dir = cluster.dir().display();
     let (old, backup) = (format!("{dir}/node-1"), format!("{dir}/backup.snap"));

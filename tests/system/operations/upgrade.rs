@@ -20,7 +20,7 @@ use portwarden_runner::releases::{RELEASES, baseline, prepare_for_data, tar, unp
 use portwarden_runner::spawned::{Spawned, free_ports, server};
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{get, wait_until_bound};
-use portwarden_table::{FEATURE_LEVEL, SERVICES_LEVEL};
+use portwarden_table::FEATURE_LEVEL;
 use serde_json::Value;
 
 const LEASE_TTL: &str = "10s";
@@ -238,11 +238,6 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
         let level = FEATURE_LEVEL.to_string();
         let raise = ["member", "set-feature-level", &level];
         cluster.cli(&raise).refused(4, "supports feature levels up to");
-        let handover = ["allocate", "b", "--worker", "w", "--ports", "1", "--handover"];
-        for node in &cluster.nodes {
-            let refused = cluster.cli_at(&node.client(), &handover);
-            assert!([2, 4].contains(&refused.code()), "{}", refused.stderr());
-        }
         assert_eq!(cluster.terminate(old_at), Some(0));
         cluster.spawn(old_at);
         wait_for("all members to support the level", || {
@@ -267,11 +262,6 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
         let joining = cluster.add_joining(4);
         assert_refused(&mut cluster, joining, &old);
         assert_eq!(cluster.list().len(), 1);
-
-        cluster.cli(&handover).ok();
-        wait_for("the watch to print an allocation with an unknown holder", || {
-            watch.json_lines().iter().any(|event| event["name"] == "b").then_some(())
-        });
     }
 
     if old_level != FEATURE_LEVEL {
@@ -292,21 +282,6 @@ fn assert_new_cluster_refuses(old: &Path) {
     let mut cluster = Cluster::start(1);
     assert_eq!(cluster.terminate(0), Some(0));
     assert_refused(&mut cluster, 0, old);
-
-    // 0.4.0 cannot decode a handover. It reports that or the level, whichever it meets first.
-    cluster.spawn(0);
-    cluster.leader();
-    cluster.worker("w", 40_063);
-    cluster.cli(&["allocate", "b", "--ports", "1", "--handover"]).ok();
-    assert_eq!(cluster.terminate(0), Some(0));
-    start(&mut cluster, 0, old);
-    assert_eq!(cluster.ended(0), Some(1));
-    let log = cluster.log(0);
-    let error = log.lines().rfind(|line| line.starts_with("error:")).expect("an error");
-    assert!(error.contains("UnexpectedVariant") || error.contains("feature level"), "{log}");
-    cluster.spawn(0);
-    cluster.leader();
-    assert_eq!(cluster.list().len(), 1);
 }
 
 /// Starts a node with the last release, which must exit and name the reason.
@@ -397,9 +372,6 @@ fn continue_with_data(mut cluster: Cluster) {
     cluster.leader();
     assert_kept(&cluster);
     let next = ["allocate", "next", "--worker", "w", "--ports", "1", "--handover", "-o", "json"];
-    if status(&cluster)["feature_level"].as_u64() < Some(SERVICES_LEVEL.into()) {
-        cluster.cli(&next).refused(4, &format!("needs feature level {SERVICES_LEVEL}"));
-    }
     cluster.cli(&["member", "set-feature-level", &FEATURE_LEVEL.to_string()]).ok();
     let next = cluster.cli(&next).ok();
     cluster.kill(0);

@@ -1,8 +1,8 @@
 //! `Allocator.Ensure`: returns the allocation that has a name or fills a slot, or creates it.
 //!
 //! The method proposes the command of `Allocate`. If another allocation is in the way, the table's
-//! refusal contains it, and becomes the response. So the call is atomic, and the log has nothing
-//! that an older node cannot apply (decision 37).
+//! refusal contains it, and becomes the response. So the call is atomic, and needs no
+//! command of its own (decision 37).
 
 use portwarden_identity::Principal;
 use portwarden_proto::{methods, v1};

@@ -5,7 +5,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
 
 /// The format version of all values, and of the data directory. This build reads no other one.
-pub const VERSION: u8 = 7;
+pub const VERSION: u8 = 8;
 
 /// Largest amount of memory that decoding one value may allocate. It protects against wrong lengths
 /// in the input.

@@ -193,9 +193,7 @@ impl Command {
 
         let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
         // A command or a variant that the lowest level lacks must get its own level here.
-        let claims = if let Claims(claims, _) = target { claims } else { &[] };
-        let levels = claims.iter().map(|claim| claim.holder.feature_level());
-        let feature_level = levels.fold(FEATURE_LEVEL_MIN, u32::max);
+        let feature_level = FEATURE_LEVEL_MIN;
         Properties { feature_level, lane, growth, weight_bytes, under, target }
     }
 

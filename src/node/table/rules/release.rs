@@ -264,7 +264,7 @@ impl Change<'_> {
     ///
     /// A `Reserved` allocation is not reclaimed as gone, not even after a reboot: its instance may
     /// not have started yet. It ends when its time to confirm is over, or its
-    /// [`State::reclaim_grace`](crate::State::reclaim_grace).
+    /// [`Allocation::reclaim_grace`].
     fn reclaim_objection(
         &self,
         held: &Allocation,
@@ -278,7 +278,7 @@ impl Change<'_> {
 
         match ground {
             ReclaimReason::Unconfirmed => (!reserved).then_some("it is no longer RESERVED"),
-            ReclaimReason::Gone { .. } if reserved && self.state.reclaim_grace(held).is_none() => {
+            ReclaimReason::Gone { .. } if reserved && held.reclaim_grace().is_none() => {
                 Some("its holder may still be starting")
             }
             ReclaimReason::Gone { identity, .. } if !is_of_worker(identity) => {

@@ -33,7 +33,6 @@ use super::confirm::{check_not_on_other_lease, lingers};
 use crate::command::outcome::Outcome;
 use crate::command::properties::Target;
 use crate::command::refusal::Refusal;
-use crate::levels::SERVICES_LEVEL;
 use crate::values::allocation::{Allocation, ChangeKind, LastChange, Phase, StopCause};
 use crate::values::claim::Claim;
 use crate::values::holder::Holder;
@@ -103,9 +102,7 @@ impl Change<'_> {
     pub(super) fn check_slots(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
         for slot in claims.iter().filter_map(|claim| claim.slot.as_ref()) {
             let Some(occupant) = self.state.occupant(slot) else { continue };
-            let is_supervised =
-                self.state.feature_level >= SERVICES_LEVEL && occupant.is_supervised();
-            if !occupant.worker_lost || is_supervised {
+            if !occupant.worker_lost || occupant.is_supervised() {
                 return Err(Refusal::SlotFilled { slot: slot.clone(), occupant: occupant.clone() });
             }
             if let Some(caller) = self.caller {

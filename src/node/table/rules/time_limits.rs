@@ -18,19 +18,16 @@
 
 use std::sync::Arc;
 
-use portwarden_identity::is_user_name;
 use portwarden_planted::{self as planted, Bug};
 
 use super::change::Change;
 use super::release::check_not_released;
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
-use crate::levels::USER_TIME_LIMITS_LEVEL;
 use crate::limits::EXPIRIES_PER_TICK_MAX;
 use crate::state::State;
 use crate::values::allocation::{Allocation, StopCause};
 use crate::values::clock::{Clock, TimeLimit};
-use crate::values::holder::Holder;
 use crate::values::invalid::Invalid;
 use crate::values::names::{InstanceName, Millis, Token};
 
@@ -56,18 +53,6 @@ impl State {
         } else {
             (self.indexes.compute_holders > 0).then_some(REVIEW_INTERVAL)
         }
-    }
-
-    /// The grace after which the leader reclaims an allocation in any phase, if the agent sees it
-    /// unused. Besides a preemptible allocation, a plain one of a Unix user has it if its GPUs have
-    /// a time limit. No `run` ends such an allocation, so it would evade the quota's `max_time`.
-    pub fn reclaim_grace(&self, held: &Allocation) -> Option<Millis> {
-        let ends_like_hold = self.feature_level >= USER_TIME_LIMITS_LEVEL
-            && held.claim.holder == Holder::Scheduler
-            && held.granted_by.as_deref().is_some_and(is_user_name)
-            && held.limit.is_some()
-            && !held.gpus.is_empty();
-        if ends_like_hold { held.stop.as_ref()?.grace } else { held.preemption_grace() }
     }
 
     /// Creates a limit that counts from this command.

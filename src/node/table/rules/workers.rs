@@ -6,7 +6,6 @@ use super::change::{Change, PORTS_PER_UNIT, check_room};
 use crate::command::arguments::Actor;
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
-use crate::levels::SERVICES_LEVEL;
 use crate::limits::WORKERS_MAX;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::{Allocation, Cause, Phase, ReleaseReason};
@@ -62,7 +61,7 @@ impl Change<'_> {
         let differs = new.spec.client_address() != old.spec.client_address()
             || new.spec.gpus.iter().any(has_other_vendor);
 
-        if differs && self.state.feature_level >= SERVICES_LEVEL {
+        if differs {
             for held in new.allocations.keys().filter_map(|name| self.state.allocation(name)) {
                 self.events.push(Event::Updated(held.clone()));
             }
@@ -197,9 +196,7 @@ impl Change<'_> {
             Actor::Operator if away => (worker.phase, asked),
             Actor::Operator => (asked, asked),
             Actor::Leader(_) if worker.phase == WorkerPhase::Unverified => {
-                if self.state.feature_level >= SERVICES_LEVEL {
-                    self.set_worker_lost(&worker, asked == WorkerPhase::Lost);
-                }
+                self.set_worker_lost(&worker, asked == WorkerPhase::Lost);
                 (worker.phase, worker.phase_before)
             }
             Actor::Leader(_) if asked == WorkerPhase::Lost => (asked, worker.phase_before),

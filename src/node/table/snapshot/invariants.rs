@@ -10,7 +10,7 @@ use imbl::{OrdMap, OrdSet};
 use itertools::Itertools as _;
 
 use super::queue::check_queue;
-use crate::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, SERVICES_LEVEL};
+use crate::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use crate::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use crate::state::State;
 use crate::state::free_capacity::Free;
@@ -279,8 +279,7 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if !worker.allocations.contains_key(name) {
         return fail("its worker does not list it");
     }
-    let may_be_silent =
-        worker.phase == WorkerPhase::Unverified && state.feature_level >= SERVICES_LEVEL;
+    let may_be_silent = worker.phase == WorkerPhase::Unverified;
     if !may_be_silent && held.worker_lost != (worker.phase == WorkerPhase::Lost) {
         return fail("it does not show whether its worker is lost");
     }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use super::*;
 
 /// The feature levels of the releases. Their recordings are never overwritten.
-const RELEASED_LEVELS: &[u32] = &[7, 8];
+const RELEASED_LEVELS: &[u32] = &[];
 
 /// The file with the recording of a level.
 fn recorded(level: u32) -> PathBuf {
@@ -515,19 +515,17 @@ fn play(level: u32) -> String {
         played += &play_group(&mut state, group, commands);
     }
 
-    if level >= SERVICES_LEVEL {
-        let commands = handovers(state.revision.0);
-        played += &play_group(&mut state, "handovers", commands);
-        let commands = slots_on_a_lost_worker(state.revision.0);
-        played += &play_group(&mut state, "slots on a lost worker", commands);
+    let commands = handovers(state.revision.0);
+    played += &play_group(&mut state, "handovers", commands);
+    let commands = slots_on_a_lost_worker(state.revision.0);
+    played += &play_group(&mut state, "slots on a lost worker", commands);
 
-        let moved = WorkerPatch { address: Some("10.8.8.8".into()), ..WorkerPatch::default() };
-        played += &play_group(&mut state, "a new address", vec![update("h1", moved)]);
+    let moved = WorkerPatch { address: Some("10.8.8.8".into()), ..WorkerPatch::default() };
+    played += &play_group(&mut state, "a new address", vec![update("h1", moved)]);
 
-        state = state.restored(Millis(0));
-        played += &play_group(&mut state, "a silent worker after a restore", vec![lose("s1")]);
-        played += &play_group(&mut state, "its first report", vec![find("s1")]);
-    }
+    state = state.restored(Millis(0));
+    played += &play_group(&mut state, "a silent worker after a restore", vec![lose("s1")]);
+    played += &play_group(&mut state, "its first report", vec![find("s1")]);
     played
 }
 

@@ -72,10 +72,6 @@ fn allocations_of_a_silent_unverified_worker_are_lost_until_it_reports_or_is_ver
         t.ok(back);
         assert!(!t.get("a").worker_lost);
     }
-
-    let mut old = restored();
-    old.state.feature_level = 7;
-    old.noop(set(WorkerPhase::Lost));
 }
 
 #[test]

@@ -420,3 +420,52 @@ fn empty_worker_is_removed_with_or_without_force() {
     assert_eq!(t.ok(evict("w", "")), Outcome::WorkerRemoved { removed: true });
     assert_eq!(t.events, [Event::WorkerRemoved(worker("w"))]);
 }
+
+/// A table in which a `run` has requested `web.a` on worker `w`, with token 4 and lease 3.
+fn with_server() -> State {
+    let ports = spec(&[("service", 40000, 40003)], &[]);
+    let server = with(in_slot("web.a", "w"), |claim| {
+        claim.holder = Holder::Run(crate::testing::make::runner(7));
+        claim.lease = Some(LeaseId(3));
+    });
+
+    let mut state = State::default();
+    for command in [
+        register("w", with(ports.clone(), |spec| spec.identity = Some(booted("b1")))),
+        register("spare", with(ports, |spec| spec.address = "spare".into())),
+        grant_lease(30_000),
+        allocate(&[server]),
+    ] {
+        apply(&mut state, &ORIGIN, &command).0.outcome.unwrap();
+    }
+    state
+}
+
+fn in_slot(name: &str, worker: &str) -> Claim {
+    with(claim(name, worker).count(1), |claim| claim.slot = Some(instance("web")))
+}
+
+#[test]
+fn run_with_a_lease_keeps_its_slot_on_a_lost_worker() {
+    let collected = || collect("web.a", Token(4), LeaseId(3), 7);
+    for (history, keeps_slot) in [
+        (vec![collected(), lose("w")], true),
+        (vec![collected(), lose("w"), expire(LeaseId(3))], false),
+        (vec![lose("w")], false),
+    ] {
+        let mut state = with_server();
+        for command in &history {
+            apply(&mut state, &ORIGIN, command).0.outcome.unwrap();
+        }
+
+        let outcome = apply(&mut state, &ORIGIN, &allocate(&[in_slot("web.b", "spare")])).0.outcome;
+        assert_eq!(outcome.is_err(), keeps_slot, "{history:?}: {outcome:?}");
+    }
+}
+
+#[test]
+fn new_address_is_an_event_of_each_allocation() {
+    let moved = update("w", WorkerPatch { address: Some("moved".into()), ..Default::default() });
+    let (_, events) = apply(&mut with_server(), &ORIGIN, &moved);
+    assert_eq!(events.iter().filter_map(Event::allocation).count(), 1);
+}

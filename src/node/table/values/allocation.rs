@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
 use imbl::OrdMap;
-use portwarden_identity::Principal;
+use portwarden_identity::{Principal, is_user_name};
 use strum::{IntoStaticStr, VariantArray};
 
 use super::claim::Claim;
@@ -242,6 +242,17 @@ impl Allocation {
 
     pub fn is_owned_by(&self, caller: &Principal) -> bool {
         self.granted_by.as_ref() == Some(&caller.name)
+    }
+
+    /// The grace after which the leader reclaims an allocation in any phase, if the agent sees it
+    /// unused. Besides a preemptible allocation, a plain one of a Unix user has it if its GPUs have
+    /// a time limit. No `run` ends such an allocation, so it would evade the quota's `max_time`.
+    pub fn reclaim_grace(&self) -> Option<Millis> {
+        let ends_like_hold = self.claim.holder == Holder::Scheduler
+            && self.granted_by.as_deref().is_some_and(is_user_name)
+            && self.limit.is_some()
+            && !self.gpus.is_empty();
+        if ends_like_hold { self.stop.as_ref()?.grace } else { self.preemption_grace() }
     }
 }
 

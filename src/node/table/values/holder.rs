@@ -6,7 +6,6 @@ use bincode::{BorrowDecode, Encode};
 
 use super::invalid::{Invalid, check_text};
 use super::names::{InstanceName, Uid};
-use crate::levels::{FEATURE_LEVEL_MIN, SERVICES_LEVEL};
 use crate::limits::ADDRESS_MAX_BYTES;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
@@ -27,14 +26,6 @@ impl Holder {
     /// Whether the holder starts its program only after [`Command::Collect`](crate::Command).
     pub fn collects(&self) -> bool {
         matches!(self, Holder::Run(_) | Holder::Job(_) | Holder::Handover)
-    }
-
-    /// The lowest feature level at which all nodes can decode this holder.
-    pub(crate) fn feature_level(&self) -> u32 {
-        match self {
-            Holder::Scheduler | Holder::Run(_) | Holder::Hold | Holder::Job(_) => FEATURE_LEVEL_MIN,
-            Holder::Handover => SERVICES_LEVEL,
-        }
     }
 
     pub(crate) fn data_bytes(&self) -> usize {

@@ -269,7 +269,7 @@ pub(super) struct WorkerEvidence {
     /// Allocations that show no sign of life and to which no rule applies, with their tokens and
     /// since when.
     unprovable: BTreeMap<InstanceName, (Token, Instant)>,
-    /// The end of each [`State::reclaim_grace`], counted from the first sample after the
+    /// The end of each [`Allocation::reclaim_grace`], counted from the first sample after the
     /// stop.
     grace_ends: BTreeMap<(InstanceName, Token), Instant>,
     /// For each quarantined port that is closed: when its quarantine began, and the number of
@@ -843,7 +843,7 @@ impl WorkerEvidence {
                 self.seen_open.insert(held.name().clone(), held.first_token);
             }
 
-            let is_past_grace = state.reclaim_grace(held).is_some_and(|grace| {
+            let is_past_grace = held.reclaim_grace().is_some_and(|grace| {
                 let key = (held.name().clone(), held.first_token);
                 let end = *grace_ends.get(&key).unwrap_or(&(now + Duration::from_millis(grace.0)));
                 self.grace_ends.insert(key, end);
