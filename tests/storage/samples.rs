@@ -142,7 +142,12 @@ pub fn commands() -> Vec<Command> {
 fn with_known_revision() -> Vec<Command> {
     let late = claim("late", on("w1"), Ports::Count(1), None);
     let claims = [late.into()].into();
-    vec![Command::Allocate { claims, confirm_within: Millis(600_000), known: Revision(40) }]
+    vec![Command::Allocate {
+        claims,
+        confirm_within: Millis(600_000),
+        known: Revision(40),
+        terms: Default::default(),
+    }]
 }
 
 /// Commands for GPUs: quarantines, a GPU without a memory size, and a placement policy.

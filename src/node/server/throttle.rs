@@ -68,7 +68,7 @@ impl Throttle {
             Some(guard(buckets).get_mut(name)?.take(0)).filter(|debt| !debt.is_zero())
         };
 
-        let allocates = matches!(command, Command::Allocate { .. } | Command::Submit { .. });
+        let allocates = matches!(command, Command::Allocate { .. });
         // The other commands count, but this limit does not refuse them: running programs need them
         // to keep or release their grants.
         let is_repeatable = allocates

@@ -48,15 +48,10 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    /// Creates the command, which is `Allocate` for a request without terms. `confirm_within` is
-    /// the leader's default for the confirm deadline.
+    /// Creates the command. `confirm_within` is the leader's default for the confirm deadline.
     pub(crate) fn command(&self, confirm_within: Millis) -> Command {
         let Claims { claims, known, terms, .. } = self.clone();
-        if terms == Terms::default() {
-            Command::Allocate { claims, confirm_within, known }
-        } else {
-            Command::Submit { claims, confirm_within, known, terms }
-        }
+        Command::Allocate { claims, confirm_within, known, terms }
     }
 
     /// Keeps the names of a user's jobs for that user. A node has no list of the accounts, so every

@@ -89,6 +89,7 @@ pub enum Command {
         /// if the claims come from several clients. 0 if no client sent one. The table uses it to
         /// recognise a late copy of an old request (decision 3).
         known: Revision,
+        terms: Terms,
     },
     /// Reports that the instance runs. A `Reserved` or `Lingering` allocation becomes `Bound`. If
     /// `liveness` or `lease` is `None`, the allocation keeps the one it has.
@@ -231,14 +232,6 @@ pub enum Command {
     RevokeCertificates {
         name: Arc<str>,
     },
-    /// Like [`Command::Allocate`], for claims that have a priority, are preemptible, or may wait in
-    /// the queue.
-    Submit {
-        claims: ClaimList,
-        confirm_within: Millis,
-        known: Revision,
-        terms: Terms,
-    },
     /// Withdraws claims. A waiting request leaves the queue, an allocation is released, and an
     /// unknown uid is fenced.
     Cancel {
@@ -341,12 +334,12 @@ impl Command {
         self.into()
     }
 
-    /// A [`Command::Allocate`] without a known revision.
+    /// A [`Command::Allocate`] with the default terms, and without a known revision.
     pub fn allocate(
         claims: impl IntoIterator<Item = impl Into<Arc<Claim>>>,
         confirm_within: Millis,
     ) -> Command {
         let claims = claims.into_iter().map(Into::into).collect();
-        Command::Allocate { claims, confirm_within, known: Revision(0) }
+        Command::Allocate { claims, confirm_within, known: Revision(0), terms: Terms::default() }
     }
 }

@@ -119,13 +119,9 @@ impl Command {
             }
             Command::VerifyWorker { name, by } => (Urgent, Steady, 0, by.leader(), Worker(name)),
             Command::RemoveWorker { name, .. } => (Normal, Steady, 0, None, Worker(name)),
-            Command::Allocate { claims, .. } | Command::Submit { claims, .. } => {
+            Command::Allocate { claims, terms, .. } => {
                 let items = claims.iter().map(|claim| weight_items(claim)).sum();
-                let wait = match self {
-                    Command::Submit { terms, .. } => terms.wait,
-                    _ => None,
-                };
-                (Normal, Grows, items, None, Claims(claims, wait))
+                (Normal, Grows, items, None, Claims(claims, terms.wait))
             }
             Command::Confirm { name, lease, .. } | Command::Attach { name, lease, .. } => {
                 (Urgent, Steady, 0, None, Instance(name, *lease))

@@ -30,10 +30,7 @@ impl Command {
     pub fn validate(&self) -> Result<(), Invalid> {
         match self {
             Command::RegisterWorker { spec, .. } => spec.validate(),
-            Command::Allocate { claims, confirm_within, known: _ } => {
-                check_claims(claims, *confirm_within)
-            }
-            Command::Submit { claims, confirm_within, known: _, terms } => {
+            Command::Allocate { claims, confirm_within, known: _, terms } => {
                 check_claims(claims, *confirm_within)?;
                 check_terms(claims, *terms)
             }
@@ -136,7 +133,7 @@ pub(crate) fn check_claims(claims: &[Arc<Claim>], confirm_within: Millis) -> Res
     check_count("claims.ports", ports as usize, PORTS_PER_ALLOCATE_MAX)
 }
 
-/// Checks the terms of a `Submit`, and that its claims can have them.
+/// Checks the terms of a request, and that its claims can have them.
 pub(crate) fn check_terms(claims: &[Arc<Claim>], terms: Terms) -> Result<(), Invalid> {
     check_priority("priority", terms.priority)?;
     check_time("time", terms.time)?;

@@ -20,7 +20,6 @@ use crate::placement::budget::Budget;
 use crate::state::State;
 use crate::state::accounts::Cap;
 use crate::values::names::Revision;
-use crate::values::request::Terms;
 
 /// A scan of this many shapes fits into the share of one caller, even if all claims of an account
 /// are in the way of each shape. A search needs two units of work for each of these claims.
@@ -206,10 +205,7 @@ impl Command {
             Command::SetWorkerPhase { name, phase, by } => change.set_phase(name, *phase, *by),
             Command::VerifyWorker { name, by: _ } => change.verify(name),
             Command::RemoveWorker { name, force } => change.remove_worker(name, force.as_deref()),
-            Command::Allocate { claims, confirm_within, known } => {
-                change.allocate(claims, *confirm_within, *known, Terms::default())
-            }
-            Command::Submit { claims, confirm_within, known, terms } => {
+            Command::Allocate { claims, confirm_within, known, terms } => {
                 change.allocate(claims, *confirm_within, *known, *terms)
             }
             Command::Cancel { claims } => change.cancel(claims),

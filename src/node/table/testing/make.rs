@@ -254,12 +254,17 @@ pub fn allocate(claims: &[Claim]) -> Command {
 /// The same for a client that had seen the revision `known` when it chose the uids.
 pub fn allocate_knowing(known: u64, claims: &[Claim]) -> Command {
     let claims = claims.iter().cloned().map(Into::into).collect();
-    Command::Allocate { claims, confirm_within: CONFIRM_WITHIN, known: Revision(known) }
+    Command::Allocate {
+        claims,
+        confirm_within: CONFIRM_WITHIN,
+        known: Revision(known),
+        terms: Terms::default(),
+    }
 }
 
 pub fn submit(claims: &[Claim], terms: Terms) -> Command {
     let claims = claims.iter().cloned().map(Into::into).collect();
-    Command::Submit { claims, confirm_within: CONFIRM_WITHIN, known: Revision(0), terms }
+    Command::Allocate { claims, confirm_within: CONFIRM_WITHIN, known: Revision(0), terms }
 }
 
 /// Advances the clock of this table.

@@ -248,8 +248,7 @@ impl Step<'_> {
         };
         let (terms, taker) = match (self.before.request(held.name()), self.command) {
             (Some(request), _) => (request.terms(), order(request)),
-            (None, Command::Submit { terms, claims, .. }) => new(*terms, claims),
-            (None, Command::Allocate { claims, .. }) => new(Terms::default(), claims),
+            (None, Command::Allocate { terms, claims, .. }) => new(*terms, claims),
             (None, command) => return Err(format!("{command:?} grants {}", held.name())),
         };
         let worker = self.after.worker(&held.worker).ok_or("a grant has no worker")?;

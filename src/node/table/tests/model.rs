@@ -179,7 +179,8 @@ impl Model {
                 on.iter().try_for_each(|held| self.drop(held, "forced", "").map(drop))?;
                 Ok(self.workers.remove(name).map_or("removed false", |_| "removed true"))
             }
-            Command::Allocate { claims, known, .. } => {
+            Command::Allocate { claims, known, terms, .. } => {
+                assert_eq!(*terms, Terms::default(), "the model has no queue");
                 let ended = |c: &Arc<Claim>| self.ended.contains(&(c.name.clone(), c.uid.clone()));
                 match claims.iter().find(|claim| claim.adopt.is_some()) {
                     Some(claim) if ended(claim) => return Err("UidExpired"),
@@ -403,8 +404,7 @@ impl Model {
             | Command::RevokeCertificates { .. } => {
                 unreachable!("the model has no credentials")
             }
-            Command::Submit { .. }
-            | Command::Cancel { .. }
+            Command::Cancel { .. }
             | Command::Dispatch
             | Command::MarkOverdue { .. }
             | Command::Tick { .. }

@@ -88,8 +88,7 @@ enum Line {
     /// Prints whether the cluster accepts a certificate with this name and fingerprint.
     Accepts(String, u8),
     /// Without `worker`, the claim selects among all workers. `port` requests a specific port, and
-    /// `gpus` whole GPUs. `wait` is the waiting lease. With it, `priority` or `preemptible`, the
-    /// command is a `Submit`.
+    /// `gpus` whole GPUs. `wait` is the waiting lease.
     Allocate {
         name: String,
         #[arg(key)]

@@ -17,7 +17,7 @@ use super::place::Place;
 use super::quota::Limit;
 use crate::limits::PRIORITY_MAX;
 
-/// The conditions under which claims compete with others. The default is that of `Allocate`.
+/// The conditions under which claims compete with others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct Terms {
     /// A higher priority goes first.
