@@ -11,8 +11,8 @@ use portwarden_storage::codec::{Batch, MembershipRecord, SnapshotHead, decode_pa
 use portwarden_storage::{LogRecord, LogStore, SnapshotFile, write_snapshot};
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
-    Allocation, Applied, Authority, Claim, Command, GpuSpec, LabelValue, Millis, Origin, Outcome,
-    Placement, Policy, Port, Ports, RangeSpec, Selector, State, WorkerSpec, apply, digest,
+    Allocation, Applied, Claim, Command, GpuSpec, LabelValue, Millis, Origin, Outcome, Placement,
+    Policy, Port, Ports, RangeSpec, ReleaseFacts, Selector, State, WorkerSpec, apply, digest,
 };
 
 /// The time for the confirmation in all allocations.
@@ -98,8 +98,8 @@ fn allocate_all(state: &mut State, claims: Vec<Claim>) -> Vec<Arc<Allocation>> {
 
 fn release(state: &mut State, held: Vec<Arc<Allocation>>) {
     for held in held {
-        let (name, authority) = (held.name().clone(), Authority::Holder(held.token));
-        done(state, &Command::Release { name, authority });
+        let (name, facts) = (held.name().clone(), ReleaseFacts::by_holder(held.token));
+        done(state, &Command::Release { name, facts });
     }
 }
 

@@ -204,11 +204,8 @@ pub fn plain() -> Vec<Command> {
         allocate(claim("e", on("w3"), Ports::Count(2), None)),
         confirm("a", 4, None, None),
         report("a", 4, 40001),
-        Command::Release { name: instance("e"), authority: Authority::Holder(Token(8)) },
-        Command::Release {
-            name: instance("b"),
-            authority: Authority::Operator { reason: "because".into() },
-        },
+        Command::Release { name: instance("e"), facts: ReleaseFacts::by_holder(Token(8)) },
+        Command::Release { name: instance("b"), facts: ReleaseFacts::by_operator("because") },
         allocate(claim("f", on("w3"), Ports::Count(1), None)),
         allocate(claim("g", on("w1"), Ports::Count(1), alone)),
         quarantine("w2", &[40005, 41001], Actor::Operator),
@@ -284,9 +281,12 @@ fn lifecycle() -> Vec<Command> {
         one("q", "w3"),
         Command::Release {
             name: instance("q"),
-            authority: Authority::Operator { reason: "it is shutting down".into() },
+            facts: ReleaseFacts::by_operator("it is shutting down"),
         },
-        Command::Release { name: instance("q"), authority: Authority::HolderSawClosed(Token(60)) },
+        Command::Release {
+            name: instance("q"),
+            facts: ReleaseFacts { ports_closed: true, ..ReleaseFacts::by_holder(Token(60)) },
+        },
         // The identity of a worker can change only while the worker is lost.
         phase("w1", WorkerPhase::Lost, leader),
         moved("w1", WorkerIdentity { boot_id: "boot-2".into(), cookie: 4098, ..identity("w1") }),

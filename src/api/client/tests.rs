@@ -650,7 +650,7 @@ async fn copy_follows_changes_and_is_listed_again_after_a_restore() {
 
     let release = |name: &str| table::Command::Release {
         name: name.parse().unwrap(),
-        authority: table::Authority::Operator { reason: "test".into() },
+        facts: table::ReleaseFacts::by_operator("test"),
     };
     proxy.node().apply(allocate("b")).await;
     proxy.node().apply(release("a")).await;

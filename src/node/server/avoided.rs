@@ -10,8 +10,8 @@ use std::sync::Mutex;
 
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{
-    Allocation, Applied, Authority, Claim, Command, Event, Holder, InstanceName, Millis, Origin,
-    State, WorkerName,
+    Allocation, Applied, Claim, Command, Event, Holder, InstanceName, Millis, Origin, State,
+    WorkerName,
 };
 use portwarden_util::guard;
 
@@ -82,7 +82,7 @@ impl ApplyObserver for AvoidedPlaces {
     fn applied(&self, origin: &Origin, command: &Command, _: &Applied, events: &[Event]) {
         let has_succeeded = matches!(
             command,
-            Command::Release { authority: Authority::HolderSawExit { code: 0, .. }, .. }
+            Command::Release { facts, .. } if facts.exit_code() == Some(0)
         );
         for event in events {
             match event {

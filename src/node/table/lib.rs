@@ -97,7 +97,9 @@ mod tests;
 mod values;
 
 pub use command::Command;
-pub use command::arguments::{Actor, Authority, Checkpoint, ReclaimReason, StopKind, SuspectGpu};
+pub use command::arguments::{
+    Actor, Checkpoint, InstanceReport, ReclaimReason, ReleaseFacts, Releaser, StopKind, SuspectGpu,
+};
 pub use command::outcome::{Applied, Event, Events, Granted, Outcome};
 pub use command::properties::{Growth, Lane, Properties, Target};
 pub use command::refusal::Refusal;

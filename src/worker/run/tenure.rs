@@ -517,7 +517,7 @@ mod tests {
         assert_eq!(tenure.held.token, held.token);
         node.apply(table::Command::Release {
             name: "b".parse().unwrap(),
-            authority: table::Authority::Operator { reason: "test".into() },
+            facts: table::ReleaseFacts::by_operator("test"),
         })
         .await;
         assert!(matches!(gone.await, RunError::Gone(_)));

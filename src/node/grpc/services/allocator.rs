@@ -10,9 +10,9 @@ use std::sync::Arc;
 use portwarden_identity::Principal;
 use portwarden_proto::{methods, v1};
 use portwarden_table::{
-    self as table, Authority, Claim, ClaimList, Command, GpuChoice, InstanceName, Invalid, LeaseId,
-    Millis, Origin, Outcome, Owner, Placement, Port, PortRequest, Ports, Refusal, Revision, State,
-    StopKind, Terms, Token, WorkerName, limits,
+    self as table, Claim, ClaimList, Command, GpuChoice, InstanceName, InstanceReport, Invalid,
+    LeaseId, Millis, Origin, Outcome, Owner, Placement, Port, PortRequest, Ports, Refusal,
+    ReleaseFacts, Releaser, Revision, State, StopKind, Terms, Token, WorkerName, limits,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -236,19 +236,20 @@ impl Write for Release {
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::RELEASE;
 
     fn command(request: &v1::ReleaseRequest) -> Result<Command, Status> {
-        let authority = match &request.authority {
+        let facts = match &request.authority {
             Some(v1::release_request::Authority::Token(token)) => {
-                holder_authority(Token(*token), request).map_err(errors::invalid)?
+                holder_facts(Token(*token), request).map_err(errors::invalid)?
             }
             Some(v1::release_request::Authority::Force(force)) if request.now => {
-                Authority::OperatorSawEnded { reason: force.reason.clone() }
+                let instance = InstanceReport::Ended { exit_code: None };
+                ReleaseFacts { instance, ..ReleaseFacts::by_operator(&force.reason) }
             }
             Some(v1::release_request::Authority::Force(force)) => {
-                Authority::Operator { reason: force.reason.clone() }
+                ReleaseFacts::by_operator(&force.reason)
             }
             None => return Err(errors::invalid(Invalid::new("authority", "", "token or force"))),
         };
-        Ok(Command::Release { name: convert::instance(&request.name)?, authority })
+        Ok(Command::Release { name: convert::instance(&request.name)?, facts })
     }
 
     fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::ReleaseResponse> {
@@ -267,17 +268,26 @@ impl Write for Release {
 }
 
 /// Parses what the holder of an allocation states about its instance in a release.
-fn holder_authority(token: Token, request: &v1::ReleaseRequest) -> Result<Authority, Invalid> {
-    match (request.closed, request.exit_code, request.may_run) {
-        (closed, None, false) if request.now => Ok(Authority::HolderSawEnded { token, closed }),
-        (_, _, true) if request.now => Err(Invalid::new("now", true, "false with may_run")),
-        (false, None, false) => Ok(Authority::Holder(token)),
-        (true, None, false) => Ok(Authority::HolderSawClosed(token)),
-        (closed, Some(code), false) => Ok(Authority::HolderSawExit { token, closed, code }),
-        (false, None, true) => Ok(Authority::HolderMayRun(token)),
-        (true, _, true) => Err(Invalid::new("closed", true, "false with may_run")),
-        (false, Some(code), true) => Err(Invalid::new("exit_code", code, "absent with may_run")),
+fn holder_facts(token: Token, request: &v1::ReleaseRequest) -> Result<ReleaseFacts, Invalid> {
+    let &v1::ReleaseRequest { now, closed, exit_code, may_run, .. } = request;
+    if may_run && now {
+        return Err(Invalid::new("now", true, "false with may_run"));
     }
+    if may_run && closed {
+        return Err(Invalid::new("closed", true, "false with may_run"));
+    }
+    if may_run && let Some(code) = exit_code {
+        return Err(Invalid::new("exit_code", code, "absent with may_run"));
+    }
+
+    let instance = if may_run {
+        InstanceReport::MayRun
+    } else if now || exit_code.is_some() {
+        InstanceReport::Ended { exit_code }
+    } else {
+        InstanceReport::Unstated
+    };
+    Ok(ReleaseFacts { by: Releaser::Holder(token), instance, ports_closed: closed })
 }
 
 pub(crate) struct Stop;

@@ -161,7 +161,7 @@ pub(crate) fn validated(command: Command) -> Result<Command, Status> {
 /// Returns why a caller cannot propose the command, although it can use the method. A Unix user can
 /// force a release, because the table limits it to its own allocations.
 pub(crate) fn denial_of(command: &Command, caller: &Principal) -> Option<&'static str> {
-    let is_forced = matches!(command, Command::Release { authority, .. } if authority.is_forced());
+    let is_forced = matches!(command, Command::Release { facts, .. } if facts.is_forced());
     (is_forced && !caller.role.allows(Role::Operator) && !caller.is_user()).then_some(
         "a forced release needs the role operator; without force, send the token of the allocation",
     )

@@ -9,9 +9,7 @@ use std::mem;
 use std::sync::Arc;
 
 use portwarden_history::Span;
-use portwarden_table::{
-    Authority, Command, Event, Origin, Revision, State, Worker, WorkerName, WorkerPhase,
-};
+use portwarden_table::{Command, Event, Origin, Revision, State, Worker, WorkerName, WorkerPhase};
 
 use super::record::Ended;
 
@@ -76,9 +74,7 @@ impl Pending {
 
             let Event::Released { allocation, why } = event else { continue };
             let exit_code = match command {
-                Command::Release { authority: Authority::HolderSawExit { code, .. }, .. } => {
-                    Some(*code)
-                }
+                Command::Release { facts, .. } => facts.exit_code(),
                 _ => None,
             };
             let by = origin.caller.as_ref().map(|caller| caller.name.clone());

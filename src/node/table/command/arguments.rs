@@ -25,74 +25,67 @@ impl Actor {
     }
 }
 
-/// The authority for a release.
+/// The facts that the caller of a release states.
 ///
 /// A GPU must not get a new holder while the last one still runs. So an allocation with GPUs or
 /// host memory lingers until the worker's agent has seen its instance end, unless the release
 /// states that it has ended (decision 22).
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
-pub enum Authority {
-    /// The holder is done with the allocation. If that has a handle, the instance may still run.
-    Holder(Token),
-    /// An operator overrides the holder. The table keeps the reason in a tombstone.
-    Operator { reason: String },
-    /// Like `Holder`, and the holder has checked that the ports are closed. They need no check by
-    /// the agent.
-    HolderSawClosed(Token),
-    /// A caller with the token gives the allocation up, although the instance may still run.
-    HolderMayRun(Token),
-    /// An operator overrides the holder, and reports that the instance has ended.
-    OperatorSawEnded { reason: String },
-    /// Like `HolderSawEnded`, with the exit code of the instance for the history.
-    HolderSawExit { token: Token, closed: bool, code: i32 },
-    /// The holder reports that the instance has ended. With `closed`, it has also checked that the
-    /// ports are closed.
-    HolderSawEnded { token: Token, closed: bool },
-}
-
-impl Authority {
-    /// Whether the release overrides the holder, and so needs no token.
-    pub fn is_forced(&self) -> bool {
-        matches!(self.facts().by, Releaser::Operator { .. })
-    }
-
-    /// The one place that translates the stored variants for the rules of a release.
-    pub(crate) fn facts(&self) -> ReleaseFacts<'_> {
-        use InstanceReport::{Ended, MayRun, Unstated};
-        use Releaser::{Holder, Operator};
-
-        let (by, instance, ports_closed) = match self {
-            Self::Holder(token) => (Holder(*token), Unstated, false),
-            Self::HolderSawClosed(token) => (Holder(*token), Unstated, true),
-            Self::HolderMayRun(token) => (Holder(*token), MayRun, false),
-            Self::HolderSawEnded { token, closed } | Self::HolderSawExit { token, closed, .. } => {
-                (Holder(*token), Ended, *closed)
-            }
-            Self::Operator { reason } => (Operator { reason }, MayRun, false),
-            Self::OperatorSawEnded { reason } => (Operator { reason }, Ended, false),
-        };
-        ReleaseFacts { by, instance, ports_closed }
-    }
-}
-
-/// The three facts that an [`Authority`] states.
-pub(crate) struct ReleaseFacts<'a> {
-    pub by: Releaser<'a>,
+pub struct ReleaseFacts {
+    pub by: Releaser,
     pub instance: InstanceReport,
-    /// The holder has checked that the ports are closed.
+    /// The caller has checked that the ports are closed, so they need no check by the agent.
     pub ports_closed: bool,
 }
 
-pub(crate) enum Releaser<'a> {
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
+pub enum Releaser {
     Holder(Token),
-    Operator { reason: &'a str },
+    /// An operator overrides the holder. The table keeps the reason in a tombstone.
+    Operator {
+        reason: String,
+    },
 }
 
 /// The state of the instance, according to the caller of a release.
-pub(crate) enum InstanceReport {
-    Ended,
-    MayRun,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
+pub enum InstanceReport {
+    /// The table assumes that the instance may still run if it has a liveness handle.
     Unstated,
+    MayRun,
+    /// Only the history and the notes of `status` use the exit code.
+    Ended {
+        exit_code: Option<i32>,
+    },
+}
+
+impl ReleaseFacts {
+    /// A release by the holder, which states nothing about its instance.
+    pub fn by_holder(token: Token) -> Self {
+        Self {
+            by: Releaser::Holder(token),
+            instance: InstanceReport::Unstated,
+            ports_closed: false,
+        }
+    }
+
+    /// A forced release of an instance that may still run.
+    pub fn by_operator(reason: &str) -> Self {
+        let by = Releaser::Operator { reason: reason.into() };
+        Self { by, instance: InstanceReport::MayRun, ports_closed: false }
+    }
+
+    /// Whether the release overrides the holder, and so needs no token.
+    pub fn is_forced(&self) -> bool {
+        matches!(self.by, Releaser::Operator { .. })
+    }
+
+    pub fn exit_code(&self) -> Option<i32> {
+        match self.instance {
+            InstanceReport::Ended { exit_code } => exit_code,
+            InstanceReport::Unstated | InstanceReport::MayRun => None,
+        }
+    }
 }
 
 /// The reason why the leader takes an allocation back.

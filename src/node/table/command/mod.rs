@@ -18,7 +18,7 @@ use bincode::{BorrowDecode, Encode};
 use portwarden_identity::Principal;
 use strum::{IntoStaticStr, VariantNames};
 
-use self::arguments::{Actor, Authority, Checkpoint, ReclaimReason, StopKind, SuspectGpu};
+use self::arguments::{Actor, Checkpoint, ReclaimReason, ReleaseFacts, StopKind, SuspectGpu};
 use crate::state::access_tokens::TokenHash;
 use crate::state::certificates::CertificateRecord;
 use crate::state::worker::WorkerPhase;
@@ -108,10 +108,10 @@ pub enum Command {
         lease: Option<LeaseId>,
     },
     /// Ends an allocation and frees its ports and GPUs. It may linger instead, depending on the
-    /// [`Authority`].
+    /// [`ReleaseFacts`].
     Release {
         name: InstanceName,
-        authority: Authority,
+        facts: ReleaseFacts,
     },
     /// Asks the instance of an allocation to end, by setting its [`Stop`](crate::Stop) mark. A
     /// waiting request leaves the queue.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Command;
-use super::arguments::{Actor, Authority, ReclaimReason, SuspectGpu};
+use super::arguments::{Actor, ReclaimReason, ReleaseFacts, Releaser, SuspectGpu};
 use crate::limits::{
     ADDRESS_MAX_BYTES, ALSO_IN_USE_MAX, CLAIMS_MAX, GPU_INDEX_MAX, GPU_TEXT_MAX_BYTES,
     GPUS_PER_WORKER_MAX, IDLE_ALLOCATIONS_MAX, NAME_MAX_BYTES, PORTS_PER_ALLOCATE_MAX,
@@ -70,7 +70,7 @@ impl Command {
             | Command::Stop { reason, .. }
             | Command::Unlist { reason, .. }
             | Command::Release {
-                authority: Authority::Operator { reason } | Authority::OperatorSawEnded { reason },
+                facts: ReleaseFacts { by: Releaser::Operator { reason }, .. },
                 ..
             } => check_text("reason", reason, REASON_MAX_BYTES),
             Command::UpdateWorker { patch, .. } => patch.validate(),

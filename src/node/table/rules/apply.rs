@@ -230,7 +230,7 @@ impl Command {
             Command::TakeOver { name, token, lease, force } => {
                 change.take_over(name, *token, *lease, *force)
             }
-            Command::Release { name, authority } => change.release(name, authority),
+            Command::Release { name, facts } => change.release(name, facts),
             Command::Collect { name, token, lease, runner } => {
                 change.collect(name, *token, *lease, runner)
             }

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use portwarden_planted::{self as planted, Bug};
 
 use super::change::{Change, check_holder, check_token};
-use crate::command::arguments::{
-    Authority, InstanceReport, ReclaimReason, ReleaseFacts, Releaser, StopKind,
-};
+use crate::command::arguments::{InstanceReport, ReclaimReason, ReleaseFacts, Releaser, StopKind};
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::GRACE_DEFAULT_MS;
@@ -22,13 +20,13 @@ use crate::values::names::{InstanceName, Millis, Revision, Token};
 use crate::values::request::Departure;
 use crate::values::worker_spec::WorkerIdentity;
 
-impl ReleaseFacts<'_> {
+impl ReleaseFacts {
     /// A holder needs the allocation's token, and an operator needs none. Returns the reason to
     /// record.
     fn authorize(&self, held: &Allocation) -> Result<ReleaseReason, Refusal> {
-        match self.by {
+        match &self.by {
             Releaser::Holder(token) => {
-                let token = if planted::is(Bug::ReleaseIgnoresToken) { held.token } else { token };
+                let token = if planted::is(Bug::ReleaseIgnoresToken) { held.token } else { *token };
                 check_holder(held, token)?;
                 Ok(ReleaseReason::ByHolder)
             }
@@ -40,7 +38,7 @@ impl ReleaseFacts<'_> {
     /// closes them before it frees its GPUs.
     fn may_still_run(&self, held: &Allocation) -> bool {
         match self.instance {
-            InstanceReport::Ended => false,
+            InstanceReport::Ended { .. } => false,
             InstanceReport::MayRun => true,
             InstanceReport::Unstated => {
                 held.liveness.is_some() && !planted::is(Bug::ReleaseIgnoresHandle)
@@ -50,7 +48,7 @@ impl ReleaseFacts<'_> {
 
     /// The cause and the reason of the stop mark, if the allocation lingers.
     fn stop_mark(&self) -> (StopCause, &str) {
-        match self.by {
+        match &self.by {
             Releaser::Holder(_) => (StopCause::Released, ""),
             Releaser::Operator { reason } => (StopCause::Forced, reason),
         }
@@ -166,12 +164,11 @@ impl Change<'_> {
     pub(crate) fn release(
         &mut self,
         name: &InstanceName,
-        authority: &Authority,
+        facts: &ReleaseFacts,
     ) -> Result<Outcome, Refusal> {
         let Some(held) = self.state.allocation(name).cloned() else {
             return Ok(Outcome::Released(None));
         };
-        let facts = authority.facts();
         let why = facts.authorize(&held)?;
 
         let must_linger = facts.may_still_run(&held) && self.needs_evidence(&held)?;

@@ -379,41 +379,52 @@ pub fn expire(id: LeaseId) -> Command {
 }
 
 pub fn release(name: &str, token: Token) -> Command {
-    Command::Release { name: instance(name), authority: Authority::Holder(token) }
+    Command::Release { name: instance(name), facts: ReleaseFacts::by_holder(token) }
 }
 
 /// Releases an allocation whose holder has seen its ports closed.
 pub fn release_closed(name: &str, token: Token) -> Command {
-    Command::Release { name: instance(name), authority: Authority::HolderSawClosed(token) }
+    release_stating(name, token, InstanceReport::Unstated, true)
 }
 
 /// A release by a holder that has seen its instance exit, and its ports closed.
 pub fn release_exited(name: &str, token: Token, code: i32) -> Command {
-    let authority = Authority::HolderSawExit { token, closed: true, code };
-    Command::Release { name: instance(name), authority }
+    release_stating(name, token, InstanceReport::Ended { exit_code: Some(code) }, true)
 }
 
 /// A release by a holder that has seen its instance end.
 pub fn release_ended(name: &str, token: Token, closed: bool) -> Command {
-    let authority = Authority::HolderSawEnded { token, closed };
-    Command::Release { name: instance(name), authority }
+    release_stating(name, token, InstanceReport::Ended { exit_code: None }, closed)
 }
 
 /// Releases an allocation as an operator.
 pub fn force(name: &str, reason: &str) -> Command {
-    let authority = Authority::Operator { reason: reason.into() };
-    Command::Release { name: instance(name), authority }
+    let facts = ReleaseFacts::by_operator(reason);
+    Command::Release { name: instance(name), facts }
 }
 
 /// Releases an allocation as an operator who has seen its instance end.
 pub fn force_now(name: &str, reason: &str) -> Command {
-    let authority = Authority::OperatorSawEnded { reason: reason.into() };
-    Command::Release { name: instance(name), authority }
+    let facts = ReleaseFacts {
+        instance: InstanceReport::Ended { exit_code: None },
+        ..ReleaseFacts::by_operator(reason)
+    };
+    Command::Release { name: instance(name), facts }
 }
 
 /// Releases an allocation whose instance may still run.
 pub fn release_may_run(name: &str, token: Token) -> Command {
-    Command::Release { name: instance(name), authority: Authority::HolderMayRun(token) }
+    release_stating(name, token, InstanceReport::MayRun, false)
+}
+
+fn release_stating(
+    name: &str,
+    token: Token,
+    report: InstanceReport,
+    ports_closed: bool,
+) -> Command {
+    let facts = ReleaseFacts { by: Releaser::Holder(token), instance: report, ports_closed };
+    Command::Release { name: instance(name), facts }
 }
 
 pub fn stop(name: &str, token: Token, reason: &str) -> Command {

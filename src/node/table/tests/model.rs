@@ -244,30 +244,28 @@ impl Model {
                 self.take_over(name, token.0, *lease, *force)
             }
             Command::Release { name, .. } if !self.held.contains_key(name) => Ok("released false"),
-            Command::Release { name, authority } => match authority {
-                Authority::Operator { .. } => {
+            Command::Release { name, facts } => match (&facts.by, facts.instance) {
+                (Releaser::Operator { .. }, InstanceReport::Ended { .. }) => {
+                    self.drop(name, "forced", "released true")
+                }
+                (Releaser::Operator { .. }, _) => {
                     self.release_running(name, StopCause::Forced, "forced")
                 }
-                Authority::OperatorSawEnded { .. } => self.drop(name, "forced", "released true"),
-                Authority::HolderMayRun(token) => {
+                (Releaser::Holder(token), InstanceReport::MayRun) => {
                     self.owned(name, token.0)?;
                     self.release_running(name, StopCause::Released, "released")
                 }
-                Authority::Holder(token) | Authority::HolderSawClosed(token)
+                (Releaser::Holder(token), InstanceReport::Unstated)
                     if self.held[name].liveness.is_some() && self.waits_for_agent(name) =>
                 {
                     self.owned(name, token.0)?;
                     self.release_running(name, StopCause::Released, "released")
                 }
-                Authority::Holder(token)
-                | Authority::HolderSawEnded { token, closed: false }
-                | Authority::HolderSawExit { token, closed: false, .. } => {
+                (Releaser::Holder(token), _) if !facts.ports_closed => {
                     self.owned(name, token.0)?;
                     self.drop(name, "released", "released true")
                 }
-                Authority::HolderSawClosed(token)
-                | Authority::HolderSawEnded { token, closed: true }
-                | Authority::HolderSawExit { token, closed: true, .. } => {
+                (Releaser::Holder(token), _) => {
                     let held = self.owned(name, token.0)?.clone();
                     let short = self.drop(name, "released", "released true");
                     let now = self.revision;

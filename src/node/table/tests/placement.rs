@@ -223,8 +223,8 @@ fn selection_is_correct_after_changes_on_more_workers_than_can_be_stale() {
         last = (i == workers - 1).then(|| allocations[0].clone()).or(last);
     }
     let last = last.unwrap();
-    let release = Authority::Holder(last.token);
-    let (_, state) = ok(&Command::Release { name: last.name().clone(), authority: release });
+    let release = ReleaseFacts::by_holder(last.token);
+    let (_, state) = ok(&Command::Release { name: last.name().clone(), facts: release });
     assert!(!state.indexes.stale.is_empty(), "no selection has refreshed the index");
     check_invariants(&state).unwrap();
     let at = |policy| {
@@ -261,7 +261,7 @@ fn permanently_changed_workers_do_not_stay_stale() {
             let (outcome, _) = ok(&allocate(&[claim("soon", &name(i)).count(1).uid(&name(i))]));
             let Outcome::Allocated { allocations, .. } = outcome else { panic!("granted") };
             let (name, token) = (allocations[0].name().clone(), allocations[0].token);
-            ok(&Command::Release { name, authority: Authority::Holder(token) }).1
+            ok(&Command::Release { name, facts: ReleaseFacts::by_holder(token) }).1
         })
         .collect();
     let (most, last) = (moved.iter().max().unwrap(), moved.iter().rposition(|moved| *moved > 0));

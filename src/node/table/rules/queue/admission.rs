@@ -5,7 +5,7 @@ use std::sync::Arc;
 use portwarden_planted::{self as planted, Bug};
 
 use super::dispatch::HEAD_WORK;
-use crate::command::arguments::Authority;
+use crate::command::arguments::{InstanceReport, ReleaseFacts};
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::{LINES_MAX, QUEUE_MAX, WAITING_DEFAULT_MAX};
@@ -271,12 +271,11 @@ impl Change<'_> {
                 let is_only_granted_as_bound =
                     held.claim.bound && held.last_change.is_none() && !held.seen_open;
                 let was_confirmed = held.confirmed && !is_only_granted_as_bound;
-                let authority = if was_confirmed || held.swaps > 0 || held.is_released() {
-                    Authority::HolderMayRun(held.token)
-                } else {
-                    Authority::Holder(held.token)
-                };
-                self.release(name, &authority)?;
+                let mut facts = ReleaseFacts::by_holder(held.token);
+                if was_confirmed || held.swaps > 0 || held.is_released() {
+                    facts.instance = InstanceReport::MayRun;
+                }
+                self.release(name, &facts)?;
             } else if !self.state.fence.has_ended(name, uid) {
                 self.state.fence.record(name, uid, self.revision);
                 self.events.push(Event::UidFenced(name.clone()));

@@ -35,8 +35,8 @@ async fn port_released_after_sample_is_not_quarantined() {
     s.report(1).await;
     let seen = s.state.revision;
     let token = s.held("a").token;
-    let authority = portwarden_table::Authority::Holder(token);
-    s.ok(Command::Release { name: "a".parse().unwrap(), authority });
+    let facts = portwarden_table::ReleaseFacts::by_holder(token);
+    s.ok(Command::Release { name: "a".parse().unwrap(), facts });
     tokio::time::advance(Duration::from_secs(1)).await;
     (s.sample.number, s.sample.revision) = (s.sample.number + 1, seen);
     assert_eq!(s.evaluate(), Ok(vec![]));
@@ -54,8 +54,8 @@ async fn nomad_24904() {
     s.open(number, true);
     s.report(1).await;
     let seen = s.state.revision;
-    let authority = portwarden_table::Authority::Holder(s.held("a").token);
-    s.ok(Command::Release { name: "a".parse().unwrap(), authority });
+    let facts = portwarden_table::ReleaseFacts::by_holder(s.held("a").token);
+    s.ok(Command::Release { name: "a".parse().unwrap(), facts });
     s.report(20).await;
     assert_eq!(s.done, ["mark_seen_open"]);
     // The port closes. A sample that was taken before the agent received the release proves
@@ -75,8 +75,8 @@ async fn released_port_still_in_use_after_a_minute_is_quarantined() {
     let mut s = Scene::new();
     let number = s.allocate_port("a", true);
     s.open(number, true);
-    let authority = portwarden_table::Authority::Holder(s.held("a").token);
-    s.ok(Command::Release { name: "a".parse().unwrap(), authority });
+    let facts = portwarden_table::ReleaseFacts::by_holder(s.held("a").token);
+    s.ok(Command::Release { name: "a".parse().unwrap(), facts });
     s.report(60).await;
     assert!(s.done.is_empty(), "{:?}", s.done);
     s.report(1).await;
