@@ -185,6 +185,7 @@ fn with_stops() -> State {
     let commands = [
         make::register("w", spec),
         make::allocate(&[Claim { program: Some("vllm".into()), ..adopted }]),
+        make::unlist("a", Token(2)),
         make::stop("a", Token(2), "enough"),
         make::allocate(&[make::claim("b", "w").gpus_alone(1)]),
         make::force("b", "stuck"),

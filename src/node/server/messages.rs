@@ -23,7 +23,6 @@ pub fn labels(labels: &Labels) -> BTreeMap<String, String> {
 
 pub fn stop_message(Stop { cause, reason, by, at, grace }: &Stop) -> v1::Stop {
     let cause = match cause {
-        StopCause::Unlisted => v1::stop::Cause::Unlisted,
         StopCause::Preempted => v1::stop::Cause::Preempted,
         StopCause::Evicted => v1::stop::Cause::Evicted,
         StopCause::Idle => v1::stop::Cause::Idle,

@@ -130,8 +130,8 @@ pub use state::worker::{Gpu, HeldAmounts, Worker, WorkerPhase};
 #[cfg(any(test, feature = "testing"))]
 pub use testing::{make, promises};
 pub use values::allocation::{
-    Allocation, Cause, ChangeKind, HeldGpu, HeldPort, HeldPorts, LastChange, Lease, Phase,
-    ReleaseReason, Replacement, Stop, StopCause, Tombstone,
+    Allocation, Cause, ChangeKind, Draining, HeldGpu, HeldPort, HeldPorts, LastChange, Lease,
+    Phase, ReleaseReason, Replacement, Stop, StopCause, Tombstone,
 };
 pub use values::claim::{
     Claim, ClaimList, Exclusions, GpuChoice, GpuRequest, Placement, Policy, PortRequest,

@@ -648,7 +648,7 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         cpus: claim.cpus,
         memory_bytes: claim.memory_bytes,
         program: claim.program.as_deref().unwrap_or_default().into(),
-        stop: held.stop.as_deref().map(stop_message),
+        stop: stop_or_draining(held),
         owner: held.owner.as_str().into(),
         preemptible: held.preemptible.is_some(),
         loopback_ports: held.loopback_ports.iter().copied().map(u32::from).collect(),
@@ -660,6 +660,22 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         runner: held.runner.as_deref().map(holder::runner_message),
         notice: held.notice.as_deref().unwrap_or_default().into(),
     }
+}
+
+/// The API shows draining as a stop with the cause `UNLISTED`, until the instance is asked to end.
+fn stop_or_draining(held: &Allocation) -> Option<v1::Stop> {
+    if let Some(stop) = &held.stop {
+        return Some(stop_message(stop));
+    }
+
+    let draining = held.draining.as_ref()?;
+    Some(v1::Stop {
+        cause: v1::stop::Cause::Unlisted.into(),
+        reason: draining.reason.clone(),
+        by: draining.by.as_deref().unwrap_or_default().into(),
+        at_ms: draining.at.0,
+        grace_ms: 0,
+    })
 }
 
 pub(crate) fn liveness(liveness: &Liveness) -> v1::Liveness {

@@ -106,6 +106,10 @@ pub(crate) fn watch_event(
             };
             of(kind, allocation, allocation.reason.as_deref().unwrap_or_default().into())
         }
+        Event::Draining(allocation) => {
+            let reason = allocation.draining.as_ref().map(|draining| draining.reason.clone());
+            of("stopping", allocation, reason.unwrap_or_default())
+        }
         Event::Stopping(allocation) => {
             let reason = allocation.stop.as_ref().map(|stop| stop.reason.clone());
             of("stopping", allocation, reason.unwrap_or_default())

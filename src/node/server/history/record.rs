@@ -77,7 +77,7 @@ pub fn record_of(
         requested_at_ms: held.granted_at.0.saturating_sub(held.waited.0),
         granted_at_ms: held.granted_at.0,
         end,
-        stop: held.request_to_end().map(stop_message),
+        stop: held.stop.as_deref().map(stop_message),
         gpu_capacity_bytes: shared.map(|gpu| (gpu.index, gpu.capacity_bytes)).collect(),
         array: array.map(ToString::to_string).unwrap_or_default(),
     }

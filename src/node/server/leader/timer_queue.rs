@@ -391,7 +391,9 @@ impl TimerQueue {
                 self.stop(&TimerKey::Overdue(allocation.name().clone()));
                 self.track_end(allocation);
             }
-            Event::Stopping(allocation) | Event::Overdue(allocation) => self.track_end(allocation),
+            Event::Stopping(allocation)
+            | Event::Draining(allocation)
+            | Event::Overdue(allocation) => self.track_end(allocation),
             Event::Released { allocation, .. } => {
                 self.stop(&TimerKey::Confirm(allocation.name().clone()));
                 self.stop(&TimerKey::Overdue(allocation.name().clone()));

@@ -264,7 +264,8 @@ pub enum Command {
         version: Revision,
         under: Leader,
     },
-    /// Sets a stop mark that only takes the instance out of service discovery.
+    /// Sets the [`Draining`](crate::Draining) mark, which takes the instance out of service
+    /// discovery.
     Unlist {
         name: InstanceName,
         token: Token,

@@ -66,7 +66,7 @@ pub enum Outcome {
     Clock(Millis),
     /// The allocation is `Lingering`: it is without a holder, and its instance may still run.
     Lingers(Arc<Allocation>),
-    /// The allocation with its stop mark; `None` if it no longer existed.
+    /// The allocation with its stop mark or draining mark; `None` if it no longer existed.
     Stopping(Option<Arc<Allocation>>),
     /// The allocation that was freed; `None` if it no longer existed.
     Released(Option<Arc<Allocation>>),
@@ -158,6 +158,8 @@ pub enum Event {
     Changed(Arc<Allocation>),
     /// The instance of an allocation was asked to end.
     Stopping(Arc<Allocation>),
+    /// The instance of an allocation was taken out of service discovery.
+    Draining(Arc<Allocation>),
     /// The loopback ports of an allocation changed.
     Loopback(Arc<Allocation>),
     Released {
@@ -211,6 +213,7 @@ impl Event {
             Event::Allocated(allocation)
             | Event::Changed(allocation)
             | Event::Stopping(allocation)
+            | Event::Draining(allocation)
             | Event::Loopback(allocation)
             | Event::Overdue(allocation)
             | Event::SeenOpen(allocation)

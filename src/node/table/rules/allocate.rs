@@ -272,6 +272,7 @@ impl Change<'_> {
             changed_by: to.by.clone(),
             swaps: 0,
             last_change: None,
+            draining: None,
             stop: None,
             owner: to.owner.clone(),
             preemptible: to.rank.preemptible.then_some(self.revision),

@@ -68,7 +68,7 @@ impl Change<'_> {
         let confirmed = self.put_changed_allocation(Allocation {
             phase: Phase::Bound,
             confirmed: true,
-            overdue: held.overdue && held.request_to_end().is_some(),
+            overdue: held.overdue && held.stop.is_some(),
             reason: None,
             lease: lease.or(held.lease),
             liveness: liveness.cloned().map(Arc::new).or_else(|| held.liveness.clone()),

@@ -118,7 +118,7 @@ impl Change<'_> {
             phase: Phase::Reserved,
             confirmed: false,
             seen_open: false,
-            overdue: held.overdue && held.request_to_end().is_some(),
+            overdue: held.overdue && held.stop.is_some(),
             reason: None,
             liveness: None,
             swaps: held.swaps + 1,

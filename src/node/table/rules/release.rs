@@ -12,7 +12,8 @@ use crate::command::refusal::Refusal;
 use crate::limits::GRACE_DEFAULT_MS;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::{
-    Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
+    Allocation, Cause, ChangeKind, Draining, LastChange, Phase, ReleaseReason, Stop, StopCause,
+    Tombstone,
 };
 use crate::values::claim::Claim;
 use crate::values::holder::Holder;
@@ -106,7 +107,8 @@ impl Change<'_> {
         }
     }
 
-    /// Takes an instance out of service discovery, without asking it to end.
+    /// Takes an instance out of service discovery, without asking it to end. An instance with a
+    /// stop mark has already left it.
     pub(crate) fn unlist(
         &mut self,
         name: &InstanceName,
@@ -114,7 +116,15 @@ impl Change<'_> {
         reason: &str,
     ) -> Result<Outcome, Refusal> {
         let held = self.allocation_with_token(name, token)?;
-        Ok(Outcome::Stopping(Some(self.ask_to_stop(&held, StopCause::Unlisted, reason))))
+        if held.draining.is_some() || held.stop.is_some() {
+            return Ok(Outcome::Stopping(Some(held)));
+        }
+
+        let draining =
+            Some(Arc::new(Draining { reason: reason.into(), by: self.by(), at: self.at }));
+        let held = self.state.put_allocation(Allocation { draining, ..Allocation::clone(&held) });
+        self.events.push(Event::Draining(held.clone()));
+        Ok(Outcome::Stopping(Some(held)))
     }
 
     /// Sets the stop mark, unless the allocation has one that takes precedence.
@@ -140,7 +150,6 @@ impl Change<'_> {
         // the cause, and each request to end sets it if a waiting request could stop the
         // allocation.
         let sets_grace = match cause {
-            StopCause::Unlisted => false,
             StopCause::Preempted | StopCause::Evicted | StopCause::Idle | StopCause::Expired => {
                 true
             }
@@ -373,8 +382,7 @@ impl Change<'_> {
 pub(crate) fn check_not_released(held: &Allocation) -> Result<(), Refusal> {
     let Some(Stop { cause, reason, by, at, .. }) = held.stop.as_deref() else { return Ok(()) };
     let why = match cause {
-        StopCause::Unlisted
-        | StopCause::Preempted
+        StopCause::Preempted
         | StopCause::Evicted
         | StopCause::Idle
         | StopCause::Expired

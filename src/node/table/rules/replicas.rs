@@ -84,7 +84,7 @@ impl Change<'_> {
             },
             taken_from: Some(token),
             phase: if held.confirmed { Phase::Bound } else { Phase::Reserved },
-            overdue: held.overdue && held.request_to_end().is_some(),
+            overdue: held.overdue && held.stop.is_some(),
             reason: None,
             lease: Some(lease),
             last_change: Some(LastChange { from: held.version, kind: ChangeKind::TakenOver }),

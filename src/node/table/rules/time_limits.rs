@@ -122,7 +122,7 @@ impl Change<'_> {
 
     fn new_limit(&mut self, held: &Allocation, time: Millis) -> Result<TimeLimit, Refusal> {
         let refuse = |limit: String| Err(Invalid::new("time", time, limit).into());
-        if held.request_to_end().is_some() {
+        if held.stop.is_some() {
             return refuse(format!("unchanged, because {} was already asked to end", held.name()));
         }
         let Some(old) = held.limit else { return Ok(self.state.start_limit(time)) };

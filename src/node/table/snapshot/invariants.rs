@@ -314,7 +314,7 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if held.is_released() && held.phase != Phase::Lingering {
         return fail("it was released, but does not linger");
     }
-    if held.overdue && held.request_to_end().is_none() && held.phase != Phase::Lingering {
+    if held.overdue && held.stop.is_none() && held.phase != Phase::Lingering {
         return fail("it is overdue, but neither lingers nor was asked to end");
     }
 

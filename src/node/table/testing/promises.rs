@@ -395,9 +395,7 @@ impl Step<'_> {
                 held.worker == place.worker
                     && place.gpus.iter().any(|g| g.exclusive && is_held(g.index))
             };
-            for held in
-                self.after.allocations_after(None).filter(|held| held.request_to_end().is_none())
-            {
+            for held in self.after.allocations_after(None).filter(|held| held.stop.is_none()) {
                 let is_in_way = places(head).iter().any(|place| in_way(held, place));
                 ensure!(!is_in_way, "{name} is preempted, but {} stays in the way", held.name());
                 ensure!(held.preemptible != victim.preemptible, "{name} ends without its gang");
@@ -419,8 +417,7 @@ impl Step<'_> {
         let [Event::RequestChanged(head), stops @ ..] = self.events else { return Ok(()) };
         let [claim] = &head.claims[..] else { return Ok(()) };
 
-        let running =
-            self.before.allocations_after(None).filter(|held| held.request_to_end().is_none());
+        let running = self.before.allocations_after(None).filter(|held| held.stop.is_none());
         let running =
             running.filter(|held| held.preemptible.is_some() && !held.overdue).collect_vec();
         let gangs: BTreeSet<_> = running.iter().map(|held| held.preemptible).collect();

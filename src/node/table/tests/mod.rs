@@ -260,7 +260,11 @@ fn describe_allocation(a: &Allocation) -> String {
     let ports: Vec<_> = a.ports.iter().map(|p| p.number).collect();
     let gpus: Vec<_> = a.gpus.iter().map(|g| g.index).collect();
     let lease = a.lease.map_or(String::new(), |id| format!(" lease {id}"));
-    let stop = a.stop.as_ref().map_or(String::new(), |stop| format!(" stop {}", stop.cause.name()));
+    let stop = match &a.stop {
+        Some(stop) => format!(" stop {}", stop.cause.name()),
+        None if a.draining.is_some() => " stop unlisted".into(),
+        None => String::new(),
+    };
     format!(
         "{} on {} ports {ports:?} gpus {gpus:?} token {} version {} {}{lease}{stop}",
         a.name(),

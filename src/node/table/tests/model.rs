@@ -83,6 +83,7 @@ pub struct Held {
     pub liveness: Option<Liveness>,
     pub last: Option<LastChange>,
     pub swaps: u32,
+    pub draining: bool,
     pub stop: Option<StopCause>,
     pub seen_open: bool,
     pub uncollected: bool,
@@ -281,13 +282,14 @@ impl Model {
                 if held.uncollected && held.claim.holder == Holder::Handover {
                     return self.drop(name, "released", "stopping false");
                 }
-                if matches!(held.stop, None | Some(StopCause::Unlisted)) {
+                if held.stop.is_none() {
                     held.stop = Some(StopCause::Requested);
                 }
                 Ok("stopping true")
             }
             Command::Unlist { name, token, .. } => {
-                self.owned(name, token.0)?.stop.get_or_insert(StopCause::Unlisted);
+                let held = self.owned(name, token.0)?;
+                held.draining |= held.stop.is_none();
                 Ok("stopping true")
             }
             Command::SetLoopbackPorts { name, token, ports } => {
@@ -497,7 +499,7 @@ impl Model {
     /// claim is refused.
     fn vacate_slot(&mut self, claim: &Claim) -> Result<(), &'static str> {
         for held in self.held.values_mut() {
-            let is_wanted = matches!(held.stop, None | Some(StopCause::Unlisted));
+            let is_wanted = held.stop.is_none();
             if is_wanted && claim.slot.is_some() && held.claim.slot == claim.slot {
                 let has_run = held.claim.holder != Holder::Scheduler && !held.uncollected;
                 let is_lost = held.silent || self.workers[&held.worker].phase == WorkerPhase::Lost;
@@ -1013,6 +1015,7 @@ impl Model {
             first_token: self.revision,
             taken_from: None,
             swaps: 0,
+            draining: false,
             stop: None,
             seen_open: false,
             uncollected: claim.holder != Holder::Scheduler,

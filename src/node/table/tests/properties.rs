@@ -780,6 +780,7 @@ fn held(state: &State, a: &Allocation) -> Held {
         liveness: a.liveness.as_deref().cloned(),
         last: a.last_change.clone(),
         swaps: a.swaps,
+        draining: a.draining.is_some(),
         stop: a.stop.as_ref().map(|stop| stop.cause),
         seen_open: a.seen_open,
         uncollected: a.uncollected,

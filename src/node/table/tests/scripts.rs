@@ -586,7 +586,7 @@ fn describe_event(event: &Event) -> String {
         Event::Worker(worker) => format!("worker {}", worker.name),
         Event::Allocated(held) => format!("allocated {}", held.name()),
         Event::Changed(held) => format!("changed {}", held.name()),
-        Event::Stopping(held) => {
+        Event::Stopping(held) | Event::Draining(held) => {
             let grace = held.stop.as_ref().and_then(|stop| stop.grace);
             format!(
                 "stopping {}{}",

@@ -97,6 +97,7 @@ pub struct Allocation {
     pub swaps: u32,
     /// The last change, so that a retried request for it returns the same result.
     pub last_change: Option<LastChange>,
+    pub draining: Option<Arc<Draining>>,
     /// Set once the instance was asked to end.
     pub stop: Option<Arc<Stop>>,
     /// The owner towards whose quota the allocation counts: `granted_by`, or its team at the time
@@ -160,7 +161,7 @@ impl Allocation {
 
     /// The slot of the claim, until the instance is asked to end.
     pub fn occupied_slot(&self) -> Option<&InstanceName> {
-        self.claim.slot.as_ref().filter(|_| self.request_to_end().is_none())
+        self.claim.slot.as_ref().filter(|_| self.stop.is_none())
     }
 
     /// Whether the lease belongs to a `run` on the worker, and so shows that the machine is alive.
@@ -190,11 +191,6 @@ impl Allocation {
         self.stop.as_ref().is_some_and(|stop| stop.cause >= StopCause::Released)
     }
 
-    /// The stop mark, unless it only takes the instance out of service discovery.
-    pub fn request_to_end(&self) -> Option<&Stop> {
-        self.stop.as_deref().filter(|stop| stop.cause != StopCause::Unlisted)
-    }
-
     /// The grace of a preemptible allocation that was asked to end. After it, the leader reclaims
     /// the allocation if the agent sees it unused, whatever its holder does. Otherwise it would
     /// keep resources that no quota counts.
@@ -205,7 +201,7 @@ impl Allocation {
     /// Whether the allocation is expected to end soon. If that takes too long, the leader proposes
     /// `MarkOverdue`.
     pub fn is_leaving(&self) -> bool {
-        (self.request_to_end().is_some() || self.phase == Phase::Lingering) && !self.overdue
+        (self.stop.is_some() || self.phase == Phase::Lingering) && !self.overdue
     }
 
     /// The version that the holder has seen last. It differs from `version` if the allocation
@@ -256,6 +252,17 @@ impl Allocation {
     }
 }
 
+/// The mark of an instance that its holder has taken out of service discovery, so that it can
+/// finish its requests. The mark is final, and does not ask the instance to end.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
+pub struct Draining {
+    /// The reason that the caller gave; it may be empty.
+    pub reason: String,
+    pub by: Option<Arc<str>>,
+    /// The leader's wall clock at that time, for display only.
+    pub at: Millis,
+}
+
 /// The mark of an allocation whose instance was asked to end (decision 22). The holder ends the
 /// instance, and then releases the allocation.
 ///
@@ -283,9 +290,6 @@ pub struct Stop {
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum StopCause {
-    /// The holder has taken the instance out of service discovery. Nobody has asked the instance to
-    /// end.
-    Unlisted,
     /// A waiting request needs the place of this preemptible allocation. The holder keeps it until
     /// it has ended.
     Preempted,

@@ -342,7 +342,7 @@ fn end_evidence(held: &Allocation, context: SampleContext<'_>, was_open: bool) -
         return Some(evidence);
     }
     if is_hold(held) {
-        return held.request_to_end().and_then(|_| unused_evidence(held, context.sample));
+        return held.stop.as_deref().and_then(|_| unused_evidence(held, context.sample));
     }
 
     // A process on a GPU that only this allocation holds must be its instance, even if the ports
@@ -627,7 +627,7 @@ fn is_hold(held: &Allocation) -> bool {
 fn shows_life(held: &Allocation, sample: &Sample) -> bool {
     held.phase == Phase::Reserved
         || held.lease.is_some()
-        || (is_hold(held) && held.request_to_end().is_none())
+        || (is_hold(held) && held.stop.is_none())
         || sample.handles.get(held.name()) == Some(&(held.token, true))
         || has_port_in_use(held, sample)
         || held.gpus.iter().any(|gpu| is_vacant(held, gpu, sample) == Some(false))

@@ -104,7 +104,7 @@ impl Eligible {
     fn includes(self, held: &Allocation) -> bool {
         let can_be_victim = held.preemptible.is_some() && !held.overdue;
         match self {
-            Eligible::AlreadyStopping => can_be_victim && held.request_to_end().is_some(),
+            Eligible::AlreadyStopping => can_be_victim && held.stop.is_some(),
             Eligible::All => can_be_victim,
         }
     }
@@ -176,7 +176,7 @@ impl Loss {
     /// The loss of stopping a holder with its gang. A holder that was already asked to end loses
     /// nothing more.
     fn of_holder(state: &State, held: &Allocation) -> Loss {
-        if held.request_to_end().is_some() {
+        if held.stop.is_some() {
             return Loss::NONE;
         }
 

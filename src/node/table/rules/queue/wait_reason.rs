@@ -369,7 +369,7 @@ impl Busy {
         }
 
         let holder = |held: &Arc<Allocation>| {
-            let remark = match held.request_to_end() {
+            let remark = match held.stop.as_deref() {
                 _ if held.overdue => " (overdue)",
                 Some(_) => " (asked to end)",
                 None if held.is_leaving() => " (lingering)",
