@@ -328,7 +328,7 @@ impl Lab {
         for held in
             sim.reference().allocations_after(None).filter(|held| held.claim.holder.collects())
         {
-            if let Some(runner) = &held.runner {
+            if let Some(runner) = held.runner() {
                 self.collected.entry(held.token.0).or_insert(runner.pid);
                 continue;
             }

@@ -101,10 +101,10 @@ impl Sim {
 
                 let may_be_lost = worker.has_agent() && silence >= REJOIN_WITHIN;
                 for held in table.allocations_on(worker, None) {
-                    if held.worker_lost && !may_be_lost {
+                    if held.observed.worker_lost && !may_be_lost {
                         return Err(format!("restore: {} is lost after {silence:?}", held.name()));
                     }
-                    if !held.worker_lost && worker.has_agent() {
+                    if !held.observed.worker_lost && worker.has_agent() {
                         unmarked.push(held.name().to_string());
                     }
                 }
@@ -120,7 +120,7 @@ impl Sim {
         let marks = |table: &State| -> Vec<bool> {
             let all = table.allocations_after(None);
             let on_site = all.filter(|held| held.worker.as_str() == site.worker);
-            on_site.map(|held| held.worker_lost).collect()
+            on_site.map(|held| held.observed.worker_lost).collect()
         };
 
         // After a reboot, the first report would already end the allocations.

@@ -202,7 +202,7 @@ fn with_loopback_ports() -> State {
         make::set_loopback_ports("a", Token(2), &[2]),
         make::unlist("a", Token(2)),
     ]);
-    assert_eq!(*state.allocation(&make::instance("a")).unwrap().loopback_ports, [2]);
+    assert_eq!(*state.allocation(&make::instance("a")).unwrap().observed.loopback_ports, [2]);
     state
 }
 
@@ -252,7 +252,7 @@ fn with_replaced_ports() -> State {
     let report = make::report("b", granted.token, 0, granted.ports[0].number);
     portwarden_table::apply(&mut state, &later, &report).0.outcome.unwrap();
     let held = state.allocation(&make::instance("b")).unwrap();
-    assert_eq!((held.waited, held.replaced.len()), (Millis(500), 1));
+    assert_eq!((held.grant.waited, held.conflicts.replaced.len()), (Millis(500), 1));
     state
 }
 
@@ -297,7 +297,7 @@ fn with_time_limits() -> State {
     let held = |state: &State, name| state.allocation(&make::instance(name)).unwrap().clone();
     run(&|state| make::set_notice("long", held(state, "long").token, "idle"));
     assert!(held(&state, "over").stop.as_ref().is_some_and(|stop| stop.grace.is_some()));
-    assert!(held(&state, "short").backfilled);
+    assert!(held(&state, "short").grant.backfilled);
 
     // The new quota leaves a scan unfinished.
     let quota = make::set_quota(None, Quota { max_idle: Some(Millis(9000)), ..Quota::default() });

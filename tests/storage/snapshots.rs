@@ -79,7 +79,7 @@ fn snapshot_restores_the_table() {
         assert!(state.phase_count(phase) > 0, "{phase:?}");
     }
     assert!(state.leases_after(None).any(|lease| !lease.allocations.is_empty()));
-    assert!(state.allocations_after(None).filter(|a| a.liveness.is_some()).count() >= 3);
+    assert!(state.allocations_after(None).filter(|a| a.liveness().is_some()).count() >= 3);
     assert!(state.workers_after(None).any(|w| w.phase == WorkerPhase::Lost));
     assert!(state.workers_after(None).any(|w| w.booted > w.created));
     let ended = ChangeKind::Lingered { cause: Cause::NamespaceEnded };
@@ -95,7 +95,9 @@ fn snapshot_restores_the_table() {
         };
         assert!(state.tombstones().any(|(_, tombstone)| left(tombstone)), "{cause:?}");
     }
-    assert!(state.allocations_after(None).any(|a| a.swaps > 0 && a.last_change.is_some()));
+    assert!(
+        state.allocations_after(None).any(|a| a.conflicts.swaps > 0 && a.last_change.is_some())
+    );
     assert!(state.workers_after(None).any(|w| w.pools.iter().any(|p| p.quarantined_count() > 0)));
     assert!(state.workers_after(None).any(|w| w.pools.iter().any(|p| p.freed_order().count() > 1)));
 

@@ -255,7 +255,7 @@ fn name_taken(text: &str, holder: &Allocation, difference: &str) -> Status {
         ("uid", holder.claim.uid.to_string()),
         ("token", holder.token.to_string()),
         ("version", holder.version.to_string()),
-        ("phase", holder.phase.name().to_string()),
+        ("phase", holder.phase().name().to_string()),
         ("difference", difference.to_string()),
     ]);
     details.set_error_info(Reason::NameTaken, DOMAIN, facts);

@@ -133,7 +133,7 @@ impl Node {
         if let Some(example) = table.state.lingering().next() {
             let name = example.name();
             let worker = &example.worker;
-            let reason = example.reason.as_deref().unwrap_or_default();
+            let reason = example.lingering_reason().unwrap_or_default();
             problems.push(match table.state.phase_count(Phase::Lingering) {
                 1 => format!("{name} on worker {worker} is LINGERING ({reason})"),
                 all => format!(

@@ -117,7 +117,7 @@ impl ApplyObserver for Throttle {
 
         for event in events {
             if let Event::Released { allocation, .. } = event
-                && let Some(account) = &allocation.granted_by
+                && let Some(account) = &allocation.grant.by
                 && is_user_name(account)
                 && let Some(share_bytes) = self.share_bytes
             {
@@ -144,7 +144,7 @@ fn record_bytes(held: &Allocation) -> usize {
     let name_bytes = |port| held.port_name(port).map_or(0, |name| name.as_str().len());
     let ports =
         held.ports.iter().map(|port| PORT_BYTES + name_bytes(port) + port.range.as_str().len());
-    RECORD_BYTES + held.data_bytes() + ports.sum::<usize>() * (1 + held.swaps as usize)
+    RECORD_BYTES + held.data_bytes() + ports.sum::<usize>() * (1 + held.conflicts.swaps as usize)
 }
 
 #[cfg(test)]

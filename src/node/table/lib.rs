@@ -37,6 +37,8 @@
 //! running. The agent's reports then show whether it has ended. An allocation with GPUs or host
 //! memory also lingers after a release that does not show that its instance has ended.
 //!
+//! `values/lifecycle.rs` has a diagram of these states.
+//!
 //! A request that does not fit can wait as a [`Request`] in the queue, which is a part of the
 //! table.
 //!
@@ -130,8 +132,8 @@ pub use state::worker::{Gpu, HeldAmounts, Worker, WorkerPhase};
 #[cfg(any(test, feature = "testing"))]
 pub use testing::{make, promises};
 pub use values::allocation::{
-    Allocation, Cause, ChangeKind, Draining, HeldGpu, HeldPort, HeldPorts, LastChange, Lease,
-    Phase, ReleaseReason, Replacement, Stop, StopCause, Tombstone,
+    Allocation, Cause, ChangeKind, Grant, HeldGpu, HeldPort, HeldPorts, LastChange, Lease,
+    Observations, PortConflicts, ReleaseReason, Replacement, Tombstone,
 };
 pub use values::claim::{
     Claim, ClaimList, Exclusions, GpuChoice, GpuRequest, Placement, Policy, PortRequest,
@@ -145,6 +147,9 @@ pub use values::gpu_filter::{GpuFilter, GpuKind};
 pub use values::gpu_links::{GpuLinks, Link};
 pub use values::holder::{Holder, Runner, SubmittedJob};
 pub use values::invalid::{Invalid, check_count, check_text};
+pub use values::lifecycle::{
+    Collection, Confirmation, Draining, Lifecycle, Phase, Stop, StopCause,
+};
 pub use values::liveness::{Handle, Liveness};
 pub use values::names::{
     InstanceName, LabelKey, LabelValue, Labels, Leader, LeaseId, Millis, Port, PortName, RangeName,

@@ -26,7 +26,7 @@ impl Ends {
         for held in events.iter().filter_map(Event::allocation) {
             let Some(limit) = held.limit else { continue };
             let used =
-                now - *self.starts.entry((held.name().clone(), held.first_token)).or_insert(now);
+                now - *self.starts.entry((held.name().clone(), held.grant.token)).or_insert(now);
             // A tick changes an allocation only to end it. The cause of the mark can be that of an
             // earlier one.
             if matches!(command, Command::Tick { .. }) && used < Duration::from_millis(limit.time.0)

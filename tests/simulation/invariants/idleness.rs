@@ -11,7 +11,7 @@ use crate::notebooks;
 pub fn check(command: &Command, events: &[Event]) -> Result<(), String> {
     let Command::StopIdle { .. } = command else { return Ok(()) };
     for held in events.iter().filter_map(Event::allocation) {
-        if !held.granted_by.as_deref().is_some_and(|by| notebooks::OWNERS.contains(&by)) {
+        if !held.grant.by.as_deref().is_some_and(|by| notebooks::OWNERS.contains(&by)) {
             return Err(format!("idleness: {} was stopped, but its usage is unknown", held.name()));
         }
         if held.notice.is_none() {

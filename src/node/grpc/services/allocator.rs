@@ -649,8 +649,8 @@ impl ListFilter {
     }
 
     fn matches(&self, allocation: &table::Allocation) -> bool {
-        let phase_fits =
-            self.phase == v1::Phase::Unspecified || self.phase == convert::phase(allocation.phase);
+        let phase_fits = self.phase == v1::Phase::Unspecified
+            || self.phase == convert::phase(allocation.phase());
         let holds = |port: &Port| allocation.ports.iter().any(|held| held.number == port.get());
         phase_fits && self.port.as_ref().is_none_or(holds) && self.claims.matches(allocation)
     }
@@ -683,7 +683,7 @@ impl Listing for List {
 
         let caller = context.caller.principal().map(|caller| &caller.name);
         let shown = |allocation: &table::Allocation| {
-            let owner_fits = !filter.mine || allocation.granted_by.as_ref() == caller;
+            let owner_fits = !filter.mine || allocation.grant.by.as_ref() == caller;
             (owner_fits && filter.matches(allocation))
                 .then(|| convert::allocation_for(&context.caller, allocation, view))
         };

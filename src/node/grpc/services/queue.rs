@@ -181,7 +181,7 @@ fn state_of(view: &State, claims: &ClaimIds, context: &Context) -> v1::AwaitResp
         response.waiting = Some(message(request));
         RequestState::Waiting
     } else if held.len() == claims.len()
-        && held.iter().all(|a| a.phase != Phase::Lingering && a.taken_from.is_none())
+        && held.iter().all(|a| a.phase() != Phase::Lingering && a.taken_from.is_none())
     {
         response.allocations =
             held.iter().map(|a| convert::allocation_for(&context.caller, a, view)).collect();

@@ -104,7 +104,7 @@ pub(crate) fn watch_event(
                 Some(ChangeKind::Swapped { .. }) => "swapped",
                 Some(ChangeKind::Confirmed) | None => "confirmed",
             };
-            of(kind, allocation, allocation.reason.as_deref().unwrap_or_default().into())
+            of(kind, allocation, allocation.lingering_reason().unwrap_or_default().into())
         }
         Event::Draining(allocation) => {
             let reason = allocation.draining.as_ref().map(|draining| draining.reason.clone());

@@ -66,16 +66,16 @@ pub fn record_of(
     v1::HistoryRecord {
         name: claim.name.as_str().into(),
         uid: claim.uid.as_str().into(),
-        token: held.first_token.0,
+        token: held.grant.token.0,
         owner: held.owner.as_str().into(),
-        granted_by: held.granted_by.as_deref().unwrap_or_default().into(),
+        granted_by: held.grant.by.as_deref().unwrap_or_default().into(),
         program: claim.program.as_deref().unwrap_or_default().into(),
         labels: labels(&claim.labels),
         worker: held.worker.as_str().into(),
         gpus: held.gpus.iter().map(|gpu| held_gpu(None, gpu)).collect(),
         ports: port_periods(held, end.as_ref().map_or(0, |end| end.at_ms)),
-        requested_at_ms: held.granted_at.0.saturating_sub(held.waited.0),
-        granted_at_ms: held.granted_at.0,
+        requested_at_ms: held.grant.at.0.saturating_sub(held.grant.waited.0),
+        granted_at_ms: held.grant.at.0,
         end,
         stop: held.stop.as_deref().map(stop_message),
         gpu_capacity_bytes: shared.map(|gpu| (gpu.index, gpu.capacity_bytes)).collect(),
@@ -93,8 +93,9 @@ fn port_periods(held: &Allocation, end_ms: u64) -> Vec<v1::PortPeriod> {
             block => block.count(),
         };
 
-        let replaced = held.replaced.iter().filter(|old| usize::from(old.position) == position);
-        let mut from_ms = held.granted_at.0;
+        let replaced =
+            held.conflicts.replaced.iter().filter(|old| usize::from(old.position) == position);
+        let mut from_ms = held.grant.at.0;
         for (number, until_ms) in
             replaced.map(|old| (old.number, old.at.0)).chain([(port.number, end_ms)])
         {

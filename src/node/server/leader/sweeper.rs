@@ -130,7 +130,7 @@ impl Node {
             let can_be_ready = self.inner.leader.timers.agent_reported(worker);
             let was_silent = match worker.phase {
                 WorkerPhase::Unverified => {
-                    state.allocations_on(worker, None).any(|held| held.worker_lost)
+                    state.allocations_on(worker, None).any(|held| held.observed.worker_lost)
                 }
                 phase => phase == WorkerPhase::Lost,
             };

@@ -202,7 +202,7 @@ impl TimerQueue {
         let name = allocation.name().clone();
         let &Allocation { token, version, .. } = allocation;
         let key = TimerKey::Confirm(name.clone());
-        if allocation.phase != Phase::Reserved {
+        if allocation.phase() != Phase::Reserved {
             return self.stop(&key);
         }
         self.start(key, allocation.reserved_for(), move |under| {

@@ -77,8 +77,13 @@ fn records_of(allocations: &[&Arc<Allocation>]) -> impl Iterator<Item = Record> 
 /// same time. During encoding, it would wait for each one.
 fn fetch(allocations: &[&Arc<Allocation>]) {
     for a in allocations {
-        black_box((a.token, a.version, a.swaps, a.changed_at, a.worker.as_str().len()));
-        black_box((a.liveness.is_some(), a.reason.is_some(), a.lease, a.last_change.is_some()));
+        black_box((a.token, a.version, a.conflicts.swaps, a.changed_at, a.worker.as_str().len()));
+        black_box((
+            a.liveness().is_some(),
+            a.lingering_reason().is_some(),
+            a.lease(),
+            a.last_change.is_some(),
+        ));
     }
     for a in allocations {
         let claim = &a.claim;

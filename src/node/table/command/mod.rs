@@ -257,7 +257,7 @@ pub enum Command {
         team: Owner,
         members: Vec<Owner>,
     },
-    /// Sets [`Allocation::seen_open`](crate::Allocation::seen_open).
+    /// Sets [`seen_open`](crate::Observations::seen_open).
     MarkSeenOpen {
         name: InstanceName,
         token: Token,
@@ -271,7 +271,7 @@ pub enum Command {
         token: Token,
         reason: String,
     },
-    /// Replaces the [`loopback_ports`](crate::Allocation::loopback_ports) of an allocation. Ports
+    /// Replaces the [`loopback_ports`](crate::Observations::loopback_ports) of an allocation. Ports
     /// that it does not hold are ignored.
     SetLoopbackPorts {
         name: InstanceName,

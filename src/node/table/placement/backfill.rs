@@ -60,9 +60,9 @@ impl State {
     }
 
     pub(crate) fn is_expected_to_end(&self, held: &Allocation, within: Millis) -> bool {
-        let is_young = self.clock.now.since(held.granted_clock) < within;
+        let is_young = self.clock.now.since(held.grant.clock) < within;
         let ends = self.remaining(held).is_some_and(|remaining| remaining <= within);
-        !held.overdue && (is_young || ends || held.preemptible.is_some() || held.is_leaving())
+        !held.overdue && (is_young || ends || held.grant.preemptible || held.is_leaving())
     }
 
     /// Whether the head may reserve resources of this holder. Idle ports cost little, so the
@@ -150,7 +150,7 @@ impl State {
             return Millis(0);
         }
         let counts = |held: &Allocation| {
-            !held.backfilled && held.preemptible.is_none() && !held.is_leaving()
+            !held.grant.backfilled && !held.grant.preemptible && !held.is_leaving()
         };
         let holders = self.obstacles(head, counts).into_iter();
         let last = holders.map(|held| self.remaining(held).unwrap_or(UNKNOWN_REMAINING)).max();
@@ -192,7 +192,7 @@ impl State {
         held: &Allocation,
         budget: &mut Budget,
     ) -> Option<(InstanceName, Millis)> {
-        let heads = held.backfilled.then(|| self.heads_waiting_for(held))?;
+        let heads = held.grant.backfilled.then(|| self.heads_waiting_for(held))?;
         let windows = heads.map(|head| {
             budget.add_overhead(self.obstacle_steps(head));
             (head.name().clone(), self.backfill_window(head))

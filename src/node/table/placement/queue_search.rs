@@ -364,7 +364,7 @@ impl<'a> QueueSearch<'a> {
             }
         }
 
-        holders.sort_by_key(|held| held.first_token);
+        holders.sort_by_key(|held| held.grant.token);
         for held in holders.iter() {
             copy.free(held, None);
         }
@@ -489,7 +489,8 @@ pub(crate) fn gangs(holders: Vec<&Arc<Allocation>>) -> Vec<Vec<&Arc<Allocation>>
     let mut positions = OrdMap::new();
     for held in holders {
         let next = gangs.len();
-        let at = held.preemptible.map_or(next, |gang| *positions.entry(gang).or_insert(next));
+        let at =
+            held.preemptible_gang().map_or(next, |gang| *positions.entry(gang).or_insert(next));
         gangs.resize_with(next.max(at + 1), Vec::new);
         gangs[at].push(held);
     }

@@ -117,7 +117,7 @@ impl Access<'_> {
         if !self.caller.is_limited_to_own() {
             return Ok(());
         }
-        let allocated = self.state.allocation(name).map(|held| &held.granted_by);
+        let allocated = self.state.allocation(name).map(|held| &held.grant.by);
         match allocated.or_else(|| Some(&self.state.request(name)?.requested_by)) {
             Some(creator) if !may_change(self.caller, creator.as_ref()) => {
                 let owner = creator.as_deref().unwrap_or("the administrators");

@@ -20,9 +20,10 @@ use crate::placement::budget::Budget;
 use crate::placement::decision::{Decision, Grantee, decide};
 use crate::state::accounts::Cap;
 use crate::state::worker::WorkerPhase;
-use crate::values::allocation::{Allocation, Phase};
+use crate::values::allocation::{Allocation, Grant, Observations, PortConflicts};
 use crate::values::claim::Claim;
 use crate::values::holder::Holder;
+use crate::values::lifecycle::{Collection, Confirmation, Lifecycle};
 use crate::values::names::{LeaseId, Millis, Revision, Token};
 use crate::values::place::Place;
 use crate::values::request::{Rank, Terms};
@@ -96,7 +97,7 @@ impl Change<'_> {
 
             let is_other_grant = found.first().is_some_and(|first| first.token != held.token);
             let is_foreign =
-                self.caller.is_some_and(|caller| !may_change(caller, held.granted_by.as_ref()));
+                self.caller.is_some_and(|caller| !may_change(caller, held.grant.by.as_ref()));
             let difference = match claim.first_difference(&held.claim) {
                 _ if is_foreign => Some("owner"),
                 // The former holder must not receive the new token.
@@ -247,52 +248,46 @@ impl Change<'_> {
             self.state.record_demand(request, &worker, &gpus);
         }
 
-        let confirmed = claim.bound || claim.adopt.is_some();
+        let (lifecycle, collection) = initial_state(claim);
         let quota = (!gpus.is_empty()).then(|| self.state.quota_for(&to.owner, to.by.as_deref()));
         let time = to.terms.time.into_iter().chain(quota.and_then(|quota| quota.max_time)).min();
+        let grant = Grant {
+            token: Token(self.revision.0),
+            gang: self.revision,
+            by: to.by.clone(),
+            at: self.at,
+            clock: self.state.clock.now,
+            waited: to.waited,
+            confirm_within: claim.confirm_within.unwrap_or(to.confirm_within),
+            preemptible: to.rank.preemptible,
+            backfilled: false,
+        };
+
         let mut allocation = Allocation {
             claim: claim.clone(),
+            grant,
+            owner: to.owner.clone(),
+            priority: to.terms.priority,
+            limit: time.map(|time| self.state.start_limit(time)),
             worker,
             ports,
             gpus: gpus.into(),
+            conflicts: PortConflicts::default(),
             token: Token(self.revision.0),
-            first_token: Token(self.revision.0),
             taken_from: None,
-            worker_lost,
+            lifecycle,
+            collection,
             version: self.revision,
-            phase: if confirmed { Phase::Bound } else { Phase::Reserved },
-            confirmed,
-            reason: None,
-            lease: claim.lease,
-            liveness: claim.adopt.clone(),
-            confirm_within: claim.confirm_within.unwrap_or(to.confirm_within),
-            granted_at: self.at,
             changed_at: self.at,
-            granted_by: to.by.clone(),
             changed_by: to.by.clone(),
-            swaps: 0,
             last_change: None,
+            observed: Observations { worker_lost, ..Observations::default() },
+            notice: None,
             draining: None,
             stop: None,
-            owner: to.owner.clone(),
-            preemptible: to.rank.preemptible.then_some(self.revision),
             overdue: false,
-            seen_open: false,
-            waited: to.waited,
-            replaced: Box::default(),
-            loopback_ports: Box::default(),
-            granted_clock: self.state.clock.now,
-            limit: time.map(|time| self.state.start_limit(time)),
-            priority: to.terms.priority,
-            backfilled: false,
-            notice: None,
-            uncollected: claim.holder.collects() && !confirmed,
-            runner: match &claim.holder {
-                Holder::Run(requester) if confirmed => Some(requester.clone()),
-                _ => None,
-            },
         };
-        allocation.backfilled = to.terms.time.is_some()
+        allocation.grant.backfilled = to.terms.time.is_some()
             && !to.rank.preemptible
             && self.state.heads_waiting_for(&allocation).any(|head| head.rank() < to.rank);
 
@@ -314,6 +309,22 @@ enum Placed {
 /// The claim of a request that adopts a running instance. Such a request has no other claim.
 fn adoption(claims: &[Arc<Claim>]) -> Option<&Arc<Claim>> {
     claims.first().filter(|claim| claim.adopt.is_some())
+}
+
+fn initial_state(claim: &Claim) -> (Lifecycle, Collection) {
+    let lease = claim.lease;
+    if !claim.bound && claim.adopt.is_none() {
+        let collection =
+            if claim.holder.collects() { Collection::Pending } else { Collection::Untracked };
+        return (Lifecycle::Reserved { lease }, collection);
+    }
+
+    let confirmation = Confirmation { liveness: claim.adopt.clone() };
+    let collection = match &claim.holder {
+        Holder::Run(requester) => Collection::Collected(requester.clone()),
+        _ => Collection::Untracked,
+    };
+    (Lifecycle::Bound { lease, confirmation }, collection)
 }
 
 fn name_taken(holder: &Arc<Allocation>, difference: &'static str) -> Refusal {

@@ -117,7 +117,7 @@ impl Change<'_> {
             version: self.revision,
             changed_at: self.at,
             changed_by: self.by(),
-            uncollected: false,
+            collection: allocation.collection.no_longer_pending(),
             ..allocation
         });
         self.events.push(Event::Changed(allocation.clone()));

@@ -9,9 +9,10 @@ use super::release::check_not_released;
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::state::worker::{Worker, WorkerPhase};
-use crate::values::allocation::{Allocation, ChangeKind, LastChange, Phase};
+use crate::values::allocation::{Allocation, ChangeKind, LastChange};
 use crate::values::holder::{Holder, Runner};
 use crate::values::invalid::Invalid;
+use crate::values::lifecycle::{Collection, Confirmation, Lifecycle, Phase};
 use crate::values::liveness::Liveness;
 use crate::values::names::{InstanceName, LeaseId, Port, Revision, Token};
 
@@ -49,29 +50,27 @@ impl Change<'_> {
         lease: Option<LeaseId>,
     ) -> Result<Outcome, Refusal> {
         let held = self.changeable_allocation(name, token)?;
-        let changes_nothing = held.phase == Phase::Bound
-            && (liveness.is_none() || liveness == held.liveness.as_deref())
-            && (lease.is_none() || lease == held.lease);
+        let changes_nothing = held.phase() == Phase::Bound
+            && (liveness.is_none() || liveness == held.liveness())
+            && (lease.is_none() || lease == held.lease());
         if changes_nothing && is_done(&held, version, &ChangeKind::Confirmed) {
             return Ok(Outcome::Confirmed(held));
         }
 
         let from = check_version(&held, version)?;
-        if lease != held.lease {
+        if lease != held.lease() {
             check_not_on_other_lease(&held, lease)?;
             self.check_lease(lease, 0)?;
         }
-        if let Some(new) = liveness.filter(|new| Some(*new) != held.liveness.as_deref()) {
+        if let Some(new) = liveness.filter(|new| Some(*new) != held.liveness()) {
             check_handle(&*self.worker(&held.worker)?, new)?;
         }
 
+        let confirmation =
+            Confirmation { liveness: liveness.or(held.liveness()).cloned().map(Arc::new) };
         let confirmed = self.put_changed_allocation(Allocation {
-            phase: Phase::Bound,
-            confirmed: true,
+            lifecycle: Lifecycle::Bound { lease: lease.or(held.lease()), confirmation },
             overdue: held.overdue && held.stop.is_some(),
-            reason: None,
-            lease: lease.or(held.lease),
-            liveness: liveness.cloned().map(Arc::new).or_else(|| held.liveness.clone()),
             last_change: Some(LastChange { from, kind: ChangeKind::Confirmed }),
             ..Allocation::clone(&held)
         });
@@ -92,10 +91,10 @@ impl Change<'_> {
         lease: Option<LeaseId>,
     ) -> Result<Outcome, Refusal> {
         let held = self.changeable_allocation(name, token)?;
-        if held.phase == Phase::Lingering {
+        if held.phase() == Phase::Lingering {
             return Err(lingers(&held));
         }
-        if held.lease == lease && is_done(&held, version, &ChangeKind::Attached) {
+        if held.lease() == lease && is_done(&held, version, &ChangeKind::Attached) {
             return Ok(Outcome::Attached(held));
         }
 
@@ -104,7 +103,7 @@ impl Change<'_> {
         self.check_lease(lease, 0)?;
 
         Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
-            lease,
+            lifecycle: held.lifecycle.with_lease(lease),
             last_change: Some(LastChange { from, kind: ChangeKind::Attached }),
             ..Allocation::clone(&held)
         })))
@@ -120,22 +119,22 @@ impl Change<'_> {
         runner: &Arc<Runner>,
     ) -> Result<Outcome, Refusal> {
         let held = self.changeable_allocation(name, token)?;
-        if held.runner.as_ref() == Some(runner) && held.lease == Some(lease) {
+        if held.runner() == Some(&**runner) && held.lease() == Some(lease) {
             return Ok(Outcome::Attached(held));
         }
 
         // A backup may lack the runner. Unlike a job, a handover has no other record of its start.
-        let may_have_started = held.claim.holder == Holder::Handover && !held.uncollected;
-        if held.runner.is_some() || held.phase != Phase::Reserved || may_have_started {
+        let may_have_started = held.claim.holder == Holder::Handover && !held.is_uncollected();
+        if held.runner().is_some() || held.phase() != Phase::Reserved || may_have_started {
             return Err(Refusal::Collected { name: name.clone() });
         }
-        if held.lease != Some(lease) {
+        if held.lease() != Some(lease) {
             self.check_lease(Some(lease), 0)?;
         }
 
         Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
-            lease: Some(lease),
-            runner: Some(runner.clone()),
+            lifecycle: Lifecycle::Reserved { lease: Some(lease) },
+            collection: Collection::Collected(runner.clone()),
             last_change: Some(LastChange { from: held.version, kind: ChangeKind::Attached }),
             ..Allocation::clone(&held)
         })))
@@ -153,8 +152,9 @@ impl Change<'_> {
         let given: BTreeSet<_> = ports.iter().map(|port| port.get()).collect();
         let numbers = held.ports.iter().map(|port| port.number);
         let loopback_ports: Box<[u16]> = numbers.filter(|number| given.contains(number)).collect();
-        if loopback_ports != held.loopback_ports {
-            let changed = Allocation { loopback_ports, ..Allocation::clone(&held) };
+        if loopback_ports != held.observed.loopback_ports {
+            let mut changed = Allocation::clone(&held);
+            changed.observed.loopback_ports = loopback_ports;
             self.events.push(Event::Loopback(self.state.put_allocation(changed)));
         }
         Ok(Outcome::LoopbackPortsSet)
@@ -167,7 +167,7 @@ pub(super) fn check_not_on_other_lease(
     held: &Allocation,
     new: Option<LeaseId>,
 ) -> Result<(), Refusal> {
-    match (held.lease, new) {
+    match (held.lease(), new) {
         (Some(lease), Some(new)) if lease != new => {
             Err(Refusal::Leased { name: held.name().clone(), lease })
         }
@@ -177,7 +177,7 @@ pub(super) fn check_not_on_other_lease(
 
 /// The refusal of a change that a `Lingering` allocation does not allow.
 pub(super) fn lingers(held: &Allocation) -> Refusal {
-    let reason = held.reason.as_deref().unwrap_or_default().into();
+    let reason = held.lingering_reason().unwrap_or_default().into();
     Refusal::Lingers { name: held.name().clone(), reason }
 }
 

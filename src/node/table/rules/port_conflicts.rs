@@ -15,10 +15,11 @@ use crate::placement::ports::take_ports;
 use crate::state::port_pool::{Pool, Quarantine, Source};
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::{
-    Allocation, Cause, ChangeKind, HeldPort, HeldPorts, LastChange, Phase, ReleaseReason,
-    Replacement,
+    Allocation, Cause, ChangeKind, HeldPort, HeldPorts, LastChange, Observations, PortConflicts,
+    ReleaseReason, Replacement,
 };
 use crate::values::claim::{PortRequest, Ports};
+use crate::values::lifecycle::Lifecycle;
 use crate::values::names::{InstanceName, Port, Revision, Token};
 
 impl Change<'_> {
@@ -112,16 +113,18 @@ impl Change<'_> {
     /// again.
     fn swap(&mut self, held: &Allocation, ports: HeldPorts, change: LastChange) -> Outcome {
         Outcome::Swapped(self.put_changed_allocation(Allocation {
-            replaced: self.replacements(held, &ports),
-            loopback_ports: Box::default(),
+            conflicts: PortConflicts {
+                swaps: held.conflicts.swaps + 1,
+                replaced: self.replacements(held, &ports),
+            },
             ports,
-            phase: Phase::Reserved,
-            confirmed: false,
-            seen_open: false,
+            lifecycle: Lifecycle::Reserved { lease: held.lease() },
+            observed: Observations {
+                seen_open: false,
+                loopback_ports: Box::default(),
+                ..held.observed
+            },
             overdue: held.overdue && held.stop.is_some(),
-            reason: None,
-            liveness: None,
-            swaps: held.swaps + 1,
             last_change: Some(change),
             ..Allocation::clone(held)
         }))
@@ -137,7 +140,7 @@ impl Change<'_> {
         let latest = moved
             .dedup_by(|(_, a), (_, b)| a.request == b.request && is_block(a))
             .map(|(position, old)| Replacement { position, number: old.number, at: self.at });
-        held.replaced.iter().copied().chain(latest).collect()
+        held.conflicts.replaced.iter().copied().chain(latest).collect()
     }
 }
 
@@ -192,13 +195,13 @@ fn replace_ports(
     listed: &BTreeSet<u16>,
     closing: Option<Revision>,
 ) -> Result<HeldPorts, String> {
-    if held.swaps >= SWAPS_MAX {
+    if held.conflicts.swaps >= SWAPS_MAX {
         return Err(format!("port {reported} is in use, after {SWAPS_MAX} swaps"));
     }
 
     // The history records each replacement. To limit their number, only the reported port moves
     // after many of them.
-    let may_move_listed = held.replaced.len() < SWAPS_MAX as usize;
+    let may_move_listed = held.conflicts.replaced.len() < SWAPS_MAX as usize;
     let is_in_use = |port: &HeldPort| {
         port.number == reported || may_move_listed && listed.contains(&port.number)
     };
@@ -276,5 +279,5 @@ fn no_replacement(lack: &Lack) -> String {
 fn exceeds_budget(held: &Allocation, pool: &Pool) -> bool {
     let reported = pool.quarantines().filter(|(_, q)| q.source == Source::Conflict).count() as u32;
     let most = (pool.managed_count() / CONFLICTS_PER_RANGE_DIVISOR).max(1);
-    held.swaps >= CONFLICTS_PER_ALLOCATION_MAX || reported > most
+    held.conflicts.swaps >= CONFLICTS_PER_ALLOCATION_MAX || reported > most
 }

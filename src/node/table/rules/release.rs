@@ -12,11 +12,11 @@ use crate::command::refusal::Refusal;
 use crate::limits::GRACE_DEFAULT_MS;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::{
-    Allocation, Cause, ChangeKind, Draining, LastChange, Phase, ReleaseReason, Stop, StopCause,
-    Tombstone,
+    Allocation, Cause, ChangeKind, LastChange, ReleaseReason, Tombstone,
 };
 use crate::values::claim::Claim;
 use crate::values::holder::Holder;
+use crate::values::lifecycle::{Draining, Lifecycle, Phase, Stop, StopCause};
 use crate::values::names::{InstanceName, Millis, Revision, Token};
 use crate::values::request::Departure;
 use crate::values::worker_spec::WorkerIdentity;
@@ -42,7 +42,7 @@ impl ReleaseFacts {
             InstanceReport::Ended { .. } => false,
             InstanceReport::MayRun => true,
             InstanceReport::Unstated => {
-                held.liveness.is_some() && !planted::is(Bug::ReleaseIgnoresHandle)
+                held.liveness().is_some() && !planted::is(Bug::ReleaseIgnoresHandle)
             }
         }
     }
@@ -86,11 +86,11 @@ impl Change<'_> {
         }
 
         let marked = self.ask_to_stop(&held, StopCause::Requested, reason);
-        self.remember_stop(&held.claim, held.granted_by.as_deref(), kind);
+        self.remember_stop(&held.claim, held.grant.by.as_deref(), kind);
 
         // A waiting `run` must see the mark. The scheduler of a job may be down, and its next claim
         // is refused anyway. The `run` of a handover never makes a claim.
-        if held.uncollected && matches!(held.claim.holder, Holder::Job(_) | Holder::Handover) {
+        if held.is_uncollected() && matches!(held.claim.holder, Holder::Job(_) | Holder::Handover) {
             self.free(&marked, ReleaseReason::ByHolder, false);
             return Ok(Outcome::Stopping(None));
         }
@@ -144,7 +144,7 @@ impl Change<'_> {
     /// has.
     fn marked(&self, held: &Allocation, cause: StopCause, reason: &str) -> Option<Allocation> {
         let old = held.stop.as_deref();
-        let quota = self.state.quota_for(&held.owner, held.granted_by.as_deref());
+        let quota = self.state.quota_for(&held.owner, held.grant.by.as_deref());
 
         // A holder must not evade the grace with a mark of its own. So the grace is independent of
         // the cause, and each request to end sets it if a waiting request could stop the
@@ -154,7 +154,7 @@ impl Change<'_> {
                 true
             }
             StopCause::Requested | StopCause::Released | StopCause::Forced => {
-                held.preemptible.is_some() || quota.max_idle.is_some() && !held.gpus.is_empty()
+                held.grant.preemptible || quota.max_idle.is_some() && !held.gpus.is_empty()
             }
         };
         let new_grace = sets_grace.then_some(quota.max_grace.unwrap_or(Millis(GRACE_DEFAULT_MS)));
@@ -198,7 +198,7 @@ impl Change<'_> {
     /// need that, because they are closing until the agent has seen them closed.
     fn needs_evidence(&self, held: &Allocation) -> Result<bool, Refusal> {
         Ok((!held.gpus.is_empty() || held.claim.counted().next().is_some())
-            && !held.uncollected
+            && !held.is_uncollected()
             && self.worker(&held.worker)?.has_agent()
             && !planted::is(Bug::ReleaseFreesBusyGpu))
     }
@@ -212,8 +212,10 @@ impl Change<'_> {
         version: Revision,
     ) -> Result<Outcome, Refusal> {
         let mut held = self.allocation_at_version(name, token, version)?;
-        if !held.seen_open {
-            held = self.state.put_allocation(Allocation { seen_open: true, ..(*held).clone() });
+        if !held.observed.seen_open {
+            let mut seen = Allocation::clone(&held);
+            seen.observed.seen_open = true;
+            held = self.state.put_allocation(seen);
             self.events.push(Event::SeenOpen(held.clone()));
         }
         Ok(Outcome::SeenOpen(held))
@@ -254,7 +256,7 @@ impl Change<'_> {
 
         match ground {
             ReclaimReason::Unconfirmed => {
-                let step = if held.uncollected { "collected" } else { "confirmed" };
+                let step = if held.is_uncollected() { "collected" } else { "confirmed" };
                 let reason = format!("not {step} within {}", held.reserved_for());
                 self.linger_or_free(&held, Cause::Unconfirmed, reason)
             }
@@ -277,7 +279,7 @@ impl Change<'_> {
         worker: &Worker,
         ground: &ReclaimReason,
     ) -> Option<&'static str> {
-        let reserved = held.phase == Phase::Reserved;
+        let reserved = held.phase() == Phase::Reserved;
         let is_of_worker = |identity: &WorkerIdentity| {
             worker.spec.identity.as_ref().is_some_and(|own| own.is_same_namespace(identity))
         };
@@ -318,17 +320,16 @@ impl Change<'_> {
     ) -> Result<Outcome, Refusal> {
         let watched = self.worker(&held.worker)?.has_agent();
         let watched = watched && !planted::is(Bug::LeaseLossFrees);
-        let is_unused = held.uncollected && !planted::is(Bug::UncollectedGrantLingers);
+        let is_unused = held.is_uncollected() && !planted::is(Bug::UncollectedGrantLingers);
         if !watched || is_unused {
             self.free(held, ReleaseReason::Reclaimed { cause, reason }, false);
             return Ok(Outcome::Released(Some(held.clone())));
         }
 
         let from = held.holder_version();
+        let confirmation = held.lifecycle.confirmation().cloned();
         Ok(Outcome::Lingers(self.put_changed_allocation(Allocation {
-            phase: Phase::Lingering,
-            reason: Some(reason.into()),
-            lease: None,
+            lifecycle: Lifecycle::Lingering { reason: reason.into(), confirmation },
             last_change: Some(LastChange { from, kind: ChangeKind::Lingered { cause } }),
             ..Allocation::clone(held)
         })))
@@ -342,7 +343,7 @@ impl Change<'_> {
     /// they are free immediately. So are those of an uncollected grant.
     pub(super) fn free(&mut self, held: &Arc<Allocation>, why: ReleaseReason, seen_closed: bool) {
         let name = held.name();
-        let closing = (!seen_closed && !held.uncollected).then_some(self.revision);
+        let closing = (!seen_closed && !held.is_uncollected()).then_some(self.revision);
         self.state.change_worker(&held.worker, |worker| {
             let closing = closing.filter(|_| worker.has_agent());
             worker.free(held, closing);

@@ -33,10 +33,11 @@ use super::confirm::{check_not_on_other_lease, lingers};
 use crate::command::outcome::Outcome;
 use crate::command::properties::Target;
 use crate::command::refusal::Refusal;
-use crate::values::allocation::{Allocation, ChangeKind, LastChange, Phase, StopCause};
+use crate::values::allocation::{Allocation, ChangeKind, LastChange};
 use crate::values::claim::Claim;
 use crate::values::holder::Holder;
 use crate::values::invalid::Invalid;
+use crate::values::lifecycle::{Phase, StopCause};
 use crate::values::names::{InstanceName, LeaseId, Token};
 
 impl Change<'_> {
@@ -50,7 +51,7 @@ impl Change<'_> {
     ) -> Result<Outcome, Refusal> {
         if let Some(held) = self.state.allocation(name)
             && held.taken_from == Some(token)
-            && held.lease == Some(lease)
+            && held.lease() == Some(lease)
         {
             return Ok(Outcome::TakenOver(held.clone())); // a retry
         }
@@ -67,7 +68,7 @@ impl Change<'_> {
         // over everything without a lease would revive such an allocation again and again. A
         // restore forgets the cause.
         let has_other_cause = held.last_change.is_some() && !held.has_lease_ended();
-        if held.phase == Phase::Lingering && has_other_cause {
+        if held.phase() == Phase::Lingering && has_other_cause {
             return Err(lingers(&held));
         }
 
@@ -83,10 +84,8 @@ impl Change<'_> {
                 Token(self.revision.0)
             },
             taken_from: Some(token),
-            phase: if held.confirmed { Phase::Bound } else { Phase::Reserved },
+            lifecycle: held.lifecycle.with_lease(Some(lease)),
             overdue: held.overdue && held.stop.is_some(),
-            reason: None,
-            lease: Some(lease),
             last_change: Some(LastChange { from: held.version, kind: ChangeKind::TakenOver }),
             ..Allocation::clone(&held)
         });
@@ -102,7 +101,7 @@ impl Change<'_> {
     pub(super) fn check_slots(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
         for slot in claims.iter().filter_map(|claim| claim.slot.as_ref()) {
             let Some(occupant) = self.state.occupant(slot) else { continue };
-            if !occupant.worker_lost || occupant.is_supervised() {
+            if !occupant.observed.worker_lost || occupant.is_supervised() {
                 return Err(Refusal::SlotFilled { slot: slot.clone(), occupant: occupant.clone() });
             }
             if let Some(caller) = self.caller {

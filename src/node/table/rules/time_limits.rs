@@ -26,9 +26,10 @@ use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::EXPIRIES_PER_TICK_MAX;
 use crate::state::State;
-use crate::values::allocation::{Allocation, StopCause};
+use crate::values::allocation::Allocation;
 use crate::values::clock::{Clock, TimeLimit};
 use crate::values::invalid::Invalid;
+use crate::values::lifecycle::StopCause;
 use crate::values::names::{InstanceName, Millis, Token};
 
 /// The longest step of the clock while a tick may include time from before a grant.
@@ -104,7 +105,7 @@ impl Change<'_> {
         check_not_released(&held)?;
         self.check_new_priority(&held.owner, priority)?;
         let gpu_time = time.filter(|_| !held.gpus.is_empty() && !self.is_by_operator());
-        self.check_max_time(&held.owner, held.granted_by.as_deref(), gpu_time)?;
+        self.check_max_time(&held.owner, held.grant.by.as_deref(), gpu_time)?;
 
         let limit = match (time, held.limit) {
             (Some(time), old) if old.is_none_or(|old| old.time != time) => {

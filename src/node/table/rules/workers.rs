@@ -8,8 +8,9 @@ use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::limits::WORKERS_MAX;
 use crate::state::worker::{Worker, WorkerPhase};
-use crate::values::allocation::{Allocation, Cause, Phase, ReleaseReason};
+use crate::values::allocation::{Allocation, Cause, ReleaseReason};
 use crate::values::invalid::Invalid;
+use crate::values::lifecycle::Phase;
 use crate::values::names::WorkerName;
 use crate::values::worker_spec::{GpuSpec, WorkerPatch, WorkerSpec, uuids};
 
@@ -124,7 +125,7 @@ impl Change<'_> {
     /// Allocations that are still `Reserved` stay as they are.
     fn end_namespace(&mut self, worker: &Worker) -> Result<(), Refusal> {
         for name in worker.allocations.keys() {
-            let started = |held: &&Arc<Allocation>| held.phase != Phase::Reserved;
+            let started = |held: &&Arc<Allocation>| held.phase() != Phase::Reserved;
             if let Some(held) = self.state.allocation(name).filter(started).cloned() {
                 let reason = "the network namespace of its worker has ended".into();
                 self.linger_or_free(&held, Cause::NamespaceEnded, reason)?;
@@ -240,9 +241,10 @@ impl Change<'_> {
     fn set_worker_lost(&mut self, worker: &Worker, worker_lost: bool) {
         for name in worker.allocations.keys() {
             if let Some(held) = self.state.allocation(name)
-                && held.worker_lost != worker_lost
+                && held.observed.worker_lost != worker_lost
             {
-                let changed = Allocation { worker_lost, ..Allocation::clone(held) };
+                let mut changed = Allocation::clone(held);
+                changed.observed.worker_lost = worker_lost;
                 self.events.push(Event::Updated(self.state.put_allocation(changed)));
             }
         }

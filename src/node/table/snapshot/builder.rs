@@ -228,7 +228,7 @@ fn take_resources(state: &mut State, held: &Allocation) -> Result<(), String> {
     if held.limit.is_some_and(|limit| limit.starts.0.checked_add(limit.time.0).is_none()) {
         return Err("its end is out of range".into());
     }
-    if held.lease.is_some_and(|lease| state.lease(lease).is_none()) {
+    if held.lease().is_some_and(|lease| state.lease(lease).is_none()) {
         return Err("its lease does not exist".into());
     }
     let worker = state.workers.get_mut(&held.worker).ok_or("its worker does not exist")?;

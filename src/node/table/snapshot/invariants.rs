@@ -18,9 +18,10 @@ use crate::state::indexes::{Indexes, advertised_sites, namespace_key, scopes, si
 use crate::state::port_pool::{PastPortState, PortUnavailable, Source};
 use crate::state::worker::{HeldAmounts, Worker, WorkerPhase};
 use crate::values::allocation::{
-    Allocation, ChangeKind, HeldGpu, LastChange, Lease, Phase, ReleaseReason, StopCause, Tombstone,
+    Allocation, ChangeKind, HeldGpu, LastChange, Lease, ReleaseReason, Tombstone,
 };
 use crate::values::claim::{GpuChoice, Ports};
+use crate::values::lifecycle::{Phase, StopCause};
 use crate::values::names::{
     COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName,
 };
@@ -280,20 +281,20 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
         return fail("its worker does not list it");
     }
     let may_be_silent = worker.phase == WorkerPhase::Unverified;
-    if !may_be_silent && held.worker_lost != (worker.phase == WorkerPhase::Lost) {
+    if !may_be_silent && held.observed.worker_lost != (worker.phase == WorkerPhase::Lost) {
         return fail("it does not show whether its worker is lost");
     }
     if held.occupied_slot().is_some_and(|slot| state.indexes.occupants.get(slot) != Some(name)) {
         return fail("another allocation occupies its slot");
     }
 
-    let granted = Revision(held.first_token.0);
+    let granted = Revision(held.grant.token.0);
     let revisions = [granted, Revision(held.token.0), held.version, state.revision];
     if granted <= worker.created || !revisions.is_sorted() {
         return fail("its revisions are out of order");
     }
     let starts = held.limit.map(|limit| limit.starts);
-    if held.granted_clock > state.clock.now || starts > Some(state.clock.short_until) {
+    if held.grant.clock > state.clock.now || starts > Some(state.clock.short_until) {
         return fail("its times are ahead of the clock");
     }
 
@@ -302,51 +303,49 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     }
 
     held.claim.validate().map_err(|e| format!("allocation {name}: {e}"))?;
-    Millis::span("confirm_within", held.confirm_within.0)
+    Millis::span("confirm_within", held.grant.confirm_within.0)
         .map_err(|e| format!("allocation {name}: {e}"))?;
     if !matches_claim(held) {
         return fail("it does not hold what its claim requests");
     }
 
-    if !is_phase_consistent(held, worker) {
-        return fail("its phase does not match its confirmation, lease and reason");
+    if held.phase() == Phase::Lingering && !worker.has_agent() {
+        return fail("it lingers on a worker without an agent");
     }
-    if held.is_released() && held.phase != Phase::Lingering {
+    if held.is_released() && held.phase() != Phase::Lingering {
         return fail("it was released, but does not linger");
     }
-    if held.overdue && held.stop.is_none() && held.phase != Phase::Lingering {
+    if held.overdue && held.stop.is_none() && held.phase() != Phase::Lingering {
         return fail("it is overdue, but neither lingers nor was asked to end");
     }
 
     let mut ports = held.ports.iter();
-    if !held.loopback_ports.iter().all(|number| ports.any(|port| port.number == *number)) {
+    if !held.observed.loopback_ports.iter().all(|number| ports.any(|port| port.number == *number)) {
         return fail("its loopback ports are not among its ports, or are in another order");
     }
 
     let is_preempted = held.stop.as_ref().is_some_and(|stop| stop.cause == StopCause::Preempted);
-    if held.preemptible.map_or(is_preempted, |gang| gang > granted) {
-        return fail(
-            "it was preempted without being preemptible, or its gang is newer than its token",
-        );
+    if is_preempted && !held.grant.preemptible {
+        return fail("it was preempted without being preemptible");
     }
-    let has_team = held.owner != Owner::of(held.granted_by.as_deref());
+    if held.grant.gang > granted {
+        return fail("its gang is newer than its token");
+    }
+    let has_team = held.owner != Owner::of(held.grant.by.as_deref());
     if has_team && !held.owner.is_team() {
         return fail("its owner is neither its caller nor a team");
     }
 
-    if held.replaced.len() > held.swaps as usize * held.ports.len()
-        || held.replaced.iter().any(|old| usize::from(old.position) >= held.ports.len())
+    if held.conflicts.replaced.len() > held.conflicts.swaps as usize * held.ports.len()
+        || held.conflicts.replaced.iter().any(|old| usize::from(old.position) >= held.ports.len())
     {
         return fail("its replaced ports do not match its ports and its number of swaps");
     }
 
-    if let Some(liveness) = &held.liveness {
+    if let Some(liveness) = held.liveness() {
         liveness.validate().map_err(|e| format!("allocation {name}: {e}"))?;
-        if !held.confirmed {
-            return fail("it has a liveness handle, but was not confirmed");
-        }
     }
-    let lease = held.lease.map(|id| state.leases.get(&id));
+    let lease = held.lease().map(|id| state.leases.get(&id));
     if !lease.is_none_or(|lease| lease.is_some_and(|l| l.allocations.contains_key(name))) {
         return fail("its lease does not exist or does not list it");
     }
@@ -357,23 +356,15 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
 }
 
 fn last_change_matches_version(held: &Allocation) -> bool {
-    let granted = Revision(held.first_token.0);
+    let granted = Revision(held.grant.token.0);
     match &held.last_change {
         None => held.version == granted,
         Some(LastChange { kind: ChangeKind::Lingered { .. }, .. })
-            if held.phase != Phase::Lingering =>
+            if held.phase() != Phase::Lingering =>
         {
             false
         }
         Some(LastChange { from, .. }) => granted <= *from && *from < held.version,
-    }
-}
-
-fn is_phase_consistent(held: &Allocation, worker: &Worker) -> bool {
-    match held.phase {
-        Phase::Reserved => !held.confirmed && held.reason.is_none(),
-        Phase::Bound => held.confirmed && held.reason.is_none(),
-        Phase::Lingering => held.reason.is_some() && held.lease.is_none() && worker.has_agent(),
     }
 }
 
@@ -383,7 +374,7 @@ fn check_lease(state: &State, id: LeaseId, lease: &Lease) -> Result<(), String> 
         return fail("its id is not that of its key, or is newer than the table");
     }
     Millis::span("ttl", lease.ttl.0).map_err(|e| format!("lease {id}: {e}"))?;
-    let is_on_it = |name| state.allocations.get(name).is_some_and(|a| a.lease == Some(id));
+    let is_on_it = |name| state.allocations.get(name).is_some_and(|a| a.lease() == Some(id));
     if !lease.allocations.keys().all(is_on_it) {
         return fail("it lists an allocation that is not on it");
     }
@@ -445,7 +436,7 @@ fn matches_claim(held: &Allocation) -> bool {
             .all(|(gpu, (index, share))| gpu.index == *index && has_share(gpu, share)),
     };
 
-    ports.is_empty() && gpus_are_as_requested && held.swaps <= SWAPS_MAX
+    ports.is_empty() && gpus_are_as_requested && held.conflicts.swaps <= SWAPS_MAX
 }
 
 /// Builds all indexes again and compares them with those of the state, after the index of free

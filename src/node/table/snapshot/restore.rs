@@ -90,15 +90,14 @@ impl State {
         }
 
         for held in self.allocations.values() {
-            state.put_allocation(Allocation {
-                token: Token(revision.0),
-                first_token: Token(revision.0),
-                worker_lost: false,
-                version: revision,
-                last_change: None,
-                uncollected: false,
-                ..Allocation::clone(held)
-            });
+            let mut held = Allocation::clone(held);
+            held.token = Token(revision.0);
+            held.grant.token = held.token;
+            held.version = revision;
+            held.last_change = None;
+            held.observed.worker_lost = false;
+            held.collection = held.collection.no_longer_pending();
+            state.put_allocation(held);
         }
         state
     }

@@ -9,8 +9,9 @@ use super::accounts::{AccountCounts, Cap};
 use super::addresses::{Site, comparable};
 use super::free_capacity::{Entries, Free, FreeAmount, Resource};
 use super::worker::{Worker, WorkerPhase};
-use crate::values::allocation::{Allocation, Lease, Phase};
+use crate::values::allocation::{Allocation, Lease};
 use crate::values::gpu_filter::GpuKind;
+use crate::values::lifecycle::Phase;
 use crate::values::names::{InstanceName, LabelKey, LabelValue, Millis, Revision, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::quota::Usage;
@@ -134,10 +135,10 @@ impl Indexes {
                 set.remove(held.name());
             }
         };
-        update(&mut self.reserved, |held| held.phase == Phase::Reserved);
-        update(&mut self.lingering, |held| held.phase == Phase::Lingering);
+        update(&mut self.reserved, |held| held.phase() == Phase::Reserved);
+        update(&mut self.lingering, |held| held.phase() == Phase::Lingering);
         update(&mut self.leaving, Allocation::is_leaving);
-        update(&mut self.overdue, |held| held.overdue && held.phase != Phase::Lingering);
+        update(&mut self.overdue, |held| held.overdue && held.phase() != Phase::Lingering);
 
         if let Some(end) = old.and_then(Allocation::pending_end) {
             self.ends.remove(&(end, held.name().clone()));
@@ -152,9 +153,9 @@ impl Indexes {
         }
         self.count_compute(held, new.is_some());
         let amounts = Cap::of_claims(std::slice::from_ref(&held.claim));
-        self.accounts.count(held.granted_by.as_ref(), &amounts, new.is_some());
+        self.accounts.count(held.grant.by.as_ref(), &amounts, new.is_some());
 
-        match (held.preemptible, new) {
+        match (held.preemptible_gang(), new) {
             (Some(gang), Some(_)) => {
                 self.preemptible.insert((gang, held.name().clone()));
                 *self.preemptible_on.entry(held.worker.clone()).or_default() += 1;
@@ -167,7 +168,7 @@ impl Indexes {
         }
 
         let usages =
-            if held.preemptible.is_some() { &mut self.preemptible_usage } else { &mut self.usage };
+            if held.grant.preemptible { &mut self.preemptible_usage } else { &mut self.usage };
         let usage = usages.entry(held.owner.clone()).or_default();
         usage.count(held, new.is_some());
         if *usage == Usage::default() {
@@ -185,7 +186,7 @@ impl Indexes {
         self.compute_holders =
             if is_added { self.compute_holders + one } else { self.compute_holders - one };
         for gpu in held.gpus.iter().filter(|gpu| !gpu.exclusive) {
-            let owner = (held.owner.clone(), held.preemptible.is_some());
+            let owner = (held.owner.clone(), held.grant.preemptible);
             let key = (owner.clone(), held.worker.clone(), gpu.index);
             let shares_before = self.shares.get(&key).copied().unwrap_or(0);
             count(&mut self.shares, &key, is_added);

@@ -44,8 +44,9 @@ use self::quotas::Quotas;
 use self::worker::Worker;
 use crate::levels::FEATURE_LEVEL;
 use crate::limits::TOMBSTONES_MAX;
-use crate::values::allocation::{Allocation, Lease, Phase, Tombstone};
+use crate::values::allocation::{Allocation, Lease, Tombstone};
 use crate::values::clock::Clock;
+use crate::values::lifecycle::Phase;
 use crate::values::names::{InstanceName, LabelKey, LeaseId, Millis, Revision, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::predecessor::Predecessor;
@@ -471,7 +472,7 @@ impl State {
     fn update_allocation_indexes(&mut self, old: Option<&Allocation>, new: Option<&Allocation>) {
         let Some(name) = new.or(old).map(Allocation::name) else { return };
         self.indexes.replace_allocation(old, new);
-        let (before, after) = (old.and_then(|a| a.lease), new.and_then(|a| a.lease));
+        let (before, after) = (old.and_then(Allocation::lease), new.and_then(Allocation::lease));
         if before == after {
             return;
         }

@@ -72,7 +72,7 @@ pub fn check_settled(state: &State) -> Checked {
                 "{name} is first, but has no reservation"
             );
 
-            let preemptible = |held: &Allocation| held.preemptible.is_some() && !held.overdue;
+            let preemptible = |held: &Allocation| held.grant.preemptible && !held.overdue;
             // A head that lacks only closing ports waits for them, and does not preempt.
             let mut pools = state.workers_after(None).flat_map(|worker| &worker.pools);
             let could_preempt = !head.preemptible
@@ -165,9 +165,9 @@ fn horizon_ms(state: &State, head: &Request) -> u64 {
 /// no near end.
 fn is_old(state: &State, head: &Request, held: &Allocation, for_ms: u64) -> bool {
     let horizon = horizon_ms(state, head);
-    state.clock().now.0 - held.granted_clock.0 >= horizon + for_ms
+    state.clock().now.0 - held.grant.clock.0 >= horizon + for_ms
         && state.remaining(held).is_none_or(|remaining| remaining.0 > horizon)
-        && held.preemptible.is_none()
+        && !held.grant.preemptible
         && !held.is_leaving()
 }
 
@@ -202,7 +202,7 @@ fn standing_of_new(
 /// The number of different GPUs on which an owner is.
 fn gpus_of(state: &State, owner: &Owner, preemptible: bool) -> u64 {
     let own = state.allocations_after(None);
-    let own = own.filter(|held| held.owner == *owner && held.preemptible.is_some() == preemptible);
+    let own = own.filter(|held| held.owner == *owner && held.grant.preemptible == preemptible);
     let gpus = own.flat_map(|held| held.gpus.iter().map(|gpu| (&held.worker, gpu.index)));
     gpus.collect::<BTreeSet<_>>().len() as u64
 }
@@ -258,7 +258,7 @@ impl Step<'_> {
             let ends_later = |other: &Arc<Allocation>| {
                 let remaining = self.before.remaining(other).map_or(15 * MINUTE_MS, |time| time.0);
                 let window = remaining.min(horizon_ms(self.before, head));
-                !other.backfilled && terms.time.is_some_and(|time| time.0 <= window)
+                !other.grant.backfilled && terms.time.is_some_and(|time| time.0 <= window)
             };
             let is_old = |other: &Arc<Allocation>| is_old(self.before, head, other, 0);
             !has_victims(head)
@@ -342,7 +342,7 @@ impl Step<'_> {
                     grants += 1;
                     let is_ordinary = |claim: &Arc<Claim>| {
                         self.after.allocation(&claim.name).is_some_and(|held| {
-                            (held.phase, held.lease) == (Phase::Reserved, claim.lease)
+                            (held.phase(), held.lease()) == (Phase::Reserved, claim.lease)
                                 && held.token.0 == self.after.revision.0
                         })
                     };
@@ -364,7 +364,7 @@ impl Step<'_> {
     fn respects_quota(&self, held: &Allocation) -> Checked {
         let amounts = amounts(held).into_iter().zip(held_by(self.after, &held.owner));
         for ((taken, total), limit) in amounts.zip(limits_of(self.after, &held.owner)) {
-            let is_allowed = held.preemptible.is_some() || taken == 0 || total <= limit;
+            let is_allowed = held.grant.preemptible || taken == 0 || total <= limit;
             ensure!(is_allowed, "with {}, {} holds {total} of {limit}", held.name(), held.owner);
         }
         Ok(())
@@ -383,12 +383,12 @@ impl Step<'_> {
             Event::RequestChanged(head) if has_victims(head) && !head.preemptible => Some(head),
             _ => None,
         });
-        let gangs: BTreeSet<_> = victims.clone().map(|held| held.preemptible).collect();
+        let gangs: BTreeSet<_> = victims.clone().map(|held| held.preemptible_gang()).collect();
 
         for victim in victims {
             let name = victim.name();
             let head = head.ok_or(format!("{name} is preempted for nobody"))?;
-            ensure!(victim.preemptible.is_some(), "{name} is not preemptible");
+            ensure!(victim.grant.preemptible, "{name} is not preemptible");
 
             let in_way = |held: &Allocation, place: &Place| {
                 let is_held = |index| held.gpus.iter().any(|gpu| gpu.index == index);
@@ -398,11 +398,15 @@ impl Step<'_> {
             for held in self.after.allocations_after(None).filter(|held| held.stop.is_none()) {
                 let is_in_way = places(head).iter().any(|place| in_way(held, place));
                 ensure!(!is_in_way, "{name} is preempted, but {} stays in the way", held.name());
-                ensure!(held.preemptible != victim.preemptible, "{name} ends without its gang");
+                ensure!(
+                    held.preemptible_gang() != victim.preemptible_gang(),
+                    "{name} ends without its gang"
+                );
             }
 
             let is_other = |held: &Allocation| {
-                held.preemptible != victim.preemptible && gangs.contains(&held.preemptible)
+                held.preemptible_gang() != victim.preemptible_gang()
+                    && gangs.contains(&held.preemptible_gang())
             };
             let mut table = without(available_to(self.before, head), is_other);
             keep_ready(&mut table, |name| places(head).iter().any(|place| place.worker == *name));
@@ -418,9 +422,8 @@ impl Step<'_> {
         let [claim] = &head.claims[..] else { return Ok(()) };
 
         let running = self.before.allocations_after(None).filter(|held| held.stop.is_none());
-        let running =
-            running.filter(|held| held.preemptible.is_some() && !held.overdue).collect_vec();
-        let gangs: BTreeSet<_> = running.iter().map(|held| held.preemptible).collect();
+        let running = running.filter(|held| held.grant.preemptible && !held.overdue).collect_vec();
+        let gangs: BTreeSet<_> = running.iter().map(|held| held.preemptible_gang()).collect();
         let is_exact =
             claim.ports.is_empty() && claim.counted().next().is_none() && gangs.len() <= 6;
         if !is_exact || *self.command != Command::Dispatch {
@@ -428,15 +431,16 @@ impl Step<'_> {
         }
 
         let loss = |gangs: &[Option<Revision>]| {
-            let members = running.iter().filter(|held| gangs.contains(&held.preemptible));
+            let members = running.iter().filter(|held| gangs.contains(&held.preemptible_gang()));
             (members.map(|held| held.gpus.len()).sum::<usize>(), gangs.len())
         };
-        let chosen = stops.iter().filter_map(|event| Some(event.allocation()?.preemptible));
+        let chosen = stops.iter().filter_map(|event| Some(event.allocation()?.preemptible_gang()));
         let chosen = loss(&chosen.sorted().dedup().collect_vec());
 
         for others in gangs.into_iter().powerset().filter(|others| loss(others) < chosen) {
-            let table =
-                without(available_to(self.before, head), |h| others.contains(&h.preemptible));
+            let table = without(available_to(self.before, head), |h| {
+                others.contains(&h.preemptible_gang())
+            });
             ensure!(
                 !fits(table, &head.claims),
                 "{} could have lost less than {chosen:?}",
@@ -464,7 +468,7 @@ impl Step<'_> {
 
         let is_justified = match self.command {
             Command::Tick { .. } => {
-                let age = self.after.clock().now.since(held.granted_clock);
+                let age = self.after.clock().now.since(held.grant.clock);
                 held.limit.is_some_and(|limit| age >= limit.time)
             }
             Command::StopIdle { request, idle, .. } => {
@@ -472,7 +476,7 @@ impl Step<'_> {
                 idle.contains(&(name.clone(), held.token))
                     && self
                         .before
-                        .quota_for(&held.owner, held.granted_by.as_deref())
+                        .quota_for(&held.owner, held.grant.by.as_deref())
                         .max_idle
                         .is_some()
                     && (head.owner != held.owner && head.priority >= held.priority)
@@ -569,9 +573,8 @@ fn lacks_reservation(state: &State, head: &Request) -> bool {
     let GpuChoice::Count(_, share) = gpus.which else { return false };
     let one = GpuRequest { which: GpuChoice::Count(1, share), ..gpus.clone() };
     let one = Claim { gpus: Some(Box::new(one)), ..Claim::clone(claim) };
-    let is_young = |held: &Allocation| {
-        !held.overdue && state.clock().now.since(held.granted_clock).0 < HOUR_MS
-    };
+    let is_young =
+        |held: &Allocation| !held.overdue && state.clock().now.since(held.grant.clock).0 < HOUR_MS;
     !state.requests().any(|other| other.reservation().is_some() && order(other) < order(head))
         && state.workers_after(None).any(|worker| {
             let mut table = available_to(state, head);
@@ -600,7 +603,7 @@ fn amounts(held: &Allocation) -> Amounts {
 
 fn held_by(state: &State, owner: &Owner) -> Amounts {
     let all = state.allocations_after(None);
-    let own = all.filter(|held| held.owner == *owner && held.preemptible.is_none());
+    let own = all.filter(|held| held.owner == *owner && !held.grant.preemptible);
     let [_, bytes, ports, cpus, memory_bytes] = sum(own.map(|held| amounts(held)));
     [gpus_of(state, owner, false), bytes, ports, cpus, memory_bytes]
 }

@@ -241,7 +241,7 @@ fn records_name_the_callers() {
     t.ok_as(&a, allocate(&[claim("a-1", "w").count(1)]));
     let by = |t: &Table| {
         let held = t.get("a-1");
-        [held.granted_by.clone(), held.changed_by.clone()].map(|by| by.unwrap_or_default())
+        [held.grant.by.clone(), held.changed_by.clone()].map(|by| by.unwrap_or_default())
     };
     assert_eq!(by(&t).map(|by| by.to_string()), ["a", "a"]);
     let token = t.get("a-1").token;

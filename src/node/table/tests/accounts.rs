@@ -294,7 +294,7 @@ fn blocked(number: u16) -> Claim {
 
 /// Commands of bob that each restart the scan of the worker.
 fn restarts(state: &State) -> Vec<(&'static str, Command)> {
-    let held = state.allocations_after(None).filter(|held| held.preemptible.is_some());
+    let held = state.allocations_after(None).filter(|held| held.grant.preemptible);
     held.take(100).map(|held| ("unix:bob", release(held.name().as_str(), held.token))).collect()
 }
 

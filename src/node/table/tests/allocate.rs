@@ -24,7 +24,7 @@ fn repeated_request_returns_the_same_allocation() {
     }
     t.ok(confirm("a", first.token, 0));
     match t.noop(allocate(&[claim("a", "w").count(2)])) {
-        Outcome::Allocated { allocations, .. } => assert_eq!(allocations[0].phase, Phase::Bound),
+        Outcome::Allocated { allocations, .. } => assert_eq!(allocations[0].phase(), Phase::Bound),
         other => panic!("{other:?}"),
     }
 }

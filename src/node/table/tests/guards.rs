@@ -78,7 +78,7 @@ fn repeated_attachment_is_recognised_by_its_version() {
     ];
     for (change, expected) in CHANGES.into_iter().zip(expected) {
         let again =
-            |held: &Allocation, version: Revision| attach("a", held.token, version.0, held.lease);
+            |held: &Allocation, version: Revision| attach("a", held.token, version.0, held.lease());
         assert_eq!(results(change, again), expected, "{change}");
     }
 }
@@ -93,14 +93,14 @@ fn confirmation_with_new_data_checks_the_version() {
     let with_handle = |version: u64| confirm_with("a", a.token, version, process("b1", 7), None);
     assert!(matches!(t.refused(with_handle(a.version.0)), Refusal::WrongVersion { .. }));
     t.ok(with_handle(bound.version.0));
-    assert_eq!(t.get("a").liveness.as_deref().cloned(), process("b1", 7));
+    assert_eq!(t.get("a").liveness().cloned(), process("b1", 7));
     t.noop(with_handle(0));
     t.ok(confirm_with("a", a.token, 0, None, Some(lease)));
     assert_eq!(t.names_on(lease), ["a"]);
     t.ok(confirm_with("a", a.token, 0, process("b1", 8), None));
     let now = t.get("a").clone();
     assert_eq!(
-        (now.liveness.as_deref().cloned(), now.lease),
+        (now.liveness().cloned(), now.lease()),
         (process("b1", 8), Some(lease)),
         "the lease does not change"
     );
@@ -112,7 +112,7 @@ fn confirmation_with_a_missing_lease_is_refused() {
     let a = t.grant(claim("a", "w").count(1));
     let on_nothing = confirm_with("a", a.token, 0, None, Some(LeaseId(99)));
     assert_eq!(t.refused(on_nothing), Refusal::NoLease(LeaseId(99)));
-    assert_eq!(t.get("a").phase, Phase::Reserved);
+    assert_eq!(t.get("a").phase(), Phase::Reserved);
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn port_replacement_removes_the_liveness_handle() {
     t.ok(confirm_with("a", a.token, 0, process("b1", 7), None));
     t.ok(report("a", a.token, 0, 40000));
     let moved = t.get("a");
-    assert_eq!((&moved.liveness, moved.confirmed, moved.lease), (&None, false, Some(lease)));
+    assert_eq!((moved.liveness(), moved.is_confirmed(), moved.lease()), (None, false, Some(lease)));
 }
 
 /// Commands that a leader proposes because of its timers or of agent reports. Each of them changes
@@ -218,9 +218,9 @@ fn client_commands_are_applied_under_any_leader() {
 fn allocation_records_the_times_of_its_log_entries() {
     let mut t = Table::with_agent(40003);
     let a = t.grant(claim("a", "w").count(1));
-    assert_eq!((a.granted_at, a.changed_at), (ORIGIN.at, ORIGIN.at));
+    assert_eq!((a.grant.at, a.changed_at), (ORIGIN.at, ORIGIN.at));
     let later = Origin { at: Millis(ORIGIN.at.0 - 5), ..ORIGIN };
     let (applied, _) = apply(&mut t.state, &later, &confirm("a", a.token, 0));
     applied.outcome.unwrap();
-    assert_eq!((t.get("a").granted_at, t.get("a").changed_at), (ORIGIN.at, later.at));
+    assert_eq!((t.get("a").grant.at, t.get("a").changed_at), (ORIGIN.at, later.at));
 }

@@ -41,7 +41,7 @@ fn uid_is_refused_after_every_kind_of_end() {
         |_, a| release("a", a.token),
         |_, _| force("a", "stuck"),
         |_, a| reclaim_unconfirmed(a),
-        |t, _| expire(t.get("a").lease.unwrap()),
+        |t, _| expire(t.get("a").lease().unwrap()),
     ];
     for way in ways {
         let mut t = Table::with_ports(40003);

@@ -34,7 +34,7 @@ fn allocation_is_on_the_lease_of_its_claim() {
     let lease = t.lease();
     let a = t.grant(claim("a", "w").count(1).on(lease));
     t.grant(claim("b", "w").count(1));
-    assert_eq!((a.lease, t.names_on(lease)), (Some(lease), vec!["a"]));
+    assert_eq!((a.lease(), t.names_on(lease)), (Some(lease), vec!["a"]));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn attached_allocation_survives_its_first_lease() {
     t.ok(attach("a", a.token, a.version.0, None));
     t.ok(attach("a", a.token, 0, Some(new)));
     let moved = t.get("a").clone();
-    assert_eq!((moved.lease, moved.token, moved.phase), (Some(new), a.token, Phase::Bound));
+    assert_eq!((moved.lease(), moved.token, moved.phase()), (Some(new), a.token, Phase::Bound));
     assert_eq!(moved.version, t.state.revision);
     assert_eq!(t.events, [Event::Changed(moved.into())]);
     assert_eq!((t.names_on(old), t.names_on(new)), (vec![], vec!["a"]));
@@ -108,7 +108,7 @@ fn detached_allocation_survives_its_lease() {
     let lease = t.lease();
     let a = t.bound(claim("a", "w").count(1).on(lease));
     t.ok(attach("a", a.token, 0, None));
-    assert_eq!((t.get("a").lease, t.names_on(lease)), (None, vec![]));
+    assert_eq!((t.get("a").lease(), t.names_on(lease)), (None, vec![]));
     t.ok(expire(lease));
     assert!(t.is_held("a"));
 }
@@ -163,11 +163,15 @@ fn expired_lease_orphans_allocations_with_an_agent() {
     t.ok(expire(lease));
     for (name, before) in [("a", &a), ("b", &b)] {
         let held = t.get(name);
-        assert_eq!((held.phase, held.lease), (Phase::Lingering, None));
-        assert_eq!(held.reason, Some(format!("lease {lease} expired").into()));
+        assert_eq!((held.phase(), held.lease()), (Phase::Lingering, None));
+        assert_eq!(held.lingering_reason(), Some(format!("lease {lease} expired").as_str()));
         assert_eq!((&held.ports, &held.gpus), (&before.ports, &before.gpus));
         assert_eq!((held.token, held.version), (before.token, t.state.revision));
-        assert_eq!(held.confirmed, before.confirmed, "the end of a lease does not change it");
+        assert_eq!(
+            held.is_confirmed(),
+            before.is_confirmed(),
+            "the end of a lease does not change it"
+        );
     }
     assert_eq!(t.worker("w").free_ports(), 1);
     assert!(t.state.lease(lease).is_none());
@@ -183,7 +187,7 @@ fn expired_lease_can_span_workers_with_and_without_agents() {
     let lease = t.lease();
     t.gang(&[claim("a", "w").count(1).on(lease), claim("b", "x").count(1).on(lease)]);
     t.ok(expire(lease));
-    assert_eq!(t.get("a").phase, Phase::Lingering);
+    assert_eq!(t.get("a").phase(), Phase::Lingering);
     assert!(!t.is_held("b"));
 }
 
@@ -193,7 +197,7 @@ fn revoked_lease_has_the_same_effect_as_an_expired_one() {
     let lease = t.lease();
     t.gang(&[claim("a", "w").count(1).on(lease), claim("b", "x").count(1).on(lease)]);
     t.ok(revoke(lease));
-    assert_eq!(t.get("a").reason, Some(format!("lease {lease} was revoked").into()));
+    assert_eq!(t.get("a").lingering_reason(), Some(format!("lease {lease} was revoked").as_str()));
     let gone = t.state.tombstone(&instance("b")).unwrap();
     assert_eq!(gone.why.to_string(), format!("reclaimed: lease {lease} was revoked"));
     assert!(matches!(t.events.last(), Some(Event::LeaseEnded { expired: false, .. })));
@@ -218,7 +222,7 @@ fn repeated_request_returns_the_orphaned_allocation() {
     t.ok(expire(lease));
     match t.noop(allocate(&[asked])) {
         Outcome::Allocated { allocations, repeated: true } => {
-            assert_eq!((allocations[0].phase, allocations[0].token), (Phase::Lingering, a.token));
+            assert_eq!((allocations[0].phase(), allocations[0].token), (Phase::Lingering, a.token));
         }
         other => panic!("{other:?}"),
     }

@@ -12,7 +12,7 @@ fn listed_ports_of_an_allocation_move_in_one_swap_and_only_up_to_a_limit() {
         table.ok(report_many("a", token, 0, number, false, &listed));
         let held = table.state.allocation(&instance("a")).unwrap();
         let moved = held.ports.iter().filter(|port| !listed.contains(&port.number)).count();
-        (moved, held.swaps, held.replaced.len())
+        (moved, held.conflicts.swaps, held.conflicts.replaced.len())
     };
     assert_eq!(report(40000, 40000..40056), (56, 1, 41));
     assert_eq!(report(40056, 40056..40112), (1, 2, 42));
@@ -38,10 +38,10 @@ fn reclaimed(outcome: Outcome) -> String {
 fn second_confirmation_changes_nothing() {
     let mut t = Table::with_ports(40003);
     let a = t.grant(claim("a", "w").count(1));
-    assert_eq!(a.phase, Phase::Reserved);
+    assert_eq!(a.phase(), Phase::Reserved);
     t.ok(confirm("a", a.token, a.version.0));
     let bound = t.get("a").clone();
-    assert_eq!((bound.phase, bound.version), (Phase::Bound, t.state.revision));
+    assert_eq!((bound.phase(), bound.version), (Phase::Bound, t.state.revision));
     assert_eq!(bound.token, a.token, "the token never changes");
     for version in [0, a.version.0, bound.version.0] {
         assert_eq!(
@@ -71,7 +71,7 @@ fn confirmation_with_an_old_version_is_refused() {
 fn bound_claim_needs_no_confirmation() {
     let mut t = Table::with_ports(40003);
     let a = t.grant(with(claim("a", "w").count(1), |c| c.bound = true));
-    assert_eq!(a.phase, Phase::Bound);
+    assert_eq!(a.phase(), Phase::Bound);
     t.noop(confirm("a", a.token, a.version.0));
 }
 
@@ -122,15 +122,15 @@ fn every_kind_of_end_frees_all_ports_and_gpus() {
         ("an operator", None, 3, |t, _| drop(t.ok(force("a", "")))),
         ("a conflict", None, 2, |t, a| drop(t.ok(report("a", a.token, 0, 40002)))),
         ("a deadline", None, 3, |t, a| drop(t.ok(reclaim_unconfirmed(a)))),
-        ("an expired lease", None, 3, |t, a| drop(t.ok(expire(a.lease.unwrap())))),
-        ("a revoked lease", None, 3, |t, a| drop(t.ok(revoke(a.lease.unwrap())))),
+        ("an expired lease", None, 3, |t, a| drop(t.ok(expire(a.lease().unwrap())))),
+        ("a revoked lease", None, 3, |t, a| drop(t.ok(revoke(a.lease().unwrap())))),
         ("evidence", Some("b1"), 3, |t, a| {
             t.ok(confirm("a", a.token, 0));
             let ground = gone(booted("b1"), t.state.revision);
             t.ok(reclaim(&t.get("a").clone(), ground));
         }),
         ("evidence after an expired lease", Some("b1"), 3, |t, a| {
-            t.ok(expire(a.lease.unwrap()));
+            t.ok(expire(a.lease().unwrap()));
             let ground = gone(booted("b1"), t.state.revision);
             t.ok(reclaim(&t.get("a").clone(), ground));
         }),
@@ -162,7 +162,7 @@ fn conflicting_port_is_quarantined_and_replaced() {
     let moved = swapped(t.ok(report("a", a.token, before.0, 40001)));
     assert_eq!(numbers(&moved), [40000, 40003, 40002], "the other ports stay");
     assert_eq!((moved.token, moved.version), (a.token, t.state.revision));
-    assert_eq!((moved.phase, moved.swaps), (Phase::Reserved, 1));
+    assert_eq!((moved.phase(), moved.conflicts.swaps), (Phase::Reserved, 1));
     let quarantine = t.worker("w").pools[0].quarantines().next().unwrap();
     assert_eq!(quarantine.0, 40001);
     assert_eq!(quarantine.1.reason, "conflict reported by a");
@@ -262,7 +262,7 @@ fn port_replacements_are_limited() {
     let a = t.grant(claim("a", "w").count(1));
     for i in 0..most {
         let moved = swapped(t.ok(report("a", a.token, 0, 40000 + i as u16)));
-        assert_eq!(moved.swaps, i + 1);
+        assert_eq!(moved.conflicts.swaps, i + 1);
     }
     let reason = reclaimed(t.ok(report("a", a.token, 0, 40000 + most as u16)));
     assert!(reason.ends_with(&format!("after {most} swaps")), "{reason}");

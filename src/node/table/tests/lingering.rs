@@ -20,11 +20,11 @@ fn unconfirmed_allocation_lingers_on_a_worker_with_an_agent() {
     let held = t.get("a").clone();
     assert_eq!(outcome, Outcome::Lingers(held.clone().into()));
     assert_eq!(t.events, [Event::Changed(held.clone().into())]);
-    assert_eq!((held.phase, held.confirmed), (Phase::Lingering, false));
-    assert_eq!(held.reason.as_deref(), Some("not confirmed within 10m"));
+    assert_eq!((held.phase(), held.is_confirmed()), (Phase::Lingering, false));
+    assert_eq!(held.lingering_reason(), Some("not confirmed within 10m"));
     assert_eq!((held.token, held.version), (a.token, t.state.revision));
     assert_eq!((&held.ports, &held.gpus), (&a.ports, &a.gpus), "it keeps its ports and GPUs");
-    assert_eq!((held.lease, t.names_on(lease)), (None, vec![]));
+    assert_eq!((held.lease(), t.names_on(lease)), (None, vec![]));
 }
 
 /// If the lease has ended, the holder may still have time to confirm. So the leader waits longer
@@ -57,10 +57,10 @@ fn unconfirmed_allocation_is_freed_on_a_worker_without_an_agent() {
 fn claim_can_set_its_own_time_to_confirm() {
     let mut t = Table::with_agent(40003);
     let own = with(claim("a", "w").count(1), |c| c.confirm_within = Some(Millis(5_000)));
-    assert_eq!(t.grant(own).confirm_within, Millis(5_000));
-    assert_eq!(t.grant(claim("b", "w").count(1)).confirm_within, CONFIRM_WITHIN);
+    assert_eq!(t.grant(own).grant.confirm_within, Millis(5_000));
+    assert_eq!(t.grant(claim("b", "w").count(1)).grant.confirm_within, CONFIRM_WITHIN);
     t.ok(reclaim_unconfirmed(&t.get("a").clone()));
-    assert_eq!(t.get("a").reason.as_deref(), Some("not confirmed within 5s"));
+    assert_eq!(t.get("a").lingering_reason(), Some("not confirmed within 5s"));
 }
 
 #[test]
@@ -96,7 +96,10 @@ fn confirmation_revives_a_lingering_allocation() {
     let mut t = Table::with_agent(40003);
     let a = t.lingering(claim("a", "w").count(1));
     let back = revived(t.ok(confirm("a", a.token, a.version.0)));
-    assert_eq!((back.phase, back.confirmed, back.reason.clone()), (Phase::Bound, true, None));
+    assert_eq!(
+        (back.phase(), back.is_confirmed(), back.lingering_reason()),
+        (Phase::Bound, true, None)
+    );
     assert_eq!((back.token, back.version), (a.token, t.state.revision));
     assert_eq!(back.ports, a.ports);
     assert!(t.state.lingering().next().is_none());
@@ -111,7 +114,7 @@ fn revived_allocation_can_get_a_new_lease() {
         t.ok(expire(old));
         let lease = has_lease.then_some(new);
         let back = revived(t.ok(confirm_with("a", a.token, 0, None, lease)));
-        assert_eq!((back.phase, back.lease), (Phase::Bound, lease));
+        assert_eq!((back.phase(), back.lease()), (Phase::Bound, lease));
         assert_eq!(t.names_on(new).len(), usize::from(has_lease));
     }
 }
@@ -124,7 +127,7 @@ fn confirmation_with_an_ended_lease_does_not_revive() {
     t.ok(expire(lease));
     let confirmation = confirm_with("a", a.token, 0, None, Some(lease));
     assert_eq!(t.refused(confirmation), Refusal::NoLease(lease));
-    assert_eq!(t.get("a").phase, Phase::Lingering);
+    assert_eq!(t.get("a").phase(), Phase::Lingering);
 }
 
 #[test]
@@ -139,7 +142,7 @@ fn holder_can_revive_with_its_last_known_version() {
     let older = confirm("a", granted.token, granted.version.0);
     assert!(matches!(t.refused(older), Refusal::WrongVersion { .. }), "more has changed since");
     t.ok(confirm("a", before.token, before.version.0));
-    assert_eq!(t.get("a").phase, Phase::Bound);
+    assert_eq!(t.get("a").phase(), Phase::Bound);
 }
 
 #[test]
@@ -161,9 +164,9 @@ fn lingering_allocation_keeps_its_liveness_handle() {
     let a = t.grant(claim("a", "w").count(1).on(lease));
     t.ok(confirm_with("a", a.token, 0, process("b1", 7), None));
     t.ok(expire(lease));
-    assert_eq!(t.get("a").liveness.as_deref().cloned(), process("b1", 7));
+    assert_eq!(t.get("a").liveness().cloned(), process("b1", 7));
     t.ok(confirm("a", a.token, 0));
-    assert_eq!(t.get("a").liveness.as_deref().cloned(), process("b1", 7));
+    assert_eq!(t.get("a").liveness().cloned(), process("b1", 7));
 }
 
 #[test]
@@ -186,7 +189,7 @@ fn lingering_allocation_is_reserved_again_after_a_conflict() {
     let late = report("a", a.token, a.version.0, 40000);
     t.ok(late.clone());
     let held = t.get("a").clone();
-    assert_eq!((held.phase, held.reason.clone()), (Phase::Reserved, None));
+    assert_eq!((held.phase(), held.lingering_reason()), (Phase::Reserved, None));
     assert_eq!(numbers(&held), [40001]);
     assert_eq!(t.noop(late), Outcome::Swapped(held.into()), "a repeat has the same outcome");
 }

@@ -259,7 +259,7 @@ fn status(request: &Request) -> &'static str {
 fn describe_allocation(a: &Allocation) -> String {
     let ports: Vec<_> = a.ports.iter().map(|p| p.number).collect();
     let gpus: Vec<_> = a.gpus.iter().map(|g| g.index).collect();
-    let lease = a.lease.map_or(String::new(), |id| format!(" lease {id}"));
+    let lease = a.lease().map_or(String::new(), |id| format!(" lease {id}"));
     let stop = match &a.stop {
         Some(stop) => format!(" stop {}", stop.cause.name()),
         None if a.draining.is_some() => " stop unlisted".into(),
@@ -271,6 +271,6 @@ fn describe_allocation(a: &Allocation) -> String {
         a.worker,
         a.token,
         a.version,
-        a.phase.name()
+        a.phase().name()
     )
 }

@@ -733,7 +733,7 @@ fn is_in_table(
 
 /// Describes all phase changes of allocations that the command caused.
 fn phase_changes(command: &Command, before: &State, after: &State) -> Vec<String> {
-    let phase = |a: Option<&Arc<Allocation>>| a.map_or("gone", |a| a.phase.name());
+    let phase = |a: Option<&Arc<Allocation>>| a.map_or("gone", |a| a.phase().name());
     let phase_change = |a: &Arc<Allocation>| {
         let (from, to) = (phase(Some(a)), phase(after.allocation(a.name())));
         (from != to).then(|| format!("{}: {from}, {to}", command.kind()))
@@ -771,22 +771,23 @@ fn held(state: &State, a: &Allocation) -> Held {
         ports,
         gpus: a.gpus.iter().map(|g| g.index).collect(),
         token: a.token.0,
-        first_token: a.first_token.0,
+        first_token: a.grant.token.0,
         taken_from: a.taken_from.map(|token| token.0),
         version: a.version.0,
-        phase: a.phase,
-        confirmed: a.confirmed,
-        lease: a.lease,
-        liveness: a.liveness.as_deref().cloned(),
+        phase: a.phase(),
+        confirmed: a.is_confirmed(),
+        lease: a.lease(),
+        liveness: a.liveness().cloned(),
         last: a.last_change.clone(),
-        swaps: a.swaps,
+        swaps: a.conflicts.swaps,
         draining: a.draining.is_some(),
         stop: a.stop.as_ref().map(|stop| stop.cause),
-        seen_open: a.seen_open,
-        uncollected: a.uncollected,
-        runner: a.runner.clone(),
-        loopback: a.loopback_ports.iter().copied().collect(),
-        silent: a.worker_lost && state.worker(&a.worker).unwrap().phase != WorkerPhase::Lost,
+        seen_open: a.observed.seen_open,
+        uncollected: a.is_uncollected(),
+        runner: a.runner().cloned().map(Arc::new),
+        loopback: a.observed.loopback_ports.iter().copied().collect(),
+        silent: a.observed.worker_lost
+            && state.worker(&a.worker).unwrap().phase != WorkerPhase::Lost,
     }
 }
 

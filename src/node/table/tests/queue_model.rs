@@ -291,7 +291,7 @@ impl Run {
             }
             Event::RequestChanged(head) => Some(status(head)),
             Event::Stopping(held) => held.stop.as_ref().map(|stop| stop.cause.name()),
-            Event::Allocated(held) if held.backfilled => Some("backfilled"),
+            Event::Allocated(held) if held.grant.backfilled => Some("backfilled"),
             Event::Updated(_) => Some("updated"),
             Event::Overdue(_) => Some("overdue"),
             _ => None,

@@ -155,14 +155,14 @@ fn log_order_decides_between_confirmation_and_deadline() {
         let a = t.grant(claim("a", "w").count(1));
         t.ok(confirm("a", a.token, a.version.0));
         assert!(matches!(t.refused(reclaim_unconfirmed(&a)), Refusal::WrongVersion { .. }));
-        assert_eq!(t.get("a").phase, Phase::Bound);
+        assert_eq!(t.get("a").phase(), Phase::Bound);
 
         let mut t = table();
         let a = t.grant(claim("a", "w").count(1));
         t.ok(reclaim_unconfirmed(&a));
         if agent {
             t.ok(confirm("a", a.token, a.version.0));
-            assert_eq!(t.get("a").phase, Phase::Bound, "it still has its port");
+            assert_eq!(t.get("a").phase(), Phase::Bound, "it still has its port");
         } else {
             let shown = t.refused(confirm("a", a.token, a.version.0)).to_string();
             let expected =

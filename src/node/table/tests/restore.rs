@@ -25,8 +25,8 @@ fn restored_table_keeps_its_allocations_and_gets_a_higher_revision() {
     for held in t.state.allocations_after(None) {
         let now = restored.allocation(held.name()).unwrap();
         assert_eq!((now.token.0, now.version), (restored.revision.0, restored.revision));
-        assert_eq!((&now.ports, &now.gpus, now.phase), (&held.ports, &held.gpus, held.phase));
-        assert_eq!((now.lease, &now.reason), (held.lease, &held.reason));
+        assert_eq!((&now.ports, &now.gpus, now.phase()), (&held.ports, &held.gpus, held.phase()));
+        assert_eq!((now.lease(), now.lingering_reason()), (held.lease(), held.lingering_reason()));
     }
     assert_eq!(restored.worker(&worker("w")).unwrap().pools[0].quarantined_count(), 1);
     assert_eq!(restored.tombstones().count(), 1);
@@ -66,11 +66,11 @@ fn allocations_of_a_silent_unverified_worker_are_lost_until_it_reports_or_is_ver
         t.ok(set(WorkerPhase::Lost));
         t.noop(set(WorkerPhase::Lost));
         t.ok(phase("w", WorkerPhase::Cordoned));
-        assert!(t.get("a").worker_lost);
+        assert!(t.get("a").observed.worker_lost);
         assert_eq!(t.state.worker(&worker("w")).unwrap().phase, WorkerPhase::Unverified);
 
         t.ok(back);
-        assert!(!t.get("a").worker_lost);
+        assert!(!t.get("a").observed.worker_lost);
     }
 }
 
@@ -123,7 +123,7 @@ fn restored_lingering_allocation_can_be_revived() {
     let old = backed_up();
     let mut t = Table { state: old.state.restored(Millis(0)), events: vec![] };
     let d = t.get("d").clone();
-    assert_eq!(d.phase, Phase::Lingering);
+    assert_eq!(d.phase(), Phase::Lingering);
     t.ok(confirm("d", d.token, d.version.0));
     t.noop(confirm("d", d.token, d.version.0));
 }

@@ -653,8 +653,8 @@ fn describe_table(state: &State) -> Result<String, std::fmt::Error> {
         if let Some(remaining) = state.remaining(held) {
             write!(text, ", {remaining} left")?;
         }
-        if let Some(reason) = &held.reason {
-            write!(text, " ({reason}), confirmed: {}", held.confirmed)?;
+        if let Some(reason) = held.lingering_reason() {
+            write!(text, " ({reason}), confirmed: {}", held.is_confirmed())?;
         }
         writeln!(text)?;
     }

@@ -47,7 +47,7 @@ fn rebuilt_table_is_equal_and_behaves_in_the_same_way() {
     let mut t = busy();
     let mut copy = rebuilt(&t.state).unwrap();
     assert_eq!(copy, t.state);
-    let lease = t.get("a").lease.unwrap();
+    let lease = t.get("a").lease().unwrap();
     for next in [allocate(&[claim("n", "w").count(1)]), expire(lease), find("y")] {
         let applied = apply(&mut copy, &ORIGIN, &next);
         assert_eq!(applied.0.outcome, t.apply(next));
@@ -82,7 +82,7 @@ fn with_claim(a: &mut Allocation, change: impl FnOnce(&mut Claim)) {
 fn damaged_allocation_is_rejected() {
     damaged(|_| {}).unwrap();
     type Spoil = fn(&mut Allocation);
-    let spoilt: [(&str, Spoil); 29] = [
+    let spoilt: [(&str, Spoil); 25] = [
         ("the same port twice", |a| a.ports[1].number = a.ports[0].number),
         ("port of another range", |a| a.ports[0].range = range("r")),
         ("port outside all ranges", |a| a.ports[0].number = 7),
@@ -112,16 +112,10 @@ fn damaged_allocation_is_rejected() {
         }),
         ("the name of another allocation", |a| with_claim(a, |c| c.name = instance("b"))),
         ("an invalid claim", |a| with_claim(a, |c| c.ports[0].ports = Ports::Count(0))),
-        ("no time to confirm", |a| a.confirm_within = Millis(0)),
-        ("more swaps than allowed", |a| a.swaps = limits::SWAPS_MAX + 1),
-        ("bound without a confirmation", |a| a.phase = Phase::Bound),
-        ("reserved and confirmed", |a| a.confirmed = true),
-        ("a reason without lingering", |a| a.reason = Some("lost".into())),
-        ("a missing lease", |a| a.lease = Some(LeaseId(2))),
-        ("a handle without a confirmation", |a| a.liveness = process("b1", 7).map(Arc::new)),
-        ("lingering on a lease", |a| {
-            (a.phase, a.reason) = (Phase::Lingering, Some("lost".into()));
-        }),
+        ("no time to confirm", |a| a.grant.confirm_within = Millis(0)),
+        ("more swaps than allowed", |a| a.conflicts.swaps = limits::SWAPS_MAX + 1),
+        ("a missing lease", |a| a.lifecycle = a.lifecycle.with_lease(Some(LeaseId(2)))),
+        ("a gang from the future", |a| a.grant.gang = Revision(99)),
     ];
     for (what, change) in spoilt {
         assert!(damaged(|parts| change(parts.allocation("a"))).is_err(), "{what}");
@@ -131,7 +125,7 @@ fn damaged_allocation_is_rejected() {
 #[test]
 fn damage_in_other_records_is_rejected() {
     type Spoil = fn(&mut Parts);
-    let spoilt: [(&str, Spoil); 28] = [
+    let spoilt: [(&str, Spoil); 27] = [
         ("a feature level that is too old", |p| p.header.feature_level = FEATURE_LEVEL_MIN - 1),
         ("a feature level of another build", |p| p.header.feature_level = FEATURE_LEVEL + 1),
         ("an even size", |p| {
@@ -139,8 +133,11 @@ fn damage_in_other_records_is_rejected() {
         }),
         ("the highest possible revision", |p| p.header.revision = Revision(u64::MAX)),
         ("a revision below its records", |p| p.header.revision = Revision(5)),
-        ("an invalid handle", |p| p.allocation("d").liveness = process("", 7).map(Arc::new)),
-        ("lingering without a reason", |p| p.allocation("l").reason = None),
+        ("an invalid handle", |p| {
+            let confirmation = Confirmation { liveness: process("", 7).map(Arc::new) };
+            let d = p.allocation("d");
+            d.lifecycle = Lifecycle::Bound { lease: d.lease(), confirmation };
+        }),
         ("a change to lingering in phase BOUND", |p| {
             let (d, cause) = (p.allocation("d"), Cause::LeaseEnded);
             let (from, kind) = (Revision(d.token.0), ChangeKind::Lingered { cause });
@@ -233,7 +230,7 @@ fn different_tables_have_different_digests() {
     let base = busy();
     let mut seen = std::collections::BTreeSet::from([digest(&base.state)]);
     let b = base.get("b").token;
-    let (d, lease) = (base.get("d"), base.get("a").lease.unwrap());
+    let (d, lease) = (base.get("d"), base.get("a").lease().unwrap());
     for command in [
         release("b", b),
         confirm("b", b, 0),

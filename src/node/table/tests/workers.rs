@@ -310,7 +310,7 @@ fn identities_are_compared_by_boot_and_namespace() {
     t.bound(claim("a", "w").count(1));
     t.ok(reboot("w", without_machine_id));
     t.ok(reboot("w", with_cookie(5)));
-    assert_eq!(t.get("a").phase, Phase::Bound, "it is in the same namespace");
+    assert_eq!(t.get("a").phase(), Phase::Bound, "it is in the same namespace");
     // The kernel can reuse the inode number of a namespace that has ended, but never its cookie.
     assert!(matches!(t.refused(reboot("w", with_cookie(6))), Refusal::AgentReports { .. }));
     t.ok(register("x", same(&with_cookie(6))));
@@ -361,12 +361,12 @@ fn started_allocations_linger_after_their_namespace_has_ended() {
     t.grant(claim("starting", "w").count(1));
     t.change_agent("w", WorkerIdentity { cookie: 9, ..booted("b1") });
     t.change_agent("w", WorkerIdentity { cookie: 10, ..booted("b1") });
-    assert_eq!(t.get("starting").phase, Phase::Reserved);
+    assert_eq!(t.get("starting").phase(), Phase::Reserved);
     assert!(t.names_on(lease).is_empty());
     for before in [bound, unconfirmed] {
         let held = t.get(before.name().as_str()).clone();
-        assert_eq!((held.phase, &held.ports), (Phase::Lingering, &before.ports));
-        assert_eq!(held.reason.as_deref(), Some("the network namespace of its worker has ended"));
+        assert_eq!((held.phase(), &held.ports), (Phase::Lingering, &before.ports));
+        assert_eq!(held.lingering_reason(), Some("the network namespace of its worker has ended"));
     }
     // If the instance still runs, its holder can confirm it with the last version that it has seen.
     let held = t.get("bound").clone();

@@ -13,6 +13,7 @@ use super::clock::TimeLimit;
 use super::collections::SmallList;
 use super::formatting::after_colon;
 use super::holder::{Holder, Runner};
+use super::lifecycle::{Collection, Draining, Lifecycle, Phase, Stop, StopCause};
 use super::liveness::{Handle, Liveness};
 use super::names::{
     InstanceName, LeaseId, Millis, PortName, RangeName, Revision, Token, WorkerName,
@@ -21,121 +22,98 @@ use super::owner::Owner;
 use super::worker_spec::GpuShare;
 use crate::limits::COLLECT_MAX_MS;
 
-/// The stage in the life of an allocation. Its ports and GPUs are held in every phase.
-///
-/// - A grant creates the allocation as `Reserved`, or as `Bound` if the claim asks for it.
-/// - A confirmation makes it `Bound`.
-/// - If the holder misses the time to confirm, or the lease ends, it becomes `Lingering`. On a
-///   worker without an agent it is freed instead, and so is an uncollected grant.
-/// - A release makes it `Lingering` too, if the instance may still use its GPUs or host memory.
-/// - A reported port conflict makes it `Reserved` again, with another port.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, Encode, BorrowDecode,
-)]
-#[strum(serialize_all = "UPPERCASE")]
-pub enum Phase {
-    /// The instance is starting. Its holder has to confirm the allocation within `confirm_within`.
-    Reserved,
-    /// The holder has confirmed that the instance runs.
-    Bound,
-    /// The holder did not confirm in time, or its lease ended. The instance may still be running,
-    /// so the allocation is kept until the holder confirms it again or the agent has seen that the
-    /// instance has ended. An allocation that was released (see [`Allocation::is_released`]) cannot
-    /// be confirmed again.
-    Lingering,
-}
-
-impl Phase {
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
-}
-
 /// The ports and GPUs of one worker that were granted for a [`Claim`].
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Allocation {
+    // The request and its grant.
     /// The request as the client sent it. It contains the name and the uid of the allocation.
     pub claim: Arc<Claim>,
+    pub grant: Grant,
+    /// The owner towards whose quota the allocation counts: [`Grant::by`], or its team at the time
+    /// of the request.
+    pub owner: Owner,
+    pub priority: i32,
+    pub limit: Option<TimeLimit>,
+
+    // The resources.
     pub worker: WorkerName,
     /// In the order of the port requests of the claim.
     pub ports: HeldPorts,
     /// In ascending order of index.
     pub gpus: Box<[HeldGpu]>,
+    pub conflicts: PortConflicts,
+
+    // The holder.
     /// The fencing token of the current holder: the revision of the grant, or of the last takeover.
     pub token: Token,
-    /// The revision of the grant, which all members of a gang share.
-    pub first_token: Token,
-    /// The token that the last takeover has replaced. `None` while the allocation has its first
-    /// holder.
+    /// The token that the last takeover has replaced.
     pub taken_from: Option<Token>,
-    /// Whether the worker is `Lost`, or `Unverified` with a silent agent. It is stored here too, so
-    /// that a watch of the allocation shows each change.
-    pub worker_lost: bool,
-    /// The revision of the last change.
+    pub lifecycle: Lifecycle,
+    pub collection: Collection,
+
+    // The last change of the resources or the holder.
     pub version: Revision,
-    pub phase: Phase,
-    /// Whether the allocation was confirmed after its grant, or after the last replacement of a
-    /// port.
-    pub confirmed: bool,
-    /// The reason why the allocation is `Lingering`. `None` in the other phases.
-    pub reason: Option<Arc<str>>,
-    /// Always `None` for a `Lingering` allocation, which has lost its lease.
-    pub lease: Option<LeaseId>,
-    /// A handle by which the worker's agent can check whether the instance still runs.
-    pub liveness: Option<Arc<Liveness>>,
-    /// The time that the allocation may stay `Reserved` after its last change.
-    pub confirm_within: Millis,
-    /// The leader's wall clock at the grant, for display only.
-    pub granted_at: Millis,
-    /// The leader's wall clock at the last change, for display only.
+    /// The leader's wall clock, for display only.
     pub changed_at: Millis,
-    /// The caller that requested the allocation, and is its owner.
-    pub granted_by: Option<Arc<str>>,
-    /// The caller that made the last change. `None` after a change by the cluster itself.
+    /// `None` after a change by the cluster itself.
     pub changed_by: Option<Arc<str>>,
-    /// The number of ports that were replaced after a conflict.
-    pub swaps: u32,
-    /// The last change, so that a retried request for it returns the same result.
     pub last_change: Option<LastChange>,
+
+    // The marks. They keep the version, so they invalidate no request of the holder.
+    pub observed: Observations,
+    /// A warning from the leader to the holder, for example that a request waits for its idle GPUs.
+    pub notice: Option<Arc<str>>,
     pub draining: Option<Arc<Draining>>,
-    /// Set once the instance was asked to end.
     pub stop: Option<Arc<Stop>>,
-    /// The owner towards whose quota the allocation counts: `granted_by`, or its team at the time
-    /// of the request.
-    pub owner: Owner,
-    /// Set if the allocation is preemptible. The value is the revision of the grant, which
-    /// identifies its gang. The token cannot do that, because all allocations have the same token
-    /// after a restore.
-    pub preemptible: Option<Revision>,
     /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer
     /// reserve its resources.
     pub overdue: bool,
+}
+
+/// The facts about the creation of an allocation. No command changes them.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
+pub struct Grant {
+    /// The fencing token of the first holder. A restore gives all allocations the same new one.
+    pub token: Token,
+    /// The id that the members of a gang share, also after a restore: the revision of their grant.
+    pub gang: Revision,
+    /// The caller that requested the allocation.
+    pub by: Option<Arc<str>>,
+    /// The leader's wall clock, for display only.
+    pub at: Millis,
+    /// The cluster clock, from which the queue computes the age. It is accurate to a minute.
+    pub clock: Millis,
+    /// The time that the request spent in the queue, for the history.
+    pub waited: Millis,
+    /// The time that the allocation may stay `Reserved` after each change.
+    pub confirm_within: Millis,
+    pub preemptible: bool,
+    /// The allocation got reserved GPUs, because its time limit was short enough.
+    pub backfilled: bool,
+}
+
+/// The facts that the worker has reported about an allocation.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
+pub struct Observations {
+    /// The worker is `Lost`, or `Unverified` with a silent agent. This is stored here too, so that
+    /// a watch of the allocation shows each change.
+    pub worker_lost: bool,
     /// The worker's agent has seen one of the ports in use, so closed ports mean that the instance
     /// has ended. The leader records this for confirmed allocations without a handle, so that it
     /// survives every restart (decision 7).
     pub seen_open: bool,
-    /// The time that the request spent in the queue, for the history.
-    pub waited: Millis,
-    /// The ports that were replaced after conflicts, oldest first, for the history.
-    pub replaced: Box<[Replacement]>,
     /// The ports that clients cannot reach, because the instance listens only on loopback or at
-    /// another unpublished address. They are in the order of `ports`.
+    /// another unpublished address. They are in the order of [`Allocation::ports`].
     pub loopback_ports: Box<[u16]>,
-    /// The cluster clock at the grant, from which the queue computes the age. It is accurate to a
-    /// minute.
-    pub granted_clock: Millis,
-    pub limit: Option<TimeLimit>,
-    /// The priority of the request.
-    pub priority: i32,
-    /// The allocation got reserved GPUs, because its time limit was short enough.
-    pub backfilled: bool,
-    /// A warning from the leader to the holder, for example that a request waits for its idle GPUs.
-    pub notice: Option<Arc<str>>,
-    /// The grant waits for its runner, so no program uses it, and its end needs no evidence
-    /// (decision 38). Every change by a holder clears this.
-    pub uncollected: bool,
-    /// The process that has collected the grant.
-    pub runner: Option<Arc<Runner>>,
+}
+
+/// The conflicts after which an allocation got other ports.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
+pub struct PortConflicts {
+    /// The number of conflicts. Each can replace several ports.
+    pub swaps: u32,
+    /// The replaced ports, oldest first, for the history.
+    pub replaced: Box<[Replacement]>,
 }
 
 /// A port, or a block of contiguous ports, that an allocation held until a conflict replaced it.
@@ -154,9 +132,56 @@ impl Allocation {
         &self.claim.name
     }
 
+    pub fn phase(&self) -> Phase {
+        match self.lifecycle {
+            Lifecycle::Reserved { .. } => Phase::Reserved,
+            Lifecycle::Bound { .. } => Phase::Bound,
+            Lifecycle::Lingering { .. } => Phase::Lingering,
+        }
+    }
+
+    pub fn lease(&self) -> Option<LeaseId> {
+        match self.lifecycle {
+            Lifecycle::Reserved { lease } | Lifecycle::Bound { lease, .. } => lease,
+            Lifecycle::Lingering { .. } => None,
+        }
+    }
+
+    pub fn lingering_reason(&self) -> Option<&str> {
+        match &self.lifecycle {
+            Lifecycle::Lingering { reason, .. } => Some(reason),
+            Lifecycle::Reserved { .. } | Lifecycle::Bound { .. } => None,
+        }
+    }
+
+    /// Whether the allocation is `Bound`, or was so before it began to linger.
+    pub fn is_confirmed(&self) -> bool {
+        self.lifecycle.confirmation().is_some()
+    }
+
+    pub fn liveness(&self) -> Option<&Liveness> {
+        self.lifecycle.confirmation()?.liveness.as_deref()
+    }
+
+    pub fn is_uncollected(&self) -> bool {
+        matches!(self.collection, Collection::Pending)
+    }
+
+    pub fn runner(&self) -> Option<&Runner> {
+        match &self.collection {
+            Collection::Collected(runner) => Some(runner),
+            Collection::Untracked | Collection::Pending => None,
+        }
+    }
+
+    /// The gang with which the allocation would be preempted, if it is preemptible.
+    pub fn preemptible_gang(&self) -> Option<Revision> {
+        self.grant.preemptible.then_some(self.grant.gang)
+    }
+
     /// Whether the token is that of the current holder or of an earlier one.
     pub fn has_had_token(&self, token: Token) -> bool {
-        (self.first_token..=self.token).contains(&token)
+        (self.grant.token..=self.token).contains(&token)
     }
 
     /// The slot of the claim, until the instance is asked to end.
@@ -167,7 +192,7 @@ impl Allocation {
     /// Whether the lease belongs to a `run` on the worker, and so shows that the machine is alive.
     /// The lease of a scheduler or of an uncollected grant can be renewed from anywhere.
     pub fn is_supervised(&self) -> bool {
-        self.lease.is_some() && self.claim.holder != Holder::Scheduler && !self.uncollected
+        self.lease().is_some() && self.claim.holder != Holder::Scheduler && !self.is_uncollected()
     }
 
     /// Whether the allocation lingers only because its lease has ended. A restore forgets that.
@@ -178,10 +203,10 @@ impl Allocation {
 
     /// The time for which this version of the allocation may stay `Reserved`.
     pub fn reserved_for(&self) -> Millis {
-        if self.uncollected {
-            self.confirm_within.min(Millis(COLLECT_MAX_MS))
+        if self.is_uncollected() {
+            self.grant.confirm_within.min(Millis(COLLECT_MAX_MS))
         } else {
-            self.confirm_within
+            self.grant.confirm_within
         }
     }
 
@@ -195,13 +220,13 @@ impl Allocation {
     /// the allocation if the agent sees it unused, whatever its holder does. Otherwise it would
     /// keep resources that no quota counts.
     pub fn preemption_grace(&self) -> Option<Millis> {
-        self.preemptible.and(self.stop.as_ref()?.grace)
+        if self.grant.preemptible { self.stop.as_ref()?.grace } else { None }
     }
 
     /// Whether the allocation is expected to end soon. If that takes too long, the leader proposes
     /// `MarkOverdue`.
     pub fn is_leaving(&self) -> bool {
-        (self.stop.is_some() || self.phase == Phase::Lingering) && !self.overdue
+        (self.stop.is_some() || self.phase() == Phase::Lingering) && !self.overdue
     }
 
     /// The version that the holder has seen last. It differs from `version` if the allocation
@@ -215,13 +240,13 @@ impl Allocation {
 
     /// An estimate of the memory for the parts whose size the caller chooses.
     pub fn data_bytes(&self) -> usize {
-        let handle = self.liveness.as_ref().map_or(0, |liveness| match &liveness.handle {
+        let handle = self.liveness().map_or(0, |liveness| match &liveness.handle {
             Handle::Process { .. } => 0,
             Handle::Cgroup(text) | Handle::Container(text) => text.len(),
         });
         let gpus: usize = self.gpus.iter().map(|gpu| size_of_val(gpu) + gpu.uuid.len()).sum();
-        let ports = size_of_val(self.ports.as_slice()) + size_of_val(&*self.replaced);
-        let runner = self.runner.as_ref().map_or(0, |runner| runner.boot_id.len());
+        let ports = size_of_val(self.ports.as_slice()) + size_of_val(&*self.conflicts.replaced);
+        let runner = self.runner().map_or(0, |runner| runner.boot_id.len());
         self.claim.data_bytes() + runner + handle + ports + gpus
     }
 
@@ -237,7 +262,7 @@ impl Allocation {
     }
 
     pub fn is_owned_by(&self, caller: &Principal) -> bool {
-        self.granted_by.as_ref() == Some(&caller.name)
+        self.grant.by.as_ref() == Some(&caller.name)
     }
 
     /// The grace after which the leader reclaims an allocation in any phase, if the agent sees it
@@ -245,72 +270,10 @@ impl Allocation {
     /// a time limit. No `run` ends such an allocation, so it would evade the quota's `max_time`.
     pub fn reclaim_grace(&self) -> Option<Millis> {
         let ends_like_hold = self.claim.holder == Holder::Scheduler
-            && self.granted_by.as_deref().is_some_and(is_user_name)
+            && self.grant.by.as_deref().is_some_and(is_user_name)
             && self.limit.is_some()
             && !self.gpus.is_empty();
         if ends_like_hold { self.stop.as_ref()?.grace } else { self.preemption_grace() }
-    }
-}
-
-/// The mark of an instance that its holder has taken out of service discovery, so that it can
-/// finish its requests. The mark is final, and does not ask the instance to end.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
-pub struct Draining {
-    /// The reason that the caller gave; it may be empty.
-    pub reason: String,
-    pub by: Option<Arc<str>>,
-    /// The leader's wall clock at that time, for display only.
-    pub at: Millis,
-}
-
-/// The mark of an allocation whose instance was asked to end (decision 22). The holder ends the
-/// instance, and then releases the allocation.
-///
-/// The mark is never removed. It does not change the version of the allocation, so it invalidates
-/// neither a request of the holder nor the evidence of an agent.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
-pub struct Stop {
-    pub cause: StopCause,
-    /// The reason that the caller gave; it may be empty.
-    pub reason: String,
-    /// The caller that set the mark.
-    pub by: Option<Arc<str>>,
-    /// The leader's wall clock at that time, for display only.
-    pub at: Millis,
-    /// The time within which the holder must end the instance. It is set once the cluster itself
-    /// has asked for the end, whatever the cause of the mark is. If a waiting request could stop
-    /// the allocation, each request to end sets it.
-    pub grace: Option<Millis>,
-}
-
-/// The command that set a [`Stop`]. A mark replaces an earlier one only if its cause is later in
-/// this list.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, Encode, BorrowDecode,
-)]
-#[strum(serialize_all = "snake_case")]
-pub enum StopCause {
-    /// A waiting request needs the place of this preemptible allocation. The holder keeps it until
-    /// it has ended.
-    Preempted,
-    /// An operator needs the worker for maintenance. The instance can start again in a new
-    /// allocation.
-    Evicted,
-    /// A waiting request needs the GPUs, which were idle for longer than the owner's quota allows.
-    Idle,
-    /// The time limit is over.
-    Expired,
-    /// A caller asked the instance to end. The holder keeps the allocation until then.
-    Requested,
-    /// A caller with the token released the allocation, although the instance may still run.
-    Released,
-    /// An operator released the allocation by force.
-    Forced,
-}
-
-impl StopCause {
-    pub fn name(self) -> &'static str {
-        self.into()
     }
 }
 

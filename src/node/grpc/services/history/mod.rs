@@ -346,7 +346,7 @@ impl Walk<'_> {
             Some(worker) => Either::Left(self.view.allocations_on(worker, after)),
             None => Either::Right(self.view.allocations_named(prefix, after)),
         };
-        held.filter(|held| held.first_token.0 <= self.revision.0)
+        held.filter(|held| held.grant.token.0 <= self.revision.0)
             .map(|held| record_of(held, self.view.worker(&held.worker), None))
     }
 

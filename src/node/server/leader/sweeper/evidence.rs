@@ -264,7 +264,7 @@ pub(super) struct WorkerEvidence {
     /// since when.
     foreign_ports: BTreeMap<u16, (u32, Instant)>,
     /// Allocations of which a port was seen in use, with their tokens. This covers the time until
-    /// the table has [`Allocation::seen_open`].
+    /// the table has [`seen_open`](portwarden_table::Observations::seen_open).
     seen_open: BTreeMap<InstanceName, Token>,
     /// Allocations that show no sign of life and to which no rule applies, with their tokens and
     /// since when.
@@ -319,7 +319,7 @@ type Evidence = (Proof, String);
 
 /// Decides whether a sample suggests that an allocation is gone, by the table of rules above.
 fn end_evidence(held: &Allocation, context: SampleContext<'_>, was_open: bool) -> Option<Evidence> {
-    if held.phase == Phase::Reserved || held.version > context.sample.revision {
+    if held.phase() == Phase::Reserved || held.version > context.sample.revision {
         return None;
     }
     let facts = Facts::new(held, context, was_open);
@@ -451,7 +451,7 @@ impl<'a> Facts<'a> {
         let lingers_for = |cause| last_change == Some(&ChangeKind::Lingered { cause });
 
         let handle_of_this_boot =
-            held.liveness.as_deref().filter(|handle| handle.boot_id == sample.identity.boot_id);
+            held.liveness().filter(|handle| handle.boot_id == sample.identity.boot_id);
         let handle_state = match sample.handles.get(held.name()) {
             Some((token, alive)) if *token == held.token && !alive => HandleState::Ended,
             Some(_) => HandleState::MayBeAlive,
@@ -461,13 +461,13 @@ impl<'a> Facts<'a> {
         // The revision by which the instance had started. For a confirmed allocation that is the
         // holder's last change, because the expiry of its lease raises the version without a new
         // start. An unconfirmed instance may start at any time.
-        let last_start = if held.confirmed { held.holder_version() } else { held.version };
+        let last_start = if held.is_confirmed() { held.holder_version() } else { held.version };
         // The leader may learn of a reboot only after a new instance was confirmed. A handle of the
         // current boot proves that the instance was started after the reboot.
         let booted_since = last_start < worker.booted && handle_of_this_boot.is_none();
         // A scheduler may have changed the allocation after the boot, for example its lease. Its
         // handle still names the earlier boot.
-        let names_other_boot = held.liveness.is_some() && handle_of_this_boot.is_none();
+        let names_other_boot = held.liveness().is_some() && handle_of_this_boot.is_none();
 
         Facts {
             held,
@@ -503,7 +503,7 @@ impl<'a> Facts<'a> {
     }
 
     fn confirm_within(&self) -> Duration {
-        Duration::from_millis(self.held.confirm_within.0)
+        Duration::from_millis(self.held.grant.confirm_within.0)
     }
 }
 
@@ -538,7 +538,7 @@ impl Facts<'_> {
 
     /// No process survives a boot, so a GPU whose processes are hidden counts as vacant here.
     fn worker_has_booted(&self) -> Option<Evidence> {
-        let has_handle = self.held.liveness.is_some();
+        let has_handle = self.held.liveness().is_some();
         let is_unused = self.ports_closed && !self.gpus.visibly_in_use && !self.gpus.await_data();
         let applies = self.booted_since && (has_handle || is_unused);
         let samples = if has_handle { 1 } else { GONE_SAMPLES };
@@ -546,7 +546,7 @@ impl Facts<'_> {
     }
 
     fn run_has_ended(&self) -> Option<Evidence> {
-        let applies = !self.held.confirmed
+        let applies = !self.held.is_confirmed()
             && self.handle_state == HandleState::Ended
             && self.ports_closed
             && !self.gpus.await_data();
@@ -556,7 +556,7 @@ impl Facts<'_> {
 
     /// This rule never reclaims an allocation before its confirm deadline.
     fn start_was_not_confirmed(&self) -> Option<Evidence> {
-        let applies = !self.held.confirmed && self.has_ports_and_all_closed();
+        let applies = !self.held.is_confirmed() && self.has_ports_and_all_closed();
         let proof = if self.missed_confirm_deadline {
             Proof::Samples(GONE_SAMPLES)
         } else {
@@ -568,7 +568,7 @@ impl Facts<'_> {
     /// A port that was never seen in use may be in use where the agent cannot see it. This does not
     /// matter if the instance ran on an earlier boot.
     fn ports_stayed_closed(&self) -> Option<Evidence> {
-        let applies = self.held.confirmed
+        let applies = self.held.is_confirmed()
             && self.has_ports_and_all_closed()
             && (self.was_open || self.of_earlier_boot);
         applies.then(|| lasting(self.zombie_after, "its ports were closed for"))
@@ -583,13 +583,13 @@ impl Facts<'_> {
     /// The agent can observe nothing of such an instance, and only a count is at stake.
     fn nothing_to_observe(&self) -> Option<Evidence> {
         let holds_nothing = self.held.ports.is_empty() && self.held.gpus.is_empty();
-        let applies = holds_nothing && self.held.phase == Phase::Lingering;
+        let applies = holds_nothing && self.held.phase() == Phase::Lingering;
         applies.then(|| lasting(self.zombie_after, "it has no handle, and has lingered for"))
     }
 
     fn ports_were_never_in_use(&self) -> Option<Evidence> {
         let is_unused = self.has_ports_and_all_closed() && !self.was_open && self.gpus.are_vacant();
-        let applies = self.held.confirmed && must_show_use(self.held) && is_unused;
+        let applies = self.held.is_confirmed() && must_show_use(self.held) && is_unused;
         applies.then(|| lasting(self.confirm_within(), "its ports and GPUs were not used within"))
     }
 }
@@ -604,9 +604,7 @@ fn lasting(span: Duration, reason: &str) -> Evidence {
 fn unused_evidence(held: &Allocation, sample: &Sample) -> Option<Evidence> {
     let may_be_alive = match sample.handles.get(held.name()) {
         Some(seen) => *seen != (held.token, false),
-        None => {
-            held.liveness.as_ref().is_some_and(|handle| handle.boot_id == sample.identity.boot_id)
-        }
+        None => held.liveness().is_some_and(|handle| handle.boot_id == sample.identity.boot_id),
     };
     let is_unused = !may_be_alive
         && held.version <= sample.revision
@@ -620,13 +618,13 @@ fn unused_evidence(held: &Allocation, sample: &Sample) -> Option<Evidence> {
 /// Whether the allocation is one of `portwarden hold`. It is meant to be unused at times, so it
 /// ends only after a stop mark, a release or a boot.
 fn is_hold(held: &Allocation) -> bool {
-    held.confirmed && held.claim.holder == Holder::Hold
+    held.is_confirmed() && held.claim.holder == Holder::Hold
 }
 
 /// Whether anything suggests that the instance runs or starts, or that its holder is alive.
 fn shows_life(held: &Allocation, sample: &Sample) -> bool {
-    held.phase == Phase::Reserved
-        || held.lease.is_some()
+    held.phase() == Phase::Reserved
+        || held.lease().is_some()
         || (is_hold(held) && held.stop.is_none())
         || sample.handles.get(held.name()) == Some(&(held.token, true))
         || has_port_in_use(held, sample)
@@ -647,7 +645,7 @@ fn is_vacant(held: &Allocation, gpu: &HeldGpu, sample: &Sample) -> Option<bool> 
 /// A lease shows that the holder is alive. A claim that was granted as `bound` has never reported
 /// that its instance listens, so it has no deadline unless it sets one.
 fn must_show_use(held: &Allocation) -> bool {
-    held.lease.is_none() && (!held.claim.bound || held.claim.confirm_within.is_some())
+    held.lease().is_none() && (!held.claim.bound || held.claim.confirm_within.is_some())
 }
 
 /// Returns why a GPU cannot be granted although it responds: much more memory is in use than is
@@ -677,7 +675,7 @@ pub(super) fn attributed_gpus(context: SampleContext<'_>) -> impl Iterator<Item 
     let SampleContext { state, worker, sample, .. } = context;
     let had_handle = |(name, _)| {
         let held = state.allocation(name);
-        held.is_some_and(|held| held.liveness.is_some() && held.version <= sample.revision)
+        held.is_some_and(|held| held.liveness().is_some() && held.version <= sample.revision)
     };
     let sampled = worker.gpus.iter().filter_map(|gpu| Some((gpu, sample.gpus.get(&gpu.index)?)));
     sampled.filter(move |(gpu, seen)| seen.processes == 0 || gpu.holders().all(had_handle))
@@ -813,7 +811,9 @@ impl WorkerEvidence {
         self.seen_open
             .keys()
             .filter_map(move |name| state.allocation(name))
-            .filter(|held| held.confirmed && held.liveness.is_none() && !held.seen_open)
+            .filter(|held| {
+                held.is_confirmed() && held.liveness().is_none() && !held.observed.seen_open
+            })
             .map(move |held| {
                 let name = held.name().clone();
                 let token = held.token;
@@ -835,16 +835,16 @@ impl WorkerEvidence {
         let mut commands = Vec::new();
         let mut reclaims_of = BTreeMap::<_, usize>::new();
         for held in state.allocations_on(worker, None) {
-            let was_open = held.seen_open
-                || seen_open.get(held.name()) == Some(&held.first_token)
+            let was_open = held.observed.seen_open
+                || seen_open.get(held.name()) == Some(&held.grant.token)
                 || sample.closed.contains(held.name())
                 || has_port_in_use(held, sample);
             if was_open {
-                self.seen_open.insert(held.name().clone(), held.first_token);
+                self.seen_open.insert(held.name().clone(), held.grant.token);
             }
 
             let is_past_grace = held.reclaim_grace().is_some_and(|grace| {
-                let key = (held.name().clone(), held.first_token);
+                let key = (held.name().clone(), held.grant.token);
                 let end = *grace_ends.get(&key).unwrap_or(&(now + Duration::from_millis(grace.0)));
                 self.grace_ends.insert(key, end);
                 end <= now
@@ -875,7 +875,7 @@ impl WorkerEvidence {
                 Proof::Samples(samples) => streak.samples >= samples,
                 Proof::For(span) => now.duration_since(streak.since) >= span,
             };
-            let reclaims = reclaims_of.entry(&held.granted_by).or_default();
+            let reclaims = reclaims_of.entry(&held.grant.by).or_default();
             if proven && *reclaims < RECLAIMS_MAX {
                 *reclaims += 1;
                 let identity = sample.identity.clone();

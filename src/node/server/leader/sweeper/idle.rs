@@ -52,7 +52,7 @@ struct Idle {
 impl Idle {
     fn of(state: &State, held: &Arc<Allocation>, last: &Measurement) -> Option<Idle> {
         let idle_for = last.idle_for(held).filter(|_| held.stop.is_none())?;
-        let max_idle = state.quota_for(&held.owner, held.granted_by.as_deref()).max_idle;
+        let max_idle = state.quota_for(&held.owner, held.grant.by.as_deref()).max_idle;
         let max_idle = max_idle.map_or(Duration::MAX, |max| Duration::from_millis(max.0));
         let idle = Idle { held: held.clone(), idle_for, seen_at: last.received, max_idle };
         (idle_for >= IDLE_MARK_DELAY.min(max_idle / 2)).then_some(idle)

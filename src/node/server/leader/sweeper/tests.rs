@@ -178,7 +178,7 @@ impl Scene {
             ground: ReclaimReason::Unconfirmed,
             under: LEADER,
         });
-        assert_eq!(self.held(name).phase, Phase::Lingering);
+        assert_eq!(self.held(name).phase(), Phase::Lingering);
     }
 
     /// The worker is lost, and then its agent comes back with another identity.
@@ -293,7 +293,7 @@ async fn example_of_the_module_documentation() {
     s.ok(make::grant_lease(10_000));
     s.attach("job", Some(LeaseId(4)));
     s.ok(Command::ExpireLease { id: LeaseId(4), under: LEADER });
-    assert_eq!((s.held("job").phase, s.state.revision), (Phase::Lingering, Revision(6)));
+    assert_eq!((s.held("job").phase(), s.state.revision), (Phase::Lingering, Revision(6)));
 
     for (revision, is_alive, expected) in [
         (5, true, None),

@@ -46,7 +46,7 @@ impl Measurement {
         };
         // `None` is less than any duration.
         let shortest = held.gpus.iter().map(of_gpu).min()??;
-        (held.first_token.0 <= self.revision.0).then_some(shortest.min(self.observed_for))
+        (held.grant.token.0 <= self.revision.0).then_some(shortest.min(self.observed_for))
     }
 }
 
@@ -97,7 +97,7 @@ fn of_gpu(state: &State, gpu: &Gpu, last: &Measurement) -> Option<v1::GpuUsage> 
     // After a grant or a release, the sample describes other holders than the table does.
     let shares: BTreeMap<_, _> = gpu.holders().collect();
     let is_new = |name: &InstanceName| {
-        state.allocation(name).is_none_or(|held| held.first_token.0 > last.revision.0)
+        state.allocation(name).is_none_or(|held| held.grant.token.0 > last.revision.0)
     };
     let has_left = |name: &InstanceName| !shares.contains_key(name);
     if shares.keys().copied().any(is_new) || seen.holders.keys().any(has_left) {

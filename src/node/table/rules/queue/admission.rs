@@ -262,17 +262,17 @@ impl Change<'_> {
                     continue; // the uid is that of a former holder
                 }
                 // The requester cannot know whether the runner has started the program.
-                if held.runner.is_some() {
+                if held.runner().is_some() {
                     continue;
                 }
 
                 // A client that cancels has normally not received the grant, so no instance runs. A
                 // confirmation, a replaced port or an earlier release shows that it has.
                 let is_only_granted_as_bound =
-                    held.claim.bound && held.last_change.is_none() && !held.seen_open;
-                let was_confirmed = held.confirmed && !is_only_granted_as_bound;
+                    held.claim.bound && held.last_change.is_none() && !held.observed.seen_open;
+                let was_confirmed = held.is_confirmed() && !is_only_granted_as_bound;
                 let mut facts = ReleaseFacts::by_holder(held.token);
-                if was_confirmed || held.swaps > 0 || held.is_released() {
+                if was_confirmed || held.conflicts.swaps > 0 || held.is_released() {
                     facts.instance = InstanceReport::MayRun;
                 }
                 self.release(name, &facts)?;

@@ -14,7 +14,7 @@ use crate::placement::queue_search::QueueSearch;
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::state::queue::scans::Scan;
-use crate::values::allocation::Phase;
+use crate::values::lifecycle::Phase;
 use crate::values::names::{Millis, WorkerName};
 use crate::values::place::Place;
 use crate::values::request::{Departure, Rank, Request, Status};
@@ -205,7 +205,9 @@ impl Change<'_> {
                 Event::Allocated(held) => self.state.schedule_quota(&held.owner),
                 // After a port conflict, the allocation may have got a port that a head has
                 // reserved.
-                Event::Changed(held) if held.phase == Phase::Reserved && held.swaps > 0 => {
+                Event::Changed(held)
+                    if held.phase() == Phase::Reserved && held.conflicts.swaps > 0 =>
+                {
                     self.displace(&held.clone(), Rank::default());
                 }
                 Event::Quota(_) | Event::FeatureLevel(_) => self.state.schedule_all(),

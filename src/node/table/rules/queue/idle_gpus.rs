@@ -17,7 +17,8 @@ use crate::placement::queue_search::{Clearance, QueueSearch};
 use crate::placement::worker_copies::{Names, candidates_for};
 use crate::rules::change::Change;
 use crate::state::State;
-use crate::values::allocation::{Allocation, StopCause};
+use crate::values::allocation::Allocation;
+use crate::values::lifecycle::StopCause;
 use crate::values::names::{InstanceName, Token};
 use crate::values::place::Place;
 use crate::values::request::{Request, Status};
@@ -58,7 +59,7 @@ impl State {
         budget: &mut Budget,
     ) -> Option<(Vec<Place>, Allocations)> {
         let is_allowed = |held: &Allocation| {
-            self.quota_for(&held.owner, held.granted_by.as_deref()).max_idle.is_some()
+            self.quota_for(&held.owner, held.grant.by.as_deref()).max_idle.is_some()
                 && held.owner != head.owner
                 && !head.preemptible
                 && head.priority >= held.priority

@@ -19,8 +19,9 @@ use crate::placement::worker_copies::{Names, candidates_for};
 use crate::rules::change::{Change, check_token};
 use crate::state::State;
 use crate::state::worker::Worker;
-use crate::values::allocation::{Allocation, StopCause};
+use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
+use crate::values::lifecycle::StopCause;
 use crate::values::names::{InstanceName, Token, WorkerName};
 use crate::values::place::Place;
 use crate::values::request::{Rank, Request, Reservation, Status};
@@ -102,7 +103,7 @@ enum Eligible {
 
 impl Eligible {
     fn includes(self, held: &Allocation) -> bool {
-        let can_be_victim = held.preemptible.is_some() && !held.overdue;
+        let can_be_victim = held.grant.preemptible && !held.overdue;
         match self {
             Eligible::AlreadyStopping => can_be_victim && held.stop.is_some(),
             Eligible::All => can_be_victim,
@@ -155,7 +156,7 @@ fn find_victims(
 
     let Clearance { places, holders } =
         least_loss(QueueSearch::of(state, head), names, |held| eligible.includes(held), budget)?;
-    let gangs = holders.iter().filter_map(|held| held.preemptible).dedup();
+    let gangs = holders.iter().filter_map(|held| held.preemptible_gang()).dedup();
     let victims = gangs.flat_map(|gang| state.preemptible_gang(gang)).cloned().collect_vec();
     (!victims.is_empty() && state.has_room_for(&places)).then_some((places, victims))
 }
@@ -180,7 +181,7 @@ impl Loss {
             return Loss::NONE;
         }
 
-        let gpus = match held.preemptible {
+        let gpus = match held.preemptible_gang() {
             Some(gang) => state.preemptible_gang(gang).map(|member| member.gpus.len()).sum(),
             None => held.gpus.len(),
         };
@@ -301,7 +302,7 @@ fn jobs_on_gpus<'a>(
 ) -> Vec<Job<'a>> {
     let names = worker.gpus.iter().flat_map(|gpu| gpu.holders.keys()).sorted().dedup();
     let holders = names.filter_map(|name| state.allocation(name)).filter(|held| may_end(held));
-    gangs(holders.sorted_by_key(|held| held.first_token).rev().collect())
+    gangs(holders.sorted_by_key(|held| held.grant.token).rev().collect())
 }
 
 /// The subsets of `jobs` that could free enough GPUs at a loss below `limit`, cheapest first.

@@ -375,7 +375,7 @@ impl Busy {
                 None if held.is_leaving() => " (lingering)",
                 None => "",
             };
-            let age = age(now.0.saturating_sub(held.granted_at.0));
+            let age = age(now.0.saturating_sub(held.grant.at.0));
             format!("{} for {age}{remark}", held.owner.qualify(held.name()))
         };
         format!("{what}, held by {}", listed(self.holders.iter().map(holder)))

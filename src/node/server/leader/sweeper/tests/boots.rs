@@ -32,9 +32,9 @@ async fn allocation_of_earlier_boot_is_reclaimed_after_later_changes() {
         s.attach(name, Some(lease.id));
     }
     s.reboot("b2");
-    let id = s.held("expires").lease.unwrap();
+    let id = s.held("expires").lease().unwrap();
     s.ok(Command::ExpireLease { id, under: LEADER });
-    assert_eq!(s.held("expires").phase, Phase::Lingering);
+    assert_eq!(s.held("expires").phase(), Phase::Lingering);
     s.attach("attached", None);
     s.report(1).await;
     assert!(!s.is_held("expires"), "its process ended when the worker booted");
@@ -73,7 +73,7 @@ async fn allocation_of_ended_namespace_is_reclaimed_once_unused() {
     }
     s.allocate_port("without-handle", true);
     s.change_identity(WorkerIdentity { cookie: 5, namespace: 8, ..identity("b") });
-    assert_eq!(s.held("seen").phase, Phase::Lingering);
+    assert_eq!(s.held("seen").phase(), Phase::Lingering);
     let seen = s.held("seen").clone();
     s.sample.handles.insert(seen.name().clone(), (seen.token, true));
     let open = s.held("open").ports[0].number;

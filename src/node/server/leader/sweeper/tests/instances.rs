@@ -200,7 +200,7 @@ async fn unconfirmed_start_survives_lease_expiry_until_its_deadline() {
     let (name, lease) = (held.name().clone(), Some(lease.id));
     s.ok(Command::Attach { name, token: held.token, version: Revision(0), lease });
     s.ok(Command::ExpireLease { id: lease.unwrap(), under: LEADER });
-    assert_eq!(s.held("a").phase, Phase::Lingering);
+    assert_eq!(s.held("a").phase(), Phase::Lingering);
     s.report(600).await;
     assert!(s.is_held("a"), "its deadline is 10 minutes");
     s.report(1).await;
