@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use portwarden_table::make::{self, Ask as _, ORIGIN};
 use portwarden_table::{
-    Allocation, Claim, Command, EntryBudget, Event, LeaseId, Origin, Policy, State, Terms,
+    Allocation, Claim, Command, EntryBudget, Event, LeaseId, Origin, Policy, RequestOptions, State,
     WorkerSpec,
 };
 
@@ -23,7 +23,7 @@ const ROUNDS: usize = 50_000;
 struct Fleet {
     state: State,
     /// Each owner with its waiting lease.
-    owners: Vec<(Origin, Terms)>,
+    owners: Vec<(Origin, RequestOptions)>,
     /// The jobs that hold A100s, oldest first.
     running: VecDeque<Arc<Allocation>>,
     /// The numbers of GPUs that jobs request in turn.
@@ -72,9 +72,9 @@ impl Fleet {
     }
 
     fn submit(&mut self) {
-        let (origin, terms) = self.owners[self.names % self.owners.len()].clone();
+        let (origin, options) = self.owners[self.names % self.owners.len()].clone();
         let job = self.gpus(self.sizes[self.names % self.sizes.len()], "A100").count(1);
-        let granted = self.apply(&origin, &make::submit(&[job], terms));
+        let granted = self.apply(&origin, &make::submit(&[job], options));
         self.running.extend(granted);
     }
 

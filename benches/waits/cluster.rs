@@ -7,7 +7,8 @@ use std::sync::Arc;
 use portwarden_table::limits::QUEUE_MAX;
 use portwarden_table::make::{self, Ask as _, ORIGIN};
 use portwarden_table::{
-    Allocation, Command, Event, LeaseId, Origin, Policy, Quota, State, Terms, apply, settle,
+    Allocation, Command, Event, LeaseId, Origin, Policy, Quota, RequestOptions, State, apply,
+    settle,
 };
 
 use crate::workload::{DAY, MINUTE};
@@ -41,13 +42,22 @@ impl Cluster {
     }
 
     /// Submits a job that waits on a lease of its own, and returns its index in `jobs`.
-    pub fn submit(&mut self, owner: &'static str, gpus: u32, run_time: u64, terms: Terms) -> usize {
+    pub fn submit(
+        &mut self,
+        owner: &'static str,
+        gpus: u32,
+        run_time: u64,
+        options: RequestOptions,
+    ) -> usize {
         let (id, origin) = (self.jobs.len(), make::origin_of(owner));
         self.jobs.push(Submitted { owner, run_time, start: None });
         let wait = Some(LeaseId(self.state.revision.0 + 1));
         self.apply(&origin, &make::grant_lease(DAY));
         let claim = make::claim(&format!("job{id}"), "any").select("", Policy::Binpack);
-        self.apply(&origin, &make::submit(&[claim.gpus_alone(gpus)], Terms { wait, ..terms }));
+        self.apply(
+            &origin,
+            &make::submit(&[claim.gpus_alone(gpus)], RequestOptions { wait, ..options }),
+        );
         id
     }
 

@@ -17,7 +17,7 @@ mod plot;
 mod workload;
 
 use itertools::{Itertools as _, iproduct};
-use portwarden_table::{Millis, Terms};
+use portwarden_table::{Millis, RequestOptions};
 
 use self::cluster::Cluster;
 use self::workload::{DAY, HOUR, Job, MACHINE, MINUTE, SECOND};
@@ -68,18 +68,20 @@ impl Rule {
 
     /// Returns the start of each job.
     fn starts(self, machines: u32, jobs: &[Job]) -> Vec<u64> {
-        let terms: fn(&Job) -> Terms = match self {
+        let options: fn(&Job) -> RequestOptions = match self {
             Rule::Easy => return easy::starts(machines, jobs),
             // Preemptible requests neither reserve nor preempt.
-            Rule::NoReservations => |_| Terms { preemptible: true, ..Terms::default() },
-            Rule::NoTimes => |_| Terms::default(),
+            Rule::NoReservations => {
+                |_| RequestOptions { preemptible: true, ..RequestOptions::default() }
+            }
+            Rule::NoTimes => |_| RequestOptions::default(),
             Rule::LongestTimes => |_| declaring(14 * DAY),
             Rule::TrueTimes => |job| declaring(workload::rounded_up(job.run_time)),
         };
         let mut cluster = Cluster::new(machines, MACHINE);
         for job in jobs {
             cluster.run_until(job.arrival);
-            cluster.submit("alice", job.gpus, job.run_time, terms(job));
+            cluster.submit("alice", job.gpus, job.run_time, options(job));
         }
         while !cluster.is_idle() {
             cluster.step(u64::MAX);
@@ -102,8 +104,8 @@ impl Rule {
     }
 }
 
-fn declaring(time: u64) -> Terms {
-    Terms { time: Some(Millis(time)), ..Terms::default() }
+fn declaring(time: u64) -> RequestOptions {
+    RequestOptions { time: Some(Millis(time)), ..RequestOptions::default() }
 }
 
 fn hours(time: u64) -> f64 {
@@ -116,19 +118,20 @@ fn hours(time: u64) -> f64 {
 fn wait_in_stream(
     machines: u32,
     length: u64,
-    terms: Terms,
+    options: RequestOptions,
     owner: &'static str,
     limit: u64,
 ) -> u64 {
     let mut cluster = Cluster::new(machines, MACHINE);
     for _ in 0..machines * MACHINE {
         cluster.run_until(cluster.now + length / u64::from(machines * MACHINE));
-        cluster.submit("alice", 1, length, terms);
+        cluster.submit("alice", 1, length, options);
     }
-    let (arrival, large) = (cluster.now, cluster.submit(owner, MACHINE, length, Terms::default()));
+    let (arrival, large) =
+        (cluster.now, cluster.submit(owner, MACHINE, length, RequestOptions::default()));
     while cluster.jobs[large].start.is_none() && cluster.now - arrival <= limit {
         if cluster.waiting("alice") <= MACHINE as usize {
-            cluster.submit("alice", 1, length, terms);
+            cluster.submit("alice", 1, length, options);
         } else {
             cluster.step(u64::MAX);
         }
@@ -143,7 +146,7 @@ fn share_of_short_jobs(duration: u64) -> f64 {
     while cluster.now < duration {
         for (owner, length) in [("alice", 20 * SECOND), ("bob", SECOND)] {
             while cluster.waiting(owner) < 4 {
-                cluster.submit(owner, 1, length, Terms::default());
+                cluster.submit(owner, 1, length, RequestOptions::default());
             }
         }
         cluster.step(duration);
@@ -184,9 +187,10 @@ fn compare_streams(lengths: &[u64]) -> Vec<String> {
     let mut missed = Vec::new();
     for &length in lengths {
         let limit = HOUR + 10 * length;
-        let cases = iproduct!(FLEETS, [Terms::default(), declaring(length)], ["alice", "bob"]);
-        let waits = cases.map(|(fleet, terms, owner)| {
-            wait_in_stream(fleet.machines, length, terms, owner, limit)
+        let cases =
+            iproduct!(FLEETS, [RequestOptions::default(), declaring(length)], ["alice", "bob"]);
+        let waits = cases.map(|(fleet, options, owner)| {
+            wait_in_stream(fleet.machines, length, options, owner, limit)
         });
         let wait = waits.fold(0, u64::max);
         println!("| {} | {:.2} h | {:.2} h |", Millis(length), hours(wait), hours(limit));

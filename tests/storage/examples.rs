@@ -8,7 +8,7 @@ use portwarden_storage::write_snapshot;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
     CertificateRecord, Claim, Command, GpuFilter, GpuLinks, Holder, Leader, LeaseId, Link, Millis,
-    Policy, Quota, Revision, Sizing, State, Status, Terms, Token, WorkerPatch, WorkerSpec,
+    Policy, Quota, RequestOptions, Revision, Sizing, State, Status, Token, WorkerPatch, WorkerSpec,
 };
 
 use crate::samples;
@@ -28,13 +28,14 @@ pub fn commands() -> Vec<Command> {
 fn other_commands() -> Vec<Command> {
     let sizing = Sizing { voters: 5, replace_after: Millis(0) };
     let [register, update, allocate] = choice_of_gpus();
-    let terms = Terms { priority: -1, preemptible: true, wait: Some(LeaseId(7)), time: None };
+    let options =
+        RequestOptions { priority: -1, preemptible: true, wait: Some(LeaseId(7)), time: None };
     let (name, under) = (make::instance("a"), Leader { term: 1, node: 2 });
     let (token, time) = (Token(7), Some(Millis(9)));
     let idle = vec![(make::instance("b"), token)];
     let stop_idle = Command::StopIdle { request: name.clone(), idle, under };
     let notice = Command::SetNotice { name: name.clone(), token, text: "n".into(), under };
-    let new_terms = Command::Update { name: name.clone(), token, time, priority: Some(-1) };
+    let new_options = Command::Update { name: name.clone(), token, time, priority: Some(-1) };
     let tick = Command::Tick { from: Millis(8), elapsed: Millis(9), under };
     let overdue = Command::MarkOverdue { name, token, under };
     let times = Quota { max_time: time, max_grace: Some(Millis(8)), ..Quota::default() };
@@ -53,7 +54,7 @@ fn other_commands() -> Vec<Command> {
         allocate,
         record_certificates(),
         Command::RevokeCertificates { name: "a".into() },
-        make::submit(&[], terms),
+        make::submit(&[], options),
         make::cancel(&[make::claim("a", "w")]),
         Command::Dispatch,
         overdue,
@@ -64,10 +65,10 @@ fn other_commands() -> Vec<Command> {
         make::mark_seen_open("a", Token(7), 8),
         make::unlist("a", Token(7)),
         make::set_loopback_ports("a", Token(7), &[9]),
-        make::submit(&[], Terms { time, ..terms }),
+        make::submit(&[], RequestOptions { time, ..options }),
         make::set_quota(None, times),
         tick,
-        new_terms,
+        new_options,
         notice,
         stop_idle,
         make::report_many("a", Token(7), 8, 9, false, &[10]),
@@ -214,7 +215,7 @@ fn with_queue() -> State {
         make::grant_lease(10_000),
         make::set_team("@team", &["a", "b"]),
         make::set_quota(None, Quota { gpus: Some(4), ..Quota::default() }),
-        make::submit(&gpus("victim", 2), Terms { preemptible: true, ..wait }),
+        make::submit(&gpus("victim", 2), RequestOptions { preemptible: true, ..wait }),
         make::submit(&gpus("preempting", 3), wait),
         make::submit(&gpus("parked", 2), wait),
         Command::Dispatch,
@@ -275,7 +276,7 @@ fn with_kept_ports() -> State {
 
 fn with_time_limits() -> State {
     let gpus = |name, count| [make::claim(name, "w").gpus_alone(count)];
-    let timed = |ms| Terms { time: Some(Millis(ms)), ..make::waiting(LeaseId(2)) };
+    let timed = |ms| RequestOptions { time: Some(Millis(ms)), ..make::waiting(LeaseId(2)) };
     let mut state = samples::empty_state();
     let mut run = |command: &dyn Fn(&State) -> Command| {
         let command = command(&state);
@@ -287,7 +288,7 @@ fn with_time_limits() -> State {
     run(&|_| make::grant_lease(10_000));
     run(&|state| make::tick(state, 5000));
     run(&|_| make::submit(&gpus("over", 1), timed(1000)));
-    run(&|_| make::submit(&gpus("long", 1), Terms { priority: -1, ..timed(600_000) }));
+    run(&|_| make::submit(&gpus("long", 1), RequestOptions { priority: -1, ..timed(600_000) }));
     run(&|_| make::submit(&gpus("large", 3), timed(700_000)));
     run(&|_| make::submit(&gpus("short", 1), timed(60_000)));
     run(&|_| make::submit(&gpus("next", 2), timed(800_000)));

@@ -146,7 +146,7 @@ fn with_known_revision() -> Vec<Command> {
         claims,
         confirm_within: Millis(600_000),
         known: Revision(40),
-        terms: Default::default(),
+        options: Default::default(),
     }]
 }
 

@@ -337,14 +337,14 @@ mod tests {
         LARGE_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX_BYTES,
     };
     use portwarden_listener::caps::Caps;
-    use portwarden_listener::pool::{Slot, SlotPool};
+    use portwarden_listener::pool::{ConnectionPermit, ConnectionPool};
     use tokio::time::Instant;
     use tonic::Code;
 
     use super::*;
 
-    fn connection() -> (Slot, CallBudget) {
-        let place = SlotPool::new(1).enter(None).expect("there is a free place");
+    fn connection() -> (ConnectionPermit, CallBudget) {
+        let place = ConnectionPool::new(1).enter(None).expect("there is a free place");
         let budget = ConnectionBudget::new(Arc::default(), &place, &Caps::FLEET);
         (place, CallBudget(Some(budget)))
     }
@@ -364,7 +364,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn request_must_arrive_in_time_and_within_the_budget() {
-        let (_slot, budget) = connection();
+        let (_permit, budget) = connection();
         let began = Instant::now();
         let mut slow = budget.limit(endless(vec!["abc".into()]));
         assert_eq!(next(&mut slow).await.unwrap(), "abc");

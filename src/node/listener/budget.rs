@@ -28,7 +28,7 @@ use tracing::warn;
 
 use super::caps::{ACCOUNT_UNSENT_MAX_BYTES, ACCOUNT_WRITE_BUFFER_MAX_BYTES, Caps};
 use super::connections::Caller;
-use super::pool::{Activity, Busy, CloseSignal, Slot};
+use super::pool::{Activity, Busy, CloseSignal, ConnectionPermit};
 use super::turns::Turns;
 use super::unauthenticated::Unauthenticated;
 
@@ -146,15 +146,19 @@ pub struct ConnectionBudget {
 }
 
 impl ConnectionBudget {
-    pub fn new(node: Arc<NodeBudget>, slot: &Slot, caps: &'static Caps) -> Arc<ConnectionBudget> {
+    pub fn new(
+        node: Arc<NodeBudget>,
+        permit: &ConnectionPermit,
+        caps: &'static Caps,
+    ) -> Arc<ConnectionBudget> {
         Arc::new(ConnectionBudget {
             node,
             caps,
             caller: OnceLock::new(),
             account: OnceLock::new(),
-            id: slot.id(),
-            closing: slot.closing().clone(),
-            activity: slot.activity().clone(),
+            id: permit.id(),
+            closing: permit.closing().clone(),
+            activity: permit.activity().clone(),
             is_http2: AtomicBool::new(false),
             held_calls: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
@@ -497,22 +501,22 @@ mod tests {
     use portwarden_identity::{Principal, Role, Scope};
 
     use super::*;
-    use crate::pool::SlotPool;
+    use crate::pool::ConnectionPool;
 
     /// The connections of a listener.
     struct Connections {
-        pool: Arc<SlotPool>,
+        pool: Arc<ConnectionPool>,
         node: Arc<NodeBudget>,
     }
 
     impl Connections {
         fn new() -> Connections {
-            Connections { pool: SlotPool::new(100), node: Arc::default() }
+            Connections { pool: ConnectionPool::new(100), node: Arc::default() }
         }
 
         /// Opens a connection. An empty name is a client without TLS.
-        fn open(&self, name: &str) -> (Slot, Arc<ConnectionBudget>) {
-            let slot = self.pool.enter(None).expect("there are free slots");
+        fn open(&self, name: &str) -> (ConnectionPermit, Arc<ConnectionBudget>) {
+            let permit = self.pool.enter(None).expect("there are free permits");
             let caller = match name {
                 "" => Caller::Unchecked,
                 _ => {
@@ -520,14 +524,14 @@ mod tests {
                     Caller::Known(Arc::new(principal.expect("a valid name")))
                 }
             };
-            let budget = ConnectionBudget::new(self.node.clone(), &slot, caller.caps());
+            let budget = ConnectionBudget::new(self.node.clone(), &permit, caller.caps());
             budget.set_caller(&caller, "machine");
-            (slot, budget)
+            (permit, budget)
         }
     }
 
-    fn is_closed(slot: &Slot) -> bool {
-        slot.closing().is_closed()
+    fn is_closed(permit: &ConnectionPermit) -> bool {
+        permit.closing().is_closed()
     }
 
     #[test]
@@ -630,12 +634,12 @@ mod tests {
         let parts = [5, 4, 7];
         let mut held: Vec<_> =
             opened.iter().zip(parts).map(|((_, budget), parts)| count(budget, parts)).collect();
-        assert_eq!(opened.each_ref().map(|(slot, _)| is_closed(slot)), [false; 3]);
+        assert_eq!(opened.each_ref().map(|(permit, _)| is_closed(permit)), [false; 3]);
         held.push(count(&opened[2].1, 1));
-        assert_eq!(opened.each_ref().map(|(slot, _)| is_closed(slot)), [true, false, false]);
+        assert_eq!(opened.each_ref().map(|(permit, _)| is_closed(permit)), [true, false, false]);
         // The bytes of the closed connection no longer count.
         held.push(count(&opened[2].1, 4));
-        assert_eq!(opened.each_ref().map(|(slot, _)| is_closed(slot)), [true, false, false]);
+        assert_eq!(opened.each_ref().map(|(permit, _)| is_closed(permit)), [true, false, false]);
         drop(held);
         let unsent = guard(&connections.node.unsent);
         assert_eq!((unsent.bytes, unsent.connections.len()), (0, 0));
@@ -659,12 +663,12 @@ mod tests {
 
     #[test]
     fn write_buffer_counts_only_with_http2() {
-        let (slot, budget) = Connections::new().open("unix:bob");
+        let (permit, budget) = Connections::new().open("unix:bob");
         budget.check_write_buffer(ACCOUNT_WRITE_BUFFER_MAX_BYTES + 1);
-        assert!(!is_closed(&slot));
+        assert!(!is_closed(&permit));
         budget.set_http2();
         budget.check_write_buffer(ACCOUNT_WRITE_BUFFER_MAX_BYTES + 1);
-        assert!(is_closed(&slot));
+        assert!(is_closed(&permit));
     }
 
     #[test]

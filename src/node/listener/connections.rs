@@ -4,13 +4,13 @@
 //! its log, so each kind of connection has a limit. A client that opens connections and does not
 //! use them must not lock out others:
 //!
-//! 1. With TLS, a connection first gets a slot among the TLS handshakes. If there is none, it gets
-//!    the slot of the oldest handshake.
-//! 2. Then it gets a slot of its kind. If there is none, the oldest connection that has not
+//! 1. With TLS, a connection first gets a permit among the TLS handshakes. If there is none, it
+//!    gets the permit of the oldest handshake.
+//! 2. Then it gets a permit of its kind. If there is none, the oldest connection that has not
 //!    [proven](ConnectInfo::set_proven) itself is closed for it. If all have, the new connection is
 //!    closed, and the client tries another node. Only the connections of a caller up to half of the
-//!    slots are protected in this way. Without TLS, callers have no names, so [the address with the
-//!    most connections](super::pool) loses an idle one.
+//!    permits are protected in this way. Without TLS, callers have no names, so [the address with
+//!    the most connections](super::pool) loses an idle one.
 //! 3. A connection that sends nothing is closed after some time. A client without a certificate
 //!    must show a valid access token within 10 s.
 //!
@@ -58,7 +58,7 @@ use tracing::{debug, warn};
 use super::budget::{ConnectionBudget, NodeBudget};
 use super::caps::Caps;
 use super::handshakes::{HANDSHAKES_MAX, Handshakes, source_of};
-use super::pool::{Slot, SlotPool};
+use super::pool::{ConnectionPermit, ConnectionPool};
 use super::refusal::refuse;
 use super::relay::{ByteStream, serve_tunnels};
 use super::tls::{ServerTls, Socket, id_of};
@@ -157,7 +157,7 @@ fn limited_incoming(
     let (queue, tunnels) = unbounded();
     let listener = accept(listener, kind)
         .map(move |tcp| admit(Entrance { limits: limits.clone(), queue: queue.clone() }, tcp))
-        // The extra connection can wait for a slot, and so evict the oldest handshake.
+        // The extra connection can wait for a permit, and so evict the oldest handshake.
         .buffer_unordered(handshakes + 1)
         .filter_map(ready);
     stream::select(listener, tunnels).map(Ok)
@@ -176,7 +176,7 @@ pub fn local_incoming() -> (Entrance, impl Stream<Item = io::Result<Connection>>
 #[derive(Clone)]
 pub struct Entrance {
     limits: Arc<Limits>,
-    /// Each connection in the queue has a slot, so the queue is bounded.
+    /// Each connection in the queue has a permit, so the queue is bounded.
     queue: UnboundedSender<Connection>,
 }
 
@@ -243,16 +243,16 @@ struct Limits {
     /// Bounds the refused connections that wait for the reason. They use the descriptors that
     /// handshakes would need with TLS.
     refusals: Arc<Semaphore>,
-    pool: Arc<SlotPool>,
+    pool: Arc<ConnectionPool>,
     /// The smaller pools: for each certificate of another node, or for each source of HTTP
     /// connections.
-    origins: Mutex<BTreeMap<Arc<str>, Weak<SlotPool>>>,
+    origins: Mutex<BTreeMap<Arc<str>, Weak<ConnectionPool>>>,
     closed: Mutex<ClosedLog>,
     budget: Arc<NodeBudget>,
 }
 
-/// Identifies the client of a new connection, and gives the connection a slot. Returns `None` if it
-/// is refused, or if it only carries tunnels.
+/// Identifies the client of a new connection, and gives the connection a permit. Returns `None` if
+/// it is refused, or if it only carries tunnels.
 async fn admit(entrance: Entrance, tcp: TcpStream) -> Option<Connection> {
     let kind = entrance.limits.kind;
     let from = tcp.peer_addr().ok();
@@ -294,7 +294,7 @@ impl Limits {
             tls,
             handshakes: Handshakes::new(handshakes),
             refusals: Arc::new(Semaphore::new(handshakes)),
-            pool: SlotPool::new(max),
+            pool: ConnectionPool::new(max),
             origins: Mutex::default(),
             closed: Mutex::new(ClosedLog { kind, max, unreported: 0, reported_at: None }),
             budget: Arc::default(),
@@ -316,7 +316,7 @@ impl Limits {
         self.kind == Kind::Client && self.tls.is_none()
     }
 
-    /// Closes a connection that has got no slot. A client without TLS gets the reason.
+    /// Closes a connection that has got no permit. A client without TLS gets the reason.
     fn refuse(&self, socket: Socket) {
         if self.serves_clients_without_tls()
             && let Ok(permit) = self.refusals.clone().try_acquire_owned()
@@ -329,24 +329,28 @@ impl Limits {
         }
     }
 
-    /// Takes a slot for a connection. If none is free, this closes an older connection, or refuses
-    /// the new one.
+    /// Takes a permit for a connection. If none is free, this closes an older connection, or
+    /// refuses the new one.
     fn enter(&self, caller: &Caller, from: Option<SocketAddr>) -> Option<OpenConnection> {
         let source =
             from.filter(|_| self.serves_clients_without_tls()).map(|from| source_of(from.ip()));
         let pools = self.pool_of_origin(caller, from).into_iter();
-        let slots: Option<Vec<_>> =
+        let permits: Option<Vec<_>> =
             pools.chain([self.pool.clone()]).map(|pool| pool.enter(source)).collect();
-        if slots.iter().flatten().any(Slot::has_evicted) || slots.is_none() {
+        if permits.iter().flatten().any(ConnectionPermit::has_evicted) || permits.is_none() {
             guard(&self.closed).record();
         }
-        let mut slots = slots?;
-        let slot = slots.pop()?;
-        Some(OpenConnection::new(self, caller, slot, slots.pop()))
+        let mut permits = permits?;
+        let permit = permits.pop()?;
+        Some(OpenConnection::new(self, caller, permit, permits.pop()))
     }
 
-    /// The slots that a connection shares with the others from the same node or source.
-    fn pool_of_origin(&self, caller: &Caller, from: Option<SocketAddr>) -> Option<Arc<SlotPool>> {
+    /// The permits that a connection shares with the others from the same node or source.
+    fn pool_of_origin(
+        &self,
+        caller: &Caller,
+        from: Option<SocketAddr>,
+    ) -> Option<Arc<ConnectionPool>> {
         let (origin, max) = match self.kind {
             Kind::Client => return None,
             Kind::Peer => (caller.principal()?.name.clone(), CONNECTIONS_PER_NODE_MAX),
@@ -357,7 +361,7 @@ impl Limits {
             return Some(pool);
         }
         origins.retain(|_, pool| pool.strong_count() > 0);
-        let pool = SlotPool::new(max);
+        let pool = ConnectionPool::new(max);
         origins.insert(origin, Arc::downgrade(&pool));
         Some(pool)
     }
@@ -439,35 +443,35 @@ impl ClosedLog {
     }
 }
 
-/// The slot and the budget of an open connection. The connection and its requests share them.
+/// The permit and the budget of an open connection. The connection and its requests share them.
 struct OpenConnection {
     kind: Kind,
-    slot: Slot,
+    permit: ConnectionPermit,
     is_proven: AtomicBool,
     budget: Arc<ConnectionBudget>,
-    /// The slot among the connections from the same node or source.
-    slot_of_origin: Option<Slot>,
+    /// The permit among the connections from the same node or source.
+    permit_of_origin: Option<ConnectionPermit>,
 }
 
 impl OpenConnection {
     fn new(
         limits: &Limits,
         caller: &Caller,
-        slot: Slot,
-        slot_of_origin: Option<Slot>,
+        permit: ConnectionPermit,
+        permit_of_origin: Option<ConnectionPermit>,
     ) -> OpenConnection {
         let kind = limits.kind;
         gauge!("portwarden_connections", "kind" => kind.name()).increment(1);
-        let budget = ConnectionBudget::new(limits.budget.clone(), &slot, caller.caps());
-        OpenConnection { kind, slot, is_proven: AtomicBool::new(false), budget, slot_of_origin }
+        let budget = ConnectionBudget::new(limits.budget.clone(), &permit, caller.caps());
+        OpenConnection { kind, permit, is_proven: AtomicBool::new(false), budget, permit_of_origin }
     }
 
     /// Returns `Ready` once the connection must close, because a new one has evicted it.
     fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
-        let of_origin = self.slot_of_origin.as_ref();
-        match of_origin.map(|slot| slot.closing().poll_closed(cx)) {
+        let of_origin = self.permit_of_origin.as_ref();
+        match of_origin.map(|permit| permit.closing().poll_closed(cx)) {
             Some(Poll::Ready(())) => Poll::Ready(()),
-            _ => self.slot.closing().poll_closed(cx),
+            _ => self.permit.closing().poll_closed(cx),
         }
     }
 
@@ -477,9 +481,9 @@ impl OpenConnection {
         }
         self.budget.set_caller(caller, certificate.map_or("", |id| &id.name));
         self.is_proven.store(true, Ordering::Release);
-        let is_within_share = self.budget.connections_of_caller() <= self.slot.share();
+        let is_within_share = self.budget.connections_of_caller() <= self.permit.share();
         if self.kind != Kind::Http && is_within_share {
-            self.slot.keep();
+            self.permit.keep();
         }
     }
 }
@@ -511,7 +515,7 @@ pub struct ConnectInfo {
 impl ConnectInfo {
     /// Records that a request of this connection was authenticated, or did not need to be. From
     /// then on, the connection cannot be evicted, unless its caller has more than half of the
-    /// slots, it is on the HTTP listener, or it is idle and has no TLS.
+    /// permits, it is on the HTTP listener, or it is idle and has no TLS.
     pub fn set_proven(&self, caller: &Caller) {
         self.open.set_proven(caller, self.certificate.as_ref());
         if let Some(carrier) = &self.carrier {
@@ -538,7 +542,7 @@ impl fmt::Debug for ConnectInfo {
     }
 }
 
-/// An accepted connection. It has its slot until it and all its requests are dropped.
+/// An accepted connection. It has its permit until it and all its requests are dropped.
 pub struct Connection {
     socket: Coalesced<Box<dyn ByteStream>>,
     info: ConnectInfo,
@@ -806,7 +810,7 @@ mod tests {
     }
 
     #[test]
-    fn one_caller_keeps_half_of_the_slots() {
+    fn one_caller_keeps_half_of_the_permits() {
         let limits = Limits::new(4, 1, Kind::Client, None);
         let open = |name| {
             let caller = caller(name, Role::Reader);

@@ -1,17 +1,17 @@
-//! A limited number of slots for connections, in which a new connection can evict an older one.
+//! A limited number of permits for connections, in which a new connection can evict an older one.
 //!
 //! Any client that reaches a listener can open connections and keep them open. If a full pool only
 //! refused new connections, a few idle ones would lock out all other clients. So a connection can
-//! be evicted until it has [proven](Slot::keep) that it is in use. A full pool closes the oldest
-//! connection that can be evicted, and gives its slot to the new one.
+//! be evicted until it has [proven](ConnectionPermit::keep) that it is in use. A full pool closes
+//! the oldest connection that can be evicted, and gives its permit to the new one.
 //!
 //! Legitimate clients prove themselves within milliseconds. So they are only evicted if an attacker
-//! opens as many connections as the pool has slots within this time.
+//! opens as many connections as the pool has permits within this time.
 //!
 //! Without TLS, any request proves a connection, so a client that leaks connections could keep all
-//! slots. Such connections are therefore grouped by their source address, and the unproven ones are
-//! one more group. The largest group that has an idle connection loses one. For example, with 512
-//! slots:
+//! permits. Such connections are therefore grouped by their source address, and the unproven ones
+//! are one more group. The largest group that has an idle connection loses one. For example, with
+//! 512 permits:
 //!
 //! ```text
 //! 10.0.0.1 has 300 connections, each with a watch      none is idle
@@ -31,11 +31,11 @@ use futures::task::AtomicWaker;
 use portwarden_util::guard;
 use tokio::time::Instant;
 
-/// The slots for one kind of connection.
+/// The permits for one kind of connection.
 #[derive(Debug)]
-pub struct SlotPool {
+pub struct ConnectionPool {
     max: usize,
-    slots: Mutex<Slots>,
+    permits: Mutex<Slots>,
 }
 
 #[derive(Debug, Default)]
@@ -75,10 +75,10 @@ fn longest_idle(group: &BTreeMap<u64, Proven>) -> Option<u64> {
     idle.min().map(|(_, id)| id)
 }
 
-/// The slot of a connection. It is free again once this value is dropped.
+/// The permit of a connection. It is free again once this value is dropped.
 #[derive(Debug)]
-pub struct Slot {
-    pool: Arc<SlotPool>,
+pub struct ConnectionPermit {
+    pool: Arc<ConnectionPool>,
     id: u64,
     closing: Arc<CloseSignal>,
     activity: Arc<Activity>,
@@ -86,36 +86,36 @@ pub struct Slot {
     has_evicted: bool,
 }
 
-impl SlotPool {
-    pub fn new(max: usize) -> Arc<SlotPool> {
-        Arc::new(SlotPool { max, slots: Mutex::default() })
+impl ConnectionPool {
+    pub fn new(max: usize) -> Arc<ConnectionPool> {
+        Arc::new(ConnectionPool { max, permits: Mutex::default() })
     }
 
     pub fn max(&self) -> usize {
         self.max
     }
 
-    /// Takes a slot for a new connection. If none is free, this evicts another connection, or
+    /// Takes a permit for a new connection. If none is free, this evicts another connection, or
     /// returns `None`. A connection with a `source` can be evicted whenever it is idle.
-    pub fn enter(self: &Arc<SlotPool>, source: Option<IpAddr>) -> Option<Slot> {
-        let mut slots = guard(&self.slots);
-        let has_evicted = slots.open >= self.max;
+    pub fn enter(self: &Arc<ConnectionPool>, source: Option<IpAddr>) -> Option<ConnectionPermit> {
+        let mut permits = guard(&self.permits);
+        let has_evicted = permits.open >= self.max;
         if has_evicted {
             // Evicted connections take a moment to close. This bounds how far the number of open
             // ones can exceed the maximum meanwhile.
-            if slots.open >= self.max + (self.max / 16).max(1) {
+            if permits.open >= self.max + (self.max / 16).max(1) {
                 return None;
             }
-            slots.take_victim(source)?.close();
+            permits.take_victim(source)?.close();
         }
 
-        let id = slots.next_id;
+        let id = permits.next_id;
         let closing = Arc::<CloseSignal>::default();
-        slots.next_id += 1;
-        slots.open += 1;
-        slots.evictable.insert(id, closing.clone());
+        permits.next_id += 1;
+        permits.open += 1;
+        permits.evictable.insert(id, closing.clone());
 
-        Some(Slot {
+        Some(ConnectionPermit {
             pool: self.clone(),
             id,
             closing,
@@ -126,7 +126,7 @@ impl SlotPool {
     }
 }
 
-impl Slot {
+impl ConnectionPermit {
     /// A number that no other connection of the pool has or had.
     pub fn id(&self) -> u64 {
         self.id
@@ -146,34 +146,34 @@ impl Slot {
         self.has_evicted
     }
 
-    /// The number of slots that one caller can keep: half of the pool.
+    /// The number of permits that one caller can keep: half of the pool.
     pub fn share(&self) -> usize {
         (self.pool.max / 2).max(1)
     }
 
     /// From now on, no other connection can evict this one, unless it has a source and is idle.
     pub fn keep(&self) {
-        let mut slots = guard(&self.pool.slots);
-        if let Some(closing) = slots.evictable.remove(&self.id)
+        let mut permits = guard(&self.pool.permits);
+        if let Some(closing) = permits.evictable.remove(&self.id)
             && let Some(source) = self.source
         {
             let proven = Proven { closing, activity: self.activity.clone() };
-            slots.by_source.entry(source).or_default().insert(self.id, proven);
+            permits.by_source.entry(source).or_default().insert(self.id, proven);
         }
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut slots = guard(&self.pool.slots);
-        slots.open -= 1;
-        slots.evictable.remove(&self.id);
+        let mut permits = guard(&self.pool.permits);
+        permits.open -= 1;
+        permits.evictable.remove(&self.id);
         if let Some(source) = self.source
-            && let Some(group) = slots.by_source.get_mut(&source)
+            && let Some(group) = permits.by_source.get_mut(&source)
         {
             group.remove(&self.id);
             if group.is_empty() {
-                slots.by_source.remove(&source);
+                permits.by_source.remove(&source);
             }
         }
     }
@@ -245,79 +245,79 @@ mod tests {
 
     use super::*;
 
-    fn is_closed(slot: &Slot) -> bool {
-        slot.closing().is_closed()
+    fn is_closed(permit: &ConnectionPermit) -> bool {
+        permit.closing().is_closed()
     }
 
     #[test]
     fn full_pool_replaces_the_oldest_unproven_connection() {
-        let pool = SlotPool::new(3);
-        let slots = [(); 3].map(|()| pool.enter(None).expect("there are free slots"));
-        slots[0].keep();
+        let pool = ConnectionPool::new(3);
+        let permits = [(); 3].map(|()| pool.enter(None).expect("there are free permits"));
+        permits[0].keep();
         let newest = pool.enter(None).expect("a connection can be replaced");
-        assert!(newest.has_evicted() && !slots[0].has_evicted());
-        assert_eq!(slots.each_ref().map(is_closed), [false, true, false]);
+        assert!(newest.has_evicted() && !permits[0].has_evicted());
+        assert_eq!(permits.each_ref().map(is_closed), [false, true, false]);
     }
 
     #[test]
     fn pool_of_proven_connections_refuses_more() {
-        let pool = SlotPool::new(2);
-        let slots = [(); 2].map(|()| pool.enter(None).expect("there are free slots"));
-        let mut slots = Vec::from(slots);
-        slots.iter().for_each(Slot::keep);
+        let pool = ConnectionPool::new(2);
+        let permits = [(); 2].map(|()| pool.enter(None).expect("there are free permits"));
+        let mut permits = Vec::from(permits);
+        permits.iter().for_each(ConnectionPermit::keep);
         assert!(pool.enter(None).is_none());
-        slots.pop();
-        assert!(pool.enter(None).is_some_and(|slot| !slot.has_evicted()));
+        permits.pop();
+        assert!(pool.enter(None).is_some_and(|permit| !permit.has_evicted()));
     }
 
     #[test]
     fn new_connections_wait_until_replaced_ones_have_closed() {
-        let pool = SlotPool::new(2);
-        let mut slots = vec![pool.enter(None), pool.enter(None), pool.enter(None)];
-        assert!(slots.iter().all(Option::is_some));
+        let pool = ConnectionPool::new(2);
+        let mut permits = vec![pool.enter(None), pool.enter(None), pool.enter(None)];
+        assert!(permits.iter().all(Option::is_some));
         assert!(pool.enter(None).is_none(), "the replaced connection is still open");
-        slots.remove(0);
+        permits.remove(0);
         assert!(pool.enter(None).is_some());
     }
 
     /// Opens a connection from 10.0.0.`host`, and makes one call.
-    fn used(pool: &Arc<SlotPool>, host: u8) -> Option<Slot> {
-        let slot = pool.enter(Some([10, 0, 0, host].into()))?;
-        slot.keep();
-        drop(slot.activity().busy());
-        Some(slot)
+    fn used(pool: &Arc<ConnectionPool>, host: u8) -> Option<ConnectionPermit> {
+        let permit = pool.enter(Some([10, 0, 0, host].into()))?;
+        permit.keep();
+        drop(permit.activity().busy());
+        Some(permit)
     }
 
     #[tokio::test(start_paused = true)]
     async fn address_with_the_most_connections_loses_the_one_that_was_idle_for_longest() {
-        let pool = SlotPool::new(5);
+        let pool = ConnectionPool::new(5);
         let unproven = pool.enter(None).unwrap();
-        let slots = [1, 2, 2, 2].map(|host| used(&pool, host).unwrap());
-        let _watch = slots[1].activity().busy();
+        let permits = [1, 2, 2, 2].map(|host| used(&pool, host).unwrap());
+        let _watch = permits[1].activity().busy();
         tokio::time::advance(Duration::from_secs(1)).await;
-        drop(slots[2].activity().busy());
+        drop(permits[2].activity().busy());
         assert!(used(&pool, 3).is_some());
-        assert_eq!(slots.each_ref().map(is_closed), [false, false, false, true]);
+        assert_eq!(permits.each_ref().map(is_closed), [false, false, false, true]);
         assert!(!is_closed(&unproven));
-        drop(slots);
-        assert!(guard(&pool.slots).by_source.is_empty());
+        drop(permits);
+        assert!(guard(&pool.permits).by_source.is_empty());
     }
 
     #[test]
     fn address_evicts_no_connection_of_a_smaller_one() {
-        let pool = SlotPool::new(3);
-        let slots = [1, 2, 2].map(|host| used(&pool, host).unwrap());
-        let _watches = [slots[1].activity().busy(), slots[2].activity().busy()];
+        let pool = ConnectionPool::new(3);
+        let permits = [1, 2, 2].map(|host| used(&pool, host).unwrap());
+        let _watches = [permits[1].activity().busy(), permits[2].activity().busy()];
         assert!(used(&pool, 2).is_none());
         assert!(used(&pool, 3).is_some());
-        assert_eq!(slots.each_ref().map(is_closed), [true, false, false]);
+        assert_eq!(permits.each_ref().map(is_closed), [true, false, false]);
     }
 
     #[tokio::test]
     async fn closing_wakes_the_task_of_the_connection() {
-        let pool = SlotPool::new(1);
-        let slot = pool.enter(None).expect("there is a free slot");
-        let closing = slot.closing().clone();
+        let pool = ConnectionPool::new(1);
+        let permit = pool.enter(None).expect("there is a free permit");
+        let closing = permit.closing().clone();
         let waiting = tokio::spawn(async move { poll_fn(|cx| closing.poll_closed(cx)).await });
         tokio::task::yield_now().await;
         let _newest = pool.enter(None).expect("the connection can be replaced");

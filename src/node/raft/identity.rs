@@ -43,7 +43,7 @@ use portwarden_proto::peer::{self as proto, Header};
 use portwarden_util::guard;
 
 use super::convert::{self, Malformed};
-use super::shutdown_demands::ShutdownDemand;
+use super::shutdown_requests::ShutdownRequest;
 use super::state_machine::TableView;
 use super::types::{LeaderId, LogId, Member, Membership, Metrics, NodeId, TypeConfig, Vote};
 
@@ -136,15 +136,15 @@ impl RefusalKind {
         }
     }
 
-    /// The demand that a refusal with this name contains, if the node that receives it must shut
+    /// The request that a refusal with this name contains, if the node that receives it must shut
     /// down.
-    pub fn demand(name: &str) -> Option<ShutdownDemand> {
-        let demands = [
-            (RefusalKind::SenderIncarnation, ShutdownDemand::Replaced),
-            (RefusalKind::SenderSession, ShutdownDemand::Replaced),
-            (RefusalKind::SenderRemoved, ShutdownDemand::Removed),
+    pub fn shutdown_request(name: &str) -> Option<ShutdownRequest> {
+        let requests = [
+            (RefusalKind::SenderIncarnation, ShutdownRequest::Replaced),
+            (RefusalKind::SenderSession, ShutdownRequest::Replaced),
+            (RefusalKind::SenderRemoved, ShutdownRequest::Removed),
         ];
-        demands.into_iter().find(|(kind, _)| kind.on_wire() == name).map(|(_, demand)| demand)
+        requests.into_iter().find(|(kind, _)| kind.on_wire() == name).map(|(_, request)| request)
     }
 }
 

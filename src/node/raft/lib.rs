@@ -29,7 +29,7 @@
 //!   protobuf.
 //! - Every call between members names its cluster, sender and receiver. A node refuses calls that
 //!   are not for it, and with TLS those whose sender has another certificate (`identity`).
-//! - A single member cannot end the process of another one (`shutdown_demands`).
+//! - A single member cannot end the process of another one (`shutdown_requests`).
 //! - A follower's log is never allowed to revert, and a leader that restarts must be elected again
 //!   ([`raft_config`]).
 
@@ -42,7 +42,7 @@ mod identity;
 mod log;
 mod peer_client;
 mod peer_server;
-mod shutdown_demands;
+mod shutdown_requests;
 mod state_machine;
 mod types;
 

@@ -51,7 +51,7 @@ pub use self::links::Links;
 pub use self::messages::PeerClient;
 use super::config::PEER_MESSAGE_MAX_BYTES;
 use super::identity::{ClusterCell, Identities, LocalIdentity, RefusalKind};
-use super::shutdown_demands::{Reaction, ShutdownDemand, ShutdownDemands};
+use super::shutdown_requests::{Reaction, ShutdownRequest, ShutdownRequests};
 use super::state_machine::TableView;
 use super::types::{LeaderId, LogId, Metrics, NodeId, TypeConfig};
 
@@ -73,11 +73,11 @@ const REASONS_MAX: usize = 8;
 const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// How long a node can take to show its certificate.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout and interval of the probes that check a demand.
-const DEMAND_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-const DEMAND_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A demand also takes effect if no member has contradicted it for this time. The voters that this
-/// node knows may all have been replaced.
+/// Timeout and interval of the probes that check a shutdown request.
+const SHUTDOWN_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const SHUTDOWN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A shutdown request also takes effect if no member has contradicted it for this time. The voters
+/// that this node knows may all have been replaced.
 const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// HTTP/2 flow control: the bytes that one stream can have in flight. It has room for several
 /// append requests.
@@ -123,8 +123,8 @@ pub struct PeerNetwork {
     pub(super) identities: Identities,
     channels: Arc<Mutex<BTreeMap<(Lane, String), Channel>>>,
     dial: Dial,
-    /// The demands of other members that this node shuts down.
-    demands: Arc<Mutex<ShutdownDemands>>,
+    /// The requests of other members that this node shuts down.
+    shutdown_requests: Arc<Mutex<ShutdownRequests>>,
     refusal: Arc<watch::Sender<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
     /// When each current or former leader last sent entries or a heartbeat to this node.
@@ -152,7 +152,7 @@ impl PeerNetwork {
             dial,
             identities: Identities::new(local, cluster),
             channels: Arc::default(),
-            demands: Arc::default(),
+            shutdown_requests: Arc::default(),
             refusal: Arc::new(watch::channel(None).0),
             removed: Arc::new(watch::channel(false).0),
             led: Arc::default(),
@@ -355,23 +355,23 @@ impl PeerNetwork {
         }
     }
 
-    /// Records the demand of another member that this node shuts down. `why` has the reason. See
-    /// [`ShutdownDemands`].
-    pub(super) fn note_demand(&self, demand: ShutdownDemand, by: NodeId, why: &str) {
+    /// Records the request of another member that this node shuts down. `why` has the reason. See
+    /// [`ShutdownRequests`].
+    pub(super) fn note_shutdown_request(&self, request: ShutdownRequest, by: NodeId, why: &str) {
         let voters = self.identities.other_voters();
-        let reaction = guard(&self.demands).add(demand, by, voters.as_ref());
+        let reaction = guard(&self.shutdown_requests).add(request, by, voters.as_ref());
         match reaction {
-            Reaction::End => self.end_because_of(demand, why),
+            Reaction::End => self.end_because_of(request, why),
             Reaction::Ask => {
                 tracing::warn!(
                     member = by,
                     why,
-                    "a member demands that this node shuts down; asking the others"
+                    "a member requests that this node shuts down; asking the others"
                 );
                 let network = self.clone();
                 tokio::spawn(async move {
                     tokio::select! {
-                        () = network.ask_about_demands() => {}
+                        () = network.ask_about_shutdown_requests() => {}
                         () = network.closed() => {}
                     }
                 });
@@ -380,26 +380,26 @@ impl PeerNetwork {
         }
     }
 
-    fn end_because_of(&self, demand: ShutdownDemand, why: &str) {
-        match demand {
-            ShutdownDemand::Removed => self.note_removed(),
-            ShutdownDemand::Replaced => {
+    fn end_because_of(&self, request: ShutdownRequest, why: &str) {
+        match request {
+            ShutdownRequest::Removed => self.note_removed(),
+            ShutdownRequest::Replaced => {
                 self.refusal.send_replace(Some(why.into()));
             }
         }
     }
 
-    /// Sends probes to all other members while there are demands. A refusal of a probe is a demand
-    /// too.
-    async fn ask_about_demands(&self) {
+    /// Sends probes to all other members while there are shutdown requests. A refusal of a probe is
+    /// a shutdown request too.
+    async fn ask_about_shutdown_requests(&self) {
         let mut contradicted_at = Instant::now();
         loop {
-            let demand = guard(&self.demands).current();
-            let Some(demand) = demand else { return };
+            let request = guard(&self.shutdown_requests).current();
+            let Some(request) = request else { return };
 
             let others = self.identities.other_members();
             let asked = others.iter().map(|(id, peer_addr)| {
-                self.probe(*id, peer_addr, Default::default(), DEMAND_PROBE_TIMEOUT)
+                self.probe(*id, peer_addr, Default::default(), SHUTDOWN_PROBE_TIMEOUT)
             });
             let answers = join_all(asked).await;
             if answers.iter().any(Result::is_ok) {
@@ -408,10 +408,10 @@ impl PeerNetwork {
 
             if contradicted_at.elapsed() >= CONTRADICTION_TIMEOUT {
                 let why =
-                    "a member demands that this node shuts down, and no other member responds";
-                return self.end_because_of(demand, why);
+                    "a member requests that this node shuts down, and no other member responds";
+                return self.end_because_of(request, why);
             }
-            sleep(DEMAND_PROBE_INTERVAL).await;
+            sleep(SHUTDOWN_PROBE_INTERVAL).await;
         }
     }
 
@@ -421,9 +421,9 @@ impl PeerNetwork {
         let why = format!("node {to} at {peer_addr}: {}", describe(status));
         let kind = status.metadata().get(REFUSAL_KEY).and_then(|kind| kind.to_str().ok());
         if status.code() == Code::FailedPrecondition
-            && let Some(demand) = kind.and_then(RefusalKind::demand)
+            && let Some(request) = kind.and_then(RefusalKind::shutdown_request)
         {
-            self.note_demand(demand, to, &why);
+            self.note_shutdown_request(request, to, &why);
         }
         if kind == Some(RefusalKind::SenderCertificate.on_wire()) {
             // The certificate may have been replaced since these connections were made.

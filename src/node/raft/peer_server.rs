@@ -56,7 +56,7 @@ use super::convert::{self, Malformed, read_log_id, wire_log_id, wire_vote};
 use super::heartbeats;
 use super::identity::Strictness;
 use super::peer_client::PeerNetwork;
-use super::shutdown_demands::ShutdownDemand;
+use super::shutdown_requests::ShutdownRequest;
 use super::state_machine::Raft;
 use super::types::{NodeId, Snapshot, Vote};
 
@@ -370,7 +370,7 @@ impl Peer for PeerService {
 
         if let Some(header) = header.filter(|_| is_sender && message.removed) {
             let why = "this node was removed from the cluster";
-            network.note_demand(ShutdownDemand::Removed, header.from, why);
+            network.note_shutdown_request(ShutdownRequest::Removed, header.from, why);
         }
         if is_sender {
             network.links().record_call_from(sender(header));

@@ -87,7 +87,7 @@ pub(super) struct Proposer {
 #[derive(Clone)]
 struct Lane {
     queue: mpsc::UnboundedSender<Group>,
-    /// Each permit is a free slot. A command holds its permit from admission until it is packed
+    /// Each permit admits one command. A command holds its permit from admission until it is packed
     /// into an entry.
     room: Arc<Semaphore>,
 }
@@ -287,7 +287,7 @@ fn is_urgent(command: &Command) -> bool {
 
 /// Limits the entries in flight, and decides when the next one may start.
 struct InFlight {
-    slots: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     rooms: [Arc<Semaphore>; 2],
     entry_full: Arc<Notify>,
     /// When the last entry was proposed.
@@ -298,7 +298,7 @@ impl InFlight {
     fn new(proposer: &Proposer) -> InFlight {
         let Proposer { urgent, normal, entry_full, .. } = proposer;
         InFlight {
-            slots: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             rooms: [urgent.room.clone(), normal.room.clone()],
             entry_full: entry_full.clone(),
             latest: Instant::now(),
@@ -314,7 +314,7 @@ impl InFlight {
 
     /// The number of entries in flight.
     fn count(&self) -> usize {
-        IN_FLIGHT_MAX - self.slots.available_permits()
+        IN_FLIGHT_MAX - self.permits.available_permits()
     }
 
     /// The number of commands that wait to be packed.
@@ -324,21 +324,21 @@ impl InFlight {
     }
 
     /// Waits until the next entry may be proposed. The entry counts as in flight until the returned
-    /// slot is dropped. The wait ends when one of these is true, and fewer than [`IN_FLIGHT_MAX`]
+    /// permit is dropped. The wait ends when one of these is true, and fewer than [`IN_FLIGHT_MAX`]
     /// entries are in flight:
     ///
     /// - all earlier entries are answered;
     /// - the waiting commands fill an entry;
     /// - [`PIPELINE_DELAY`] has passed since the last entry was proposed.
-    async fn slot(&mut self) -> Option<OwnedSemaphorePermit> {
+    async fn permit(&mut self) -> Option<OwnedSemaphorePermit> {
         tokio::select! {
-            _ = self.slots.acquire_many(IN_FLIGHT_MAX as u32) => {} // all entries are answered
+            _ = self.permits.acquire_many(IN_FLIGHT_MAX as u32) => {} // all entries are answered
             () = self.full() => {}
             () = sleep_until(self.latest + PIPELINE_DELAY) => {}
         }
-        let slot = self.slots.clone().acquire_owned().await.ok();
+        let permit = self.permits.clone().acquire_owned().await.ok();
         self.latest = Instant::now();
-        slot
+        permit
     }
 }
 
@@ -445,7 +445,7 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
     while let Some(first) = lanes.next().await {
         let idle = in_flight.count() == 0;
         // Commands that arrive during this wait join the same entry.
-        let Some(slot) = in_flight.slot().await else { return };
+        let Some(permit) = in_flight.permit().await else { return };
         // If no entry was in flight, the waiting commands may come from the clients that
         // `batch_delay` expects. They must not be counted both as waiting and as expected.
         let already_waiting = if idle { 0 } else { in_flight.waiting() };
@@ -483,7 +483,7 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
             let began = Instant::now();
             entry.propose(raft).await;
             *guard(&last) = Answered { commands, at: Instant::now(), took: began.elapsed() };
-            drop(slot);
+            drop(permit);
         });
     }
 }
@@ -632,13 +632,13 @@ mod tests {
     async fn entry_waits_for_previous_answer_unless_full_or_late() {
         let (proposer, _lanes) = Proposer::with_lanes();
         let mut in_flight = InFlight::new(&proposer);
-        let first = in_flight.slot().now_or_never().flatten().expect("nothing is in flight");
-        assert!(in_flight.slot().now_or_never().is_none());
+        let first = in_flight.permit().now_or_never().flatten().expect("nothing is in flight");
+        assert!(in_flight.permit().now_or_never().is_none());
         drop(first);
         let began = Instant::now();
-        let _second = in_flight.slot().await;
+        let _second = in_flight.permit().await;
         assert_eq!(began.elapsed(), Duration::ZERO, "the first entry was answered");
-        let _third = in_flight.slot().await;
+        let _third = in_flight.permit().await;
         assert_eq!(began.elapsed(), PIPELINE_DELAY);
         let deadline = Instant::now() + Duration::from_secs(60);
         let propose =
@@ -646,16 +646,16 @@ mod tests {
         let release = Command::RevokeLease { id: LeaseId(1) };
         let mut urgent = std::pin::pin!(propose(release, 100));
         assert!(urgent.as_mut().now_or_never().is_none());
-        let mut waiting = Box::pin(in_flight.slot());
+        let mut waiting = Box::pin(in_flight.permit());
         assert!(waiting.as_mut().now_or_never().is_none(), "100 commands do not fill an entry");
         let grant = Command::GrantLease { ttl: Millis(1000) };
         let mut rest = std::pin::pin!(propose(grant, ENTRY_COMMANDS_MAX - 100));
         assert!(rest.as_mut().now_or_never().is_none());
         let fourth = waiting.now_or_never().flatten().expect("the commands fill an entry");
-        let fifth = in_flight.slot().now_or_never().flatten();
-        assert!(fifth.is_some() && in_flight.slot().now_or_never().is_none(), "4 in flight");
+        let fifth = in_flight.permit().now_or_never().flatten();
+        assert!(fifth.is_some() && in_flight.permit().now_or_never().is_none(), "4 in flight");
         drop(fourth);
-        assert!(in_flight.slot().now_or_never().flatten().is_some());
+        assert!(in_flight.permit().now_or_never().flatten().is_some());
         assert_eq!(began.elapsed(), PIPELINE_DELAY);
     }
 

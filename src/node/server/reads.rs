@@ -30,7 +30,7 @@ use super::outcome::{CallError, RETRY_AFTER, read_error};
 
 /// Maximum number of readers that wait for the next round.
 const READERS_MAX: usize = 16_384;
-/// Additional slots that only urgent reads may use: keepalives, and checks of credentials.
+/// Additional capacity that only urgent reads may use: keepalives, and checks of credentials.
 const URGENT_READERS_MAX: usize = 4_096;
 /// Timeout of a round. Without a quorum, readers get an error and can look for another leader.
 pub(super) const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,7 +66,7 @@ impl Reads {
         self.read_urgently(deadline).await
     }
 
-    /// Like [`Reads::read`], but may also use the slots that are reserved for urgent reads.
+    /// Like [`Reads::read`], but may also use the capacity that is reserved for urgent reads.
     pub async fn read_urgently(&self, deadline: Instant) -> Result<Arc<Table>, CallError> {
         let (answer, answered) = oneshot::channel();
         self.waiting.try_send(answer).map_err(|_| OVERLOADED)?;

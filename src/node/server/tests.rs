@@ -15,7 +15,9 @@ use portwarden_listener::connections::Connection;
 use portwarden_raft::{Dial, Vote};
 use portwarden_storage::{DataDir, SimulatedDisk};
 use portwarden_table::make::{self, Ask as _};
-use portwarden_table::{Claim, Command, Millis, Outcome, State, Terms, WorkerPhase, WorkerSpec};
+use portwarden_table::{
+    Claim, Command, Millis, Outcome, RequestOptions, State, WorkerPhase, WorkerSpec,
+};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -116,10 +118,11 @@ async fn new_leader_refuses_a_certificate_whose_revocation_it_has_not_applied_ye
 
 /// Grants `a` with this time limit. Returns the moment of the request.
 async fn grant_for(node: &Node, time: Duration) -> Instant {
-    let terms = Terms { time: Some(Millis(time.as_millis() as u64)), ..Terms::default() };
+    let options =
+        RequestOptions { time: Some(Millis(time.as_millis() as u64)), ..RequestOptions::default() };
     let claim = Claim { bound: true, ..make::claim("a", "w").gpus_alone(1) };
     let requested = Instant::now();
-    for command in [make::register("w", make::spec(&[], &[80])), make::submit(&[claim], terms)] {
+    for command in [make::register("w", make::spec(&[], &[80])), make::submit(&[claim], options)] {
         node.propose(command, deadline()).await.unwrap().applied.outcome.unwrap();
     }
     requested

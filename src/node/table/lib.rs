@@ -159,7 +159,9 @@ pub use values::owner::Owner;
 pub use values::place::Place;
 pub use values::predecessor::{Predecessor, PredecessorNode};
 pub use values::quota::{Excess, Limit, Quota, Usage};
-pub use values::request::{Departure, Rank, Request, Reservation, Standing, Status, Terms};
+pub use values::request::{
+    Departure, OrderKey, Request, RequestOptions, Reservation, Standing, Status,
+};
 pub use values::selector::{Selector, Term, Values};
 pub use values::sizing::Sizing;
 pub use values::worker_spec::{

@@ -293,7 +293,7 @@ fn every_peer_request_checks_its_header() {
     });
     // The receiver asks the third node, which does not agree. So it continues.
     wait_for("the receiver to ask the others", || {
-        cluster.log(1).contains("demands that this node shuts down").then_some(())
+        cluster.log(1).contains("requests that this node shuts down").then_some(())
     });
     cluster.cli(&["worker", "get", "w"]).ok();
     cluster.assert_running();

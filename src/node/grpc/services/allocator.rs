@@ -12,7 +12,7 @@ use portwarden_proto::{methods, v1};
 use portwarden_table::{
     self as table, Claim, ClaimList, Command, GpuChoice, InstanceName, InstanceReport, Invalid,
     LeaseId, Millis, Origin, Outcome, Owner, Placement, Port, PortRequest, Ports, Refusal,
-    ReleaseFacts, Releaser, Revision, State, StopKind, Terms, Token, WorkerName, limits,
+    ReleaseFacts, Releaser, RequestOptions, Revision, State, StopKind, Token, WorkerName, limits,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -43,15 +43,15 @@ pub(crate) struct Claims {
     pub(super) claims: ClaimList,
     /// See [`convert::oldest_known_revision`].
     known: Revision,
-    terms: Terms,
+    options: RequestOptions,
     dry_run: bool,
 }
 
 impl Claims {
     /// Creates the command. `confirm_within` is the leader's default for the confirm deadline.
     pub(crate) fn command(&self, confirm_within: Millis) -> Command {
-        let Claims { claims, known, terms, .. } = self.clone();
-        Command::Allocate { claims, confirm_within, known, terms }
+        let Claims { claims, known, options, .. } = self.clone();
+        Command::Allocate { claims, confirm_within, known, options }
     }
 
     /// Keeps the names of a user's jobs for that user. A node has no list of the accounts, so every
@@ -81,8 +81,12 @@ impl Method for Allocate {
             *request;
         let wait = convert::lease(wait_lease);
         let time = (time_ms != 0).then_some(Millis(time_ms));
-        let parsed =
-            Claims { claims, known, terms: Terms { priority, preemptible, wait, time }, dry_run };
+        let parsed = Claims {
+            claims,
+            known,
+            options: RequestOptions { priority, preemptible, wait, time },
+            dry_run,
+        };
         parsed.command(Millis(limits::SPAN_MAX_MS)).validate().map_err(errors::invalid)?;
         Ok(parsed)
     }

@@ -19,14 +19,14 @@ use super::{sender, stopped};
 use crate::convert::read_log_id;
 use crate::identity::{self, RefusalKind, Strictness};
 use crate::peer_client::{PeerNetwork, REFUSAL_KEY};
-use crate::shutdown_demands::ShutdownDemand;
+use crate::shutdown_requests::ShutdownRequest;
 use crate::types::NodeId;
 
 /// How long a member can take to confirm that a new process with its id is really its own.
 const SESSION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long this node waits before it records a demand that can end its process. The response must
-/// be sent first.
-const DEMAND_DELAY: Duration = Duration::from_millis(200);
+/// How long this node waits before it records a shutdown request that can end its process. The
+/// response must be sent first.
+const SHUTDOWN_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) fn refused(refusal: identity::Refusal) -> Status {
     let identity::Refusal { kind, why } = refusal;
@@ -69,8 +69,8 @@ pub(super) fn check_header(
             let by = header.from;
             let why = refusal.why.clone();
             tokio::spawn(async move {
-                tokio::time::sleep(DEMAND_DELAY).await;
-                network.note_demand(ShutdownDemand::Replaced, by, &why);
+                tokio::time::sleep(SHUTDOWN_DELAY).await;
+                network.note_shutdown_request(ShutdownRequest::Replaced, by, &why);
             });
         }
         return Err(refused(refusal));

@@ -1,6 +1,6 @@
 //! Detects steps of the clock, from two sources:
 //!
-//! - A log entry has an earlier time than its predecessor. Every node sees this, also across a
+//! - A log entry has an earlier time than the previous one. Every node sees this, also across a
 //!   restart or an election.
 //! - The wall clock of this node moves differently from its monotonic clock. Only this reveals a
 //!   forward step, and a backward step while the cluster is idle.
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_before_its_predecessor_is_a_step() {
+    fn entry_before_the_previous_one_is_a_step() {
         let mut detector = StepDetector::new((Millis(0), Instant::now()));
         for seconds in [100, 900, 899, 50, 60] {
             detector.check_entry(Millis(seconds * 1000));

@@ -35,7 +35,7 @@ use tonic::Status;
 use tracing::{info, warn};
 
 pub use super::member_change::{MEMBERS_MAX, MemberChange, NotChanged, PROMOTE_LAG_MAX_ENTRIES};
-use super::membership_view::{LIVENESS_TIMEOUT, MembershipView};
+use super::membership_view::{CONTACT_TIMEOUT, MembershipView};
 use crate::outcome::{CallError, write_error};
 use crate::probe::PROBE_TIMEOUT;
 use crate::ticks::ticks;
@@ -228,11 +228,11 @@ impl Node {
                 info!(id, lag, "promoting a member");
                 // A node that has lost its data directory replaces its former member: both have one
                 // certificate, and must not have two votes.
-                let is_predecessor = |other: &NodeId| {
+                let is_replaced = |other: &NodeId| {
                     membership_view.member(*other).is_ok_and(|held| held.peer == member.peer)
                 };
                 let mut voters = membership_view.voters();
-                voters.retain(|other| !is_predecessor(other));
+                voters.retain(|other| !is_replaced(other));
                 voters.insert(id);
                 let change = ChangeMembers::ReplaceAllVoters(voters);
                 return self.change(&membership_view, change, deadline).await;
@@ -433,7 +433,7 @@ impl Node {
             }
         };
         answer.is_ok_and(|answer| answer.incarnation == new.incarnation)
-            && timeout(LIVENESS_TIMEOUT * 2, is_gone).await.is_ok()
+            && timeout(CONTACT_TIMEOUT * 2, is_gone).await.is_ok()
     }
 
     /// Fails unless a majority of the remaining voters responds now. A member that has just died
@@ -770,14 +770,14 @@ fn all_support(asked: u32, members: Vec<(NodeId, Option<u32>)>) -> Result<(), No
 }
 
 /// Fails unless a majority of the remaining voters is live. A new leader has not received responses
-/// from all members yet, so this waits up to [`LIVENESS_TIMEOUT`].
+/// from all members yet, so this waits up to [`CONTACT_TIMEOUT`].
 async fn keeps_majority(
     look: impl Fn() -> MembershipView,
     without: NodeId,
     left: &BTreeSet<NodeId>,
     deadline: Deadline,
 ) -> Result<(), NotChanged> {
-    let until = (Instant::now() + LIVENESS_TIMEOUT).min(deadline - RESPONSE_MARGIN);
+    let until = (Instant::now() + CONTACT_TIMEOUT).min(deadline - RESPONSE_MARGIN);
     loop {
         let membership_view = look();
         membership_view.leads()?;
@@ -1058,7 +1058,7 @@ mod tests {
         let refused =
             keeps_majority(|| membership_view([(0, true), (0, false)]), 1, &left, soon()).await;
         assert_eq!(refused, Err(NotChanged::NoQuorum { id: 1, live: 1, voters: 2 }));
-        assert_eq!(began.elapsed(), LIVENESS_TIMEOUT);
+        assert_eq!(began.elapsed(), CONTACT_TIMEOUT);
     }
 
     #[tokio::test]
@@ -1078,7 +1078,7 @@ mod tests {
         assert!(!follower.has_leader(), "another leader has contacted it");
         follower.last_led = Some((2, Instant::now()));
         assert!(follower.has_leader());
-        tokio::time::advance(LIVENESS_TIMEOUT).await;
+        tokio::time::advance(CONTACT_TIMEOUT).await;
         assert!(!follower.has_leader(), "its leader is silent");
     }
 

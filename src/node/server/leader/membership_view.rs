@@ -1,4 +1,4 @@
-//! The members of the cluster, their liveness and their lag, from Raft's metrics.
+//! The members of the cluster, their last contact and their lag, from Raft's metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::outcome::CallError;
 
 /// A follower counts as live if it has responded to the leader within this time. A leader counts as
 /// live if its follower has received a message from it within this time.
-pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(crate) const CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The membership from the leader's point of view, at one moment.
 pub(crate) struct MembershipView {
@@ -71,7 +71,7 @@ impl MembershipView {
         ]
     }
 
-    /// Returns whether a member has responded to this leader within [`LIVENESS_TIMEOUT`].
+    /// Returns whether a member has responded to this leader within [`CONTACT_TIMEOUT`].
     pub fn is_live(&self, id: NodeId) -> bool {
         id == self.metrics.id
             || self.metrics.heartbeat.as_ref().is_some_and(|heard| {
@@ -79,7 +79,7 @@ impl MembershipView {
                 heard
                     .get(&id)
                     .and_then(Option::as_ref)
-                    .is_some_and(|at| at.into_inner().elapsed() < LIVENESS_TIMEOUT)
+                    .is_some_and(|at| at.into_inner().elapsed() < CONTACT_TIMEOUT)
             })
     }
 
@@ -104,7 +104,7 @@ impl MembershipView {
         match self.metrics.state {
             ServerState::Leader => self.is_majority(|id| self.is_live(id)),
             _ => self.last_led.is_some_and(|(leader, at)| {
-                self.metrics.current_leader == Some(leader) && at.elapsed() < LIVENESS_TIMEOUT
+                self.metrics.current_leader == Some(leader) && at.elapsed() < CONTACT_TIMEOUT
             }),
         }
     }

@@ -868,8 +868,9 @@ mod tests {
     async fn allocation_is_not_overdue_during_its_grace() {
         let (mut state, _) = unwatched();
         let claim = Claim { bound: true, ..make::claim("a", "w").count(1) };
-        let terms = portwarden_table::Terms { time: Some(Millis(1000)), ..Default::default() };
-        change(&mut state, make::submit(&[claim], terms));
+        let options =
+            portwarden_table::RequestOptions { time: Some(Millis(1000)), ..Default::default() };
+        change(&mut state, make::submit(&[claim], options));
         let (token, mut timers) =
             (state.allocation(&make::instance("a")).unwrap().token, leading());
         change(&mut state, make::stop("a", token, ""))

@@ -12,7 +12,7 @@
 //! its keepalives. So the timers run on a clock of their own, which stops in these cases:
 //!
 //! - The process was paused or starved: two ticks are further apart than [`TICK_TIMEOUT`].
-//! - The leader had no contact with a quorum for [`LIVENESS_TIMEOUT`] or longer. It also confirms
+//! - The leader had no contact with a quorum for [`CONTACT_TIMEOUT`] or longer. It also confirms
 //!   its leadership before it acts on any timer.
 //! - The leader refused urgent calls because of overload.
 //!
@@ -38,7 +38,7 @@ use portwarden_table::{Applied, Command, Leader, Lease, LeaseId, Millis, Outcome
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use super::membership_view::LIVENESS_TIMEOUT;
+use super::membership_view::CONTACT_TIMEOUT;
 use super::timer_queue::{Renewal, TICK_TIMEOUT, TimerKey, Timers};
 use crate::outcome::CallError;
 use crate::ticks::ticks;
@@ -156,7 +156,7 @@ pub(crate) async fn run(node: Node) {
 
         if !node.membership_view().has_leader() && !planted::is(Bug::OutageCounts) {
             // The loss of the quorum shows only after a timeout, during which the clock has run.
-            let unnoticed = std::mem::take(&mut counted).min(LIVENESS_TIMEOUT);
+            let unnoticed = std::mem::take(&mut counted).min(CONTACT_TIMEOUT);
             timers.timers().pause_clock(since + unnoticed);
             continue;
         }

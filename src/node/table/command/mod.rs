@@ -30,7 +30,7 @@ use crate::values::names::{
 };
 use crate::values::owner::Owner;
 use crate::values::quota::Quota;
-use crate::values::request::Terms;
+use crate::values::request::RequestOptions;
 use crate::values::sizing::Sizing;
 use crate::values::worker_spec::{WorkerPatch, WorkerSpec};
 
@@ -89,7 +89,7 @@ pub enum Command {
         /// if the claims come from several clients. 0 if no client sent one. The table uses it to
         /// recognise a late copy of an old request (decision 3).
         known: Revision,
-        terms: Terms,
+        options: RequestOptions,
     },
     /// Reports that the instance runs. A `Reserved` or `Lingering` allocation becomes `Bound`. If
     /// `liveness` or `lease` is `None`, the allocation keeps the one it has.
@@ -335,12 +335,17 @@ impl Command {
         self.into()
     }
 
-    /// A [`Command::Allocate`] with the default terms, and without a known revision.
+    /// A [`Command::Allocate`] with the default options, and without a known revision.
     pub fn allocate(
         claims: impl IntoIterator<Item = impl Into<Arc<Claim>>>,
         confirm_within: Millis,
     ) -> Command {
         let claims = claims.into_iter().map(Into::into).collect();
-        Command::Allocate { claims, confirm_within, known: Revision(0), terms: Terms::default() }
+        Command::Allocate {
+            claims,
+            confirm_within,
+            known: Revision(0),
+            options: RequestOptions::default(),
+        }
     }
 }

@@ -183,7 +183,7 @@ pub enum Event {
     /// The cluster no longer accepts certificates with this name.
     CertificatesRevoked(Arc<str>),
     Queued(Arc<Request>),
-    /// The status, the standing or the terms of a waiting request changed.
+    /// The status, the standing or the options of a waiting request changed.
     RequestChanged(Arc<Request>),
     /// A request left the queue. If it was granted, the events for its allocations follow.
     Dequeued {

@@ -119,9 +119,9 @@ impl Command {
             }
             Command::VerifyWorker { name, by } => (Urgent, Steady, 0, by.leader(), Worker(name)),
             Command::RemoveWorker { name, .. } => (Normal, Steady, 0, None, Worker(name)),
-            Command::Allocate { claims, terms, .. } => {
+            Command::Allocate { claims, options, .. } => {
                 let items = claims.iter().map(|claim| weight_items(claim)).sum();
-                (Normal, Grows, items, None, Claims(claims, terms.wait))
+                (Normal, Grows, items, None, Claims(claims, options.wait))
             }
             Command::Confirm { name, lease, .. } | Command::Attach { name, lease, .. } => {
                 (Urgent, Steady, 0, None, Instance(name, *lease))

@@ -17,7 +17,7 @@ use crate::values::clock::check_time;
 use crate::values::invalid::{Invalid, check_count, check_text};
 use crate::values::names::{InstanceName, Millis, Port, Uid};
 use crate::values::owner::{Owner, TEAM};
-use crate::values::request::{Terms, check_priority};
+use crate::values::request::{RequestOptions, check_priority};
 
 impl Command {
     /// Checks all limits that the field types do not enforce themselves. The server validates a
@@ -30,9 +30,9 @@ impl Command {
     pub fn validate(&self) -> Result<(), Invalid> {
         match self {
             Command::RegisterWorker { spec, .. } => spec.validate(),
-            Command::Allocate { claims, confirm_within, known: _, terms } => {
+            Command::Allocate { claims, confirm_within, known: _, options } => {
                 check_claims(claims, *confirm_within)?;
-                check_terms(claims, *terms)
+                check_options(claims, *options)
             }
             Command::Tick { elapsed, .. } => {
                 check_count("elapsed", elapsed.0 as usize, TIME_MAX_MS as usize)
@@ -133,23 +133,23 @@ pub(crate) fn check_claims(claims: &[Arc<Claim>], confirm_within: Millis) -> Res
     check_count("claims.ports", ports as usize, PORTS_PER_ALLOCATE_MAX)
 }
 
-/// Checks the terms of a request, and that its claims can have them.
-pub(crate) fn check_terms(claims: &[Arc<Claim>], terms: Terms) -> Result<(), Invalid> {
-    check_priority("priority", terms.priority)?;
-    check_time("time", terms.time)?;
+/// Checks the options of a request, and that its claims can have them.
+pub(crate) fn check_options(claims: &[Arc<Claim>], options: RequestOptions) -> Result<(), Invalid> {
+    check_priority("priority", options.priority)?;
+    check_time("time", options.time)?;
 
     for (i, claim) in claims.iter().enumerate() {
-        if claim.adopt.is_some() && (terms.wait.is_some() || terms.priority != 0) {
+        if claim.adopt.is_some() && (options.wait.is_some() || options.priority != 0) {
             let limit = "absent in a request that waits or has a priority";
             return Err(Invalid::new(format!("claims[{i}].adopt"), "", limit));
         }
         if let Some(slot) = &claim.slot
-            && terms.wait.is_some()
+            && options.wait.is_some()
         {
             let limit = "empty in a request that waits";
             return Err(Invalid::new(format!("claims[{i}].slot"), slot, limit));
         }
-        if claim.bound && terms.wait.is_some() {
+        if claim.bound && options.wait.is_some() {
             let limit = "false in a request that waits, so that an uncollected grant expires";
             return Err(Invalid::new(format!("claims[{i}].bound"), true, limit));
         }

@@ -172,7 +172,7 @@ impl State {
         held: &'a Allocation,
     ) -> impl Iterator<Item = &'a Request> {
         let heads = self.queue.reserved_on.values(held.worker.clone());
-        let heads = heads.map(|rank| &**self.queue.get(rank.arrived));
+        let heads = heads.map(|order_key| &**self.queue.get(order_key.arrived));
         let overlaps = LazyCell::new(|| Resources::of(held).overlap_test());
         heads.filter(move |head| {
             head.reserved_on(&held.worker).any(|(claim, place)| {

@@ -21,14 +21,14 @@ use crate::values::claim::Claim;
 use crate::values::names::{Millis, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::place::Place;
-use crate::values::request::{Rank, Terms};
+use crate::values::request::{OrderKey, RequestOptions};
 
-/// The sender of a request, and the rank that the request has or would have in the queue.
+/// The sender of a request, and the order key that the request has or would have in the queue.
 pub(crate) struct Grantee {
     pub owner: Owner,
     pub by: Option<Arc<str>>,
-    pub rank: Rank,
-    pub terms: Terms,
+    pub order_key: OrderKey,
+    pub options: RequestOptions,
     /// The time to confirm, for claims that do not set their own.
     pub confirm_within: Millis,
     /// The time that the request has spent in the queue.
@@ -37,7 +37,13 @@ pub(crate) struct Grantee {
 
 impl Grantee {
     pub fn search<'a>(&'a self, state: &'a State, claims: &'a [Arc<Claim>]) -> QueueSearch<'a> {
-        QueueSearch { state, claims, owner: &self.owner, rank: self.rank, time: self.terms.time }
+        QueueSearch {
+            state,
+            claims,
+            owner: &self.owner,
+            order_key: self.order_key,
+            time: self.options.time,
+        }
     }
 }
 
@@ -69,7 +75,7 @@ pub(crate) fn decide(
     let search = to.search(state, claims);
     let unplaced = |refusal, claim_count| Box::new(Unplaced { refusal, claim_count });
 
-    let found = if let Some(excess) = state.excess(&to.owner, claims, to.rank) {
+    let found = if let Some(excess) = state.excess(&to.owner, claims, to.order_key) {
         let places = search.fit_on_own_gpus(budget);
         Found::Places(places.ok_or_else(|| unplaced(Refusal::OverQuota(excess), 0))?)
     } else {
@@ -129,7 +135,7 @@ fn fit_on_kept_ports(
 fn is_promised(search: QueueSearch<'_>, found: &Found) -> bool {
     let competes = |(i, worker): (usize, &WorkerName)| {
         let claim = &search.claims[i];
-        let is_promised = |kind| search.state.is_promised(worker, kind, search.rank);
+        let is_promised = |kind| search.state.is_promised(worker, kind, search.order_key);
         let takes_others = !claim.ports.is_empty() || claim.is_only_counted();
         claim.gpus.is_some() && is_promised(ResourceKind::Gpus)
             || takes_others && is_promised(ResourceKind::Others)

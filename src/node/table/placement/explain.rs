@@ -6,7 +6,7 @@ use itertools::Itertools as _;
 
 use super::budget::Budget;
 use super::candidates;
-use super::gpus::{self, Offer};
+use super::gpus::{self, FeasibleGpus};
 use super::ports::ports_to_examine;
 use super::queue_search::QueueSearch;
 use super::worker_search::{fits, place};
@@ -21,7 +21,7 @@ use crate::values::claim::{Claim, GpuChoice, GpuRequest, Placement, Policy};
 use crate::values::formatting::rounded_size;
 use crate::values::names::{Revision, WorkerName};
 use crate::values::owner::Owner;
-use crate::values::request::{Rank, Standing, Terms};
+use crate::values::request::{OrderKey, RequestOptions, Standing};
 
 /// Shows for each worker whether a claim fits on it, and why not. The workers are in the order in
 /// which the policy of the claim prefers them. There are at most [`EXPLAINED_WORKERS_MAX`].
@@ -59,9 +59,9 @@ pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -
         let worker = state.worker(&held.worker)?;
         let is_held = |index| held.gpus.iter().any(|gpu| gpu.index == index);
         let set = worker.gpus.iter().positions(|gpu| is_held(gpu.index)).collect_vec();
-        let offer = gpus::offer(worker, claim, &mut Budget::default()).ok()??;
+        let feasible = gpus::feasible(worker, claim, &mut Budget::default()).ok()??;
         let request = claim.gpus.as_deref()?;
-        Some(Choice { state, claim, request, worker, offer, set }.reasons())
+        Some(Choice { state, claim, request, worker, feasible, set }.reasons())
     });
     let not_ready = state.indexes.not_ready.len() as u64;
     let gpu_reasons = gpu_reasons.unwrap_or_default();
@@ -71,9 +71,13 @@ pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -
 type Verdict = (WorkerName, Result<(), String>);
 
 fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
-    let rank = Rank::new(Terms::default(), Standing::Holds(0), Revision(state.revision.0 + 1));
+    let order_key = OrderKey::new(
+        RequestOptions::default(),
+        Standing::Holds(0),
+        Revision(state.revision.0 + 1),
+    );
     let owner = &Owner::ANONYMOUS; // without claims, the owner has no effect
-    let search = QueueSearch { state, claims: &[], owner, rank, time: None };
+    let search = QueueSearch { state, claims: &[], owner, order_key, time: None };
 
     let check = |worker: &Worker| {
         let fit = |on: &Worker| fits(on, claim, &mut Budget::default()).map(drop);
@@ -127,7 +131,7 @@ struct Choice<'a> {
     claim: &'a Claim,
     request: &'a GpuRequest,
     worker: &'a Worker,
-    offer: Offer<'a>,
+    feasible: FeasibleGpus<'a>,
     set: Vec<usize>,
 }
 
@@ -187,14 +191,15 @@ impl Choice<'_> {
     }
 
     fn foreign_use(&self) -> Option<String> {
-        let used =
-            (0..self.worker.gpus.len()).filter(|at| self.offer.has_foreign_use(*at)).collect_vec();
+        let used = (0..self.worker.gpus.len())
+            .filter(|at| self.feasible.has_foreign_use(*at))
+            .collect_vec();
         (!used.is_empty()).then(|| format!("the last choice, in foreign use: {}", self.name(&used)))
     }
 
     fn models(&self) -> Option<String> {
         let mixed = "the models differ, because too few GPUs of one model are free";
-        self.offer.flaws.has_mixed_models.then(|| mixed.into())
+        self.feasible.flaws.has_mixed_models.then(|| mixed.into())
     }
 
     fn links(&self) -> Option<String> {
@@ -220,8 +225,8 @@ impl Choice<'_> {
 
     fn spared(&self) -> Option<String> {
         let is_idle = |at: &usize| self.worker.gpus[*at].is_idle();
-        let others = self.offer.others(&self.set).into_iter().filter(is_idle).collect_vec();
-        let spared = self.offer.topology().linked(&others, 2);
+        let others = self.feasible.others(&self.set).into_iter().filter(is_idle).collect_vec();
+        let spared = self.feasible.topology().linked(&others, 2);
         (!spared.is_empty()).then(|| format!("{} stay free and have NVLink", self.name(&spared)))
     }
 

@@ -207,8 +207,8 @@ impl<'a> Backtracking<'a> {
             search.members.push(Member { position, claim, workers });
         }
 
-        // Claims that name GPU indexes must stay first. `Offer::alternatives` treats equal GPUs as
-        // interchangeable, so it would not move an earlier claim away from a named GPU.
+        // Claims that name GPU indexes must stay first. `FeasibleGpus::alternatives` treats equal
+        // GPUs as interchangeable, so it would not move an earlier claim away from a named GPU.
         search.members.sort_by_key(|member| (!names_gpus(member.claim), member.workers.len()));
         Ok(search)
     }
@@ -326,13 +326,13 @@ impl<'a> Backtracking<'a> {
         }
 
         let Some((worker, _)) = self.pack(worker, Some(claim)) else { return false };
-        let offer = match gpus::offer(&worker, claim, self.budget) {
-            Ok(Some(offer)) if worker.check_counted(claim).is_ok() => offer,
+        let feasible = match gpus::feasible(&worker, claim, self.budget) {
+            Ok(Some(feasible)) if worker.check_counted(claim).is_ok() => feasible,
             Ok(None) if worker.check_counted(claim).is_ok() => return self.try_with(at, vec![]),
             _ => return false,
         };
 
-        let best = offer.choose(self.state, self.budget);
+        let best = feasible.choose(self.state, self.budget);
         if self.try_with(at, best.clone()) {
             return true;
         }
@@ -342,7 +342,7 @@ impl<'a> Backtracking<'a> {
             .members
             .iter()
             .any(|m| is_linked(m) || m.claim.exclusions.contains_key(&worker.name));
-        let others = offer.alternatives(&best, are_distinct, self.budget);
+        let others = feasible.alternatives(&best, are_distinct, self.budget);
         others.into_iter().any(|gpus| self.try_with(at, gpus))
     }
 

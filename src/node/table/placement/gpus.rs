@@ -1,7 +1,7 @@
 //! The choice of GPUs on one worker.
 //!
-//! [`offer`] finds the GPUs that can serve a request, which is cheap. [`Offer::choose`] then ranks
-//! sets of them, only on the worker that gets the claim. These criteria apply in order:
+//! [`feasible`] finds the GPUs that can serve a request, which is cheap. [`FeasibleGpus::choose`]
+//! then ranks sets of them, only on the worker that gets the claim. These criteria apply in order:
 //!
 //! 1. GPUs that foreign processes use come last. The GPUs are of one model, and minor ones come
 //!    after the others ([`GpuRequest::avoids`]).
@@ -45,7 +45,7 @@ pub(super) struct Flaws {
 }
 
 /// The GPUs of a worker that can serve a request.
-pub(super) struct Offer<'a> {
+pub(super) struct FeasibleGpus<'a> {
     worker: &'a Worker,
     request: &'a GpuRequest,
     policy: Policy,
@@ -61,11 +61,11 @@ pub(super) struct Offer<'a> {
 }
 
 /// Checks that the worker has the GPUs for a claim. `None` if the claim requests none.
-pub(super) fn offer<'a>(
+pub(super) fn feasible<'a>(
     worker: &'a Worker,
     claim: &'a Claim,
     budget: &mut Budget,
-) -> Result<Option<Offer<'a>>, Lack> {
+) -> Result<Option<FeasibleGpus<'a>>, Lack> {
     let Some(request) = claim.gpus.as_deref() else { return Ok(None) };
     budget.spend(worker.gpus.len() as u64);
 
@@ -84,7 +84,7 @@ pub(super) fn offer<'a>(
         }
     };
 
-    let mut offer = Offer {
+    let mut feasible = FeasibleGpus {
         worker,
         request,
         policy: request.policy.unwrap_or_else(|| claim.placement.policy()),
@@ -97,12 +97,12 @@ pub(super) fn offer<'a>(
 
     // GPUs that foreign processes use are left out, unless the request needs them.
     let unused =
-        offer.usable.iter().copied().filter(|at| !offer.has_foreign_use(*at)).collect_vec();
-    if unused.len() < offer.count() || offer.find_groups(&unused).is_err() {
-        offer.find_groups(&offer.usable.clone())?;
-        offer.flaws.has_foreign_use = true;
+        feasible.usable.iter().copied().filter(|at| !feasible.has_foreign_use(*at)).collect_vec();
+    if unused.len() < feasible.count() || feasible.find_groups(&unused).is_err() {
+        feasible.find_groups(&feasible.usable.clone())?;
+        feasible.flaws.has_foreign_use = true;
     }
-    Ok(Some(offer))
+    Ok(Some(feasible))
 }
 
 /// The GPUs that the request accepts, whether they are free or not.
@@ -152,7 +152,7 @@ fn with_room(
         return Err(Lack::GpuModel { wanted, suitable, has: Inventory::of(worker) });
     }
 
-    gpus.retain(|at| worker.offers(&worker.gpus[*at]) && worker.gpus[*at].fits(share));
+    gpus.retain(|at| worker.is_schedulable(&worker.gpus[*at]) && worker.gpus[*at].fits(share));
     if gpus.len() >= wanted as usize {
         return Ok(gpus);
     }
@@ -177,14 +177,14 @@ fn with_room(
         wanted_bytes: if let GpuShare::MemoryBytes(bytes) = share { bytes } else { 0 },
         fitting: gpus.len() as u32,
         total,
-        quarantined: worker.gpus.iter().filter(|gpu| !worker.offers(gpu)).count() as u32,
+        quarantined: worker.gpus.iter().filter(|gpu| !worker.is_schedulable(gpu)).count() as u32,
         has: (suitable < total).then(|| Box::new(Inventory::of(worker))),
         most_free_bytes: worker.most_free_gpu_bytes(),
         holders: first_names(worker.gpus.iter().flat_map(Gpu::holders).map(|(name, _)| name)),
     })
 }
 
-impl Offer<'_> {
+impl FeasibleGpus<'_> {
     fn count(&self) -> usize {
         self.request.which.count()
     }
@@ -235,8 +235,8 @@ impl Offer<'_> {
 
     /// The cost of each GPU of the worker.
     fn costs(&self, state: &State) -> Vec<Cost> {
-        let Offer { worker, kinds, policy, .. } = self;
-        let idle = worker.gpus.iter().positions(|gpu| gpu.is_idle() && worker.offers(gpu));
+        let FeasibleGpus { worker, kinds, policy, .. } = self;
+        let idle = worker.gpus.iter().positions(|gpu| gpu.is_idle() && worker.is_schedulable(gpu));
         let idle = idle.collect_vec();
         let is_share = self.request.which.largest_share_bytes().is_some();
         let cost = |(at, gpu): (usize, &Gpu)| {
@@ -261,7 +261,7 @@ impl Offer<'_> {
 
         let costs = self.costs(state);
         let index = |at: usize| self.worker.gpus[at].index;
-        let rank = |set: &[usize]| {
+        let key = |set: &[usize]| {
             let cost: Cost = std::array::from_fn(|i| set.iter().map(|at| costs[*at][i]).sum());
             let avoided = set.iter().filter(|at| self.is_avoided(**at)).count();
             let indexes: u32 = set.iter().map(|at| index(*at)).sum();
@@ -278,10 +278,10 @@ impl Offer<'_> {
             });
             self.topology.visit_sets(&gpus, self.count(), budget, |set| {
                 ranked += 1;
-                let rank = rank(set);
+                let key = key(set);
                 let is_valid = self.is_valid(set);
-                if is_valid && best.as_ref().is_none_or(|(best, _)| rank < *best) {
-                    best = Some((rank, set.to_vec()));
+                if is_valid && best.as_ref().is_none_or(|(best, _)| key < *best) {
+                    best = Some((key, set.to_vec()));
                 }
                 is_valid
             });

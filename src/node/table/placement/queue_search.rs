@@ -30,7 +30,7 @@ use crate::values::names::{InstanceName, Millis, Port, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::place::{Place, Resources};
 use crate::values::quota::{Excess, Limit};
-use crate::values::request::{Rank, Request};
+use crate::values::request::{OrderKey, Request};
 
 /// The overhead to add a holder to a worker or to one of its GPUs, or to remove it.
 const HOLDER_STEPS: u64 = 10;
@@ -38,13 +38,13 @@ const HOLDER_STEPS: u64 = 10;
 const PUT_BACK_HOLDER_STEPS: u64 = 80;
 
 /// A search for the places of some claims, which respects the reservations of all heads before
-/// `rank`. If a claim has a selector, the index of free capacity must be up to date.
+/// `order_key`. If a claim has a selector, the index of free capacity must be up to date.
 #[derive(Clone, Copy)]
 pub(crate) struct QueueSearch<'a> {
     pub state: &'a State,
     pub claims: &'a [Arc<Claim>],
     pub owner: &'a Owner,
-    pub rank: Rank,
+    pub order_key: OrderKey,
     /// The time limit, with which the claims may backfill.
     pub time: Option<Millis>,
 }
@@ -63,7 +63,7 @@ impl<'a> QueueSearch<'a> {
             state,
             claims: &request.claims,
             owner: &request.owner,
-            rank: request.rank(),
+            order_key: request.order_key(),
             time: request.time,
         }
     }
@@ -74,10 +74,10 @@ impl<'a> QueueSearch<'a> {
         worker: &WorkerName,
         budget: &mut Budget,
     ) -> Vec<&'a Arc<Request>> {
-        let QueueSearch { state, rank, .. } = self;
+        let QueueSearch { state, order_key, .. } = self;
         let is_ignored = planted::is(Bug::ReservationIgnored)
-            || rank.preemptible && planted::is(Bug::VictimsPlaceIsLent);
-        let ahead = state.queue.reserved_on.values(worker.clone()).take_while(|r| *r < rank);
+            || order_key.preemptible && planted::is(Bug::VictimsPlaceIsLent);
+        let ahead = state.queue.reserved_on.values(worker.clone()).take_while(|r| *r < order_key);
         let heads = ahead.map(|head| state.queue.get(head.arrived));
         heads.filter(|head| !is_ignored && !self.may_borrow_from(head, budget)).collect()
     }
@@ -85,12 +85,12 @@ impl<'a> QueueSearch<'a> {
     /// Whether the head lends its reserved resources to this request. That can depend on all
     /// holders of its workers, so the budget caches the conditions.
     fn may_borrow_from(self, head: &Request, budget: &mut Budget) -> bool {
-        let QueueSearch { state, rank, time, .. } = self;
+        let QueueSearch { state, order_key, time, .. } = self;
         budget.add_overhead(LOOKUP_STEPS);
         if head.has_victims() {
             return false;
         }
-        if rank.preemptible {
+        if order_key.preemptible {
             return true;
         }
         if !budget.loans.contains_key(&head.arrived) {
@@ -98,7 +98,7 @@ impl<'a> QueueSearch<'a> {
         }
         let loan = budget.loans.entry(head.arrived).or_insert_with(|| state.loan_of(head));
         time.is_some_and(|time| time <= loan.backfill_window)
-            || loan.binds_only_lower && rank.priority_gap == head.rank().priority_gap
+            || loan.binds_only_lower && order_key.priority_gap == head.order_key().priority_gap
     }
 
     /// Finds an earlier head that has reserved, on this worker, a kind of resource that the claim
@@ -128,7 +128,7 @@ impl<'a> QueueSearch<'a> {
     pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
         // A preemptible request may use reserved ports. If it also had kept ones, it could starve
         // every head.
-        let mut view = if self.rank.preemptible {
+        let mut view = if self.order_key.preemptible {
             Cow::Borrowed(worker)
         } else {
             worker.with_kept_ports(self.claims, self.owner)
@@ -502,14 +502,14 @@ impl QueueSearch<'_> {
     /// forbids other ones. Earlier heads of the owner that are over quota go first, because new
     /// shares could keep these GPUs forever.
     pub(crate) fn fit_on_own_gpus(self, budget: &mut Budget) -> Option<Vec<Place>> {
-        let QueueSearch { state, claims, owner, rank, .. } = self;
+        let QueueSearch { state, claims, owner, order_key, .. } = self;
         let claim = single_share(claims)?;
         let mut waiting =
             Limit::ALL.iter().filter_map(|l| state.queue.over_quota.first(&(owner.clone(), *l)));
         let is_only_gpus =
             |excess: &Excess| excess.limit == Limit::Gpus && excess.held <= excess.allowed;
-        if waiting.any(|head| head < rank)
-            || !state.excesses(owner, claims, rank).iter().all(is_only_gpus)
+        if waiting.any(|head| head < order_key)
+            || !state.excesses(owner, claims, order_key).iter().all(is_only_gpus)
         {
             return None;
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::budget::{Budget, LOOKUP_STEPS, WORKER_STEPS};
 use super::candidates;
-use super::gpus::{self, Flaws, GpuSet, Offer, take_gpus};
+use super::gpus::{self, FeasibleGpus, Flaws, GpuSet, take_gpus};
 use super::ports::{counted_ports, ports_to_examine, take_all_ports, take_any_ports};
 use crate::command::refusal::Refusal;
 use crate::command::shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
@@ -64,16 +64,16 @@ impl Fit {
 pub(super) struct Match<'a> {
     pub worker: &'a Worker,
     ports: PortFit,
-    gpus: Option<Box<Offer<'a>>>,
+    gpus: Option<Box<FeasibleGpus<'a>>>,
 }
 
 impl Match<'_> {
     fn flaws(&self) -> Flaws {
-        self.gpus.as_ref().map(|offer| offer.flaws).unwrap_or_default()
+        self.gpus.as_ref().map(|feasible| feasible.flaws).unwrap_or_default()
     }
 
     pub(super) fn choose(self, state: &State, budget: &mut Budget) -> Fit {
-        let gpus = self.gpus.map_or_else(GpuSet::new, |offer| offer.choose(state, budget));
+        let gpus = self.gpus.map_or_else(GpuSet::new, |feasible| feasible.choose(state, budget));
         Fit { worker: self.worker.name.clone(), ports: self.ports, gpus }
     }
 }
@@ -284,7 +284,7 @@ pub(super) fn fits<'a>(
 
     // If GPUs are missing too, that is a more useful message than a lack of CPUs or memory, or a
     // transient one of ports.
-    let gpus = gpus::offer(worker, claim, budget)?.map(Box::new);
+    let gpus = gpus::feasible(worker, claim, budget)?.map(Box::new);
     counted?;
     Ok(Match { worker, ports: ports?, gpus })
 }

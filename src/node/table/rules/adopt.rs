@@ -30,7 +30,7 @@ use crate::state::port_pool::Source;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::claim::{Claim, Placement, Ports};
 use crate::values::invalid::Invalid;
-use crate::values::request::Rank;
+use crate::values::request::OrderKey;
 
 impl Change<'_> {
     /// Grants a claim that adopts an instance.
@@ -51,7 +51,7 @@ impl Change<'_> {
         let grant = fit?.take(&mut draft, claim);
 
         let is_exempt = self.is_by_operator()
-            || to.terms.preemptible
+            || to.options.preemptible
             || before.phase == WorkerPhase::Unverified;
         if !is_exempt && let Some(excess) = self.state.excess_at(&to.owner, claim, &grant) {
             return Err(Refusal::OverQuota(excess));
@@ -73,9 +73,9 @@ impl Change<'_> {
         }
 
         // The instance already runs, so it displaces every reservation, even if it is preemptible.
-        let rank = Rank { preemptible: to.terms.preemptible, ..Rank::default() };
-        let held = self.create_allocation(claim, grant, &Grantee { rank, ..to });
-        self.displace(&held, Rank::default());
+        let order_key = OrderKey { preemptible: to.options.preemptible, ..OrderKey::default() };
+        let held = self.create_allocation(claim, grant, &Grantee { order_key, ..to });
+        self.displace(&held, OrderKey::default());
         Ok(Outcome::Allocated { allocations: [held].into(), repeated: false })
     }
 }

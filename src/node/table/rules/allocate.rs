@@ -26,7 +26,7 @@ use crate::values::holder::Holder;
 use crate::values::lifecycle::{Collection, Confirmation, Lifecycle};
 use crate::values::names::{LeaseId, Millis, Revision, Token};
 use crate::values::place::Place;
-use crate::values::request::{Rank, Terms};
+use crate::values::request::{OrderKey, RequestOptions};
 
 impl Change<'_> {
     /// Grants all claims or none. If they may wait and do not fit now, they join the queue.
@@ -35,13 +35,13 @@ impl Change<'_> {
         claims: &[Arc<Claim>],
         confirm_within: Millis,
         known: Revision,
-        terms: Terms,
+        options: RequestOptions,
     ) -> Result<Outcome, Refusal> {
-        if let Some(earlier) = self.recognise_retry(claims, terms)? {
+        if let Some(earlier) = self.recognise_retry(claims, options)? {
             return Ok(earlier);
         }
 
-        let to = self.grantee(claims, confirm_within, terms);
+        let to = self.grantee(claims, confirm_within, options);
         if let Some(claim) = adoption(claims) {
             return self.adopt(claim, to);
         }
@@ -49,7 +49,7 @@ impl Change<'_> {
 
         let decision = match self.place(claims, &to)? {
             Placed::Now(decision) => decision,
-            Placed::Later(lease) => return self.enqueue(claims, terms, lease, to),
+            Placed::Later(lease) => return self.enqueue(claims, options, lease, to),
         };
 
         self.work += claims.iter().map(|claim| claim.port_count()).sum::<u64>() / PORTS_PER_UNIT;
@@ -57,11 +57,16 @@ impl Change<'_> {
         Ok(Outcome::Allocated { allocations, repeated: false })
     }
 
-    fn grantee(&self, claims: &[Arc<Claim>], confirm_within: Millis, terms: Terms) -> Grantee {
+    fn grantee(
+        &self,
+        claims: &[Arc<Claim>],
+        confirm_within: Millis,
+        options: RequestOptions,
+    ) -> Grantee {
         let owner = self.state.owner_of(self.caller);
-        let standing = self.state.standing_of_new(&owner, claims, terms.preemptible);
-        let rank = Rank::new(terms, standing, self.revision);
-        Grantee { owner, by: self.by(), rank, terms, confirm_within, waited: Millis(0) }
+        let standing = self.state.standing_of_new(&owner, claims, options.preemptible);
+        let order_key = OrderKey::new(options, standing, self.revision);
+        Grantee { owner, by: self.by(), order_key, options, confirm_within, waited: Millis(0) }
     }
 
     // Step 1: recognise a retry.
@@ -70,7 +75,7 @@ impl Change<'_> {
     fn recognise_retry(
         &self,
         claims: &[Arc<Claim>],
-        terms: Terms,
+        options: RequestOptions,
     ) -> Result<Option<Outcome>, Refusal> {
         if adoption(claims).is_some() {
             // The uid of a running instance may be arbitrarily old, for example after a restore, so
@@ -82,7 +87,7 @@ impl Change<'_> {
         if let Some(allocations) = self.find_repeated(claims)? {
             return Ok(Some(Outcome::Allocated { allocations, repeated: true }));
         }
-        Ok(self.find_waiting(claims, terms)?.map(Outcome::Waiting))
+        Ok(self.find_waiting(claims, options)?.map(Outcome::Waiting))
     }
 
     /// Finds the allocations that an earlier copy of the same request created; `None` if no claim
@@ -135,9 +140,9 @@ impl Change<'_> {
         }
 
         self.check_allocation_room(claims)?;
-        self.check_max_priority(&to.owner, to.terms.priority)?;
+        self.check_max_priority(&to.owner, to.options.priority)?;
         if claims.iter().any(|claim| claim.gpus.is_some()) {
-            self.check_max_time(&to.owner, to.by.as_deref(), to.terms.time)?;
+            self.check_max_time(&to.owner, to.by.as_deref(), to.options.time)?;
         }
         Ok(())
     }
@@ -185,8 +190,8 @@ impl Change<'_> {
         if claims.iter().any(|claim| claim.has_selector()) {
             self.state.refresh_free_index();
         }
-        if let Some(lease) = to.terms.wait
-            && (self.state.lease(lease).is_none() || self.must_wait(claims, to.terms, to))
+        if let Some(lease) = to.options.wait
+            && (self.state.lease(lease).is_none() || self.must_wait(claims, to.options, to))
         {
             return Ok(Placed::Later(lease));
         }
@@ -200,7 +205,7 @@ impl Change<'_> {
         let checked = decision.as_ref().err().map_or(claims.len(), |unplaced| unplaced.claim_count);
         self.check_leases(&claims[..checked])?;
 
-        match (decision, to.terms.wait) {
+        match (decision, to.options.wait) {
             (Ok(decision), _) => Ok(Placed::Now(decision)),
             (Err(unplaced), Some(lease)) if unplaced.refusal.allows_waiting() => {
                 Ok(Placed::Later(lease))
@@ -250,7 +255,7 @@ impl Change<'_> {
 
         let (lifecycle, collection) = initial_state(claim);
         let quota = (!gpus.is_empty()).then(|| self.state.quota_for(&to.owner, to.by.as_deref()));
-        let time = to.terms.time.into_iter().chain(quota.and_then(|quota| quota.max_time)).min();
+        let time = to.options.time.into_iter().chain(quota.and_then(|quota| quota.max_time)).min();
         let grant = Grant {
             token: Token(self.revision.0),
             gang: self.revision,
@@ -259,7 +264,7 @@ impl Change<'_> {
             clock: self.state.clock.now,
             waited: to.waited,
             confirm_within: claim.confirm_within.unwrap_or(to.confirm_within),
-            preemptible: to.rank.preemptible,
+            preemptible: to.order_key.preemptible,
             backfilled: false,
         };
 
@@ -267,7 +272,7 @@ impl Change<'_> {
             claim: claim.clone(),
             grant,
             owner: to.owner.clone(),
-            priority: to.terms.priority,
+            priority: to.options.priority,
             limit: time.map(|time| self.state.start_limit(time)),
             worker,
             ports,
@@ -287,14 +292,17 @@ impl Change<'_> {
             stop: None,
             overdue: false,
         };
-        allocation.grant.backfilled = to.terms.time.is_some()
-            && !to.rank.preemptible
-            && self.state.heads_waiting_for(&allocation).any(|head| head.rank() < to.rank);
+        allocation.grant.backfilled = to.options.time.is_some()
+            && !to.order_key.preemptible
+            && self
+                .state
+                .heads_waiting_for(&allocation)
+                .any(|head| head.order_key() < to.order_key);
 
         let allocation = self.state.put_allocation(allocation);
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));
-        self.displace(&allocation, to.rank);
+        self.displace(&allocation, to.order_key);
         allocation
     }
 }

@@ -205,13 +205,13 @@ impl Command {
             Command::SetWorkerPhase { name, phase, by } => change.set_phase(name, *phase, *by),
             Command::VerifyWorker { name, by: _ } => change.verify(name),
             Command::RemoveWorker { name, force } => change.remove_worker(name, force.as_deref()),
-            Command::Allocate { claims, confirm_within, known, terms } => {
-                change.allocate(claims, *confirm_within, *known, *terms)
+            Command::Allocate { claims, confirm_within, known, options } => {
+                change.allocate(claims, *confirm_within, *known, *options)
             }
             Command::Cancel { claims } => change.cancel(claims),
             Command::Tick { from, elapsed, under: _ } => Ok(change.tick(*from, *elapsed)),
             Command::Update { name, token, time, priority } => {
-                change.update_terms(name, *token, *time, *priority)
+                change.update_options(name, *token, *time, *priority)
             }
             Command::SetNotice { name, token, text, under: _ } => {
                 change.set_notice(name, *token, text)

@@ -90,7 +90,7 @@ impl Change<'_> {
 
     /// Changes the time limit or the priority of a waiting request or an allocation. `None` keeps a
     /// value.
-    pub(crate) fn update_terms(
+    pub(crate) fn update_options(
         &mut self,
         name: &InstanceName,
         token: Token,

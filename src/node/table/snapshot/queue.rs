@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
 
-use crate::command::validate::{check_claims, check_team, check_terms};
+use crate::command::validate::{check_claims, check_options, check_team};
 use crate::limits::{LEASE_ALLOCATIONS_MAX, QUEUE_MAX, QUOTAS_MAX, TEAM_MEMBERS_MAX};
 use crate::state::State;
 use crate::state::queue::Queue;
 use crate::state::queue::scans::{PendingScans, Scan};
 use crate::values::owner::Owner;
 use crate::values::quota::Quota;
-use crate::values::request::{Rank, Request, Status, shape};
+use crate::values::request::{OrderKey, Request, Status, shape};
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum QueueRecord {
@@ -23,7 +23,7 @@ pub enum QueueRecord {
     },
     Request(Arc<Request>),
     /// A pending scan with its cursor.
-    Scan(Scan, Rank),
+    Scan(Scan, OrderKey),
 }
 
 impl State {
@@ -71,7 +71,7 @@ impl Queue {
     fn restore(&mut self, request: Arc<Request>) -> Result<(), String> {
         let fail = |what: &str| Err(format!("the request of revision {}: {what}", request.arrived));
         let valid = check_claims(&request.claims, request.confirm_within)
-            .and_then(|()| check_terms(&request.claims, request.terms()));
+            .and_then(|()| check_options(&request.claims, request.options()));
         if let Err(invalid) = valid {
             return fail(&invalid.to_string());
         }
@@ -79,7 +79,7 @@ impl Queue {
             return fail("it is out of order");
         }
 
-        let shape = shape(&request.claims, request.terms());
+        let shape = shape(&request.claims, request.options());
         let is_untouched = *request == request.behind_head();
         if !is_untouched && self.head_of_line(shape, &request.owner).is_some() {
             return fail("it has a status or a turn, but is not the head of its line");

@@ -67,7 +67,7 @@ impl Free {
         }
 
         let free = |gpu: &Gpu| {
-            if worker.offers(gpu) {
+            if worker.is_schedulable(gpu) {
                 FreeGpu { bytes: gpu.free_bytes(), is_idle: gpu.is_idle() }
             } else {
                 FreeGpu::default()

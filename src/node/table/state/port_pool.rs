@@ -24,7 +24,7 @@ use bincode::{BorrowDecode, Encode};
 use imbl::{OrdMap, Vector};
 use strum::IntoStaticStr;
 
-use super::port_states::{Kept, Slot, Slots};
+use super::port_states::{Kept, PortState, PortStates};
 use crate::limits::CONTIGUOUS_WINDOWS_MAX;
 use crate::values::names::{COUNTER_MAX, InstanceName, Port, RangeName, Revision};
 
@@ -85,7 +85,7 @@ pub enum PortUnavailable {
 
 /// A named range and the state of its ports.
 ///
-/// `slots` has the state of every port that was used before. The other fields are derived from it
+/// `states` has the state of every port that was used before. The other fields are derived from it
 /// or speed up the search: the counts, the reasons of quarantines, and a bit map of free ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pool {
@@ -93,7 +93,7 @@ pub struct Pool {
     pub(crate) first: u16,
     pub(crate) last: u16,
     /// The state of the ports, without those that were never used.
-    slots: Slots,
+    states: PortStates,
     /// The number of held ports. `reserved` and `closing` count in the same way.
     held: u32,
     reserved: u32,
@@ -145,7 +145,7 @@ impl Pool {
             name,
             first,
             last,
-            slots: Slots::new(first),
+            states: PortStates::new(first),
             held: 0,
             reserved: 0,
             closing: 0,
@@ -157,7 +157,7 @@ impl Pool {
 
         for port in reserved {
             if pool.is_free(port.get()) {
-                pool.put(port.get(), Slot::Reserved);
+                pool.put(port.get(), PortState::Reserved);
             }
         }
         pool
@@ -180,10 +180,13 @@ impl Pool {
         }
         for (number, since) in old.closing() {
             if self.is_free(number) {
-                self.put(number, Slot::Closing(since, old.kept_for(number).cloned().map(Arc::new)));
+                self.put(
+                    number,
+                    PortState::Closing(since, old.kept_for(number).cloned().map(Arc::new)),
+                );
             }
         }
-        for (_, number) in old.slots.queue() {
+        for (_, number) in old.states.queue() {
             if self.is_unused(number) {
                 self.enqueue(number);
             }
@@ -196,7 +199,7 @@ impl Pool {
         let quarantined =
             quarantined.map(|(port, why)| (*port, PastPortState::Quarantined(why.clone())));
         let closing = self.closing().map(|(port, since)| (port, PastPortState::Closing(since)));
-        let freed = self.slots.queue().map(|(_, port)| (port, PastPortState::Freed));
+        let freed = self.states.queue().map(|(_, port)| (port, PastPortState::Freed));
         quarantined.chain(closing).chain(freed)
     }
 
@@ -282,17 +285,17 @@ impl Pool {
 
     /// The number of ports that are not free, or were used before.
     pub fn used_count(&self) -> u32 {
-        self.managed_count() - self.free_count() + self.slots.queue().len() as u32
+        self.managed_count() - self.free_count() + self.states.queue().len() as u32
     }
 
     /// An estimate of the memory for the state of the ports.
     pub(crate) fn data_bytes(&self) -> usize {
-        self.free_bits.len() * size_of::<u64>() + self.slots.data_bytes()
+        self.free_bits.len() * size_of::<u64>() + self.states.data_bytes()
     }
 
     /// The part of that memory which a later version does not share.
     pub(super) fn unshared_bytes(&self, later: &Pool) -> usize {
-        self.slots.unshared_bytes(&later.slots)
+        self.states.unshared_bytes(&later.states)
     }
 
     pub fn held_count(&self) -> u32 {
@@ -313,8 +316,8 @@ impl Pool {
 
     /// The closing ports, each with its [`Pool::closing_since`]. Costs nothing if there are none.
     pub fn closing(&self) -> impl Iterator<Item = (u16, Revision)> {
-        let closing = self.slots.iter().filter_map(|(port, slot)| match slot {
-            Slot::Closing(since, _) => Some((port, *since)),
+        let closing = self.states.iter().filter_map(|(port, state)| match state {
+            PortState::Closing(since, _) => Some((port, *since)),
             _ => None,
         });
         closing.take(self.closing as usize)
@@ -323,8 +326,8 @@ impl Pool {
     /// The revision at which a closing port was released, or at which it was seen closed if it is
     /// still kept. `None` if the port is not closing.
     pub fn closing_since(&self, number: u16) -> Option<Revision> {
-        match self.slots.get(number) {
-            Some(Slot::Closing(since, _)) => Some(*since),
+        match self.states.get(number) {
+            Some(PortState::Closing(since, _)) => Some(*since),
             _ => None,
         }
     }
@@ -335,8 +338,8 @@ impl Pool {
     }
 
     pub fn kept_for(&self, number: u16) -> Option<&Kept> {
-        match self.slots.get(number) {
-            Some(Slot::Closing(_, kept)) => kept.as_deref(),
+        match self.states.get(number) {
+            Some(PortState::Closing(_, kept)) => kept.as_deref(),
             _ => None,
         }
     }
@@ -361,21 +364,21 @@ impl Pool {
     /// The freed ports with their positions in the queue, starting with the one that has been free
     /// for the longest time.
     pub fn freed_order(&self) -> impl ExactSizeIterator<Item = (u64, u16)> + '_ {
-        self.slots.queue()
+        self.states.queue()
     }
 
     /// The held ports with their holders.
     pub fn holders(&self) -> impl Iterator<Item = (u16, &InstanceName)> {
-        let held = self.slots.iter().filter_map(|(port, slot)| match slot {
-            Slot::Held(holder) => Some((port, holder)),
+        let held = self.states.iter().filter_map(|(port, state)| match state {
+            PortState::Held(holder) => Some((port, holder)),
             _ => None,
         });
         held.take(self.held as usize)
     }
 
     pub fn holder(&self, number: u16) -> Option<&InstanceName> {
-        match self.slots.get(number) {
-            Some(Slot::Held(holder)) => Some(holder),
+        match self.states.get(number) {
+            Some(PortState::Held(holder)) => Some(holder),
             _ => None,
         }
     }
@@ -389,28 +392,30 @@ impl Pool {
 
     /// Whether the port is free and was never used.
     pub fn is_unused(&self, number: u16) -> bool {
-        self.is_free(number) && self.slots.get(number).is_none()
+        self.is_free(number) && self.states.get(number).is_none()
     }
 
     /// The reason why this port cannot be granted. `None` if it is free.
     pub fn taken(&self, number: u16) -> Option<PortUnavailable> {
-        match self.slots.get(number) {
-            Some(Slot::Held(holder)) => Some(PortUnavailable::Held(holder.clone())),
-            Some(Slot::Quarantined) => {
+        match self.states.get(number) {
+            Some(PortState::Held(holder)) => Some(PortUnavailable::Held(holder.clone())),
+            Some(PortState::Quarantined) => {
                 let why = self.quarantine_of(number).map(|quarantine| quarantine.reason.clone());
                 Some(PortUnavailable::Quarantined(why.unwrap_or_default()))
             }
-            Some(Slot::Reserved) => Some(PortUnavailable::Reserved),
-            Some(Slot::Closing(_, None)) => Some(PortUnavailable::Closing),
-            Some(Slot::Closing(_, Some(kept))) => Some(PortUnavailable::Kept(kept.name.clone())),
-            Some(Slot::Freed(_)) => None,
+            Some(PortState::Reserved) => Some(PortUnavailable::Reserved),
+            Some(PortState::Closing(_, None)) => Some(PortUnavailable::Closing),
+            Some(PortState::Closing(_, Some(kept))) => {
+                Some(PortUnavailable::Kept(kept.name.clone()))
+            }
+            Some(PortState::Freed(_)) => None,
             None => (!self.contains(number)).then(|| PortUnavailable::OutOf(self.name.clone())),
         }
     }
 
     /// Grants the next port, as described in the module documentation. `None` if no port is free.
     pub fn take_next(&mut self, holder: &InstanceName) -> Option<u16> {
-        let number = self.next_unused().or_else(|| self.slots.oldest())?;
+        let number = self.next_unused().or_else(|| self.states.oldest())?;
         self.take(number, holder);
         Some(number)
     }
@@ -420,7 +425,7 @@ impl Pool {
         if !self.is_free(number) {
             return false;
         }
-        self.put(number, Slot::Held(holder.clone()));
+        self.put(number, PortState::Held(holder.clone()));
         true
     }
 
@@ -460,14 +465,14 @@ impl Pool {
 
     /// Makes a port closing. `since` is the revision at which it was released.
     pub fn mark_closing(&mut self, number: u16, since: Revision) {
-        self.put(number, Slot::Closing(since, None));
+        self.put(number, PortState::Closing(since, None));
     }
 
     /// Keeps a closing port for its last holder. Returns false and changes nothing if the port is
     /// not closing.
     pub(super) fn keep(&mut self, number: u16, kept: Arc<Kept>) -> bool {
         let Some(since) = self.closing_since(number) else { return false };
-        self.put(number, Slot::Closing(since, Some(kept)));
+        self.put(number, PortState::Closing(since, Some(kept)));
         true
     }
 
@@ -478,7 +483,7 @@ impl Pool {
             return self.lift(number);
         };
         let kept = Arc::new(Kept { seen_closed: true, ..kept.clone() });
-        self.put(number, Slot::Closing(revision, Some(kept)));
+        self.put(number, PortState::Closing(revision, Some(kept)));
         true
     }
 
@@ -491,7 +496,10 @@ impl Pool {
     /// Frees a quarantined or closing port. It goes to the end of the queue of freed ports. Returns
     /// false if the port was in neither state.
     pub fn lift(&mut self, number: u16) -> bool {
-        let lifted = matches!(self.slots.get(number), Some(Slot::Quarantined | Slot::Closing(..)));
+        let lifted = matches!(
+            self.states.get(number),
+            Some(PortState::Quarantined | PortState::Closing(..))
+        );
         if lifted {
             self.enqueue(number);
         }
@@ -511,9 +519,9 @@ impl Pool {
     }
 
     /// Sets the state of a port. For a free port, use `free_at`.
-    fn put(&mut self, number: u16, slot: Slot) {
-        self.count(&slot, 1);
-        let previous = self.slots.put(number, slot);
+    fn put(&mut self, number: u16, state: PortState) {
+        self.count(&state, 1);
+        let previous = self.states.put(number, state);
         if self.uncount(number, previous) {
             self.toggle_free_bit(number);
         }
@@ -521,36 +529,36 @@ impl Pool {
 
     /// Frees a port and gives it this position in the queue of freed ports.
     fn free_at(&mut self, number: u16, at: u64) {
-        let previous = self.slots.free(number, at);
+        let previous = self.states.free(number, at);
         if !self.uncount(number, previous) {
             self.toggle_free_bit(number);
         }
     }
 
     /// Removes the previous state of a port from the counts. Returns whether the port was free.
-    fn uncount(&mut self, number: u16, previous: Option<Slot>) -> bool {
+    fn uncount(&mut self, number: u16, previous: Option<PortState>) -> bool {
         match previous {
-            None | Some(Slot::Freed(_)) => return true,
-            Some(Slot::Quarantined) => {
+            None | Some(PortState::Freed(_)) => return true,
+            Some(PortState::Quarantined) => {
                 self.quarantined.remove(&number);
             }
-            Some(slot) => self.count(&slot, -1),
+            Some(state) => self.count(&state, -1),
         }
         false
     }
 
     fn put_quarantine(&mut self, number: u16, quarantine: Arc<Quarantine>) {
-        self.put(number, Slot::Quarantined);
+        self.put(number, PortState::Quarantined);
         self.quarantined.insert(number, quarantine);
     }
 
     /// Adds `change` to the count of ports in this state, if there is one.
-    fn count(&mut self, slot: &Slot, change: i32) {
-        let count = match slot {
-            Slot::Held(_) => &mut self.held,
-            Slot::Reserved => &mut self.reserved,
-            Slot::Closing(..) => &mut self.closing,
-            Slot::Quarantined | Slot::Freed(_) => return,
+    fn count(&mut self, state: &PortState, change: i32) {
+        let count = match state {
+            PortState::Held(_) => &mut self.held,
+            PortState::Reserved => &mut self.reserved,
+            PortState::Closing(..) => &mut self.closing,
+            PortState::Quarantined | PortState::Freed(_) => return,
         };
         *count = count.wrapping_add_signed(change);
     }
@@ -588,8 +596,8 @@ impl Pool {
         let mut best: Option<(u64, u16)> = None;
         for first in windows {
             let youngest = (first..=first + (count - 1) as u16)
-                .map(|number| match self.slots.get(number) {
-                    Some(Slot::Freed(links)) => links.position,
+                .map(|number| match self.states.get(number) {
+                    Some(PortState::Freed(links)) => links.position,
                     _ => 0,
                 })
                 .max()
@@ -643,15 +651,17 @@ impl Pool {
 
         let mut counted = Pool { held: 0, reserved: 0, closing: 0, ..self.clone() };
         let mut quarantined = 0;
-        for (number, slot) in self.slots.iter() {
-            counted.count(slot, 1);
+        for (number, state) in self.states.iter() {
+            counted.count(state, 1);
             if !self.contains(number) {
                 return fail("a port outside the range".into());
             }
-            if self.is_free(number) != matches!(slot, Slot::Freed(_)) {
-                return fail(format!("port {number} is {slot:?}, but its free bit does not match"));
+            if self.is_free(number) != matches!(state, PortState::Freed(_)) {
+                return fail(format!(
+                    "port {number} is {state:?}, but its free bit does not match"
+                ));
             }
-            if *slot == Slot::Quarantined {
+            if *state == PortState::Quarantined {
                 quarantined += 1;
                 if !self.quarantined.contains_key(&number) {
                     return fail(format!("port {number} is quarantined without a reason"));
@@ -662,7 +672,7 @@ impl Pool {
         if quarantined != self.quarantined.len() {
             return fail("a port has a reason for a quarantine, but is not quarantined".into());
         }
-        self.slots.check().or_else(fail)?;
+        self.states.check().or_else(fail)?;
 
         let counts = |pool: &Pool| [pool.held, pool.reserved, pool.closing];
         if counts(&counted) != counts(self) {
@@ -673,7 +683,7 @@ impl Pool {
             ));
         }
 
-        for number in (self.first..=self.last).filter(|number| self.slots.get(*number).is_none()) {
+        for number in (self.first..=self.last).filter(|number| self.states.get(*number).is_none()) {
             if !self.is_free(number) {
                 return fail(format!("port {number} was never used, but is not free"));
             }
@@ -685,7 +695,7 @@ impl Pool {
         if !(u32::from(self.first)..=u32::from(self.last) + 1).contains(&self.cursor) {
             return fail(format!("the cursor {} is outside the range", self.cursor));
         }
-        if self.slots.newest().is_some_and(|at| at >= self.next_freed) {
+        if self.states.newest().is_some_and(|at| at >= self.next_freed) {
             return fail("a position in the queue of freed ports is above its counter".into());
         }
         if self.next_freed > COUNTER_MAX {

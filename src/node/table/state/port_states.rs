@@ -1,11 +1,11 @@
 //! The state of each port of a range, and the queue of freed ports.
 //!
-//! [`Slots`] is an array with one slot for each port. A port that was never used has no slot yet.
-//! The queue of freed ports is a doubly linked list whose links are stored in the slots themselves.
-//! So to free a port, or to take it out of the middle of the queue, touches only its own slot and
-//! those of its neighbours.
+//! [`PortStates`] is an array with one entry for each port. A port that was never used has no entry
+//! yet. The queue of freed ports is a doubly linked list whose links are stored in the entries
+//! themselves. So to free a port, or to take it out of the middle of the queue, touches only its
+//! own entry and those of its neighbours.
 //!
-//! The array is divided into blocks of 32 slots. A block is allocated when one of its ports is
+//! The array is divided into blocks of 32 entries. A block is allocated when one of its ports is
 //! first used. Clones of the table share the blocks, and a change copies only the block that it
 //! touches.
 
@@ -17,12 +17,12 @@ use imbl::Vector;
 use crate::values::names::{InstanceName, Revision};
 use crate::values::owner::Owner;
 
-/// Slots in a block. A change copies a whole block if a clone shares it.
+/// The number of ports in a block. A change copies a whole block if a clone shares it.
 const BLOCK: usize = 32;
 
 /// The state of a port that was used before.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Slot {
+pub(crate) enum PortState {
     /// An allocation holds the port.
     Held(InstanceName),
     /// The port is free again and is in the queue of freed ports.
@@ -56,11 +56,11 @@ pub(crate) struct Links {
     next: Option<u16>,
 }
 
-/// The slots of a range and the queue of freed ports. A clone is O(1) and does not change with the
-/// original.
+/// The entries of a range and the queue of freed ports. A clone is O(1) and does not change with
+/// the original.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Slots {
-    /// The port of the first slot.
+pub(super) struct PortStates {
+    /// The port of the first entry.
     first: u16,
     /// The blocks up to the highest port that was used. `None` if no port of a block was used.
     blocks: Vector<Option<Arc<Block>>>,
@@ -72,21 +72,21 @@ pub(super) struct Slots {
     freed: u32,
 }
 
-type Block = [Option<Slot>; BLOCK];
+type Block = [Option<PortState>; BLOCK];
 
 /// The block and the index within it of the port at this offset from the first one.
 fn locate(offset: u16) -> (usize, usize) {
     (usize::from(offset) / BLOCK, usize::from(offset) % BLOCK)
 }
 
-impl Slots {
-    /// The slots of a range that starts with the port `first` and was never used.
+impl PortStates {
+    /// The entries of a range that starts with the port `first` and was never used.
     pub fn new(first: u16) -> Self {
-        Slots { first, blocks: Vector::new(), oldest: None, newest: None, freed: 0 }
+        PortStates { first, blocks: Vector::new(), oldest: None, newest: None, freed: 0 }
     }
 
     /// The state of a port. `None` if it was never used.
-    pub fn get(&self, number: u16) -> Option<&Slot> {
+    pub fn get(&self, number: u16) -> Option<&PortState> {
         let (block, at) = locate(number.checked_sub(self.first)?);
         self.blocks.get(block)?.as_ref()?[at].as_ref()
     }
@@ -97,27 +97,27 @@ impl Slots {
     }
 
     /// The memory for the blocks that a later version has replaced.
-    pub fn unshared_bytes(&self, later: &Slots) -> usize {
+    pub fn unshared_bytes(&self, later: &PortStates) -> usize {
         let address = |block: &Option<Arc<Block>>| block.as_ref().map(Arc::as_ptr);
         let pairs = self.blocks.iter().zip(&later.blocks);
         pairs.filter(|(old, new)| address(old) != address(new)).count() * size_of::<Block>()
     }
 
     /// The ports that were used, in ascending order.
-    pub fn iter(&self) -> impl Iterator<Item = (u16, &Slot)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u16, &PortState)> {
         let first = usize::from(self.first);
-        self.blocks.iter().enumerate().flat_map(move |(block, slots)| {
-            let slots = slots.iter().flat_map(|slots| slots.iter()).enumerate();
-            let used = slots.filter_map(|(at, slot)| Some((at, slot.as_ref()?)));
-            used.map(move |(at, slot)| ((first + block * BLOCK + at) as u16, slot))
+        self.blocks.iter().enumerate().flat_map(move |(block, states)| {
+            let states = states.iter().flat_map(|states| states.iter()).enumerate();
+            let used = states.filter_map(|(at, state)| Some((at, state.as_ref()?)));
+            used.map(move |(at, state)| ((first + block * BLOCK + at) as u16, state))
         })
     }
 
     /// Sets the state of a port and returns the previous one. A port that was free leaves the
     /// queue.
-    pub fn put(&mut self, number: u16, slot: Slot) -> Option<Slot> {
-        let previous = self.slot_mut(number).replace(slot);
-        if let Some(Slot::Freed(links)) = previous {
+    pub fn put(&mut self, number: u16, state: PortState) -> Option<PortState> {
+        let previous = self.entry_mut(number).replace(state);
+        if let Some(PortState::Freed(links)) = previous {
             self.unlink(links);
         }
         previous
@@ -125,13 +125,13 @@ impl Slots {
 
     /// Appends a port to the queue and returns its previous state. The port must not be free, and
     /// `position` must be higher than all positions in the queue.
-    pub fn free(&mut self, number: u16, position: u64) -> Option<Slot> {
+    pub fn free(&mut self, number: u16, position: u64) -> Option<PortState> {
         let previous = self.newest.replace(number);
         *self.next_link(previous) = Some(number);
         self.freed += 1;
         let links = Links { position, previous, next: None };
-        let state = self.slot_mut(number).replace(Slot::Freed(links));
-        debug_assert!(!matches!(state, Some(Slot::Freed(_))), "port {number} is already free");
+        let state = self.entry_mut(number).replace(PortState::Freed(links));
+        debug_assert!(!matches!(state, Some(PortState::Freed(_))), "port {number} is already free");
         state
     }
 
@@ -159,13 +159,13 @@ impl Slots {
 
     fn links(&self, number: u16) -> &Links {
         match self.get(number) {
-            Some(Slot::Freed(links)) => links,
+            Some(PortState::Freed(links)) => links,
             other => unreachable!("port {number} is in the queue, but its state is {other:?}"),
         }
     }
 
-    /// The slot of a port. Creates its block if necessary.
-    fn slot_mut(&mut self, number: u16) -> &mut Option<Slot> {
+    /// The entry of a port. Creates its block if necessary.
+    fn entry_mut(&mut self, number: u16) -> &mut Option<PortState> {
         let (block, at) = locate(number - self.first);
         while self.blocks.len() <= block {
             self.blocks.push_back(None);
@@ -198,8 +198,8 @@ impl Slots {
     }
 
     fn links_mut(&mut self, number: u16) -> &mut Links {
-        match self.slot_mut(number) {
-            Some(Slot::Freed(links)) => links,
+        match self.entry_mut(number) {
+            Some(PortState::Freed(links)) => links,
             other => unreachable!("port {number} is in the queue, but its state is {other:?}"),
         }
     }
@@ -211,7 +211,7 @@ impl Slots {
         let mut next = self.oldest;
         for _ in 0..self.freed {
             let links = match next.map(|number| (number, self.get(number))) {
-                Some((number, Some(Slot::Freed(links)))) if links.previous == previous => {
+                Some((number, Some(PortState::Freed(links)))) if links.previous == previous => {
                     previous = Some(number);
                     links
                 }
@@ -229,7 +229,7 @@ impl Slots {
             return Err("the queue of freed ports is longer than its length, or has no end".into());
         }
 
-        let queued = self.iter().filter(|(_, slot)| matches!(slot, Slot::Freed(_))).count();
+        let queued = self.iter().filter(|(_, state)| matches!(state, PortState::Freed(_))).count();
         if queued != self.freed as usize {
             return Err(format!("{queued} ports are free again, {} are in the queue", self.freed));
         }
@@ -243,14 +243,15 @@ mod tests {
 
     #[test]
     fn removed_port_is_unlinked_from_the_queue() {
-        let mut slots = Slots::new(1);
+        let mut states = PortStates::new(1);
         let numbers = [40_000, 7, 65_535, 40_001, 1];
         for (at, number) in (1..).zip(numbers) {
-            assert_eq!(slots.free(number, at), None);
+            assert_eq!(states.free(number, at), None);
         }
-        let order = |slots: &Slots| slots.queue().map(|(_, number)| number).collect::<Vec<_>>();
-        assert_eq!(order(&slots), numbers);
-        let clone = slots.clone();
+        let order =
+            |states: &PortStates| states.queue().map(|(_, number)| number).collect::<Vec<_>>();
+        assert_eq!(order(&states), numbers);
+        let clone = states.clone();
         for (number, left) in [
             (65_535, &[40_000, 7, 40_001, 1][..]),
             (40_000, &[7, 40_001, 1]),
@@ -258,14 +259,14 @@ mod tests {
             (7, &[40_001]),
             (40_001, &[]),
         ] {
-            assert!(matches!(slots.put(number, Slot::Reserved), Some(Slot::Freed(_))));
-            slots.check().unwrap();
-            assert_eq!(order(&slots), left);
-            assert_eq!(slots.oldest(), left.first().copied());
+            assert!(matches!(states.put(number, PortState::Reserved), Some(PortState::Freed(_))));
+            states.check().unwrap();
+            assert_eq!(order(&states), left);
+            assert_eq!(states.oldest(), left.first().copied());
         }
-        assert_eq!(slots.free(7, 9), Some(Slot::Reserved));
-        assert_eq!(slots.queue().collect::<Vec<_>>(), [(9, 7)]);
-        assert_eq!(slots.iter().map(|(number, _)| number).collect::<Vec<_>>(), {
+        assert_eq!(states.free(7, 9), Some(PortState::Reserved));
+        assert_eq!(states.queue().collect::<Vec<_>>(), [(9, 7)]);
+        assert_eq!(states.iter().map(|(number, _)| number).collect::<Vec<_>>(), {
             let mut sorted = numbers;
             sorted.sort();
             sorted

@@ -20,7 +20,7 @@ use crate::values::names::Millis;
 use crate::values::owner::Owner;
 use crate::values::place::Place;
 use crate::values::quota::{Excess, Limit, Quota, Usage};
-use crate::values::request::Rank;
+use crate::values::request::OrderKey;
 use crate::values::worker_spec::GpuShare;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -96,24 +96,29 @@ impl State {
         Limit::ALL.iter().any(|limit| quota.of(*limit).is_some())
     }
 
-    /// The reason why the quota does not allow claims with this rank now. If several limits are
-    /// exceeded, one that the claims exceed on their own is reported, because waiting cannot help
-    /// then.
+    /// The reason why the quota does not allow claims with this order key now. If several limits
+    /// are exceeded, one that the claims exceed on their own is reported, because waiting cannot
+    /// help then.
     pub(crate) fn excess(
         &self,
         owner: &Owner,
         claims: &[Arc<Claim>],
-        rank: Rank,
+        order_key: OrderKey,
     ) -> Option<Excess> {
-        if rank.preemptible || !self.is_limited(owner) {
+        if order_key.preemptible || !self.is_limited(owner) {
             return None;
         }
-        self.excesses(owner, claims, rank)
+        self.excesses(owner, claims, order_key)
             .into_iter()
             .min_by_key(|excess| !excess.is_beyond_quota())
     }
 
-    pub(crate) fn excesses(&self, owner: &Owner, claims: &[Arc<Claim>], rank: Rank) -> Vec<Excess> {
+    pub(crate) fn excesses(
+        &self,
+        owner: &Owner,
+        claims: &[Arc<Claim>],
+        order_key: OrderKey,
+    ) -> Vec<Excess> {
         let quota = self.quota_of(owner);
         let usage = self.usage_of(owner);
 
@@ -121,8 +126,8 @@ impl State {
         let queue = &self.queue;
         let over_quota = Limit::ALL.map(|limit| queue.over_quota.first(&(owner.clone(), limit)));
         let reserved = queue.reserved_by.values(owner.clone());
-        let ahead = over_quota.into_iter().flatten().filter(|head| *head < rank);
-        let ahead = ahead.chain(reserved.take_while(|head| *head < rank));
+        let ahead = over_quota.into_iter().flatten().filter(|head| *head < order_key);
+        let ahead = ahead.chain(reserved.take_while(|head| *head < order_key));
         let ahead = ahead.map(|head| queue.get(head.arrived)).collect_vec();
 
         let excesses = Limit::ALL.into_iter().filter_map(|limit| {

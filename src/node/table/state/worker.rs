@@ -112,7 +112,8 @@ impl Gpu {
         self.holders.iter().map(|(name, share)| (name, *share))
     }
 
-    /// Whether this share is free. A quarantine is not considered here (see [`Worker::offers`]).
+    /// Whether this share is free. A quarantine is not considered here (see
+    /// [`Worker::is_schedulable`]).
     pub fn fits(&self, share: GpuShare) -> bool {
         match share {
             GpuShare::Exclusive => self.is_idle(),
@@ -450,7 +451,7 @@ impl Worker {
     }
 
     /// Whether a GPU of this worker may be granted to new allocations, which a quarantine prevents.
-    pub fn offers(&self, gpu: &Gpu) -> bool {
+    pub fn is_schedulable(&self, gpu: &Gpu) -> bool {
         !self.quarantined_gpus.contains_key(&gpu.index)
     }
 
@@ -460,22 +461,22 @@ impl Worker {
 
     /// Whether any part of a GPU of this worker can be granted.
     pub(crate) fn has_room_on(&self, gpu: &Gpu) -> bool {
-        (gpu.is_idle() || gpu.free_bytes() > 0) && self.offers(gpu)
+        (gpu.is_idle() || gpu.free_bytes() > 0) && self.is_schedulable(gpu)
     }
 
-    fn offered_gpus(&self) -> impl Iterator<Item = &Gpu> {
-        self.gpus.iter().filter(|gpu| self.offers(gpu))
+    fn schedulable_gpus(&self) -> impl Iterator<Item = &Gpu> {
+        self.gpus.iter().filter(|gpu| self.is_schedulable(gpu))
     }
 
     /// The free memory of the GPU that has the most. No request for a share of one GPU can get
     /// more.
     pub fn most_free_gpu_bytes(&self) -> u64 {
-        self.offered_gpus().map(Gpu::free_bytes).max().unwrap_or(0)
+        self.schedulable_gpus().map(Gpu::free_bytes).max().unwrap_or(0)
     }
 
     /// The number of GPUs without a holder.
     pub fn idle_gpus(&self) -> u64 {
-        self.offered_gpus().filter(|gpu| gpu.is_idle()).count() as u64
+        self.schedulable_gpus().filter(|gpu| gpu.is_idle()).count() as u64
     }
 }
 

@@ -258,13 +258,13 @@ pub fn allocate_knowing(known: u64, claims: &[Claim]) -> Command {
         claims,
         confirm_within: CONFIRM_WITHIN,
         known: Revision(known),
-        terms: Terms::default(),
+        options: RequestOptions::default(),
     }
 }
 
-pub fn submit(claims: &[Claim], terms: Terms) -> Command {
+pub fn submit(claims: &[Claim], options: RequestOptions) -> Command {
     let claims = claims.iter().cloned().map(Into::into).collect();
-    Command::Allocate { claims, confirm_within: CONFIRM_WITHIN, known: Revision(0), terms }
+    Command::Allocate { claims, confirm_within: CONFIRM_WITHIN, known: Revision(0), options }
 }
 
 /// Advances the clock of this table.
@@ -272,7 +272,7 @@ pub fn tick(state: &State, elapsed_ms: u64) -> Command {
     Command::Tick { from: state.clock().now, elapsed: Millis(elapsed_ms), under: LEADER }
 }
 
-pub fn update_terms(
+pub fn update_options(
     name: &str,
     token: Token,
     time: Option<Millis>,
@@ -290,9 +290,9 @@ pub fn stop_idle(request: &str, idle: &[&Allocation]) -> Command {
     Command::StopIdle { request: instance(request), idle, under: LEADER }
 }
 
-/// Terms with priority 0 that wait on a lease.
-pub fn waiting(lease: LeaseId) -> Terms {
-    Terms { wait: Some(lease), ..Terms::default() }
+/// Options with priority 0 that wait on a lease.
+pub fn waiting(lease: LeaseId) -> RequestOptions {
+    RequestOptions { wait: Some(lease), ..RequestOptions::default() }
 }
 
 pub fn cancel(claims: &[Claim]) -> Command {

@@ -241,14 +241,14 @@ impl Step<'_> {
     /// Promises 2 and 6: a grant takes nothing that an earlier head has reserved, unless it is
     /// lent.
     fn respects_reservations(&self, held: &Allocation) -> Checked {
-        let new = |terms: Terms, claims: &[Arc<Claim>]| {
-            let standing = standing_of_new(self.before, &held.owner, claims, terms.preemptible);
+        let new = |options: RequestOptions, claims: &[Arc<Claim>]| {
+            let standing = standing_of_new(self.before, &held.owner, claims, options.preemptible);
             let now = self.after.revision;
-            (terms, (terms.preemptible, Reverse(terms.priority), standing, now, now))
+            (options, (options.preemptible, Reverse(options.priority), standing, now, now))
         };
-        let (terms, taker) = match (self.before.request(held.name()), self.command) {
-            (Some(request), _) => (request.terms(), order(request)),
-            (None, Command::Allocate { terms, claims, .. }) => new(*terms, claims),
+        let (options, taker) = match (self.before.request(held.name()), self.command) {
+            (Some(request), _) => (request.options(), order(request)),
+            (None, Command::Allocate { options, claims, .. }) => new(*options, claims),
             (None, command) => return Err(format!("{command:?} grants {}", held.name())),
         };
         let worker = self.after.worker(&held.worker).ok_or("a grant has no worker")?;
@@ -258,13 +258,13 @@ impl Step<'_> {
             let ends_later = |other: &Arc<Allocation>| {
                 let remaining = self.before.remaining(other).map_or(15 * MINUTE_MS, |time| time.0);
                 let window = remaining.min(horizon_ms(self.before, head));
-                !other.grant.backfilled && terms.time.is_some_and(|time| time.0 <= window)
+                !other.grant.backfilled && options.time.is_some_and(|time| time.0 <= window)
             };
             let is_old = |other: &Arc<Allocation>| is_old(self.before, head, other, 0);
             !has_victims(head)
-                && (terms.preemptible
+                && (options.preemptible
                     || holders().any(ends_later)
-                    || terms.priority == head.priority && holders().any(is_old))
+                    || options.priority == head.priority && holders().any(is_old))
         };
 
         for head in self.before.requests().filter(|head| order(head) < taker && !is_lent(head)) {
@@ -682,11 +682,11 @@ fn fits(mut table: State, claims: &[Arc<Claim>]) -> bool {
     apply(&mut table, &ORIGIN, &Command::allocate(claims.to_vec(), Millis(1000))).0.outcome.is_ok()
 }
 
-/// Whether a head fits with its own terms. They matter, because a preemptible claim gets no kept
+/// Whether a head fits with its own options. They matter, because a preemptible claim gets no kept
 /// ports.
 fn head_fits(state: &State, head: &Request) -> bool {
-    let terms = crate::Terms { preemptible: head.preemptible, ..Default::default() };
+    let options = crate::RequestOptions { preemptible: head.preemptible, ..Default::default() };
     let claims = Vec::from_iter(head.claims.iter().map(|claim| Claim::clone(claim)));
-    let trial = crate::make::submit(&claims, terms);
+    let trial = crate::make::submit(&claims, options);
     apply(&mut available_to(state, head), &ORIGIN, &trial).0.outcome.is_ok()
 }

@@ -20,8 +20,8 @@ fn run(state: &mut State, origin: &Origin, command: Command) -> Result<Outcome, 
     outcome
 }
 
-/// Grants a lease, and returns the terms to wait on it.
-fn waiting_terms(state: &mut State, origin: &Origin) -> Terms {
+/// Grants a lease, and returns the options to wait on it.
+fn waiting_options(state: &mut State, origin: &Origin) -> RequestOptions {
     waiting(LeaseId(apply(state, origin, &grant_lease(10_000)).0.revision.0))
 }
 
@@ -65,8 +65,8 @@ fn only_ordinary_users_have_a_limit_of_leases() {
 fn preemptible_allocations_and_waiting_claims_count_together() {
     let (mut t, ann) = (Table::with_ports(41_989), origin_of("unix:ann"));
     t.apply_from(&ann, grant_lease(1000)).unwrap();
-    let terms = Terms { preemptible: true, ..waiting(LeaseId(2)) };
-    let request = |i| submit(&[claim(&format!("a{i}"), "w").count(1)], terms);
+    let options = RequestOptions { preemptible: true, ..waiting(LeaseId(2)) };
+    let request = |i| submit(&[claim(&format!("a{i}"), "w").count(1)], options);
     assert_eq!(accepted(&mut t.state, &ann, request), ACCOUNT_CLAIMS_MAX);
     assert_eq!(t.state.queue_len(), 10);
     assert!(apply(&mut t.state, &ann, &request(0)).0.outcome.is_ok(), "a retry adds nothing");
@@ -96,9 +96,9 @@ fn cordoned() -> State {
     t.state
 }
 
-/// Returns terms that give a request another shape for each number.
-fn distinct(terms: Terms, number: usize) -> Terms {
-    Terms { time: Some(Millis(86_400_000 + number as u64)), ..terms }
+/// Returns options that give a request another shape for each number.
+fn distinct(options: RequestOptions, number: usize) -> RequestOptions {
+    RequestOptions { time: Some(Millis(86_400_000 + number as u64)), ..options }
 }
 
 #[test]
@@ -110,16 +110,16 @@ fn claims_and_ports_of_distinct_shapes_are_limited() {
         ("fleet", 1, 256, LINES_MAX),
     ] {
         let (mut state, origin) = (cordoned(), origin_of(caller));
-        let terms = waiting_terms(&mut state, &origin);
+        let options = waiting_options(&mut state, &origin);
         let gang = |i: usize| -> Vec<_> {
             (0..size).map(|member| claim(&format!("g{i}-{member}"), "w").count(ports)).collect()
         };
-        assert_eq!(accepted(&mut state, &origin, |i| submit(&gang(i), distinct(terms, i))), most);
+        assert_eq!(accepted(&mut state, &origin, |i| submit(&gang(i), distinct(options, i))), most);
         state = rebuilt(&state).unwrap();
 
         // An equal request adds no shape. The shape counts until its last request has left.
-        run(&mut state, &origin, submit(&gang(1000), distinct(terms, 0))).unwrap();
-        let further = submit(&gang(1001), terms);
+        run(&mut state, &origin, submit(&gang(1000), distinct(options, 0))).unwrap();
+        let further = submit(&gang(1001), options);
         for leaving in [0, 1000] {
             let outcome = run(&mut state, &origin, further.clone());
             assert!(matches!(outcome, Err(Refusal::OwnerAtLimit { .. })));
@@ -132,13 +132,13 @@ fn claims_and_ports_of_distinct_shapes_are_limited() {
 #[test]
 fn update_at_the_cap_can_replace_a_shape_but_not_add_one() {
     let (mut state, ann) = (cordoned(), origin_of("unix:ann"));
-    let terms = waiting_terms(&mut state, &ann);
-    let job = |name: &str, shape| submit(&[claim(name, "w").count(1)], distinct(terms, shape));
+    let options = waiting_options(&mut state, &ann);
+    let job = |name: &str, shape| submit(&[claim(name, "w").count(1)], distinct(options, shape));
     accepted(&mut state, &ann, |i| job(&format!("j{i}"), i));
     run(&mut state, &ann, job("twin", 0)).unwrap();
     let mut lower = |name| {
         let token = state.request(&instance(name)).unwrap().token();
-        run(&mut state, &ann, update_terms(name, token, None, Some(-1)))
+        run(&mut state, &ann, update_options(name, token, None, Some(-1)))
     };
     assert!(matches!(lower("twin"), Err(Refusal::OwnerAtLimit { .. })));
     lower("j1").unwrap();
@@ -186,7 +186,7 @@ fn adoptions_stay_within_the_quota_except_after_a_restore() {
     t.apply_from(&ann, allocate(&adoption("same-gpu", 0))).unwrap();
     let second = allocate(&adoption("second", 1));
     assert!(matches!(t.apply_from(&ann, second.clone()), Err(Refusal::OverQuota(_))));
-    let preemptible = Terms { preemptible: true, ..Terms::default() };
+    let preemptible = RequestOptions { preemptible: true, ..RequestOptions::default() };
     t.apply_from(&ann, submit(&adoption("preemptible", 2), preemptible)).unwrap();
     t.state = t.state.restored(Millis(0));
     t.apply_from(&ann, second).unwrap();
@@ -195,7 +195,8 @@ fn adoptions_stay_within_the_quota_except_after_a_restore() {
 #[test]
 fn holder_cannot_change_a_preempted_allocation_after_its_grace() {
     let (mut t, ann) = (Table::with_ports(40_000), origin_of("unix:ann"));
-    let (lease, preemptible) = (t.lease(), Terms { preemptible: true, ..Terms::default() });
+    let (lease, preemptible) =
+        (t.lease(), RequestOptions { preemptible: true, ..RequestOptions::default() });
     t.apply_from(&ann, submit(&[claim("hog", "w").count(1)], preemptible)).unwrap();
     let token = Token(t.state.revision.0);
     t.ok(submit(&[claim("next", "w").count(1)], waiting(lease)));
@@ -225,11 +226,11 @@ fn small_shares_are_limited() {
 
 /// A table in which a scheduler holds the ports from 1 to `holders`, each in a preemptible
 /// allocation of its own.
-fn with_holders(holders: u16) -> (State, Terms) {
+fn with_holders(holders: u16) -> (State, RequestOptions) {
     let mut state = State::default();
     apply(&mut state, &ORIGIN, &register("w", spec(&[("s", 1, 4000)], &[24])));
     let lease = LeaseId(apply(&mut state, &ORIGIN, &grant_lease(10_000)).0.revision.0);
-    let preemptible = Terms { preemptible: true, ..Terms::default() };
+    let preemptible = RequestOptions { preemptible: true, ..RequestOptions::default() };
     for port in 1..=holders {
         let held = submit(&[claim(&format!("held{port}"), "w").specific(port)], preemptible);
         apply(&mut state, &origin_of("fleet"), &held).0.outcome.unwrap();
@@ -240,8 +241,8 @@ fn with_holders(holders: u16) -> (State, Terms) {
 #[test]
 fn preemption_among_thousands_of_holders_stops_only_those_in_the_way() {
     // The range is nearly full, so the search must consider all holders.
-    let (mut state, terms) = with_holders(3999);
-    let request = submit(&[claim("next", "w").specific(2990).count(1)], terms);
+    let (mut state, options) = with_holders(3999);
+    let request = submit(&[claim("next", "w").specific(2990).count(1)], options);
     apply(&mut state, &ORIGIN, &request).0.outcome.unwrap();
     settle(&mut state, &ORIGIN);
     let stopped: Vec<_> = state.leaving().map(|held| held.name().as_str()).collect();
@@ -278,11 +279,11 @@ fn flooded_with(allocations: usize, gang: fn(u16) -> Vec<Claim>) -> State {
     run(&mut state, &bob, allocate(&[blocker])).unwrap();
     for i in 1..allocations {
         let held = claim(&format!("held{i}"), "w").count(1).gpus(gpu(0, GpuShare::MemoryBytes(1)));
-        let preemptible = Terms { preemptible: true, ..Terms::default() };
+        let preemptible = RequestOptions { preemptible: true, ..RequestOptions::default() };
         run(&mut state, &bob, submit(&[held], preemptible)).unwrap();
     }
-    let terms = waiting_terms(&mut state, &bob);
-    accepted(&mut state, &bob, |i| submit(&gang(i as u16 + 1), distinct(terms, i)));
+    let options = waiting_options(&mut state, &bob);
+    accepted(&mut state, &bob, |i| submit(&gang(i as u16 + 1), distinct(options, i)));
     assert_eq!(state.queue.claim_count(), ACCOUNT_SHAPES_MAX);
     state
 }
@@ -339,8 +340,8 @@ fn largest_gangs_are_cheap() {
 /// Checks that the queue serves ann's later request although bob keeps trying to restart its scan.
 /// Returns the work until then.
 fn work_until_ann_is_served(mut state: State) -> u64 {
-    let terms = waiting_terms(&mut state, &origin_of("unix:ann"));
-    let later = submit(&[claim("run", "w").count(1)], Terms { priority: -1, ..terms });
+    let options = waiting_options(&mut state, &origin_of("unix:ann"));
+    let later = submit(&[claim("run", "w").count(1)], RequestOptions { priority: -1, ..options });
     let mut total = 0;
     for _ in 0..ACCOUNT_SHAPES_MAX {
         let mut commands = restarts(&state);
@@ -390,9 +391,13 @@ fn heads_with_all_holders_in_their_way_do_not_starve_others() {
 #[test]
 fn long_scan_of_one_account_does_not_refuse_another_that_waits() {
     let mut state = flooded(|number| vec![blocked(number).gpus(gpu(0, GpuShare::Exclusive))]);
-    let terms = waiting_terms(&mut state, &origin_of("unix:ann"));
-    let request =
-        |name| ("unix:ann", submit(&[claim(name, "w").count(1)], Terms { priority: -1, ..terms }));
+    let options = waiting_options(&mut state, &origin_of("unix:ann"));
+    let request = |name| {
+        (
+            "unix:ann",
+            submit(&[claim(name, "w").count(1)], RequestOptions { priority: -1, ..options }),
+        )
+    };
     let mut commands = restarts(&state);
     commands.extend([request("first"), request("second")]);
     let (mut outcomes, _) = apply_entry(&mut state, &commands);
@@ -419,10 +424,10 @@ fn holders_of_others_do_not_keep_a_head_from_reserving() {
 
 #[test]
 fn large_gang_can_preempt_among_thousands_of_holders() {
-    let (mut state, terms) = with_holders(4000 - 64);
+    let (mut state, options) = with_holders(4000 - 64);
     let gang: Vec<_> =
         (1..=64).map(|port| claim(&format!("g{port}"), "w").specific(port).count(1)).collect();
-    apply(&mut state, &ORIGIN, &submit(&gang, terms)).0.outcome.unwrap();
+    apply(&mut state, &ORIGIN, &submit(&gang, options)).0.outcome.unwrap();
     settle(&mut state, &ORIGIN);
     assert_eq!(state.leaving().count(), 64);
 }
@@ -430,10 +435,10 @@ fn large_gang_can_preempt_among_thousands_of_holders() {
 #[test]
 fn account_that_has_used_its_share_of_an_entry_must_retry_every_command() {
     for (caller, is_limited) in [("unix:bob", true), ("fleet", false)] {
-        let ((mut state, terms), origin) = (with_holders(0), origin_of(caller));
+        let ((mut state, options), origin) = (with_holders(0), origin_of(caller));
         let held = allocate(&[claim("held", "w").specific(1)]);
         let token = Token(apply(&mut state, &origin, &held).0.revision.0);
-        apply(&mut state, &ORIGIN, &submit(&[claim("head", "w").specific(1).count(1000)], terms));
+        apply(&mut state, &ORIGIN, &submit(&[claim("head", "w").specific(1).count(1000)], options));
         settle(&mut state, &ORIGIN);
         // Each report withholds all reserved ports, and then keeps its port.
         let (mut entry, report) = (EntryBudget::default(), replace("held", token, 0, 1));

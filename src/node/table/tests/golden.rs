@@ -301,12 +301,12 @@ fn queue() -> Vec<Command> {
         grant_lease(10_000),
         register("q1", WorkerSpec { labels, ..machine(&[(4, "H100", 80)]) }),
         submit(&job("qa", 1), wait),
-        submit(&job("qb", 2), Terms { preemptible: true, ..wait }),
+        submit(&job("qb", 2), RequestOptions { preemptible: true, ..wait }),
         submit(&job("qc", 4), wait),
         submit(&job("qd", 1), wait),
         allocate(&job("qe", 1)),
         submit(&job("qf", 5), wait),
-        submit(&job("qg", 2), Terms { priority: 1, ..wait }),
+        submit(&job("qg", 2), RequestOptions { priority: 1, ..wait }),
         mark_overdue("qb", Token(LEASE + 3)),
         force_now("qb", "stuck"),
         cancel(&job("qc", 4)),
@@ -378,7 +378,10 @@ fn time() -> Vec<Command> {
     const LEASE: u64 = 117;
     let job = |name: &str, gpus, minutes: Option<u64>| {
         let time = minutes.map(|minutes| Millis(minutes * 60_000));
-        submit(&[claim(name, "t1").gpus_alone(gpus)], Terms { time, ..waiting(LeaseId(LEASE)) })
+        submit(
+            &[claim(name, "t1").gpus_alone(gpus)],
+            RequestOptions { time, ..waiting(LeaseId(LEASE)) },
+        )
     };
     let tick = |from, elapsed| Command::Tick {
         from: Millis(from),
@@ -392,7 +395,7 @@ fn time() -> Vec<Command> {
         job("ta", 1, None),
         job("tb", 2, None),
         job("tc", 1, Some(20)),
-        update_terms("tc", Token(LEASE + 5), Some(Millis(600_000)), None),
+        update_options("tc", Token(LEASE + 5), Some(Millis(600_000)), None),
         tick(0, 5000),
         tick(0, 5000),
         tick(1000, 1000),

@@ -36,10 +36,10 @@ pub struct Host {
     /// The revision of its current boot.
     pub booted: u64,
     /// The ports of all ranges, with their range and state.
-    pub ports: BTreeMap<u16, (RangeName, Slot)>,
+    pub ports: BTreeMap<u16, (RangeName, PortState)>,
     /// The last state of ports that were used before, and are now reserved or outside of all
     /// ranges.
-    pub past: BTreeMap<u16, Slot>,
+    pub past: BTreeMap<u16, PortState>,
     /// Quarantined GPUs, with the source and the revision of the quarantine.
     pub bad_gpus: BTreeMap<u32, (Source, u64)>,
     /// GPUs that foreign processes use.
@@ -50,7 +50,7 @@ pub struct Host {
 
 /// The state of a port.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Slot {
+pub enum PortState {
     /// Free, with the value of the clock at its release; 0 if it was never used. The lowest value
     /// is allocated first.
     Free(u64),
@@ -116,10 +116,11 @@ impl Model {
         let mut shown = Model { ended: BTreeSet::new(), oldest: 0, ..self.clone() };
         for host in shown.workers.values_mut() {
             host.clock = 0;
-            let free = host.ports.values_mut().filter(|(_, slot)| matches!(slot, Slot::Free(_)));
-            free.for_each(|(_, slot)| *slot = Slot::Free(0));
-            let free = host.past.values_mut().filter(|slot| matches!(slot, Slot::Free(_)));
-            free.for_each(|slot| *slot = Slot::Free(0));
+            let free =
+                host.ports.values_mut().filter(|(_, slot)| matches!(slot, PortState::Free(_)));
+            free.for_each(|(_, slot)| *slot = PortState::Free(0));
+            let free = host.past.values_mut().filter(|slot| matches!(slot, PortState::Free(_)));
+            free.for_each(|slot| *slot = PortState::Free(0));
         }
         shown
     }
@@ -180,8 +181,8 @@ impl Model {
                 on.iter().try_for_each(|held| self.drop(held, "forced", "").map(drop))?;
                 Ok(self.workers.remove(name).map_or("removed false", |_| "removed true"))
             }
-            Command::Allocate { claims, known, terms, .. } => {
-                assert_eq!(*terms, Terms::default(), "the model has no queue");
+            Command::Allocate { claims, known, options, .. } => {
+                assert_eq!(*options, RequestOptions::default(), "the model has no queue");
                 let ended = |c: &Arc<Claim>| self.ended.contains(&(c.name.clone(), c.uid.clone()));
                 match claims.iter().find(|claim| claim.adopt.is_some()) {
                     Some(claim) if ended(claim) => return Err("UidExpired"),
@@ -271,7 +272,7 @@ impl Model {
                     let short = self.drop(name, "released", "released true");
                     let now = self.revision;
                     let host = self.host(&held.worker)?;
-                    let kept = Slot::Kept(now, name.clone(), false);
+                    let kept = PortState::Kept(now, name.clone(), false);
                     held.ports.iter().flatten().for_each(|n| host.free(*n, kept.clone()));
                     short
                 }
@@ -343,16 +344,18 @@ impl Model {
                 for port in ports {
                     let (_, slot) = host.ports.get(&port.get()).ok_or("PortNotFree")?.clone();
                     let (by_operator, since) = match slot {
-                        Slot::Quarantined(source, since) => (source == Source::Operator, since),
-                        Slot::Closing(since) | Slot::Kept(since, ..) => (false, since),
+                        PortState::Quarantined(source, since) => {
+                            (source == Source::Operator, since)
+                        }
+                        PortState::Closing(since) | PortState::Kept(since, ..) => (false, since),
                         _ => continue,
                     };
                     match slot {
                         _ if *by == Actor::Operator => host.free(port.get(), slot),
                         _ if by_operator || !(since..now).contains(&seen.0) => {}
-                        Slot::Kept(_, name, false) => {
+                        PortState::Kept(_, name, false) => {
                             host.ports.get_mut(&port.get()).unwrap().1 =
-                                Slot::Kept(now, name, true);
+                                PortState::Kept(now, name, true);
                         }
                         _ => host.free(port.get(), slot),
                     }
@@ -554,10 +557,12 @@ impl Model {
             };
             for port in first.run_of(count) {
                 match host.ports.get(&port.get()).map(|(_, slot)| slot.clone()) {
-                    Some(Slot::Quarantined(Source::Operator, _)) => {}
-                    Some(slot @ (Slot::Quarantined(..) | Slot::Closing(_) | Slot::Kept(..))) => {
-                        host.free(port.get(), slot)
-                    }
+                    Some(PortState::Quarantined(Source::Operator, _)) => {}
+                    Some(
+                        slot @ (PortState::Quarantined(..)
+                        | PortState::Closing(_)
+                        | PortState::Kept(..)),
+                    ) => host.free(port.get(), slot),
                     _ => {}
                 }
             }
@@ -636,16 +641,19 @@ impl Model {
         for port in ports {
             let (_, slot) = host.ports.get_mut(&port.get()).ok_or("PortNotFree")?;
             match (by, &*slot) {
-                (Actor::Operator, Slot::Quarantined(Source::Operator, _)) => {}
+                (Actor::Operator, PortState::Quarantined(Source::Operator, _)) => {}
                 (
                     Actor::Operator,
-                    Slot::Free(_) | Slot::Quarantined(..) | Slot::Closing(_) | Slot::Kept(..),
+                    PortState::Free(_)
+                    | PortState::Quarantined(..)
+                    | PortState::Closing(_)
+                    | PortState::Kept(..),
                 ) => {
-                    *slot = Slot::Quarantined(Source::Operator, now);
+                    *slot = PortState::Quarantined(Source::Operator, now);
                 }
                 (Actor::Operator, _) => return Err("PortNotFree"),
-                (_, Slot::Free(_) | Slot::Closing(_) | Slot::Kept(..)) => {
-                    *slot = Slot::Quarantined(Source::Observed, now);
+                (_, PortState::Free(_) | PortState::Closing(_) | PortState::Kept(..)) => {
+                    *slot = PortState::Quarantined(Source::Observed, now);
                 }
                 _ => {}
             }
@@ -698,25 +706,27 @@ impl Model {
             Some(_) => self.revision,
         };
         let (mut ports, mut clock, mut past) = (BTreeMap::new(), old.clock, old.past.clone());
-        let was_used = |slot: &Slot| !matches!(slot, Slot::Held | Slot::Reserved | Slot::Free(0));
+        let was_used = |slot: &PortState| {
+            !matches!(slot, PortState::Held | PortState::Reserved | PortState::Free(0))
+        };
         let used = old.ports.iter().filter(|(_, (_, slot))| was_used(slot));
         past.extend(used.map(|(n, (_, slot))| match slot {
-            Slot::Kept(since, ..) => (*n, Slot::Closing(*since)),
+            PortState::Kept(since, ..) => (*n, PortState::Closing(*since)),
             _ => (*n, slot.clone()),
         }));
         for range in &spec.ranges {
             for n in range.first.get()..=range.last.get() {
                 let slot = match old.ports.get(&n) {
-                    _ if spec.reserved.iter().any(|p| p.get() == n) => Slot::Reserved,
-                    None | Some((_, Slot::Reserved)) => match past.remove(&n) {
-                        None => Slot::Free(0),
+                    _ if spec.reserved.iter().any(|p| p.get() == n) => PortState::Reserved,
+                    None | Some((_, PortState::Reserved)) => match past.remove(&n) {
+                        None => PortState::Free(0),
                         // Treat it as the port that was freed last.
-                        Some(Slot::Free(_)) => {
+                        Some(PortState::Free(_)) => {
                             clock += 1;
-                            Slot::Free(clock)
+                            PortState::Free(clock)
                         }
                         // The agent did not look at it meanwhile.
-                        Some(Slot::Closing(_)) => Slot::Closing(self.revision),
+                        Some(PortState::Closing(_)) => PortState::Closing(self.revision),
                         Some(slot) => slot,
                     },
                     Some((_, slot)) => {
@@ -762,7 +772,8 @@ impl Model {
         {
             return Err("AddressTaken");
         }
-        let no_port = |(n, p): (_, &(_, Slot))| p.1 == Slot::Held && ports.get(n) != Some(p);
+        let no_port =
+            |(n, p): (_, &(_, PortState))| p.1 == PortState::Held && ports.get(n) != Some(p);
         let no_gpu = |old: &GpuSpec| {
             let fits = |new: &GpuSpec| {
                 new.uuid == old.uuid
@@ -826,14 +837,18 @@ impl Model {
         }
         for (worker, host) in &mut opened.workers {
             for (number, (_, slot)) in &mut host.ports {
-                let Slot::Kept(_, name, true) = slot else { continue };
+                let PortState::Kept(_, name, true) = slot else { continue };
                 let own = claims.iter().filter(|claim| claim.name == *name);
                 let names_it = own.flat_map(|claim| &claim.ports).any(|asked| {
                     matches!(asked.ports, Ports::Specific(first, count)
                         if first.run_of(count).any(|port| port.get() == *number))
                 });
                 if names_it {
-                    kept.push((worker.clone(), *number, std::mem::replace(slot, Slot::Free(0))));
+                    kept.push((
+                        worker.clone(),
+                        *number,
+                        std::mem::replace(slot, PortState::Free(0)),
+                    ));
                 }
             }
         }
@@ -843,7 +858,7 @@ impl Model {
             .map_err(|why| if why == "NoLease" { why } else { "NothingFits" })?;
         for (worker, number, slot) in kept {
             let (_, now) = opened.host(&worker)?.ports.get_mut(&number).unwrap();
-            if *now != Slot::Held {
+            if *now != PortState::Held {
                 *now = slot;
             }
         }
@@ -909,7 +924,7 @@ impl Model {
             if claim.ports.is_empty() {
                 return [0, 0, key(host.spec.memory_bytes - self.held_memory(name)), 0];
             }
-            let free = host.ports.values().filter(|port| matches!(port.1, Slot::Free(_)));
+            let free = host.ports.values().filter(|port| matches!(port.1, PortState::Free(_)));
             return [0, 0, key(free.count() as u64), 0];
         };
         let good = || host.spec.gpus.iter().filter(|gpu| !host.bad_gpus.contains_key(&gpu.index));
@@ -1056,12 +1071,12 @@ impl Model {
         if matches!(host.phase, WorkerPhase::Lost | WorkerPhase::Unverified) {
             return Err("WorkerNotReady");
         }
-        host.ports.get_mut(&number).unwrap().1 = Slot::Quarantined(Source::Conflict, now);
+        host.ports.get_mut(&number).unwrap().1 = PortState::Quarantined(Source::Conflict, now);
         let old = held.ports.concat();
         let mut hidden = vec![];
         for (n, (_, slot)) in host.ports.iter_mut().filter(|(n, _)| listed.contains(n)) {
-            if matches!(slot, Slot::Free(_)) || *n != number && old.contains(n) {
-                *slot = Slot::Held;
+            if matches!(slot, PortState::Free(_)) || *n != number && old.contains(n) {
+                *slot = PortState::Held;
                 hidden.push(*n);
             }
         }
@@ -1079,7 +1094,10 @@ impl Model {
                     continue;
                 }
             }
-            moved.iter().filter(|n| !listed.contains(n)).for_each(|n| host.free(*n, Slot::Held));
+            moved
+                .iter()
+                .filter(|n| !listed.contains(n))
+                .for_each(|n| host.free(*n, PortState::Held));
             let given = host.take(&asked);
             moved.iter().for_each(|n| host.mark_closing(*n, now));
             is_replaced &= given.is_some();
@@ -1087,7 +1105,7 @@ impl Model {
             places.zip(given.unwrap_or_default()).for_each(|(old, new)| *old = new);
         }
         for n in hidden.into_iter().filter(|n| !held.ports.concat().contains(n)) {
-            host.free(n, Slot::Held);
+            host.free(n, PortState::Held);
             if old.contains(&n) {
                 host.mark_closing(n, now);
             }
@@ -1096,10 +1114,11 @@ impl Model {
         // if reports already block a quarter of the range.
         let range = host.ports[&number].0.clone();
         let there = || host.ports.values().filter(|port| port.0 == range);
-        let reported =
-            there().filter(|port| matches!(port.1, Slot::Quarantined(Source::Conflict, _))).count();
+        let reported = there()
+            .filter(|port| matches!(port.1, PortState::Quarantined(Source::Conflict, _)))
+            .count();
         if held.swaps >= 8 || reported > (there().count() / 4).max(1) {
-            host.free(number, Slot::Quarantined(Source::Conflict, now));
+            host.free(number, PortState::Quarantined(Source::Conflict, now));
             host.mark_closing(number, now);
         }
         if !is_replaced || held.swaps >= 32 {
@@ -1126,16 +1145,16 @@ impl Model {
         self.ended.insert((name.clone(), held.claim.uid.clone()));
         let host = self.host(&held.worker)?;
         for number in held.ports.iter().flatten() {
-            if host.ports[number].1 == Slot::Held {
-                host.free(*number, Slot::Held);
+            if host.ports[number].1 == PortState::Held {
+                host.free(*number, PortState::Held);
                 if !held.uncollected {
                     host.mark_closing(*number, now);
                 }
             }
             if !held.uncollected
-                && let Some((_, slot @ Slot::Closing(_))) = host.ports.get_mut(number)
+                && let Some((_, slot @ PortState::Closing(_))) = host.ports.get_mut(number)
             {
-                *slot = Slot::Kept(now, name.clone(), false);
+                *slot = PortState::Kept(now, name.clone(), false);
             }
         }
         let cause = if held.stop == Some(StopCause::Forced) { "forced" } else { cause };
@@ -1229,20 +1248,20 @@ impl Host {
     }
 
     /// Frees a port if it is in the state `was`.
-    fn free(&mut self, number: u16, was: Slot) {
+    fn free(&mut self, number: u16, was: PortState) {
         if let Some((_, slot)) = self.ports.get_mut(&number).filter(|p| p.1 == was) {
             self.clock += 1;
-            *slot = Slot::Free(self.clock);
+            *slot = PortState::Free(self.clock);
         }
     }
 
     /// Marks a port that was just freed as closing, if the worker has an agent. The agent must
     /// report it as closed before its next use.
     fn mark_closing(&mut self, number: u16, now: u64) {
-        if let Some((_, slot @ Slot::Free(_))) = self.ports.get_mut(&number)
+        if let Some((_, slot @ PortState::Free(_))) = self.ports.get_mut(&number)
             && self.spec.identity.is_some()
         {
-            *slot = Slot::Closing(now);
+            *slot = PortState::Closing(now);
         }
     }
 
@@ -1255,7 +1274,7 @@ impl Host {
         };
         let mut free: Vec<(u64, u16)> = vec![];
         for (number, (of, slot)) in &self.ports {
-            if let Slot::Free(since) = slot
+            if let PortState::Free(since) = slot
                 && *of == range
             {
                 free.push((*since, *number));
@@ -1278,7 +1297,7 @@ impl Host {
                 windows.min_by_key(|window| window.iter().map(|f| f.0).max())?.to_vec()
             }
         };
-        given.iter().for_each(|f| self.ports.get_mut(&f.1).unwrap().1 = Slot::Held);
+        given.iter().for_each(|f| self.ports.get_mut(&f.1).unwrap().1 = PortState::Held);
         Some(given.into_iter().map(|f| f.1).collect())
     }
 }

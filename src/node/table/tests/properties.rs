@@ -16,7 +16,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};
 
-use super::model::{Held, Host, Model, Slot};
+use super::model::{Held, Host, Model, PortState};
 use super::*;
 
 const WORKERS: [&str; 3] = ["w0", "w1", "w2"];
@@ -360,7 +360,7 @@ fn nth<K, V>(map: &BTreeMap<K, V>, n: usize) -> Option<&K> {
 fn nth_kept(model: &Model, n: usize) -> Option<(&WorkerName, u16, &InstanceName)> {
     let kept = model.workers.iter().flat_map(|(worker, host)| {
         host.ports.iter().filter_map(move |(number, (_, slot))| match slot {
-            Slot::Kept(_, name, _) => Some((worker, *number, name)),
+            PortState::Kept(_, name, _) => Some((worker, *number, name)),
             _ => None,
         })
     });
@@ -795,19 +795,21 @@ fn held(state: &State, a: &Allocation) -> Held {
 /// it.
 fn host(w: &Worker) -> Host {
     let slot = |pool: &Pool, number: u16| match pool.taken(number) {
-        None => Slot::Free(0),
-        Some(PortUnavailable::Held(_)) => Slot::Held,
-        Some(PortUnavailable::Reserved) => Slot::Reserved,
-        Some(PortUnavailable::Closing) => Slot::Closing(pool.closing_since(number).unwrap().0),
-        Some(PortUnavailable::Kept(name)) => {
-            Slot::Kept(pool.closing_since(number).unwrap().0, name, pool.is_seen_closed(number))
-        }
+        None => PortState::Free(0),
+        Some(PortUnavailable::Held(_)) => PortState::Held,
+        Some(PortUnavailable::Reserved) => PortState::Reserved,
+        Some(PortUnavailable::Closing) => PortState::Closing(pool.closing_since(number).unwrap().0),
+        Some(PortUnavailable::Kept(name)) => PortState::Kept(
+            pool.closing_since(number).unwrap().0,
+            name,
+            pool.is_seen_closed(number),
+        ),
         Some(taken @ (PortUnavailable::Unmanaged | PortUnavailable::OutOf(_))) => {
             panic!("{number}: {taken:?}")
         }
         Some(PortUnavailable::Quarantined(_)) => {
             let (_, quarantine) = pool.quarantines().find(|(n, _)| *n == number).unwrap();
-            Slot::Quarantined(quarantine.source, quarantine.since.0)
+            PortState::Quarantined(quarantine.source, quarantine.since.0)
         }
     };
     let ports = w.pools.iter().flat_map(|pool| {
@@ -827,11 +829,11 @@ fn host(w: &Worker) -> Host {
     }
 }
 
-fn remembered(past: &PastPortState) -> Slot {
+fn remembered(past: &PastPortState) -> PortState {
     match past {
-        PastPortState::Freed => Slot::Free(0),
-        PastPortState::Closing(since) => Slot::Closing(since.0),
-        PastPortState::Quarantined(q) => Slot::Quarantined(q.source, q.since.0),
+        PastPortState::Freed => PortState::Free(0),
+        PastPortState::Closing(since) => PortState::Closing(since.0),
+        PastPortState::Quarantined(q) => PortState::Quarantined(q.source, q.since.0),
     }
 }
 

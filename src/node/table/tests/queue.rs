@@ -30,8 +30,8 @@ fn desktop_reduces_the_shares_that_fit_but_not_the_whole_gpu() {
     let is_held = |state: &State, name: &str| state.allocation(&name.parse().unwrap()).is_some();
     let share = GpuChoice::Count(1, GpuShare::MemoryBytes(9 * GIB));
     set_desktop(&mut state, 2);
-    let terms = new_lease(&mut state);
-    run(&mut state, "ann", submit(&[claim("share", "w").gpus(share)], terms)).unwrap();
+    let options = new_lease(&mut state);
+    run(&mut state, "ann", submit(&[claim("share", "w").gpus(share)], options)).unwrap();
     let waiting = state.queue_order().remove(0);
     assert!(matches!(state.wait_reason(&waiting), WaitReason::GpuWithheld(_, 0)));
     run(&mut state, "bob", allocate(&[claim("whole", "w").gpus_alone(1)])).unwrap();
@@ -46,7 +46,7 @@ fn desktop_reduces_the_shares_that_fit_but_not_the_whole_gpu() {
 }
 
 /// Workers with one GPU and 2000 ports each. The allocation `held0` has the GPU of `w0`, and so on.
-fn full_fleet(workers: usize) -> (State, Terms) {
+fn full_fleet(workers: usize) -> (State, RequestOptions) {
     let mut state = State::default();
     for i in 0..workers {
         let name = format!("w{i}");
@@ -54,12 +54,12 @@ fn full_fleet(workers: usize) -> (State, Terms) {
         let held = claim(&format!("held{i}"), &name).gpus_alone(1);
         run(&mut state, "admin", allocate(&[held])).unwrap();
     }
-    let terms = new_lease(&mut state);
-    (state, terms)
+    let options = new_lease(&mut state);
+    (state, options)
 }
 
 /// Grants a lease that every token can use.
-fn new_lease(state: &mut State) -> Terms {
+fn new_lease(state: &mut State) -> RequestOptions {
     waiting(LeaseId(apply(state, &ORIGIN, &grant_lease(10_000)).0.revision.0))
 }
 
@@ -71,9 +71,9 @@ fn distinct(name: &str, shape: usize) -> [Claim; 1] {
 #[test]
 fn work_of_a_grant_does_not_depend_on_the_length_of_the_queue() {
     let work = |waiting: usize| {
-        let (mut state, terms) = full_fleet(2);
+        let (mut state, options) = full_fleet(2);
         for i in 0..waiting {
-            run(&mut state, &format!("o{}", i / 2), submit(&job(&format!("j{i}"), 1), terms))
+            run(&mut state, &format!("o{}", i / 2), submit(&job(&format!("j{i}"), 1), options))
                 .unwrap();
         }
         let mut budget = EntryBudget::default();
@@ -88,12 +88,12 @@ fn work_of_a_grant_does_not_depend_on_the_length_of_the_queue() {
 /// Each request has a shape of its own, and only the last one accepts the new worker.
 #[test]
 fn leader_continues_what_exceeds_the_budget_of_an_entry() {
-    let (mut state, terms) = full_fleet(1);
+    let (mut state, options) = full_fleet(1);
     for i in 0..10 {
         let claim = claim(&format!("j{i}"), "any").select(&format!("!spot,!l{i}"), Policy::Binpack);
-        run(&mut state, &format!("o{i}"), submit(&[claim.gpus_alone(1)], terms)).unwrap();
+        run(&mut state, &format!("o{i}"), submit(&[claim.gpus_alone(1)], options)).unwrap();
     }
-    run(&mut state, "last", submit(&job("last", 1), terms)).unwrap();
+    run(&mut state, "last", submit(&job("last", 1), options)).unwrap();
     let spot = WorkerSpec { labels: labels(&[("spot", "")]), ..spec(&[("service", 1, 9)], &[80]) };
     apply(&mut state, &ORIGIN, &register("spot", spot));
 
@@ -121,8 +121,10 @@ fn leader_continues_what_exceeds_the_budget_of_an_entry() {
 #[test]
 fn priority_is_limited() {
     for sign in [1, -1] {
-        let with =
-            |priority| submit(&job("a", 1), Terms { priority, ..Terms::default() }).validate();
+        let with = |priority| {
+            submit(&job("a", 1), RequestOptions { priority, ..RequestOptions::default() })
+                .validate()
+        };
         assert_eq!(with(sign * PRIORITY_MAX), Ok(()));
         assert_eq!(with(sign * (PRIORITY_MAX + 1)).unwrap_err().field, "priority");
     }
@@ -130,8 +132,8 @@ fn priority_is_limited() {
 
 #[test]
 fn shapes_of_an_owner_are_limited() {
-    let (mut state, terms) = full_fleet(1);
-    let mut ask = |owner, claims: [Claim; 1]| run(&mut state, owner, submit(&claims, terms));
+    let (mut state, options) = full_fleet(1);
+    let mut ask = |owner, claims: [Claim; 1]| run(&mut state, owner, submit(&claims, options));
     (0..LINES_MAX).for_each(|i| drop(ask("ann", distinct(&format!("j{i}"), i)).unwrap()));
     let refusal = ask("ann", distinct("more", LINES_MAX)).unwrap_err();
     assert!(matches!(refusal, Refusal::OwnerAtLimit { limit, .. } if limit == LINES_MAX as u64));
@@ -142,27 +144,27 @@ fn shapes_of_an_owner_are_limited() {
 
 #[test]
 fn waiting_claims_count_towards_the_limit_of_their_lease() {
-    let (mut state, terms) = full_fleet(1);
+    let (mut state, options) = full_fleet(1);
     for i in 0..LEASE_ALLOCATIONS_MAX {
-        run(&mut state, "ann", submit(&job(&format!("j{i}"), 1), terms)).unwrap();
+        run(&mut state, "ann", submit(&job(&format!("j{i}"), 1), options)).unwrap();
     }
-    let port = claim("port", "w0").count(1).on(terms.wait.unwrap());
-    for command in [submit(&job("more", 1), terms), allocate(&[port])] {
+    let port = claim("port", "w0").count(1).on(options.wait.unwrap());
+    for command in [submit(&job("more", 1), options), allocate(&[port])] {
         assert!(matches!(run(&mut state, "ann", command), Err(Refusal::LeaseFull { .. })));
     }
 }
 
 #[test]
 fn reservations_on_a_worker_are_limited() {
-    let (mut state, terms) = full_fleet(1);
+    let (mut state, options) = full_fleet(1);
     let most = RESERVATIONS_MAX as u16;
     let held = [claim("held", "w0").count(1000), claim("too", "w0").count(1000)];
     run(&mut state, "admin", allocate(&held)).unwrap();
     // Each request comes first, so none has to examine the others.
     for port in 1..=most + 1 {
         let claim = claim(&format!("p{port}"), "w0").specific(port);
-        let terms = Terms { priority: i32::from(port) - PRIORITY_MAX, ..terms };
-        run(&mut state, &format!("o{port}"), submit(&[claim], terms)).unwrap();
+        let options = RequestOptions { priority: i32::from(port) - PRIORITY_MAX, ..options };
+        run(&mut state, &format!("o{port}"), submit(&[claim], options)).unwrap();
     }
     let reserved = state.requests().filter(|request| request.reservation().is_some());
     assert_eq!((reserved.count(), state.queue_len()), (most.into(), usize::from(most) + 1));
@@ -211,9 +213,9 @@ fn bare_name_is_a_user_unless_a_token_has_it() {
 
 #[test]
 fn waiting_request_is_protected_like_an_allocation() {
-    let (state, terms) = full_fleet(1);
+    let (state, options) = full_fleet(1);
     let mut t = Table { state, events: Vec::new() };
-    t.apply_from(&origin_of("ci"), submit(&job("a", 1), terms)).unwrap();
+    t.apply_from(&origin_of("ci"), submit(&job("a", 1), options)).unwrap();
     let token = t.state.request(&instance("a")).unwrap().token();
     let scoped = |names: &str, worker: &str| {
         let scope = Scope { names: names.into(), worker: worker.into() };
@@ -221,7 +223,7 @@ fn waiting_request_is_protected_like_an_allocation() {
         Origin { caller: Some(Arc::new(caller)), ..ORIGIN }
     };
     for origin in [origin_of("unix:bob"), scoped("b", ""), scoped("", "w0")] {
-        for command in [cancel(&job("a", 1)), stop("a", token, ""), revoke(terms.wait.unwrap())] {
+        for command in [cancel(&job("a", 1)), stop("a", token, ""), revoke(options.wait.unwrap())] {
             assert!(matches!(t.apply_from(&origin, command), Err(Refusal::Denied { .. })));
         }
     }
@@ -229,8 +231,8 @@ fn waiting_request_is_protected_like_an_allocation() {
 
 #[test]
 fn damaged_queue_is_rejected() {
-    let (mut state, terms) = full_fleet(1);
-    (0..2).for_each(|i| drop(run(&mut state, "ann", submit(&job(&format!("j{i}"), 1), terms))));
+    let (mut state, options) = full_fleet(1);
+    (0..2).for_each(|i| drop(run(&mut state, "ann", submit(&job(&format!("j{i}"), 1), options))));
     let damages: [fn(&mut Request); 6] = [
         |second| second.claims.clear(),
         |second| second.claims = job("held0", 1).map(Arc::new).into(),

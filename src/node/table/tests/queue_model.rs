@@ -44,7 +44,7 @@ enum Op {
     Submit {
         owner: &'static str,
         claims: Vec<Claim>,
-        terms: Terms,
+        options: RequestOptions,
     },
     Release(usize),
     /// Releases an allocation whose instance may still run.
@@ -108,13 +108,13 @@ fn any_submit() -> impl Strategy<Value = Op> {
         .prop_flat_map(|count| proptest::collection::vec(any_claim(), count));
     let priority = select(vec![0, 0, 0, 0, 5, -5]);
     let wait = prop::option::weighted(0.85, (0..2_u64).prop_map(LeaseId));
-    let terms = (priority, prop::bool::weighted(0.2), wait, any_minutes());
-    (select(OWNERS.to_vec()), claims, terms).prop_map(|(owner, claims, terms)| {
-        let (priority, preemptible, wait, time) = terms;
+    let options = (priority, prop::bool::weighted(0.2), wait, any_minutes());
+    (select(OWNERS.to_vec()), claims, options).prop_map(|(owner, claims, options)| {
+        let (priority, preemptible, wait, time) = options;
         Op::Submit {
             owner,
             claims,
-            terms: Terms { priority, preemptible, wait, time: time.map(minutes) },
+            options: RequestOptions { priority, preemptible, wait, time: time.map(minutes) },
         }
     })
 }
@@ -132,14 +132,14 @@ fn common_job(owner: &'static str) -> Op {
     Op::Submit {
         owner,
         claims: vec![claim("unnamed", "w0").gpus_alone(2)],
-        terms: waiting(LeaseId(0)),
+        options: waiting(LeaseId(0)),
     }
 }
 
 /// A request that does not wait, for a GPU that a [`common_job`] may have reserved.
 fn impatient_job(owner: &'static str) -> Op {
     let claims = vec![claim("unnamed", "w0").gpus_alone(1)];
-    Op::Submit { owner, claims, terms: Terms { wait: None, ..waiting(LeaseId(0)) } }
+    Op::Submit { owner, claims, options: RequestOptions { wait: None, ..waiting(LeaseId(0)) } }
 }
 
 fn any_setting() -> impl Strategy<Value = Command> {
@@ -207,7 +207,7 @@ impl Op {
             |n: &usize| nth(state.allocations_after(None), *n).map(|a| (a.name().as_str(), a));
         let lease = |n| nth(state.leases_after(None), n).map(|lease| lease.id);
         Some(vec![match self {
-            Op::Submit { claims, terms, .. } => {
+            Op::Submit { claims, options, .. } => {
                 let name = |(i, claim): (usize, &Claim)| Claim {
                     name: instance(&format!("r{}-{i}", state.revision)),
                     ..claim.clone()
@@ -215,7 +215,10 @@ impl Op {
                 let claims: Vec<_> = claims.iter().enumerate().map(name).collect();
                 submit(
                     &claims,
-                    Terms { wait: terms.wait.and_then(|n| lease(n.0 as usize)), ..*terms },
+                    RequestOptions {
+                        wait: options.wait.and_then(|n| lease(n.0 as usize)),
+                        ..*options
+                    },
                 )
             }
             Op::Release(n) => held(n).map(|(name, held)| release(name, held.token))?,
@@ -251,7 +254,7 @@ impl Op {
                 let waiting = state.requests().map(|request| (request.name(), request.token()));
                 let held = state.allocations_after(None).map(|held| (held.name(), held.token));
                 let (name, token) = nth(waiting.chain(held), *n)?;
-                update_terms(name.as_str(), token, time.map(minutes), *priority)
+                update_options(name.as_str(), token, time.map(minutes), *priority)
             }
             Op::Idle(n) => {
                 let idle: Vec<_> =
@@ -406,14 +409,14 @@ fn gang_starts_within_a_bounded_number_of_releases() {
         let mut run = Run::default();
         (1..3).for_each(|i| run.apply(&ORIGIN, &register(&format!("w{i}"), worker_spec(i))));
         run.apply(&ORIGIN, &grant_lease(10_000));
-        let terms = waiting(LeaseId(run.state.revision.0));
+        let options = waiting(LeaseId(run.state.revision.0));
         let gang = [claim("big1", "w1").gpus_alone(2), claim("big2", "w2").gpus_alone(4).count(4)];
         for (i, (owner, job, n)) in jobs.into_iter().enumerate() {
             if i == before {
-                run.apply(&origin_of("dee"), &submit(&gang, terms));
+                run.apply(&origin_of("dee"), &submit(&gang, options));
             }
             let job = Claim { name: instance(&format!("job{i:02}")), ..job };
-            run.apply(&origin_of(owner), &submit(&[job], terms));
+            run.apply(&origin_of(owner), &submit(&[job], options));
             run.settle();
             if run.state.allocation(&instance("big1")).is_some() {
                 return Ok(());

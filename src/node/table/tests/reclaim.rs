@@ -212,8 +212,9 @@ fn time_limit_lets_evidence_end_the_reserved_gpus_of_a_unix_user() {
     ] {
         let mut t = Table::with_agent(40003);
         t.state.feature_level = level;
-        let terms = crate::Terms { time: Some(Millis(60_000)), ..Default::default() };
-        t.apply_from(&origin_of(caller), submit(&[claim("a", "w").gpu_gib(1, 1)], terms)).unwrap();
+        let options = crate::RequestOptions { time: Some(Millis(60_000)), ..Default::default() };
+        t.apply_from(&origin_of(caller), submit(&[claim("a", "w").gpu_gib(1, 1)], options))
+            .unwrap();
         for _ in 0..3 {
             t.ok(tick(&t.state, elapsed_ms));
         }

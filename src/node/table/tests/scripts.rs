@@ -408,13 +408,17 @@ impl goldenscript::Runner for Runner {
                     return Ok(String::new());
                 }
                 let claims = std::mem::take(&mut self.gang);
-                let terms = Terms {
+                let options = RequestOptions {
                     priority: *priority,
                     preemptible: *preemptible,
                     wait: wait.map(LeaseId),
                     time: time.as_ref().map(duration),
                 };
-                if terms == Terms::default() { allocate(&claims) } else { submit(&claims, terms) }
+                if options == RequestOptions::default() {
+                    allocate(&claims)
+                } else {
+                    submit(&claims, options)
+                }
             }
             Line::Wait(time) => {
                 let (end, mut text) =
@@ -430,7 +434,7 @@ impl goldenscript::Runner for Runner {
                 under: LEADER,
             },
             Line::Update(name, time, priority) => {
-                update_terms(name, token_of(name, None), time.as_ref().map(duration), *priority)
+                update_options(name, token_of(name, None), time.as_ref().map(duration), *priority)
             }
             Line::StopIdle(name, idle) => stop_idle(
                 name,
@@ -493,7 +497,10 @@ impl goldenscript::Runner for Runner {
                 let asked = port.iter().copied().fold(claim(name, worker), Ask::specific);
                 let claims = [gpu.map(whole).into_iter().fold(asked, Ask::gpus).adopts(boot)];
                 if *preemptible {
-                    submit(&claims, Terms { preemptible: true, ..Terms::default() })
+                    submit(
+                        &claims,
+                        RequestOptions { preemptible: true, ..RequestOptions::default() },
+                    )
                 } else {
                     // The uid is older than every restore.
                     allocate_knowing(1, &claims)

@@ -19,7 +19,7 @@ use crate::limits::PRIORITY_MAX;
 
 /// The conditions under which claims compete with others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, BorrowDecode)]
-pub struct Terms {
+pub struct RequestOptions {
     /// A higher priority goes first.
     pub priority: i32,
     /// The claims may use reserved capacity and exceed the quota. They are asked to end when others
@@ -94,9 +94,9 @@ pub enum Status {
 }
 
 /// The position of a request in the order of the queue. The fields are compared from top to bottom,
-/// and the lowest rank goes first. The default value is before all requests.
+/// and the lowest order key goes first. The default value is before all requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Encode, BorrowDecode)]
-pub struct Rank {
+pub struct OrderKey {
     pub preemptible: bool,
     /// `PRIORITY_MAX` minus the priority, so that a higher priority sorts first.
     pub priority_gap: u32,
@@ -105,17 +105,23 @@ pub struct Rank {
     pub arrived: Revision,
 }
 
-impl Rank {
-    /// The rank of a request that arrives at this revision.
-    pub(crate) fn new(terms: Terms, standing: Standing, arrived: Revision) -> Rank {
-        let priority = if planted::is(Bug::PriorityIgnored) { 0 } else { terms.priority };
+impl OrderKey {
+    /// The order key of a request that arrives at this revision.
+    pub(crate) fn new(options: RequestOptions, standing: Standing, arrived: Revision) -> OrderKey {
+        let priority = if planted::is(Bug::PriorityIgnored) { 0 } else { options.priority };
         let priority_gap = PRIORITY_MAX.abs_diff(priority);
-        Rank { preemptible: terms.preemptible, priority_gap, standing, turn: arrived, arrived }
+        OrderKey {
+            preemptible: options.preemptible,
+            priority_gap,
+            standing,
+            turn: arrived,
+            arrived,
+        }
     }
 
-    /// The lowest rank after this one.
-    pub(crate) fn successor(self) -> Rank {
-        Rank { arrived: Revision(self.arrived.0 + 1), ..self }
+    /// The lowest order key after this one.
+    pub(crate) fn next(self) -> OrderKey {
+        OrderKey { arrived: Revision(self.arrived.0 + 1), ..self }
     }
 }
 
@@ -135,13 +141,13 @@ impl Request {
         Token(self.arrived.0)
     }
 
-    pub fn terms(&self) -> Terms {
+    pub fn options(&self) -> RequestOptions {
         let Request { priority, preemptible, lease, time, .. } = *self;
-        Terms { priority, preemptible, wait: Some(lease), time }
+        RequestOptions { priority, preemptible, wait: Some(lease), time }
     }
 
-    pub fn rank(&self) -> Rank {
-        Rank { turn: self.turn, ..Rank::new(self.terms(), self.standing, self.arrived) }
+    pub fn order_key(&self) -> OrderKey {
+        OrderKey { turn: self.turn, ..OrderKey::new(self.options(), self.standing, self.arrived) }
     }
 
     pub(crate) fn wants_gpus(&self) -> bool {
@@ -255,9 +261,9 @@ impl Reservation {
 }
 
 /// Computes the shape of a request.
-pub(crate) fn shape(claims: &[Arc<Claim>], terms: Terms) -> Shape {
+pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
     let mut hasher = Hasher::default();
-    hasher.add((terms.priority, terms.preemptible, terms.time));
+    hasher.add((options.priority, options.preemptible, options.time));
     for claim in claims {
         hasher.add(claim.distinct_worker);
         hasher.add((&claim.placement, &claim.ports, &claim.gpus, claim.memory_bytes));

@@ -778,7 +778,7 @@ impl WorkerEvidence {
         // the verification.
         let unverified = worker.phase == WorkerPhase::Unverified;
         let clear = |gpu: &Gpu| match sample.gpus.get(&gpu.index) {
-            _ if !worker.offers(gpu) => true,
+            _ if !worker.is_schedulable(gpu) => true,
             Some(seen) => {
                 let is_unused = seen.processes == 0 && !seen.hides_processes;
                 (is_unused || !gpu.is_idle()) && excess_memory(gpu, seen).is_none()

@@ -18,7 +18,7 @@ use crate::state::accounts::Cap;
 use crate::state::queue::named_workers;
 use crate::values::claim::Claim;
 use crate::values::names::{InstanceName, LeaseId, Millis, Token, Uid};
-use crate::values::request::{Departure, Request, Shape, Standing, Status, Terms, shape};
+use crate::values::request::{Departure, Request, RequestOptions, Shape, Standing, Status, shape};
 
 impl Change<'_> {
     /// Finds the waiting request of which these claims are a retry. Refuses them if another waiting
@@ -26,7 +26,7 @@ impl Change<'_> {
     pub(crate) fn find_waiting(
         &self,
         claims: &[Arc<Claim>],
-        terms: Terms,
+        options: RequestOptions,
     ) -> Result<Option<Arc<Request>>, Refusal> {
         let waiting =
             |claim: &Arc<Claim>| Some((claim.name.clone(), self.state.request(&claim.name)?));
@@ -45,8 +45,8 @@ impl Change<'_> {
             }
             // The priority and the time limit are not compared, because `Update` may have changed
             // them.
-            None if terms.preemptible != request.preemptible => "preemptible",
-            None if terms.wait != Some(request.lease) => "wait",
+            None if options.preemptible != request.preemptible => "preemptible",
+            None if options.wait != Some(request.lease) => "wait",
             None => return Ok(Some(request.clone())),
         };
 
@@ -56,15 +56,20 @@ impl Change<'_> {
     /// Whether a new request that may wait must join the queue, without an attempt to grant it.
     /// This is so if:
     ///
-    /// - `Dispatch` has yet to examine heads that rank before it, or
+    /// - `Dispatch` has yet to examine heads that come before it, or
     /// - its owner already has a waiting request of the same shape, or
     /// - it does not fit. Finding that out here is cheaper than building a refusal, which counts
     ///   the reasons of all workers.
-    pub(crate) fn must_wait(&mut self, claims: &[Arc<Claim>], terms: Terms, to: &Grantee) -> bool {
+    pub(crate) fn must_wait(
+        &mut self,
+        claims: &[Arc<Claim>],
+        options: RequestOptions,
+        to: &Grantee,
+    ) -> bool {
         let queue = &self.state.queue;
         !queue.is_empty()
-            && (queue.scans.lowest_cursor().is_some_and(|cursor| cursor < to.rank)
-                || queue.head_of_line(shape(claims, terms), &to.owner).is_some()
+            && (queue.scans.lowest_cursor().is_some_and(|cursor| cursor < to.order_key)
+                || queue.head_of_line(shape(claims, options), &to.owner).is_some()
                 || self.with_budget(|state, budget| {
                     to.search(state, claims).fit(None, budget).is_none()
                 }))
@@ -75,11 +80,11 @@ impl Change<'_> {
     pub(crate) fn enqueue(
         &mut self,
         claims: &[Arc<Claim>],
-        terms @ Terms { priority, preemptible, time, .. }: Terms,
+        options @ RequestOptions { priority, preemptible, time, .. }: RequestOptions,
         lease: LeaseId,
         to: Grantee,
     ) -> Result<Outcome, Refusal> {
-        let shape = shape(claims, terms);
+        let shape = shape(claims, options);
         let is_head = self.state.queue.head_of_line(shape, &to.owner).is_none();
         let request = Arc::new(Request {
             claims: claims.to_vec(),
@@ -96,7 +101,7 @@ impl Change<'_> {
             time,
             arrived_clock: self.state.clock.now,
             turn_clock: self.state.clock.now,
-            standing: if is_head { to.rank.standing } else { Standing::default() },
+            standing: if is_head { to.order_key.standing } else { Standing::default() },
         });
 
         let leases: Vec<_> = request.leases().collect();
@@ -105,7 +110,7 @@ impl Change<'_> {
         }
 
         self.with_budget(|state, budget| QueueSearch::of(state, &request).check_possible(budget))?;
-        let excess = self.state.excess(&request.owner, claims, request.rank());
+        let excess = self.state.excess(&request.owner, claims, request.order_key());
         if let Some(excess) = excess.filter(|excess| excess.is_beyond_quota()) {
             return Err(Refusal::OverQuota(excess));
         }
@@ -168,7 +173,7 @@ impl Change<'_> {
     /// leave a part of the quota for it.
     fn schedule_new_head(&mut self, request: &Request) {
         if self.state.is_limited(&request.owner) && self.state.queue.is_head(request) {
-            self.state.queue.scans.schedule_head(request.rank());
+            self.state.queue.scans.schedule_head(request.order_key());
         }
     }
 
@@ -197,7 +202,7 @@ impl Change<'_> {
         self.work += HEAD_WORK;
     }
 
-    /// Changes the terms of a waiting request, which moves it to another line. It keeps its
+    /// Changes the options of a waiting request, which moves it to another line. It keeps its
     /// arrival, but no reservation. It also keeps the turn of its line, unless its priority
     /// changes.
     pub(crate) fn update_request(
@@ -216,11 +221,11 @@ impl Change<'_> {
         let time = time.or(old.time);
         let priority = priority.unwrap_or(old.priority);
         let mut new = Request { time, priority, ..old.behind_head() };
-        if new.terms() == old.terms() {
+        if new.options() == old.options() {
             return Ok(Outcome::Waiting(old.clone()));
         }
 
-        let [from, to] = [&**old, &new].map(|request| shape(&request.claims, request.terms()));
+        let [from, to] = [&**old, &new].map(|request| shape(&request.claims, request.options()));
         self.check_shape_room(&new, to, Some(from))?;
         self.check_line_room(&new, to)?;
 

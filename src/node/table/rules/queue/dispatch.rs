@@ -17,7 +17,7 @@ use crate::state::queue::scans::Scan;
 use crate::values::lifecycle::Phase;
 use crate::values::names::{Millis, WorkerName};
 use crate::values::place::Place;
-use crate::values::request::{Departure, Rank, Request, Status};
+use crate::values::request::{Departure, OrderKey, Request, Status};
 
 /// The units of work to update the indexes for one head.
 pub(super) const HEAD_WORK: u64 = 8;
@@ -31,16 +31,16 @@ impl Change<'_> {
             && let Some((cursor, scan)) = self.state.queue.scans.pop()
         {
             self.work += 1;
-            let Some(rank) = self.state.next_head(&scan, cursor) else { continue };
+            let Some(order_key) = self.state.next_head(&scan, cursor) else { continue };
             let scans = &mut self.state.queue.scans;
-            if scans.lowest_cursor().is_some_and(|other| other < rank) {
-                scans.schedule(scan, rank);
+            if scans.lowest_cursor().is_some_and(|other| other < order_key) {
+                scans.schedule(scan, order_key);
                 continue;
             }
             if !matches!(scan, Scan::Head(_)) {
-                scans.schedule(scan.clone(), rank.successor());
+                scans.schedule(scan.clone(), order_key.next());
             }
-            let head = self.state.queue.get(rank.arrived).clone();
+            let head = self.state.queue.get(order_key.arrived).clone();
             self.serve(&head, &scan);
         }
         Outcome::Dispatched
@@ -64,11 +64,11 @@ impl Change<'_> {
     fn check(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) -> bool {
         if self.state.standing_of(head) != head.standing {
             let head = self.change_head(Request::clone(head));
-            self.state.queue.scans.schedule_head(head.rank());
+            self.state.queue.scans.schedule_head(head.order_key());
             return false;
         }
 
-        if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.rank()) {
+        if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.order_key()) {
             let fit = |state: &State, budget: &mut _| {
                 QueueSearch::of(state, head).fit_on_own_gpus(budget)
             };
@@ -142,8 +142,8 @@ impl Change<'_> {
         let grantee = Grantee {
             owner: head.owner.clone(),
             by: head.requested_by.clone(),
-            rank: head.rank(),
-            terms: head.terms(),
+            order_key: head.order_key(),
+            options: head.options(),
             confirm_within: head.confirm_within,
             waited: Millis(self.at.0.saturating_sub(head.requested_at.0)),
         };
@@ -187,8 +187,8 @@ impl Change<'_> {
         }
 
         for at in 0..self.events.len() {
-            // The standings come first, because a scan starts at the rank that its first head has
-            // now.
+            // The standings come first, because a scan starts at the order key that its first head
+            // has now.
             if let Event::Allocated(held) | Event::Released { allocation: held, .. } =
                 &self.events[at]
             {
@@ -208,7 +208,7 @@ impl Change<'_> {
                 Event::Changed(held)
                     if held.phase() == Phase::Reserved && held.conflicts.swaps > 0 =>
                 {
-                    self.displace(&held.clone(), Rank::default());
+                    self.displace(&held.clone(), OrderKey::default());
                 }
                 Event::Quota(_) | Event::FeatureLevel(_) => self.state.schedule_all(),
                 // The expected end has changed, so heads may now reserve behind this holder, or

@@ -11,8 +11,8 @@
 //! ann's job ends   ann is on 2 GPUs and bob on 1, so bob gets this GPU too. Now each has two.
 //! ```
 //!
-//! Each head stores its [`Standing`], because that is a part of its rank, by which all indexes are
-//! ordered.
+//! Each head stores its [`Standing`], because that is a part of its order key, by which all indexes
+//! are ordered.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

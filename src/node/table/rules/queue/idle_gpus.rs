@@ -39,7 +39,7 @@ impl State {
         self.refresh_free_index();
         let mut idle = idle.to_vec();
         let mut blocked = Vec::new();
-        let heads = self.queue.heads.iter().map(|rank| self.queue.get(rank.arrived));
+        let heads = self.queue.heads.iter().map(|order_key| self.queue.get(order_key.arrived));
         for head in heads.filter(|head| head.wants_gpus()).take(LINES_MAX) {
             let found = self.find_idle(head, &idle, may_stop, &mut Budget::default());
             if let Some((_, needed)) = found {

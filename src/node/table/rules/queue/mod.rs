@@ -13,7 +13,7 @@
 //! cy     1 GPU   cy1 (8)
 //! ```
 //!
-//! The heads are served in the order of their [`Rank`]: `big`, `ann1`, `cy1`.
+//! The heads are served in the order of their [`OrderKey`]: `big`, `ann1`, `cy1`.
 //!
 //! ```text
 //! release a     big does not fit, and reserves GPUs 0 and 1.
@@ -27,7 +27,7 @@
 //!
 //! # Rules
 //!
-//! - A request cannot take resources that a head with an earlier rank has reserved. So large
+//! - A request cannot take resources that an earlier head has reserved. So large
 //!   requests do not starve.
 //! - Of the heads with the same shape, only the first one is tried. `cy1` needs the same resources
 //!   as `ann1`, and must respect at least the same reservations. So if `ann1` does not fit, `cy1`

@@ -24,7 +24,7 @@ use crate::values::claim::Claim;
 use crate::values::lifecycle::StopCause;
 use crate::values::names::{InstanceName, Token, WorkerName};
 use crate::values::place::Place;
-use crate::values::request::{Rank, Request, Reservation, Status};
+use crate::values::request::{OrderKey, Request, Reservation, Status};
 
 /// Most jobs on one worker of which all subsets are compared.
 const EXACT_JOBS_MAX: usize = 8;
@@ -88,7 +88,7 @@ impl Change<'_> {
         let held =
             self.state.put_allocation(Allocation { overdue: true, ..Allocation::clone(held) });
         self.events.push(Event::Overdue(held.clone()));
-        self.displace(&held, Rank::default());
+        self.displace(&held, OrderKey::default());
         Ok(Outcome::Stopping(Some(held)))
     }
 }

@@ -32,7 +32,7 @@ use crate::values::claim::{Claim, Ports};
 use crate::values::names::{InstanceName, WorkerName};
 use crate::values::place::Place;
 use crate::values::quota::Usage;
-use crate::values::request::{Rank, Request, Reservation, Status};
+use crate::values::request::{OrderKey, Request, Reservation, Status};
 
 impl Worker {
     /// Whether all GPUs and ports of a place exist, and are not quarantined.
@@ -48,7 +48,7 @@ impl Worker {
                 self.gpus.iter().zip(&self.spec.gpus).any(|(gpu, spec)| {
                     (gpu.index, &spec.uuid) == (wanted.index, &wanted.uuid)
                         && (wanted.exclusive || gpu.shareable_bytes() >= wanted.memory_bytes)
-                        && self.offers(gpu)
+                        && self.is_schedulable(gpu)
                 })
             })
     }
@@ -119,11 +119,12 @@ impl State {
         head: &Request,
     ) -> impl Iterator<Item = &'a Arc<Request>> + use<'a> {
         let index = &self.queue.reserved_on;
-        let ranks = named_workers(&head.claims).into_iter().flat_map(move |named| match named {
-            Some(worker) => itertools::Either::Left(index.values(worker)),
-            None => itertools::Either::Right(index.all().take(PLACEMENT_CANDIDATES_MAX)),
-        });
-        ranks.map(|rank| self.queue.get(rank.arrived))
+        let order_keys =
+            named_workers(&head.claims).into_iter().flat_map(move |named| match named {
+                Some(worker) => itertools::Either::Left(index.values(worker)),
+                None => itertools::Either::Right(index.all().take(PLACEMENT_CANDIDATES_MAX)),
+            });
+        order_keys.map(|order_key| self.queue.get(order_key.arrived))
     }
 
     /// Whether `more` further workers may get reservations. The bound is a quarter of all workers,
@@ -201,9 +202,9 @@ impl Change<'_> {
             return;
         }
         let lower = self.state.neighbours(head).filter(|other| other.priority < head.priority);
-        let lower: BTreeSet<_> = lower.map(|other| other.rank()).collect();
-        for rank in lower.into_iter().rev() {
-            let other = self.state.queue.get(rank.arrived).clone();
+        let lower: BTreeSet<_> = lower.map(|other| other.order_key()).collect();
+        for order_key in lower.into_iter().rev() {
+            let other = self.state.queue.get(order_key.arrived).clone();
             if !self.state.is_within_bound(0)
                 && !other.has_victims()
                 && self.with_budget(|state, budget| state.can_use(head, other.places(), budget))
@@ -213,10 +214,11 @@ impl Change<'_> {
         }
     }
 
-    /// Ends the reservations that overlap with a new allocation, if their heads rank after `rank`.
-    /// These heads keep their ranks, and reserve again.
-    pub(crate) fn displace(&mut self, held: &Allocation, rank: Rank) {
-        let displaced = self.state.heads_waiting_for(held).filter(|head| head.rank() > rank);
+    /// Ends the reservations that overlap with a new allocation, if their heads come after
+    /// `order_key`. These heads keep their order keys, and reserve again.
+    pub(crate) fn displace(&mut self, held: &Allocation, order_key: OrderKey) {
+        let displaced =
+            self.state.heads_waiting_for(held).filter(|head| head.order_key() > order_key);
         for head in displaced.cloned().collect_vec() {
             self.set_status(&head, Status::Waiting);
         }
@@ -236,7 +238,7 @@ fn find(
     budget: &mut Budget,
 ) -> Option<(Vec<Place>, Vec<Arc<Request>>)> {
     let search = QueueSearch::of(state, head);
-    let rank = head.rank();
+    let order_key = head.order_key();
     let soon = Some(state.short_horizon(head)).filter(|h| h.0 > 0 && head.computes());
     let is_moving = head.reservation().is_some();
     if is_moving && soon.is_none_or(|soon| state.is_expected_to_start(head, soon)) {
@@ -249,8 +251,9 @@ fn find(
     let own = state.queue.reserved_by.values(head.owner.clone()).take(PLACEMENT_CANDIDATES_MAX);
     let own = own.map(|other| state.queue.get(other.arrived)).filter(|other| !other.has_victims());
     let own = own.collect_vec();
-    let mut is_ahead =
-        |other: &Request| other.rank() < rank && state.can_use(head, other.places(), budget);
+    let mut is_ahead = |other: &Request| {
+        other.order_key() < order_key && state.can_use(head, other.places(), budget)
+    };
     let is_first = !state.neighbours(head).any(|other| is_ahead(other));
     if !is_first && (!state.is_within_bound(0) || own.iter().any(|other| is_ahead(other))) {
         return None;
@@ -258,9 +261,9 @@ fn find(
 
     // Places whose holders are expected to end soon come first. A reservation moves only to these.
     let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
-    let clear = |rank, budget: &mut _| {
+    let clear = |order_key, budget: &mut _| {
         let may_end = |held: &Allocation| state.may_wait_for(head, held);
-        Some(QueueSearch { rank, ..search }.clear(names, may_end, |_| 0, budget)?.places)
+        Some(QueueSearch { order_key, ..search }.clear(names, may_end, |_| 0, budget)?.places)
     };
     let best = soon.and_then(|soon| {
         // Each release can lead here. Only the changed worker can have become better, so a single
@@ -278,8 +281,8 @@ fn find(
         // If no place avoids the reservations of earlier heads, this one overlaps them, and the
         // head is served after them. That is only worthwhile if it protects a resource that is free
         // now.
-        None => clear(rank, budget).or_else(|| {
-            clear(Rank::default(), budget).filter(|places| search.has_part_of(places, budget))
+        None => clear(order_key, budget).or_else(|| {
+            clear(OrderKey::default(), budget).filter(|places| search.has_part_of(places, budget))
         })?,
     };
 
@@ -291,7 +294,7 @@ fn find(
     let new = workers.iter().filter(|name| !state.queue.reserved_workers.contains_key(**name));
     let is_allowed =
         (is_first || state.is_within_bound(new.count())) && state.has_room_for(&places);
-    let later = own.into_iter().filter(|other| other.rank() > rank);
+    let later = own.into_iter().filter(|other| other.order_key() > order_key);
     let rivals = later.filter(|other| state.can_use(other, &places, budget)).cloned().collect();
     is_allowed.then_some((places, rivals))
 }
@@ -300,11 +303,11 @@ fn find(
 /// GPUs and has had no reason to reserve yet. For example, a head that names a port can reserve on
 /// a full worker, and a plain one cannot.
 fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
-    let rank = head.rank();
+    let order_key = head.order_key();
     let named = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
     let earlier = named.flat_map(|named| {
         let firsts = state.queue.first_of_shape.values((ResourceKind::Gpus, named));
-        firsts.take_while(|other| *other < rank).take(LINES_MAX)
+        firsts.take_while(|other| *other < order_key).take(LINES_MAX)
     });
     head.wants_gpus()
         && earlier.map(|other| state.queue.get(other.arrived)).any(|other| {

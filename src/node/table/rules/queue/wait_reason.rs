@@ -21,7 +21,7 @@ use crate::values::formatting::after_colon;
 use crate::values::names::{InstanceName, Millis, WorkerName};
 use crate::values::place::Place;
 use crate::values::quota::Excess;
-use crate::values::request::{Rank, Request, Standing};
+use crate::values::request::{OrderKey, Request, Standing};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WaitReason {
@@ -70,13 +70,14 @@ impl State {
     /// The requests in the order in which they would start if all competed for the same resources.
     /// Takes O(n log n).
     pub fn queue_order(&self) -> Vec<Arc<Request>> {
-        // For each owner and priority: the rank of its oldest request, and its requests and their
-        // GPUs so far.
+        // For each owner and priority: the order key of its oldest request, and its requests and
+        // their GPUs so far.
         let mut owners = BTreeMap::new();
         let keyed = self.requests().map(|request| {
-            let rank @ Rank { preemptible, priority_gap, .. } = request.rank();
-            let (first, round, gpus) =
-                owners.entry((preemptible, priority_gap, &request.owner)).or_insert((rank, 0, 0));
+            let order_key @ OrderKey { preemptible, priority_gap, .. } = request.order_key();
+            let (first, round, gpus) = owners
+                .entry((preemptible, priority_gap, &request.owner))
+                .or_insert((order_key, 0, 0));
 
             let standing = if self.queue.is_head(request) {
                 request.standing
@@ -106,8 +107,9 @@ impl State {
         };
 
         let head = self.queue.head_of_line(shape, &request.owner);
-        let rank = Rank { standing: head.unwrap_or(&request).standing, ..request.rank() };
-        if let Some(excess) = self.excess(&request.owner, &request.claims, rank) {
+        let order_key =
+            OrderKey { standing: head.unwrap_or(&request).standing, ..request.order_key() };
+        if let Some(excess) = self.excess(&request.owner, &request.claims, order_key) {
             return WaitReason::Quota(excess);
         }
         if let Some(head) = head.filter(|head| head.arrived != request.arrived) {
@@ -117,7 +119,7 @@ impl State {
         self.refresh_free_index();
         let search = QueueSearch::of(self, &request);
         let own = request.reservation().map(|reservation| reservation.places.clone());
-        let unhindered = QueueSearch { rank: Rank::default(), ..search };
+        let unhindered = QueueSearch { order_key: OrderKey::default(), ..search };
         if own.is_none()
             && let Some(reason) = reserved_now(search)
         {
@@ -165,7 +167,7 @@ impl State {
             };
             let share_bytes = wanted.largest_share_bytes().unwrap_or(0);
             let is_withheld = |gpu: &&Gpu| {
-                !worker.offers(gpu)
+                !worker.is_schedulable(gpu)
                     || (gpu.resident_bytes > 0 && gpu.shareable_bytes() < share_bytes)
             };
             if let Some(gpu) = worker.gpus.iter().filter(is_wanted).find(is_withheld) {
@@ -200,7 +202,7 @@ impl State {
         let ahead = search.ahead_on(&worker.name, budget);
         let is_open = |gpu: &Gpu| {
             let mut places = ahead.iter().flat_map(|head| head.reserved_on(&worker.name));
-            worker.offers(gpu)
+            worker.is_schedulable(gpu)
                 && !places.any(|(_, other)| other.gpus.iter().any(|held| held.index == gpu.index))
         };
 
@@ -264,8 +266,8 @@ impl State {
 /// any other request.
 fn reserved_now(search: QueueSearch<'_>) -> Option<WaitReason> {
     let fit = |search: QueueSearch<'_>| search.fit(None, &mut Budget::default());
-    let places =
-        fit(QueueSearch { rank: Rank::default(), ..search }).filter(|_| fit(search).is_none())?;
+    let places = fit(QueueSearch { order_key: OrderKey::default(), ..search })
+        .filter(|_| fit(search).is_none())?;
     let mut claims = search.claims.iter().zip(&places);
     let budget = &mut Budget::default();
     let head = claims.find_map(|(claim, at)| search.rival_on(&at.worker, claim, budget))?.clone();
@@ -273,8 +275,8 @@ fn reserved_now(search: QueueSearch<'_>) -> Option<WaitReason> {
     // The window shrinks while the user types, so it is rounded down to minutes.
     let time = Some(Millis(window - window % 60_000)).filter(|time| time.0 > 0);
     let backfill = time.filter(|_| fit(QueueSearch { time, ..search }).is_some());
-    let preemptible = Rank { preemptible: true, ..search.rank };
-    let is_lent = fit(QueueSearch { rank: preemptible, ..search }).is_some();
+    let preemptible = OrderKey { preemptible: true, ..search.order_key };
+    let is_lent = fit(QueueSearch { order_key: preemptible, ..search }).is_some();
     Some(WaitReason::Reserved { head, backfill, is_lent })
 }
 

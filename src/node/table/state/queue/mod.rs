@@ -20,7 +20,7 @@ use crate::values::claim::{Claim, single_share};
 use crate::values::names::{InstanceName, LeaseId, Revision, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::quota::Limit;
-use crate::values::request::{Rank, Request, Shape, Status};
+use crate::values::request::{OrderKey, Request, Shape, Status};
 
 /// The worker that a claim names. `None` stands for all claims with selectors.
 pub(crate) type NamedWorker = Option<WorkerName>;
@@ -60,18 +60,18 @@ pub(crate) struct Queue {
     /// independent of teams.
     account_shapes: OrdMap<(Arc<str>, Shape), u64>,
 
-    pub(crate) heads: OrdSet<Rank>,
+    pub(crate) heads: OrdSet<OrderKey>,
     pub(crate) heads_by_owner: MultiMap<(Owner, NamedWorker), Revision>,
     /// The heads that are within their quota, by shape. The second key separates heads without a
     /// reservation (`None`), with one (`Some(false)`) and with victims (`Some(true)`), because
     /// their next steps differ.
-    groups: MultiMap<(Shape, Option<bool>), Rank>,
+    groups: MultiMap<(Shape, Option<bool>), OrderKey>,
     /// The first head of each entry of `groups`. If it does not fit, the later heads of its group
     /// cannot fit either.
-    pub(crate) first_of_shape: MultiMap<(ResourceKind, NamedWorker), Rank>,
-    pub(crate) over_quota: MultiMap<(Owner, Limit), Rank>,
-    pub(crate) reserved_by: MultiMap<Owner, Rank>,
-    pub(crate) reserved_on: MultiMap<WorkerName, Rank>,
+    pub(crate) first_of_shape: MultiMap<(ResourceKind, NamedWorker), OrderKey>,
+    pub(crate) over_quota: MultiMap<(Owner, Limit), OrderKey>,
+    pub(crate) reserved_by: MultiMap<Owner, OrderKey>,
+    pub(crate) reserved_on: MultiMap<WorkerName, OrderKey>,
     /// The number of reservations on each worker that has any.
     pub(crate) reserved_workers: OrdMap<WorkerName, u64>,
 }
@@ -107,7 +107,7 @@ impl Queue {
     }
 
     pub(crate) fn is_head(&self, request: &Request) -> bool {
-        self.heads.contains(&request.rank())
+        self.heads.contains(&request.order_key())
     }
 
     /// Adds a request to its line. If it becomes the head, the line must have no other one.
@@ -186,12 +186,12 @@ impl Queue {
     }
 
     fn index_head(&mut self, head: &Request, shape: Shape, is_present: bool) {
-        let rank = head.rank();
+        let order_key = head.order_key();
         let owner = &head.owner;
         if is_present {
-            self.heads.insert(rank);
+            self.heads.insert(order_key);
         } else {
-            self.heads.remove(&rank);
+            self.heads.remove(&order_key);
         }
         for named in named_workers(&head.claims) {
             self.heads_by_owner.set((owner.clone(), named), head.arrived, is_present);
@@ -201,24 +201,24 @@ impl Queue {
             Status::Waiting => self.index_group(head, (shape, None), is_present),
             Status::OverQuota(None) => {}
             Status::OverQuota(Some(limit)) => {
-                self.over_quota.set((owner.clone(), *limit), rank, is_present);
+                self.over_quota.set((owner.clone(), *limit), order_key, is_present);
                 // The head is granted as soon as a GPU on which its owner already is has room.
                 if let Some(claim) = single_share(&head.claims)
                     && *limit == Limit::Gpus
                 {
                     let key = (ResourceKind::Gpus, claim.placement.worker().cloned());
-                    self.first_of_shape.set(key, rank, is_present);
+                    self.first_of_shape.set(key, order_key, is_present);
                 }
             }
             Status::Reserved(reservation) => {
                 self.index_group(head, (shape, Some(reservation.has_victims)), is_present);
-                self.reserved_by.set(owner.clone(), rank, is_present);
+                self.reserved_by.set(owner.clone(), order_key, is_present);
                 for worker in reservation.workers() {
-                    self.reserved_on.set(worker.clone(), rank, is_present);
+                    self.reserved_on.set(worker.clone(), order_key, is_present);
                     count(&mut self.reserved_workers, worker, is_present);
                     if !is_present {
                         self.scans
-                            .schedule(Scan::ReservationEnded(worker.clone()), Rank::default());
+                            .schedule(Scan::ReservationEnded(worker.clone()), OrderKey::default());
                     }
                 }
             }
@@ -229,7 +229,7 @@ impl Queue {
     /// is scheduled.
     fn index_group(&mut self, head: &Request, group: (Shape, Option<bool>), is_present: bool) {
         let before = self.groups.first(&group);
-        self.groups.set(group, head.rank(), is_present);
+        self.groups.set(group, head.order_key(), is_present);
         let after = self.groups.first(&group);
         if before == after {
             return;

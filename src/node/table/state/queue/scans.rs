@@ -1,8 +1,8 @@
 //! The pending scans: the heads that `Dispatch` has yet to examine.
 //!
-//! A [`Scan`] iterates over the heads that one change may concern, and its cursor is the rank at
-//! which it continues. `Dispatch` always advances the scan with the lowest cursor, as in a merge of
-//! sorted lists. So the heads are served in the order of their ranks, even if several workers
+//! A [`Scan`] iterates over the heads that one change may concern, and its cursor is the order key
+//! at which it continues. `Dispatch` always advances the scan with the lowest cursor, as in a merge
+//! of sorted lists. So the heads are served in the order of the queue, even if several workers
 //! become free at once.
 
 use bincode::{BorrowDecode, Encode};
@@ -10,7 +10,7 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::values::names::{Revision, WorkerName};
 use crate::values::owner::Owner;
-use crate::values::request::Rank;
+use crate::values::request::OrderKey;
 
 /// A list of heads to examine, named after the change that concerns them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
@@ -33,13 +33,13 @@ pub enum Scan {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct PendingScans {
-    pub(super) cursors: OrdMap<Scan, Rank>,
-    by_cursor: OrdSet<(Rank, Scan)>,
+    pub(super) cursors: OrdMap<Scan, OrderKey>,
+    by_cursor: OrdSet<(OrderKey, Scan)>,
 }
 
 impl PendingScans {
     /// Adds a scan. If it is already pending, its cursor moves back to `from`, but never forward.
-    pub fn schedule(&mut self, scan: Scan, from: Rank) {
+    pub fn schedule(&mut self, scan: Scan, from: OrderKey) {
         match self.cursors.get(&scan) {
             Some(cursor) if *cursor <= from => return,
             Some(cursor) => {
@@ -51,22 +51,22 @@ impl PendingScans {
         self.by_cursor.insert((from, scan));
     }
 
-    pub fn schedule_head(&mut self, head: Rank) {
+    pub fn schedule_head(&mut self, head: OrderKey) {
         self.schedule(Scan::Head(head.arrived), head);
     }
 
     /// Removes the scan with the lowest cursor.
-    pub fn pop(&mut self) -> Option<(Rank, Scan)> {
+    pub fn pop(&mut self) -> Option<(OrderKey, Scan)> {
         let (cursor, scan) = self.by_cursor.remove_min()?;
         self.cursors.remove(&scan);
         Some((cursor, scan))
     }
 
-    pub fn lowest_cursor(&self) -> Option<Rank> {
+    pub fn lowest_cursor(&self) -> Option<OrderKey> {
         self.by_cursor.get_min().map(|(cursor, _)| *cursor)
     }
 
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&Scan, &Rank)> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&Scan, &OrderKey)> {
         self.cursors.iter()
     }
 }

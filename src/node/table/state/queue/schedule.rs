@@ -7,7 +7,7 @@ use crate::state::worker::Worker;
 use crate::values::names::WorkerName;
 use crate::values::owner::Owner;
 use crate::values::quota::Limit;
-use crate::values::request::Rank;
+use crate::values::request::OrderKey;
 
 impl State {
     /// Whether [`Command::Dispatch`](crate::Command) has work to do.
@@ -16,18 +16,18 @@ impl State {
     }
 
     /// The next head of a scan: the first one at or after the cursor.
-    pub(crate) fn next_head(&self, scan: &Scan, cursor: Rank) -> Option<Rank> {
+    pub(crate) fn next_head(&self, scan: &Scan, cursor: OrderKey) -> Option<OrderKey> {
         let queue = &self.queue;
         let (name, with_gpus) = match scan {
             Scan::Head(arrived) => {
-                return Some(queue.requests.get(arrived)?.0.rank())
-                    .filter(|rank| queue.heads.contains(rank));
+                return Some(queue.requests.get(arrived)?.0.order_key())
+                    .filter(|order_key| queue.heads.contains(order_key));
             }
             Scan::Owner(owner) => return queue.reserved_by.first_from(owner, cursor),
             Scan::All => return queue.heads.get_next(&cursor).copied(),
             Scan::ReservationEnded(name) => (name, true),
             Scan::WorkerChanged(name) => {
-                (name, self.worker(name).is_some_and(|w| self.offers_gpus(w)))
+                (name, self.worker(name).is_some_and(|w| self.may_grant_gpus(w)))
             }
         };
 
@@ -46,32 +46,37 @@ impl State {
         &self,
         worker: &WorkerName,
         kind: ResourceKind,
-        cursor: Rank,
-    ) -> Option<Rank> {
+        cursor: OrderKey,
+    ) -> Option<OrderKey> {
         let named_workers = [Some(worker.clone()), None].into_iter();
         named_workers
             .filter_map(|named| self.queue.first_of_shape.first_from(&(kind, named), cursor))
             .min()
     }
 
-    fn offers_gpus(&self, worker: &Worker) -> bool {
+    fn may_grant_gpus(&self, worker: &Worker) -> bool {
         worker.gpus.iter().any(|gpu| worker.has_room_on(gpu))
             || self.indexes.preemptible_on.contains_key(&worker.name)
     }
 
     /// Whether a pending scan may still give this kind of resource of the worker to a head that
-    /// ranks before `rank`.
-    pub(crate) fn is_promised(&self, worker: &WorkerName, kind: ResourceKind, rank: Rank) -> bool {
+    /// comes before `order_key`.
+    pub(crate) fn is_promised(
+        &self,
+        worker: &WorkerName,
+        kind: ResourceKind,
+        order_key: OrderKey,
+    ) -> bool {
         let scans = [Scan::WorkerChanged, Scan::ReservationEnded].map(|scan| scan(worker.clone()));
         let mut cursors = scans.iter().filter_map(|scan| self.queue.scans.cursors.get(scan));
         cursors.any(|cursor| {
-            self.next_first_of_shape(worker, kind, *cursor).is_some_and(|head| head < rank)
+            self.next_first_of_shape(worker, kind, *cursor).is_some_and(|head| head < order_key)
         })
     }
 
     pub(crate) fn schedule_all(&mut self) {
         if !self.queue.is_empty() {
-            self.queue.scans.schedule(Scan::All, Rank::default());
+            self.queue.scans.schedule(Scan::All, OrderKey::default());
         }
     }
 
@@ -86,7 +91,7 @@ impl State {
 
     pub(crate) fn schedule_worker_scan(&mut self, worker: &WorkerName) {
         let scan = Scan::WorkerChanged(worker.clone());
-        if let Some(first) = self.next_head(&scan, Rank::default()) {
+        if let Some(first) = self.next_head(&scan, OrderKey::default()) {
             self.queue.scans.schedule(scan, first);
         }
     }

@@ -1,6 +1,6 @@
 //! The rules that keep one account from holding up the others (decision 32).
 
-use portwarden_table::Terms;
+use portwarden_table::RequestOptions;
 use portwarden_table::limits::GRACE_DEFAULT_MS;
 
 use super::*;
@@ -11,7 +11,7 @@ const GRACE_SAMPLES: usize = GRACE_DEFAULT_MS as usize / 1000;
 fn stopped(bound: bool) -> Scene {
     let mut s = Scene::new();
     let claim = Claim { bound, ..make::claim("a", "w").count(1).gpus_alone(1) };
-    s.ok(make::submit(&[claim], Terms { preemptible: true, ..Terms::default() }));
+    s.ok(make::submit(&[claim], RequestOptions { preemptible: true, ..RequestOptions::default() }));
     s.sample.gpus.insert(0, gpu_use(0));
     s.ok(make::stop("a", s.held("a").token, ""));
     s
