@@ -29,9 +29,11 @@ impl Account {
     /// Runs a future in the turns of the account. A nested call uses the turns of the enclosing
     /// one.
     pub async fn run<F: Future>(self, future: F) -> F::Output {
-        match self.share().filter(|_| Account::current().0.is_none()) {
-            Some(share) => share.turns.run(CURRENT.scope(self.clone(), future)).await,
-            None => future.await,
+        match self.share() {
+            Some(share) if Account::current().0.is_none() => {
+                share.turns.run(CURRENT.scope(self.clone(), future)).await
+            }
+            _ => future.await,
         }
     }
 

@@ -46,7 +46,8 @@ impl Estimate {
     fn add(&mut self, kind: &MessageDescriptor, mut message: &[u8]) -> Option<()> {
         while !message.is_empty() {
             let (number, wire_type) = decode_key(&mut message).ok()?;
-            let field = kind.get_field(number).filter(|_| wire_type == WireType::LengthDelimited);
+            let field =
+                if wire_type == WireType::LengthDelimited { kind.get_field(number) } else { None };
             let Some(field) = field else {
                 skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?;
                 continue;

@@ -99,7 +99,7 @@ impl Client {
     }
 
     pub fn account(&self) -> Account {
-        Account(self.limited().filter(|_| self.caller.is_account()).cloned())
+        Account(if self.caller.is_account() { self.limited().cloned() } else { None })
     }
 }
 

@@ -255,7 +255,7 @@ impl Server {
 
             if let Some(listener) = http_listener {
                 let app = http(server.node.clone(), metrics, server_tls.clone());
-                let tls = server_tls.filter(|_| !is_local);
+                let tls = if is_local { None } else { server_tls };
                 server.tasks.push(serve_http(listener, tls, names, app, server.stop.subscribe()));
             }
             Ok(server)

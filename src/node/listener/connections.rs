@@ -279,8 +279,11 @@ async fn admit(entrance: Entrance, tcp: TcpStream) -> Option<Connection> {
     }
 
     // Only an identified caller on the client listener may open tunnels.
+    if kind != Kind::Client {
+        return None;
+    }
     let carrier = connection.info.clone();
-    let machine = Principal::clone(carrier.caller.principal().filter(|_| kind == Kind::Client)?);
+    let machine = Principal::clone(carrier.caller.principal()?);
     tokio::spawn(serve_tunnels(connection, machine, move |tunnel, user| {
         entrance.admit(tunnel, user, carrier.certificate.clone(), Some(carrier));
     }));
@@ -332,8 +335,10 @@ impl Limits {
     /// Takes a permit for a connection. If none is free, this closes an older connection, or
     /// refuses the new one.
     fn enter(&self, caller: &Caller, from: Option<SocketAddr>) -> Option<OpenConnection> {
-        let source =
-            from.filter(|_| self.serves_clients_without_tls()).map(|from| source_of(from.ip()));
+        let source = match from {
+            Some(from) if self.serves_clients_without_tls() => Some(source_of(from.ip())),
+            _ => None,
+        };
         let pools = self.pool_of_origin(caller, from).into_iter();
         let permits: Option<Vec<_>> =
             pools.chain([self.pool.clone()]).map(|pool| pool.enter(source)).collect();

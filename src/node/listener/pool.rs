@@ -198,7 +198,7 @@ impl Activity {
 
     fn idle_since(&self) -> Option<Instant> {
         let uses = guard(&self.0);
-        uses.last_ended_at.filter(|_| uses.in_progress == 0)
+        if uses.in_progress == 0 { uses.last_ended_at } else { None }
     }
 }
 

@@ -92,7 +92,7 @@ impl InFlight {
         let ends = requests.size_hint().1 == Some(0);
         self.waits = !ends && (is_full || waits_until.is_some());
         if self.waits {
-            return Pull::Wait(waits_until.filter(|_| !is_full));
+            return Pull::Wait(if is_full { None } else { waits_until });
         }
         let next = requests.poll_next_unpin(cx);
         if let Poll::Ready(None) = next {

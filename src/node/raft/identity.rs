@@ -428,10 +428,12 @@ impl Identities {
 
     /// Whether the node is a voter, as far as this node knows.
     pub fn is_voter(&self, id: NodeId) -> bool {
-        let Some(roster) = self.roster.get().filter(|_| self.has_members()) else {
-            return self.entry.get().is_some_and(|entry| entry.contains_key(&id));
-        };
-        roster.with_members(|members| members.voter_ids().any(|voter| voter == id))
+        match self.roster.get() {
+            Some(roster) if self.has_members() => {
+                roster.with_members(|members| members.voter_ids().any(|voter| voter == id))
+            }
+            _ => self.entry.get().is_some_and(|entry| entry.contains_key(&id)),
+        }
     }
 
     /// The committed peer address of a voter, and the log entry of the membership that has it. The
@@ -441,7 +443,7 @@ impl Identities {
         roster.view.with_table(|table| {
             let members = table.membership.membership();
             let is_voter = members.voter_ids().any(|voter| voter == id);
-            let member = members.get_node(&id).filter(|_| is_voter);
+            let member = if is_voter { members.get_node(&id) } else { None };
             let address = member.map(|member| member.peer.clone()).unwrap_or_default();
             (address, *table.membership.log_id())
         })
@@ -455,7 +457,7 @@ impl Identities {
     /// The name in the certificate of a voter, and its fingerprint. The name is empty if the node
     /// is no voter, or if no certificate is bound to it yet.
     pub fn voter_certificate(&self, id: NodeId) -> (String, Option<KeyFingerprint>) {
-        let member = self.member(id).filter(|_| self.is_voter(id));
+        let member = if self.is_voter(id) { self.member(id) } else { None };
         member.map(|member| (member.certificate, member.fingerprint)).unwrap_or_default()
     }
 

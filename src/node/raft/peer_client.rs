@@ -182,8 +182,9 @@ impl PeerNetwork {
     /// could take the address of a member, and acknowledge entries in its name. The other lanes
     /// must also reach nodes that are no members yet.
     fn dial_for(&self, lane: Lane) -> Dial {
-        let Some(tls) = self.dial.tls.clone().filter(|_| lane == Lane::Raft) else {
-            return self.dial.clone();
+        let tls = match &self.dial.tls {
+            Some(tls) if lane == Lane::Raft => tls.clone(),
+            _ => return self.dial.clone(),
         };
         let identities = self.identities.clone();
         let client = tls.client.only_to(move |shown| {

@@ -368,7 +368,10 @@ impl Peer for PeerService {
         let strict = if message.removed { Strictness::Member } else { Strictness::Probe };
         let is_sender = check_header(network, certificate.as_ref(), header, strict)?;
 
-        if let Some(header) = header.filter(|_| is_sender && message.removed) {
+        if is_sender
+            && message.removed
+            && let Some(header) = header
+        {
             let why = "this node was removed from the cluster";
             network.note_shutdown_request(ShutdownRequest::Removed, header.from, why);
         }

@@ -31,7 +31,10 @@ impl AvoidedPlaces {
     /// Describes the places that an operator has neither quarantined nor removed.
     pub fn notes(&self, state: &State, now: Millis) -> Vec<String> {
         let note = |((name, gpu), (array, at)): (&Place, &(InstanceName, Millis))| {
-            let worker = state.worker(name).filter(|_| now.since(*at) < NOTE_TTL)?;
+            if now.since(*at) >= NOTE_TTL {
+                return None;
+            }
+            let worker = state.worker(name)?;
             let (place, filter, remedy) = match gpu {
                 Some(index) if worker.gpu_quarantine(*index).is_some() => return None,
                 Some(index) => (

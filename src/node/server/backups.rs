@@ -153,8 +153,8 @@ pub(super) async fn run(node: Node, plan: BackupPlan) {
         // A starting node may still have an empty or outdated table. It checks again soon, because
         // the regular interval would delay its first backup by a whole period.
         let is_complete = node.has_recovered() && table.applied.is_some();
-        let Some(cluster) = node.inner.cluster.get().filter(|_| is_complete).map(String::from)
-        else {
+        let cluster = if is_complete { node.inner.cluster.get() } else { None };
+        let Some(cluster) = cluster.map(String::from) else {
             every.reset_after(START_CHECK_INTERVAL);
             continue;
         };

@@ -269,8 +269,8 @@ impl Node {
         session: &str,
     ) -> Result<(), Status> {
         let (old, new) = tokio::join!(probe_at(self, id, from), probe_at(self, id, to));
-        let old = old.filter(|_| !planted::is(Bug::MoveWithOldSelfAlive));
-        if old.is_some_and(|old| old.session != session) {
+        if old.is_some_and(|old| old.session != session) && !planted::is(Bug::MoveWithOldSelfAlive)
+        {
             return Err(Status::failed_precondition(still_runs(id, from)));
         }
 

@@ -95,7 +95,11 @@ impl Node {
             }
             .into(),
             term: metrics.current_term,
-            live_leader: Some(metrics.current_leader.filter(|_| view.has_leader()).unwrap_or(0)),
+            live_leader: Some(if view.has_leader() {
+                metrics.current_leader.unwrap_or(0)
+            } else {
+                0
+            }),
             applied: metrics.last_applied.as_ref().map_or(0, |id| id.index()),
             last_log: metrics.last_log_index.unwrap_or(0),
             session: self.inner.data.session().to_string(),

@@ -200,7 +200,8 @@ fn check_data_dir(
     snapshots: &SnapshotStore,
 ) -> Result<Recovery, StartError> {
     let pristine = data.is_pristine()?;
-    if let Some(proposal) = data.proposal().filter(|_| data.cluster_id().is_none())
+    if let Some(proposal) = data.proposal()
+        && data.cluster_id().is_none()
         && config.entry.initial_cluster() != proposal.peers()
     {
         let path = config.data_dir.clone();

@@ -83,9 +83,10 @@ impl Throttle {
         let (why, remaining) = if allocates && let Some(debt) = debt(&self.buckets) {
             let share_mib = self.share_bytes? >> 20;
             (format!("{name} has reached its limit of {share_mib} MiB of history a day"), debt)
-        } else {
-            let debt = debt(&self.event_buckets).filter(|_| is_repeatable)?;
+        } else if is_repeatable && let Some(debt) = debt(&self.event_buckets) {
             (format!("{name} is slowed to {ACCOUNT_EVENTS_PER_SECOND_MAX} events a second"), debt)
+        } else {
+            return None;
         };
 
         self.notify(why.clone());

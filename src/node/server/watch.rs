@@ -336,10 +336,13 @@ impl WatchState {
         }
 
         let mut by_worker = BTreeMap::<&WorkerName, Vec<Group>>::new();
-        for group in groups.iter().filter(|_| !self.by_worker.is_empty()) {
-            let workers: BTreeSet<_> = group.events().iter().filter_map(worker_of).collect();
-            for worker in workers.into_iter().filter(|name| self.by_worker.contains_key(*name)) {
-                by_worker.entry(worker).or_default().push(group.clone());
+        if !self.by_worker.is_empty() {
+            for group in &groups {
+                let workers: BTreeSet<_> = group.events().iter().filter_map(worker_of).collect();
+                for worker in workers.into_iter().filter(|name| self.by_worker.contains_key(*name))
+                {
+                    by_worker.entry(worker).or_default().push(group.clone());
+                }
             }
         }
 

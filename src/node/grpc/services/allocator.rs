@@ -512,7 +512,7 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
         }
 
         let claim = &simulation.request.claims[i];
-        let held = granted.allocation(&claim.name).filter(|_| is_new);
+        let held = if is_new { granted.allocation(&claim.name) } else { None };
         let mut explanation = table::explain(&mut copy, claim, held.map(Arc::as_ref));
         let mut placed = held.map_or_else(|| Claim::clone(claim), |held| as_granted(held));
         if claim.distinct_worker {

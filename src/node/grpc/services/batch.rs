@@ -209,7 +209,7 @@ fn not_leader_error(
     let mut all = writes.chain(read.map(|read| read.as_ref().err())).peekable();
     let first = all.peek().copied().flatten().cloned();
     let elsewhere = |error: Option<&CallError>| matches!(error, Some(CallError::NotLeader { .. }));
-    first.filter(|_| all.all(elsewhere))
+    if all.all(elsewhere) { first } else { None }
 }
 
 /// Creates the answer to a write.

@@ -123,7 +123,7 @@ impl Cache {
         // Another listing may have cached a view of the same revision.
         let replaced = self.remove(view.revision, caller);
         let own = self.cached.iter().positions(|cached| cached.caller.as_deref() == caller);
-        let mut evicted = own.rev().nth(ACCOUNT_VIEWS_MAX - 1).filter(|_| is_of_account);
+        let mut evicted = if is_of_account { own.rev().nth(ACCOUNT_VIEWS_MAX - 1) } else { None };
         if evicted.is_none() && replaced.is_none() && self.cached.len() == VIEWS_MAX {
             let counts = self.cached.iter().map(|cached| &cached.caller).counts();
             let most = counts.values().max().copied();

@@ -318,7 +318,8 @@ fn next_message(
 
     while let Some(group) = groups.get(at.group) {
         let is_needed = group.revision >= from;
-        for event in group.events()[at.event..].iter().filter(|_| is_needed) {
+        let unsent = if is_needed { &group.events()[at.event..] } else { &[] };
+        for event in unsent {
             if is_selected(filter, event) {
                 if bytes >= MESSAGE_SOFT_BYTES {
                     at.is_split = true;

@@ -310,12 +310,10 @@ fn is_held(step: &Step) -> bool {
 }
 
 fn state_of(answer: &peer::ProbeResponse) -> NodeState {
-    let Some(formation) = answer.formation.as_ref().filter(|_| answer.cluster.is_empty()) else {
-        return match answer.cluster.as_str() {
-            "" => NodeState::Other,
-            cluster => NodeState::Member(cluster.into()),
-        };
-    };
+    if !answer.cluster.is_empty() {
+        return NodeState::Member(answer.cluster.clone());
+    }
+    let Some(formation) = &answer.formation else { return NodeState::Other };
 
     let peer::Formation { addresses, expected, accepted } = formation.clone();
     if accepted.is_empty() {

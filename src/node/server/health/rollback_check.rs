@@ -115,7 +115,7 @@ fn find_leader<'a>(answers: &[Answer<'a>], voters: &BTreeSet<NodeId>) -> Option<
     let in_term = || answers.iter().filter(|(_, answer)| answer.term == term);
     let agreeing = in_term().filter(|(id, _)| voters.contains(id)).count();
     let leader = in_term().find(|(id, answer)| answer.state == "leader" && voters.contains(id));
-    leader.filter(|_| agreeing * 2 > voters.len()).copied()
+    if agreeing * 2 > voters.len() { leader.copied() } else { None }
 }
 
 /// Returns the last entry that this node has acknowledged to a leader, if the node does not have

@@ -191,8 +191,10 @@ impl Node {
         let membership_view = self.membership_view();
         let asked = membership_view.members().into_iter().map(|(id, member)| async move {
             let answer = self.ask(id, member, PROBE_TIMEOUT).await;
-            let machine = answer.and_then(|answer| answer.machine);
-            let machine = machine.filter(|_| !member.certificate.is_empty())?;
+            let machine = answer?.machine?;
+            if member.certificate.is_empty() {
+                return None;
+            }
             Some(CertificateRecord {
                 name: member.certificate.as_str().into(),
                 machine: machine.name.parse().ok(),

@@ -116,9 +116,9 @@ pub(super) fn all<'a>(
 /// free ports, else a counted resource.
 fn tier_of_any_kind(claim: &Claim) -> Tier {
     let (resource, least) = match claim.gpus.as_deref().map(|gpus| &gpus.which) {
-        None => match claim.counted().next().filter(|_| claim.ports.is_empty()) {
-            Some(kind) => (Resource::Counted(kind), claim.amount(kind)),
-            None => (Resource::Ports, claim.port_count()),
+        None => match claim.counted().next() {
+            Some(kind) if claim.ports.is_empty() => (Resource::Counted(kind), claim.amount(kind)),
+            _ => (Resource::Ports, claim.port_count()),
         },
         Some(which) => match which.largest_share_bytes() {
             Some(bytes) => (Resource::GpuBytes, bytes),

@@ -335,9 +335,10 @@ impl<'a> QueueSearch<'a> {
         let view = self.view(worker, budget);
         let mut copy = worker.clone();
 
-        let wants_gpus = claims.iter().any(|claim| claim.gpus.is_some());
-        let gpus = worker.gpus.iter().filter(|_| wants_gpus);
-        let mut names: BTreeSet<_> = gpus.flat_map(|gpu| gpu.holders.keys()).collect();
+        let mut names = BTreeSet::new();
+        if claims.iter().any(|claim| claim.gpus.is_some()) {
+            names.extend(worker.gpus.iter().flat_map(|gpu| gpu.holders.keys()));
+        }
         let has_counted = Counted::ALL.into_iter().all(|kind| {
             let needs: u64 = claims.iter().map(|claim| view.need_of(claim, kind)).sum();
             claims.iter().all(|claim| needs <= view.free_for(claim, kind))

@@ -120,13 +120,13 @@ impl Topology {
             return;
         }
 
-        match partial_sets(gpus.len(), count).filter(|_| budget.is_ample()) {
-            Some(sets) => {
+        match partial_sets(gpus.len(), count) {
+            Some(sets) if budget.is_ample() => {
                 budget.spend(sets * count as u64 / LINKS_PER_STEP);
                 let mut search = Exhaustive { topology: self, set: Vec::new(), best: 0, visit };
                 search.extend(gpus, count, 0);
             }
-            None => {
+            _ => {
                 budget.spend((gpus.len() * gpus.len() * count) as u64 / LINKS_PER_STEP);
                 for first in 0..gpus.len() {
                     visit(&self.grow(gpus, first, count));

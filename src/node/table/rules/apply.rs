@@ -99,9 +99,8 @@ impl EntryBudget {
             budget: Budget::default(),
         };
 
-        let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
         let outcome = match under {
-            Some(proposed) if proposed != origin.leader => {
+            Some(proposed) if proposed != origin.leader && !planted::is(Bug::DeposedExpiry) => {
                 Err(Refusal::Deposed { proposed, leader: origin.leader })
             }
             _ if is_over => Err(Refusal::Overloaded),

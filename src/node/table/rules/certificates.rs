@@ -70,8 +70,10 @@ impl Change<'_> {
         // The name is checked only for machines without a node. A machine with a node is an admin
         // anyway, and may reuse the name of the machine that it replaces.
         let token = record.join_token.as_deref().unwrap_or_default();
-        match record.machine.as_ref().filter(|_| record.node.is_none()) {
-            Some(name) if self.is_taken(name, token) => Err(Refusal::MachineTaken(name.clone())),
+        match &record.machine {
+            Some(name) if record.node.is_none() && self.is_taken(name, token) => {
+                Err(Refusal::MachineTaken(name.clone()))
+            }
             _ => Ok(()),
         }
     }

@@ -171,7 +171,8 @@ fn replace_avoiding(
     let [old, new] = [&held.ports, &ports]
         .map(|ports| ports.iter().map(|port| port.number).collect::<BTreeSet<_>>());
     for number in listed.difference(&new) {
-        copy.free_port(held.name(), *number, closing.filter(|_| old.contains(number)));
+        let closing = if old.contains(number) { closing } else { None };
+        copy.free_port(held.name(), *number, closing);
     }
 
     *worker = copy;

@@ -54,8 +54,10 @@ impl Change<'_> {
         owner: &Owner,
         new: Option<i32>,
     ) -> Result<(), Refusal> {
-        new.filter(|_| !self.is_by_operator())
-            .map_or(Ok(()), |new| self.check_max_priority(owner, new))
+        match new {
+            Some(new) if !self.is_by_operator() => self.check_max_priority(owner, new),
+            _ => Ok(()),
+        }
     }
 
     /// Refuses a priority above that of the owner's quota. Without one, an ordinary Unix user can

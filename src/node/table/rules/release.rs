@@ -66,7 +66,8 @@ impl Change<'_> {
         reason: &str,
         kind: StopKind,
     ) -> Result<Outcome, Refusal> {
-        if let Some(request) = self.state.request(name).filter(|_| kind != StopKind::Evict).cloned()
+        if kind != StopKind::Evict
+            && let Some(request) = self.state.request(name).cloned()
         {
             check_token(name, request.token(), token)?;
             for claim in &request.claims {
@@ -100,7 +101,10 @@ impl Change<'_> {
     /// Makes the table refuse the further claims of a submitted job, or of its whole array.
     fn remember_stop(&mut self, claim: &Claim, user: Option<&str>, kind: StopKind) {
         let Holder::Job(job) = &claim.holder else { return };
-        let name = job.array.as_ref().filter(|_| kind == StopKind::Array).unwrap_or(&claim.name);
+        let name = match &job.array {
+            Some(array) if kind == StopKind::Array => array,
+            _ => &claim.name,
+        };
         if !self.state.fence.is_stopped(name, job, user) {
             self.state.fence.record_stop(name, job, user, self.revision);
             self.events.push(Event::UidFenced(name.clone()));
@@ -345,7 +349,7 @@ impl Change<'_> {
         let name = held.name();
         let closing = (!seen_closed && !held.is_uncollected()).then_some(self.revision);
         self.state.change_worker(&held.worker, |worker| {
-            let closing = closing.filter(|_| worker.has_agent());
+            let closing = if worker.has_agent() { closing } else { None };
             worker.free(held, closing);
             if closing.is_some() {
                 worker.keep_ports(held);

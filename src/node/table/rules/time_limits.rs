@@ -104,8 +104,9 @@ impl Change<'_> {
         let held = self.allocation_with_token(name, token)?;
         check_not_released(&held)?;
         self.check_new_priority(&held.owner, priority)?;
-        let gpu_time = time.filter(|_| !held.gpus.is_empty() && !self.is_by_operator());
-        self.check_max_time(&held.owner, held.grant.by.as_deref(), gpu_time)?;
+        if !held.gpus.is_empty() && !self.is_by_operator() {
+            self.check_max_time(&held.owner, held.grant.by.as_deref(), time)?;
+        }
 
         let limit = match (time, held.limit) {
             (Some(time), old) if old.is_none_or(|old| old.time != time) => {

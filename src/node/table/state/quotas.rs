@@ -44,7 +44,8 @@ impl State {
         let own = self.quotas.by_owner.get(owner).copied().unwrap_or_default();
         let is_user = by.is_some_and(is_user_name);
         let for_users = |own: Option<Millis>, default: Option<Millis>| {
-            own.or(default.filter(|_| is_user)).filter(|time| time.0 > 0)
+            let time = if is_user { own.or(default) } else { own };
+            time.filter(|time| time.0 > 0)
         };
         Quota {
             gpus: own.gpus.or(default.gpus),
@@ -139,7 +140,8 @@ impl State {
             let left = allowed.saturating_sub(held);
             (wanted > left.saturating_sub(kept)).then(|| {
                 let first = ahead.iter().find(|head| self.need(&head.claims, limit) > 0);
-                let kept_for = first.filter(|_| wanted <= left).map(|head| head.name().clone());
+                let kept_for =
+                    if wanted <= left { first.map(|head| head.name().clone()) } else { None };
                 Excess { owner: owner.clone(), limit, allowed, held, wanted, kept_for }
             })
         });

@@ -338,7 +338,8 @@ impl Worker {
     /// there is none.
     pub(crate) fn describe_loss(&self, spec: &WorkerSpec) -> Option<String> {
         let reserved: BTreeSet<u16> = spec.reserved.iter().map(|port| port.get()).collect();
-        for pool in self.pools.iter().filter(|_| !self.spec.has_same_ports(spec)) {
+        let changed_pools = if self.spec.has_same_ports(spec) { &[][..] } else { &self.pools };
+        for pool in changed_pools {
             let range = spec.ranges.iter().find(|r| r.name == pool.name);
             for (number, holder) in pool.holders() {
                 let kept = range.is_some_and(|r| (r.first.get()..=r.last.get()).contains(&number));

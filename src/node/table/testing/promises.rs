@@ -138,7 +138,8 @@ fn check_times(state: &State) -> Checked {
                 && is_old(state, head, held, MINUTE_MS)
                 && head.priority <= held.priority.min(0)
         };
-        let hopeless = state.allocations_after(None).find(is_hopeless).filter(|_| is_whole);
+        let hopeless =
+            if is_whole { state.allocations_after(None).find(is_hopeless) } else { None };
         ensure!(hopeless.is_none(), "{name} keeps GPUs idle behind an old holder");
     }
 

@@ -276,7 +276,10 @@ impl Op {
             Op::Adopt(claim, here, lease) => {
                 let Placement::Worker(name) = &claim.placement else { return None };
                 let identity = model.workers.get(name).and_then(|host| host.spec.identity.as_ref());
-                let boot = identity.filter(|_| *here).map_or("b9", |identity| &identity.boot_id);
+                let boot = match identity {
+                    Some(identity) if *here => &identity.boot_id,
+                    _ => "b9",
+                };
                 allocate_knowing(1, &[Claim { lease: on(*lease), ..claim.clone().adopts(boot) }])
             }
             Op::Report(target, which, or_keep, bits) => {
@@ -303,7 +306,10 @@ impl Op {
                 let (name, token, version) = target.choose(model);
                 let held = model.held.get(&name)?;
                 let identity = model.workers[&held.worker].spec.identity.clone();
-                let identity = identity.filter(|_| *here).unwrap_or_else(|| booted("b9"));
+                let identity = match identity {
+                    Some(identity) if *here => identity,
+                    _ => booted("b9"),
+                };
                 let ground = gone(identity, later(held.version, *seen));
                 Command::Reclaim { name, token, version, ground, under: *under }
             }

@@ -421,7 +421,7 @@ fn gang_starts_within_a_bounded_number_of_releases() {
             if run.state.allocation(&instance("big1")).is_some() {
                 return Ok(());
             }
-            let held = nth(run.state.allocations_after(None), n).filter(|_| i >= before);
+            let held = if i >= before { nth(run.state.allocations_after(None), n) } else { None };
             let command = held.map(|held| release(held.name().as_str(), held.token));
             command.iter().for_each(|command| run.apply(&ORIGIN, command));
             run.settle();

@@ -186,7 +186,10 @@ impl Allocation {
 
     /// The slot of the claim, until the instance is asked to end.
     pub fn occupied_slot(&self) -> Option<&InstanceName> {
-        self.claim.slot.as_ref().filter(|_| self.stop.is_none())
+        if self.stop.is_some() {
+            return None;
+        }
+        self.claim.slot.as_ref()
     }
 
     /// Whether the lease belongs to a `run` on the worker, and so shows that the machine is alive.
@@ -258,7 +261,7 @@ impl Allocation {
     /// The end on the cluster clock, unless the cluster has already asked the instance to end.
     pub(crate) fn pending_end(&self) -> Option<Millis> {
         let is_stopped = self.stop.as_ref().is_some_and(|stop| stop.grace.is_some());
-        self.limit.filter(|_| !is_stopped).map(TimeLimit::ends)
+        if is_stopped { None } else { self.limit.map(TimeLimit::ends) }
     }
 
     pub fn is_owned_by(&self, caller: &Principal) -> bool {

@@ -114,10 +114,11 @@ impl Filter {
             periods.any(|p| p.numbers().contains(&port) && self.overlaps(p.from_ms, p.until_ms))
         };
         let has_name = |name: &InstanceName| {
-            let parents = record.parents().filter(|_| self.with_parts);
-            let names = parents.chain([record.name.as_str()]);
-            let mut prefixes = names.filter_map(|full| full.strip_suffix(name.as_str()));
-            prefixes.any(|prefix| prefix.is_empty() || self.any_prefix && prefix.ends_with('/'))
+            let matches = |full: &str| {
+                let Some(prefix) = full.strip_suffix(name.as_str()) else { return false };
+                prefix.is_empty() || self.any_prefix && prefix.ends_with('/')
+            };
+            matches(&record.name) || self.with_parts && record.parents().any(matches)
         };
 
         self.overlaps(record.granted_at_ms, record.end.as_ref().map_or(0, |end| end.at_ms))
@@ -340,7 +341,7 @@ impl Walk<'_> {
 
     /// The allocations of the first page's revision that still exist, by name.
     fn in_table(&self, after: Option<&InstanceName>) -> impl Iterator<Item = v1::HistoryRecord> {
-        let name = self.filter.name.as_ref().filter(|_| !self.filter.any_prefix);
+        let name = if self.filter.any_prefix { None } else { self.filter.name.as_ref() };
         let prefix = name.map_or(self.filter.name_prefix.as_str(), |name| name.as_str());
         let held = match self.filter.worker.as_ref().and_then(|name| self.view.worker(name)) {
             Some(worker) => Either::Left(self.view.allocations_on(worker, after)),

@@ -495,7 +495,7 @@ impl<'a> Facts<'a> {
             // released allocation must end even if the agent cannot see its handle.
             HandleState::Unseen => !self.of_earlier_namespace && !self.held.is_released(),
         };
-        self.handle_of_this_boot.filter(|_| decides)
+        if decides { self.handle_of_this_boot } else { None }
     }
 
     fn has_ports_and_all_closed(&self) -> bool {
@@ -722,7 +722,9 @@ impl WorkerEvidence {
             _ => {}
         }
 
-        self.observed_for += since.filter(|_| !restarted).unwrap_or_default();
+        if !restarted {
+            self.observed_for += since.unwrap_or_default();
+        }
         if silent || falls {
             self.reset_streaks();
         }

@@ -51,7 +51,11 @@ struct Idle {
 
 impl Idle {
     fn of(state: &State, held: &Arc<Allocation>, last: &Measurement) -> Option<Idle> {
-        let idle_for = last.idle_for(held).filter(|_| held.stop.is_none())?;
+        if held.stop.is_some() {
+            return None;
+        }
+
+        let idle_for = last.idle_for(held)?;
         let max_idle = state.quota_for(&held.owner, held.grant.by.as_deref()).max_idle;
         let max_idle = max_idle.map_or(Duration::MAX, |max| Duration::from_millis(max.0));
         let idle = Idle { held: held.clone(), idle_for, seen_at: last.received, max_idle };

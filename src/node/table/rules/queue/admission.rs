@@ -215,8 +215,9 @@ impl Change<'_> {
     ) -> Result<Outcome, Refusal> {
         check_token(name, old.token(), token)?;
         self.check_new_priority(&old.owner, priority)?;
-        let gpu_time = time.filter(|_| old.wants_gpus());
-        self.check_max_time(&old.owner, old.requested_by.as_deref(), gpu_time)?;
+        if old.wants_gpus() {
+            self.check_max_time(&old.owner, old.requested_by.as_deref(), time)?;
+        }
 
         let time = time.or(old.time);
         let priority = priority.unwrap_or(old.priority);

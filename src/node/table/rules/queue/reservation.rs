@@ -268,9 +268,9 @@ fn find(
     let best = soon.and_then(|soon| {
         // Each release can lead here. Only the changed worker can have become better, so a single
         // claim tries no other.
-        let names = |claim, budget: &mut _| match changed.filter(|_| head.claims.len() == 1) {
-            Some(worker) => Box::new(std::iter::once(worker)),
-            None => names(claim, budget),
+        let names = |claim, budget: &mut _| match changed {
+            Some(worker) if head.claims.len() == 1 => Box::new(std::iter::once(worker)),
+            _ => names(claim, budget),
         };
         let may_end = |held: &Allocation| state.is_expected_to_end(held, soon);
         Some(search.clear(names, may_end, |_| 0, budget)?.places)

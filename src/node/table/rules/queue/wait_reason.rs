@@ -181,8 +181,8 @@ impl State {
     /// ready come first, because an operator may be able to change that.
     fn alternative(&self, claim: &Arc<Claim>, except: Option<&WorkerName>) -> Option<Arc<Worker>> {
         let budget = &mut Budget::default();
-        let not_ready = self.indexes.not_ready.iter().take(PLACEMENT_CANDIDATES_MAX);
-        let not_ready = not_ready.filter(|_| claim.has_selector());
+        let not_ready_max = if claim.has_selector() { PLACEMENT_CANDIDATES_MAX } else { 0 };
+        let not_ready = self.indexes.not_ready.iter().take(not_ready_max);
         let others = candidates_for(self, claim, Order::Installed, budget);
         let names = not_ready.chain(others.take(PLACEMENT_CANDIDATES_MAX));
         let mut workers = names.filter(|name| Some(*name) != except).filter_map(|w| self.worker(w));
@@ -226,7 +226,8 @@ impl State {
         let numbers = place.ports.iter().map(|port| port.number);
         let ports = numbers.filter(|port| worker.pool_of(*port).is_none_or(|p| !p.is_free(*port)));
         let (gpus, ports) = (gpus.collect_vec(), ports.collect_vec());
-        let counted = worker.lacking(claim).next().filter(|_| gpus.is_empty() && ports.is_empty());
+        let counted =
+            if gpus.is_empty() && ports.is_empty() { worker.lacking(claim).next() } else { None };
 
         let holders: Vec<_> = if !gpus.is_empty() || !ports.is_empty() {
             let of_ports = ports.iter().filter_map(|port| worker.pool_of(*port)?.holder(*port));
@@ -266,15 +267,18 @@ impl State {
 /// any other request.
 fn reserved_now(search: QueueSearch<'_>) -> Option<WaitReason> {
     let fit = |search: QueueSearch<'_>| search.fit(None, &mut Budget::default());
-    let places = fit(QueueSearch { order_key: OrderKey::default(), ..search })
-        .filter(|_| fit(search).is_none())?;
+    let places = fit(QueueSearch { order_key: OrderKey::default(), ..search })?;
+    if fit(search).is_some() {
+        return None;
+    }
+
     let mut claims = search.claims.iter().zip(&places);
     let budget = &mut Budget::default();
     let head = claims.find_map(|(claim, at)| search.rival_on(&at.worker, claim, budget))?.clone();
     let window = search.state.backfill_window(&head).0;
     // The window shrinks while the user types, so it is rounded down to minutes.
     let time = Some(Millis(window - window % 60_000)).filter(|time| time.0 > 0);
-    let backfill = time.filter(|_| fit(QueueSearch { time, ..search }).is_some());
+    let backfill = time.filter(|time| fit(QueueSearch { time: Some(*time), ..search }).is_some());
     let preemptible = OrderKey { preemptible: true, ..search.order_key };
     let is_lent = fit(QueueSearch { order_key: preemptible, ..search }).is_some();
     Some(WaitReason::Reserved { head, backfill, is_lent })
