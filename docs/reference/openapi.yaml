@@ -233,8 +233,6 @@ paths:
         NAME_TAKEN: the name belongs to a waiting request or to another Unix user. Or the allocation has this uid, but another
         claim, or it was taken over.
 
-        UNIMPLEMENTED: this node or the leader runs version 0.4.0. The call had no effect.
-
         Role: `scheduler`.
       operationId: Allocator_Ensure
       parameters:
@@ -3441,7 +3439,7 @@ components:
           type: boolean
           description: |-
             An operator removed the worker by force while it was LOST, and so stated that its machine is off. `cause` is
-            `forced`. Nodes before 0.5.0 did not record this.
+            `forced`.
     HistoryFilter:
       type: object
       description: Filters that are set must all match.
@@ -3607,7 +3605,7 @@ components:
           description: The whole memory of each GPU of which the allocation held a share, by index.
         array:
           type: string
-          description: The name of the array, if the allocation was that of one of its jobs. Nodes before 0.5.0 did not record it.
+          description: The name of the array, if the allocation was that of one of its jobs.
     HistorySum:
       type: object
       description: The use by one owner, worker or program.
@@ -3681,7 +3679,7 @@ components:
       description: |-
         The scheduler starts `portwarden run NAME --grant TOKEN` on the granted worker, which supervises the program, and
         confirms and releases the allocation. The scheduler must not start the program in any other way, and ends it with
-        Allocator.Stop. The claim cannot have `lease`, `bound` or `adopt`. It needs feature level 8.
+        Allocator.Stop. The claim cannot have `lease`, `bound` or `adopt`.
       properties: {}
     Holder.Hold:
       type: object

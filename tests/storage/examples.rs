@@ -28,8 +28,13 @@ pub fn commands() -> Vec<Command> {
 fn other_commands() -> Vec<Command> {
     let sizing = Sizing { voters: 5, replace_after: Millis(0) };
     let [register, update, allocate] = choice_of_gpus();
-    let options =
-        RequestOptions { priority: -1, preemptible: true, wait: Some(LeaseId(7)), time: None };
+    let options = RequestOptions {
+        priority: -1,
+        preemptible: true,
+        wait: Some(LeaseId(7)),
+        time: None,
+        extensions: Default::default(),
+    };
     let (name, under) = (make::instance("a"), Leader { term: 1, node: 2 });
     let (token, time) = (Token(7), Some(Millis(9)));
     let idle = vec![(make::instance("b"), token)];

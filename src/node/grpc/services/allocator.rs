@@ -84,7 +84,13 @@ impl Method for Allocate {
         let parsed = Claims {
             claims,
             known,
-            options: RequestOptions { priority, preemptible, wait, time },
+            options: RequestOptions {
+                priority,
+                preemptible,
+                wait,
+                time,
+                extensions: Default::default(),
+            },
             dry_run,
         };
         parsed.command(Millis(limits::SPAN_MAX_MS)).validate().map_err(errors::invalid)?;

@@ -120,6 +120,7 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
         bound: claim.bound,
         labels: parse_labels(&claim.labels)?,
         holder: holder::parse(claim.holder.as_ref())?,
+        extensions: Default::default(),
         program: non_empty(&claim.program).map(Arc::from),
         adopt: claim
             .adopt

@@ -11,7 +11,6 @@ pub(crate) mod refusal;
 pub(crate) mod shortage;
 pub(crate) mod validate;
 
-
 use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};

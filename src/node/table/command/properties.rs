@@ -188,9 +188,22 @@ impl Command {
         };
 
         let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
-        // A command or a variant that the lowest level lacks must get its own level here.
-        let feature_level = FEATURE_LEVEL_MIN;
-        Properties { feature_level, lane, growth, weight_bytes, under, target }
+        Properties {
+            feature_level: self.feature_level(),
+            lane,
+            growth,
+            weight_bytes,
+            under,
+            target,
+        }
+    }
+
+    /// A command or a variant that the lowest level lacks must get its own level here.
+    fn feature_level(&self) -> u32 {
+        match self {
+            Command::Allocate { claims, options, .. } => options.feature_level_with(claims),
+            _ => FEATURE_LEVEL_MIN,
+        }
     }
 
     /// Checks that the command exists at the feature level `held`. Every level has the command that

@@ -45,4 +45,3 @@ pub(crate) mod queue_search;
 mod topology;
 pub(crate) mod worker_copies;
 pub(crate) mod worker_search;
-

@@ -22,6 +22,7 @@ use crate::state::accounts::Cap;
 use crate::state::worker::WorkerPhase;
 use crate::values::allocation::{Allocation, Grant, Observations, PortConflicts};
 use crate::values::claim::Claim;
+use crate::values::extensions::AllocationExtensions;
 use crate::values::holder::Holder;
 use crate::values::lifecycle::{Collection, Confirmation, Lifecycle};
 use crate::values::names::{LeaseId, Millis, Revision, Token};
@@ -291,6 +292,7 @@ impl Change<'_> {
             draining: None,
             stop: None,
             overdue: false,
+            extensions: AllocationExtensions::default(),
         };
         allocation.grant.backfilled = to.options.time.is_some()
             && !to.order_key.preemptible

@@ -26,4 +26,3 @@ mod release;
 mod replicas;
 mod time_limits;
 mod workers;
-

@@ -305,6 +305,10 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     held.claim.validate().map_err(|e| format!("allocation {name}: {e}"))?;
     Millis::span("confirm_within", held.grant.confirm_within.0)
         .map_err(|e| format!("allocation {name}: {e}"))?;
+    let level = held.extensions.feature_level().max(held.claim.extensions.feature_level());
+    if level > state.feature_level {
+        return fail("it has a field of a higher feature level");
+    }
     if !matches_claim(held) {
         return fail("it does not hold what its claim requests");
     }

@@ -6,4 +6,3 @@ pub(crate) mod invariants;
 pub(crate) mod queue;
 pub(crate) mod records;
 pub(crate) mod restore;
-

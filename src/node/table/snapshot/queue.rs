@@ -129,6 +129,9 @@ fn check_request(state: &State, request: &Request) -> Result<(), &'static str> {
     if request.arrived.0 == 0 || request.arrived > request.turn || request.turn > state.revision {
         return Err("its revisions are out of order");
     }
+    if request.options().feature_level_with(&request.claims) > state.feature_level {
+        return Err("it has a field of a higher feature level");
+    }
     if request.arrived_clock > request.turn_clock || request.turn_clock > state.clock.now {
         return Err("its times are out of order");
     }

@@ -26,7 +26,6 @@ pub(crate) mod quotas;
 mod teams;
 pub(crate) mod worker;
 
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

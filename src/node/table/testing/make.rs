@@ -165,6 +165,7 @@ pub fn claim(name: &str, worker_name: &str) -> Claim {
         slot: None,
         distinct_worker: false,
         holder: Holder::Scheduler,
+        extensions: Default::default(),
     }
 }
 

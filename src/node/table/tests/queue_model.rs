@@ -114,7 +114,13 @@ fn any_submit() -> impl Strategy<Value = Op> {
         Op::Submit {
             owner,
             claims,
-            options: RequestOptions { priority, preemptible, wait, time: time.map(minutes) },
+            options: RequestOptions {
+                priority,
+                preemptible,
+                wait,
+                time: time.map(minutes),
+                extensions: Default::default(),
+            },
         }
     })
 }

@@ -204,14 +204,10 @@ fn reserved_allocation_keeps_its_deadline_after_a_reboot() {
 
 #[test]
 fn time_limit_lets_evidence_end_the_reserved_gpus_of_a_unix_user() {
-    for (caller, level, elapsed_ms, is_reclaimed) in [
-        ("unix:ann", 8, 60_000, true),
-        ("unix:ann", 8, 1000, false),
-        ("unix:ann", 7, 60_000, false),
-        ("scheduler", 8, 60_000, false),
-    ] {
+    for (caller, elapsed_ms, is_reclaimed) in
+        [("unix:ann", 60_000, true), ("unix:ann", 1000, false), ("scheduler", 60_000, false)]
+    {
         let mut t = Table::with_agent(40003);
-        t.state.feature_level = level;
         let options = crate::RequestOptions { time: Some(Millis(60_000)), ..Default::default() };
         t.apply_from(&origin_of(caller), submit(&[claim("a", "w").gpu_gib(1, 1)], options))
             .unwrap();
@@ -220,6 +216,6 @@ fn time_limit_lets_evidence_end_the_reserved_gpus_of_a_unix_user() {
         }
 
         let reclaimed = t.apply(reclaim_gone(&t, "a"));
-        assert_eq!(reclaimed.is_ok(), is_reclaimed, "{caller} at level {level}: {reclaimed:?}");
+        assert_eq!(reclaimed.is_ok(), is_reclaimed, "{caller}: {reclaimed:?}");
     }
 }

@@ -413,6 +413,7 @@ impl goldenscript::Runner for Runner {
                     preemptible: *preemptible,
                     wait: wait.map(LeaseId),
                     time: time.as_ref().map(duration),
+                    extensions: Default::default(),
                 };
                 if options == RequestOptions::default() {
                     allocate(&claims)

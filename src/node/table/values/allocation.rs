@@ -11,6 +11,7 @@ use strum::{IntoStaticStr, VariantArray};
 use super::claim::Claim;
 use super::clock::TimeLimit;
 use super::collections::SmallList;
+use super::extensions::AllocationExtensions;
 use super::formatting::after_colon;
 use super::holder::{Holder, Runner};
 use super::lifecycle::{Collection, Draining, Lifecycle, Phase, Stop, StopCause};
@@ -68,6 +69,8 @@ pub struct Allocation {
     /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer
     /// reserve its resources.
     pub overdue: bool,
+
+    pub extensions: AllocationExtensions,
 }
 
 /// The facts about the creation of an allocation. No command changes them.

@@ -10,6 +10,7 @@ use bincode::{BorrowDecode, Encode};
 use itertools::Either;
 
 use super::collections::{SmallList, SmallMap};
+use super::extensions::ClaimExtensions;
 use super::gpu_filter::{GpuFilter, GpuKind};
 use super::holder::Holder;
 use super::invalid::{Invalid, check_count, check_text};
@@ -52,6 +53,7 @@ pub struct Claim {
     pub adopt: Option<Arc<Liveness>>,
     /// A retry may have another one.
     pub holder: Holder,
+    pub extensions: ClaimExtensions,
 }
 
 /// The claims of one request. Most requests have one, which needs no heap allocation.
@@ -392,6 +394,9 @@ impl Claim {
     /// The first field in which another request for the same name differs. The refusal of a name
     /// that is taken mentions it, and `NameTaken.Difference` in errors.proto lists the fields.
     pub fn first_difference(&self, other: &Claim) -> Option<&'static str> {
+        // A new extension does not compile until it is compared or ignored here.
+        let ClaimExtensions {} = &self.extensions;
+
         [
             ("uid", self.uid != other.uid),
             ("slot", self.slot != other.slot),

@@ -10,6 +10,7 @@ pub(crate) mod collections;
 pub(crate) mod counted_resources;
 pub(crate) mod digest;
 mod encoding;
+pub(crate) mod extensions;
 pub(crate) mod formatting;
 pub(crate) mod gpu_filter;
 pub(crate) mod gpu_links;
@@ -26,4 +27,3 @@ pub(crate) mod request;
 pub(crate) mod selector;
 pub(crate) mod sizing;
 pub(crate) mod worker_spec;
-

@@ -10,6 +10,7 @@ use strum::IntoStaticStr;
 
 use super::claim::Claim;
 use super::digest::Hasher;
+use super::extensions::RequestExtensions;
 use super::invalid::Invalid;
 use super::names::{InstanceName, LeaseId, Millis, Revision, Token, WorkerName};
 use super::owner::Owner;
@@ -29,6 +30,15 @@ pub struct RequestOptions {
     pub wait: Option<LeaseId>,
     /// The allocations are asked to end this long after their grant.
     pub time: Option<Millis>,
+    pub extensions: RequestExtensions,
+}
+
+impl RequestOptions {
+    /// The lowest feature level at which all nodes can decode a request for these claims.
+    pub(crate) fn feature_level_with(&self, claims: &[Arc<Claim>]) -> u32 {
+        let levels = claims.iter().map(|claim| claim.extensions.feature_level());
+        levels.fold(self.extensions.feature_level(), u32::max)
+    }
 }
 
 /// A gang of claims that waits in the queue. No other request or allocation can use their names
@@ -63,6 +73,7 @@ pub struct Request {
     pub turn_clock: Millis,
     /// It has the default value unless the request is the head of its line.
     pub standing: Standing,
+    pub extensions: RequestExtensions,
 }
 
 /// The order of the heads of one priority, before their turns decide. The default value is the
@@ -142,8 +153,8 @@ impl Request {
     }
 
     pub fn options(&self) -> RequestOptions {
-        let Request { priority, preemptible, lease, time, .. } = *self;
-        RequestOptions { priority, preemptible, wait: Some(lease), time }
+        let Request { priority, preemptible, lease, time, extensions, .. } = *self;
+        RequestOptions { priority, preemptible, wait: Some(lease), time, extensions }
     }
 
     pub fn order_key(&self) -> OrderKey {

@@ -102,6 +102,7 @@ impl Change<'_> {
             arrived_clock: self.state.clock.now,
             turn_clock: self.state.clock.now,
             standing: if is_head { to.order_key.standing } else { Standing::default() },
+            extensions: options.extensions,
         });
 
         let leases: Vec<_> = request.leases().collect();

@@ -56,4 +56,3 @@ mod idle_gpus;
 mod preemption;
 mod reservation;
 pub(crate) mod wait_reason;
-

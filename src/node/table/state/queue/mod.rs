@@ -5,7 +5,6 @@ mod multimap;
 pub(crate) mod scans;
 mod schedule;
 
-
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};

@@ -1,0 +1,166 @@
+//! Optional fields that a stored type gets after its format was released (decision 5).
+//!
+//! bincode stores fields by position, so an ordinary new field changes the bytes of every value.
+//! An *extension* is stored only if it is set, behind a tag. The tag 0 ends the list.
+//!
+//! # Example
+//!
+//! A release adds `1 => disk_gib: u64, since 10;` to [`ClaimExtensions`]:
+//!
+//! ```text
+//! disk_gib  bytes   the leader accepts it   an older node
+//! None      0       always                  has the same bytes, and so the same digest
+//! Some(7)   1 7 0   from feature level 10   fails to decode it, and so never drops the field
+//! ```
+
+use bincode::de::BorrowDecoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
+use bincode::{BorrowDecode, Encode};
+
+use crate::levels::FEATURE_LEVEL_MIN;
+
+const END_TAG: u8 = 0;
+
+/// Declares a struct of extensions. Each line `TAG => name: Type, since LEVEL;` becomes a field of
+/// the type `Option<Type>`. The tags must be 1, 2, 3 and so on.
+macro_rules! extensions {
+    (
+        $(#[$attribute:meta])*
+        pub struct $name:ident {
+            $($(#[$doc:meta])* $tag:literal => $field:ident: $type:ty, since $level:expr;)*
+        }
+    ) => {
+        $(#[$attribute])*
+        #[derive(Debug, Clone, PartialEq, Eq, Default)]
+        pub struct $name {
+            $($(#[$doc])* pub $field: Option<$type>,)*
+        }
+
+        const _: () = assert_consecutive(&[$($tag),*]);
+
+        impl $name {
+            /// The lowest feature level at which all nodes can decode this value.
+            pub fn feature_level(&self) -> u32 {
+                FEATURE_LEVEL_MIN $(.max(if self.$field.is_some() { $level } else { 0 }))*
+            }
+        }
+
+        impl Encode for $name {
+            fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+                $(if let Some(value) = &self.$field {
+                    u8::encode(&$tag, encoder)?;
+                    value.encode(encoder)?;
+                })*
+                END_TAG.encode(encoder)
+            }
+        }
+
+        impl<'de, Context> BorrowDecode<'de, Context> for $name {
+            fn borrow_decode<D: BorrowDecoder<'de, Context = Context>>(
+                decoder: &mut D,
+            ) -> Result<Self, DecodeError> {
+                let tag = u8::borrow_decode(decoder)?;
+                $(let ($field, tag) = if tag == $tag {
+                    (Some(BorrowDecode::borrow_decode(decoder)?), u8::borrow_decode(decoder)?)
+                } else {
+                    (None, tag)
+                };)*
+
+                if tag != END_TAG {
+                    return Err(unexpected_tag(stringify!($name), tag));
+                }
+                Ok($name { $($field),* })
+            }
+        }
+    };
+}
+
+extensions! {
+    /// The later fields of a [`Claim`](crate::Claim).
+    pub struct ClaimExtensions {}
+}
+
+extensions! {
+    /// The later fields of [`RequestOptions`](crate::RequestOptions), and so of a waiting request.
+    #[derive(Copy)]
+    pub struct RequestExtensions {}
+}
+
+extensions! {
+    /// The later fields of an [`Allocation`](crate::Allocation). A rule may set one only if the
+    /// table has its feature level.
+    pub struct AllocationExtensions {}
+}
+
+const fn assert_consecutive(tags: &[u8]) {
+    let mut i = 0;
+    while i < tags.len() {
+        assert!(tags[i] as usize == i + 1, "the tags must be 1, 2, 3 and so on");
+        i += 1;
+    }
+}
+
+fn unexpected_tag(name: &str, tag: u8) -> DecodeError {
+    DecodeError::OtherString(format!(
+        "{name} has the unexpected field {tag}, which a newer build may have written"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use bincode::config::standard;
+
+    use super::*;
+
+    extensions! {
+        pub struct Older {}
+    }
+
+    extensions! {
+        pub struct Newer {
+            1 => disk_gib: u64, since FEATURE_LEVEL_MIN + 1;
+            2 => zone: String, since FEATURE_LEVEL_MIN + 2;
+        }
+    }
+
+    fn encode(value: impl Encode) -> Vec<u8> {
+        bincode::encode_to_vec(value, standard()).unwrap()
+    }
+
+    fn decode<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
+        Ok(bincode::borrow_decode_from_slice(bytes, standard())?.0)
+    }
+
+    #[test]
+    fn value_without_new_fields_keeps_its_bytes_and_its_level() {
+        let bytes = encode(Older {});
+        assert_eq!(encode(Newer::default()), bytes);
+        assert_eq!(decode::<Newer>(&bytes).unwrap(), Newer::default());
+        assert_eq!(Newer::default().feature_level(), Older {}.feature_level());
+    }
+
+    #[test]
+    fn new_field_needs_its_level_and_is_refused_by_an_older_build() {
+        for (disk_gib, zone, bytes, levels_above) in [
+            (Some(7), None, vec![1, 7, 0], 1),
+            (None, Some("a"), vec![2, 1, b'a', 0], 2),
+            (Some(0), Some("a"), vec![1, 0, 2, 1, b'a', 0], 2),
+        ] {
+            let value = Newer { disk_gib, zone: zone.map(String::from) };
+            assert_eq!(encode(&value), bytes);
+            assert_eq!(decode::<Newer>(&bytes).unwrap(), value);
+            assert_eq!(value.feature_level(), FEATURE_LEVEL_MIN + levels_above);
+
+            let error = decode::<Older>(&bytes).unwrap_err().to_string();
+            assert!(error.contains("a newer build"), "{error}");
+        }
+    }
+
+    #[test]
+    fn repeated_unordered_unknown_and_truncated_fields_are_refused() {
+        for bytes in [&[1, 7, 1, 7, 0][..], &[2, 0, 1, 7, 0], &[1, 7, 3, 0, 0], &[1, 7]] {
+            assert!(decode::<Newer>(bytes).is_err(), "{bytes:?}");
+        }
+    }
+}
