@@ -24,8 +24,7 @@ use std::time::Duration;
 
 use portwarden_client::{Client, Clock, Options};
 use portwarden_jobs::{
-    Action, Courier, JobError, Location, Service, Spec, State, Store, Submission, Succession,
-    schedule,
+    Action, Cluster, Courier, JobError, Location, Service, Spec, State, Store, Submission, schedule,
 };
 use portwarden_proto::v1;
 use portwarden_run::{Acquirer, Grant, GrantSpec, JobSpec, Launch, Machine, Predecessor, RunError};
@@ -128,6 +127,12 @@ struct Lab {
 }
 
 impl Sim {
+    fn identify_cluster(&self) -> Cluster {
+        let mut nodes = self.cluster.leader().into_iter().chain(self.cluster.running());
+        let id = nodes.find_map(|at| self.cluster.nodes[at].node()?.cluster_id().map(String::from));
+        Cluster::new(id.expect("the cluster has healed"), Vec::new())
+    }
+
     /// The requests of this phase are not in the history, so the history ends before it.
     pub fn check_jobs(&mut self) -> Result<(), Failure> {
         self.clients.clone().into_iter().for_each(|host| self.world.kill(host));
@@ -154,13 +159,14 @@ impl Sim {
 
 impl Lab {
     fn new(sim: &mut Sim) -> Result<Lab, JobError> {
+        let cluster = sim.identify_cluster();
         let store = Store { dir: sim.dir.join("jobs") };
         for (submitted_at_ms, name, requeue) in [(1, "once", false), (2, "requeued", true)] {
             let job = JobSpec { grant: grant_spec(name), requeue, ..JobSpec::default() };
             store.add(&Spec {
                 job,
                 array: "1-12%3".parse().ok(),
-                succession: Some(Succession::default()),
+                cluster: cluster.clone(),
                 submitted_at_ms,
                 ..Spec::default()
             })?;

@@ -66,7 +66,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The errors of [`Client::ensure`]. The call is unavailable while the leader runs 0.4.0.
+    /// The errors of [`Client::ensure`].
     pub async fn ensure_with_own_uid(
         &self,
         request: v1::AllocateRequest,

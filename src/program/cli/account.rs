@@ -38,7 +38,6 @@ pub async fn user(globals: &Globals, client: &Client) -> anyhow::Result<User> {
         is_unix_user: globals.is_unix_user()?,
         account: caller(),
         store: store().ok().filter(|store| store.dir.exists()),
-        connection: globals.connection()?,
         note: output::note,
     };
     Ok(user.identified_by(&client.failing_fast().with_timeout(globals.optional_timeout())).await)

@@ -151,7 +151,8 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
         (_, Some(MachineError::Usage(_)), _) => USAGE,
         (_, Some(MachineError::NotFound(_)), _)
         | (.., Some(JobError::NotFound(_) | JobError::Absent(_))) => NOT_FOUND,
-        (_, Some(MachineError::Conflict(_)), _) | (.., Some(JobError::Conflict(_))) => CONFLICT,
+        (_, Some(MachineError::Conflict(_)), _)
+        | (.., Some(JobError::Conflict(_) | JobError::OldFormat(_))) => CONFLICT,
         (_, Some(MachineError::TimedOut(_)), _) | (.., Some(JobError::OutcomeUnknown(_))) => {
             UNAVAILABLE
         }

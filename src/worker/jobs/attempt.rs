@@ -277,7 +277,7 @@ mod tests {
             ([Stopped, Waiting], Some(0), Some(0)),
             // Rank 1 has the notice, and rank 0 has saved with it and exited before its own.
             ([Succeeded, Waiting], Some(1), Some(1)),
-            // A rank of 0.4.0 can succeed after it has stopped the other one.
+            // A success never hides the result of another rank, whichever has ended first.
             ([Succeeded, Stopped], Some(0), Some(1)),
         ] {
             let ends = states.map(|state| End { state, ..End::default() });

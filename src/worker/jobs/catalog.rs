@@ -22,9 +22,9 @@ use tracing::{debug, warn};
 use crate::files;
 use crate::submission::Submission;
 
-pub(crate) const CATALOG: &str = "catalog.json";
-/// Version 0.4.0 has no catalog, but it also rewrites this file after a retry.
-pub(crate) const RETRIED: &str = "changed";
+/// The name has the format, because a submission in an earlier one counts as ended here.
+pub(crate) const CATALOG: &str = "catalog-2.json";
+pub(crate) const RETRIED: &str = "retried";
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Catalog {
@@ -103,6 +103,13 @@ impl Catalog {
             entry.has_ended = true;
             self.is_changed = true;
         }
+    }
+
+    /// Records a submission in an old format, so that only a search for its name reads it again.
+    pub fn record_old(&mut self, id: &str, name: String) {
+        let entry = Entry { name, is_array: true, origin: String::new(), has_ended: true };
+        let previous = self.entries.insert(id.into(), entry);
+        self.is_changed |= previous.is_none_or(|previous| !previous.has_ended);
     }
 
     /// Stores the new facts. After a failure, the next command only has to read more.

@@ -9,10 +9,10 @@ use portwarden_client::{Client, ClientError};
 use serde::{Deserialize, Serialize};
 
 /// The id that `portwarden status` shows. A restore and a recovery create a new one.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(String);
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
     pub id: ClusterId,
     /// The clusters that this one has replaced (decision 35).
@@ -20,11 +20,15 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    pub fn new(id: String, predecessors: Vec<String>) -> Cluster {
+        let predecessors = predecessors.into_iter().map(ClusterId).collect();
+        Cluster { id: ClusterId(id), predecessors }
+    }
+
     /// Identifies the cluster that a client reaches.
     pub async fn of(client: &Client) -> Result<Cluster, ClientError> {
         let (id, predecessors) = client.lineage().await?;
-        let predecessors = predecessors.into_iter().map(ClusterId).collect();
-        Ok(Cluster { id: ClusterId(id), predecessors })
+        Ok(Cluster::new(id, predecessors))
     }
 
     /// Whether this cluster is `earlier`, or has taken its place. A second restore of one backup

@@ -199,15 +199,12 @@ impl Context {
 /// its jobs: the hard limits, the niceness, the groups and the processors. `ulimit -n 256` in one
 /// shell must not limit the jobs of another one.
 ///
-/// The hash also covers the cluster. So each cluster has its own scheduler, and a running scheduler
-/// of 0.4.0, whose hash has no cluster, ignores the submissions of later versions.
-pub(crate) fn confinement(cluster: Option<&Cluster>) -> io::Result<u32> {
+/// The hash also covers the cluster, so that each cluster has its own scheduler.
+pub(crate) fn confinement(cluster: &Cluster) -> io::Result<u32> {
     let hard_limits = LIMITS.map(|(_, resource)| getrlimit(resource).maximum);
     let Status { egid, groups, cpus_allowed, .. } = own_status()?;
-    let all = (hard_limits, getpriority_process(None)?, egid, groups, cpus_allowed);
-
-    let cluster = cluster.map(|cluster| cluster.id.to_string()).unwrap_or_default();
-    Ok(crc32fast::hash((serde_json::to_string(&all)? + &cluster).as_bytes()))
+    let all = (hard_limits, getpriority_process(None)?, egid, groups, cpus_allowed, &cluster.id);
+    Ok(crc32fast::hash(&serde_json::to_vec(&all)?))
 }
 
 fn own_status() -> io::Result<Status> {

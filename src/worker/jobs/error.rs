@@ -16,6 +16,9 @@ pub enum JobError {
     OnlyThisMachine(ClientError),
     #[error("you have submitted no job {0}; `portwarden jobs` shows your jobs")]
     NotFound(String),
+    /// A name stands only for a submission whose format is no longer supported.
+    #[error("{0}")]
+    OldFormat(String),
     #[error(
         "--nodes {nodes} needs {nodes} machines, and only {usable} can start the job; see the \
          warnings about {unusable}"

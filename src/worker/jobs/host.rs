@@ -16,14 +16,13 @@ use crate::files::host_name;
 /// An address that only the default route reaches, because it is reserved for documentation.
 const OUTSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
-/// One boot of a machine. The records of 0.4.0 have only the name and the boot id.
+/// One boot of a machine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Host {
-    #[serde(rename = "host")]
     name: String,
     boot_id: String,
-    machine_id: Option<String>,
-    pid_namespace: Option<u64>,
+    machine_id: String,
+    pid_namespace: u64,
     /// An address of one of its interfaces, usually that of its worker.
     own_address: Option<IpAddr>,
 }
@@ -51,8 +50,8 @@ impl Host {
         Ok(Host {
             name: host_name()?,
             boot_id: runner.boot_id,
-            machine_id: Some(portwarden_run::host().identity()?.machine_id),
-            pid_namespace: Some(runner.pid_namespace),
+            machine_id: portwarden_run::host().identity()?.machine_id,
+            pid_namespace: runner.pid_namespace,
             own_address,
         })
     }
@@ -62,25 +61,16 @@ impl Host {
         // A scheduler checks each running job in each round, so the usual case has no other probes.
         let runner = own_runner()?;
         if runner.boot_id == self.boot_id {
-            let has_same_pids = match self.pid_namespace {
-                Some(namespace) => namespace == runner.pid_namespace,
-                None => self.name == host_name()?,
-            };
+            let has_same_pids = self.pid_namespace == runner.pid_namespace;
             return Ok(if has_same_pids { Relation::SameBoot } else { Relation::Unknown });
         }
 
         let here = Host::new(runner, self.own_address.map_or(Ok(None), source_for)?)?;
-        let has_same_name = self.name == here.name;
         let has_same_address = self.own_address.is_some() && self.own_address == here.own_address;
-        let is_same_machine = match self.machine_id {
-            Some(_) => self.machine_id == here.machine_id && has_same_address,
-            None => has_same_name,
-        };
-
-        if !is_same_machine {
+        if self.machine_id != here.machine_id || !has_same_address {
             return Ok(Relation::Unknown);
         }
-        Ok(if has_same_name { Relation::Rebooted } else { Relation::Renamed })
+        Ok(if self.name == here.name { Relation::Rebooted } else { Relation::Renamed })
     }
 }
 
@@ -128,33 +118,19 @@ mod tests {
         let here = Host::of(own_runner().unwrap(), "127.0.0.1").unwrap();
         for (differences, expected) in [
             (json!({}), SameBoot),
-            (json!({"host": "old"}), SameBoot),
+            (json!({"name": "old"}), SameBoot),
             (json!({"pid_namespace": 1}), Unknown),
             (json!({"boot_id": "old"}), Rebooted),
-            (json!({"boot_id": "old", "host": "old"}), Renamed),
+            (json!({"boot_id": "old", "name": "old"}), Renamed),
             (json!({"boot_id": "other", "machine_id": "other"}), Unknown),
             (json!({"boot_id": "clone", "own_address": "198.51.100.77"}), Unknown),
-            (json!({"boot_id": "clone", "own_address": "198.51.100.77", "host": "b"}), Unknown),
+            (json!({"boot_id": "clone", "own_address": "198.51.100.77", "name": "b"}), Unknown),
             (json!({"boot_id": "clone", "own_address": null}), Unknown),
         ] {
             let mut recorded = json!(here);
             recorded.as_object_mut().unwrap().extend(differences.as_object().unwrap().clone());
             let recorded: Host = serde_json::from_value(recorded).unwrap();
             assert_eq!(recorded.relation().unwrap(), expected, "{differences}");
-        }
-    }
-
-    #[test]
-    fn record_without_a_machine_id_needs_the_host_name() {
-        let (name, boot_id) = (host_name().unwrap(), own_runner().unwrap().boot_id);
-        for (recorded, expected) in [
-            (json!({"host": name, "boot_id": boot_id}), SameBoot),
-            (json!({"host": name, "boot_id": "old"}), Rebooted),
-            (json!({"host": "a container", "boot_id": boot_id}), Unknown),
-            (json!({"host": "other host", "boot_id": "other"}), Unknown),
-        ] {
-            let recorded: Host = serde_json::from_value(recorded).unwrap();
-            assert_eq!(recorded.relation().unwrap(), expected, "{recorded:?}");
         }
     }
 

@@ -15,7 +15,6 @@ use tonic::Code;
 
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
-use crate::spec::{Connection, Spec};
 use crate::store::Store;
 use crate::submission::Submission;
 
@@ -42,8 +41,6 @@ pub struct User {
     pub account: String,
     /// An account without a readable home directory has no jobs.
     pub store: Option<Store>,
-    /// The settings with which the command reaches its cluster.
-    pub connection: Connection,
     /// Shows a remark while the command runs.
     pub note: fn(&str),
 }
@@ -66,11 +63,13 @@ impl User {
         self.store.as_ref()?.find(&qualify_for(&self.account, name)).ok()
     }
 
-    /// Whether a submission certainly belongs to the cluster of this command.
-    pub(crate) fn has_submitted_to(&self, cluster: &Cluster, spec: &Spec) -> bool {
-        let has_same_address = self.connection.endpoints == spec.connection.endpoints
-            && self.connection.client_config == spec.connection.client_config;
-        spec.cluster.as_ref().map_or(has_same_address, |own| cluster.continues(own))
+    /// Fails if the user's only job with this name has a format that is no longer supported.
+    pub fn check_format(&self, name: &str) -> Result {
+        let Some(store) = &self.store else { return Ok(()) };
+        match store.find(&qualify_for(&self.account, name)) {
+            Err(old @ JobError::OldFormat(_)) => Err(old),
+            _ => Ok(()),
+        }
     }
 
     /// Adds the user's prefix to a name without one. An account such as `_apt` cannot begin a name,
@@ -236,7 +235,7 @@ pub async fn find_to_change(client: &Client, user: &User, name: &str) -> Result<
 
     let jobs = user.find_jobs(name);
     let is_here = match &jobs {
-        Some(jobs) => user.has_submitted_to(&Cluster::of(client).await?, &jobs.spec),
+        Some(jobs) => jobs.spec.belongs_to(&Cluster::of(client).await?),
         None => false,
     };
     if is_here && jobs.as_ref().is_some_and(Submission::is_active) {

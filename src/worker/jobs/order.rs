@@ -95,7 +95,7 @@ pub fn deliver(
     action: Action,
 ) -> BoxFuture<'static, io::Result<()>> {
     let sender = match successor {
-        Some(location) => Sender::of_successor(submission, worker, location, &action),
+        Some(location) => Sender::of_successor(submission, worker, location),
         None => Ok(Sender::new(submission, worker)),
     };
     Box::pin(async move { sender?.send(action).await })
@@ -138,7 +138,6 @@ impl Sender {
         submission: &Submission,
         worker: &v1::Worker,
         location: &Location,
-        action: &Action,
     ) -> io::Result<Sender> {
         let spec = &submission.spec;
         let is_at_origin = spec.local.contains(&worker.name);
@@ -152,16 +151,8 @@ impl Sender {
             None => worker.name == location.worker,
         };
 
-        // The receiver compares its stamp, but one of version 0.4.0 would not notice that it has
-        // none.
+        // A marker proves nothing to its own sender. Without one, the receiver checks its stamp.
         let is_proven_here = submission.has_proven_directory(&location.worker)?;
-        let can_prove =
-            is_proven_here || is_at_origin || submission.stamps()?.contains_key(&worker.name);
-        if action.needs_directory() && !can_prove {
-            return Err(unproven_directory(spec));
-        }
-
-        // A marker proves nothing to its own sender.
         let sends_marker = is_proven_here && worker.name != location.worker;
         Ok(Sender {
             hosts: if is_local { Vec::new() } else { hosts_of(worker) },
@@ -354,7 +345,7 @@ impl Order {
             return spec.connection.clone();
         }
 
-        let members = spec.succession.iter().flat_map(|succession| &succession.endpoints);
+        let members = &spec.succession.endpoints;
         let endpoints = spec.connection.endpoints.iter().chain(members).unique().cloned().collect();
         Connection { endpoints, ..spec.connection.elsewhere() }
     }
@@ -492,7 +483,7 @@ mod tests {
         let spec = Spec {
             local: vec!["gpu1".into()],
             connection: Connection { endpoints: vec!["gpu1:7601".into()], ..Connection::default() },
-            succession: Some(Succession { endpoints: members, ..Succession::default() }),
+            succession: Succession { endpoints: members, ..Succession::default() },
             ..Spec::default()
         };
 

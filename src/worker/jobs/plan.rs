@@ -49,8 +49,8 @@ impl Plan {
         spec.directory = env::current_dir()?;
         spec.required_paths = requirements::of_program(&spec.job.command[0]);
         spec.submitted_at_ms = now_ms();
-        spec.cluster = Some(Cluster::of(client).await?);
-        spec.confinement = confinement(spec.cluster.as_ref())?;
+        spec.cluster = Cluster::of(client).await?;
+        spec.confinement = confinement(&spec.cluster)?;
 
         let here = host().identity()?;
         let list = |selector| {
@@ -142,7 +142,7 @@ impl Plan {
                 members.map(|member| member.endpoint).filter(|endpoint| !endpoint.is_empty()),
             );
         }
-        self.spec.succession = Some(Succession { caller: lease.owner, stamps, endpoints });
+        self.spec.succession = Succession { caller: lease.owner, stamps, endpoints };
         Ok(())
     }
 
@@ -183,11 +183,7 @@ impl Plan {
         if let Some(Submission { spec: parent, .. }) = parent
             && parent.connection.elsewhere() == spec.connection.elsewhere()
         {
-            // A scheduler of 0.4.0 may serve the parent, and would not yield to a successor.
-            spec.succession.take_if(|_| parent.succession.is_none());
-            if let Some(succession) = &mut spec.succession {
-                succession.stamps.insert(here.worker.clone(), Stamp::of(&spec.directory)?);
-            }
+            spec.succession.stamps.insert(here.worker.clone(), Stamp::of(&spec.directory)?);
 
             let Spec { origin, local, connection, confinement, .. } = parent;
             spec = Spec { origin, local, connection, confinement, ..spec };

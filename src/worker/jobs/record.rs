@@ -54,14 +54,11 @@ pub struct Record {
     /// The priority and the time limit in milliseconds, if `portwarden update` has changed them.
     pub terms: Option<(i32, u64)>,
     /// How often the job has started, for any reason.
-    #[serde(default)]
     pub starts: u32,
     /// How often the job has waited again after its time limit, since it was last submitted.
-    #[serde(default)]
     pub continuations: u32,
     /// The last failure that a retry has replaced: its start, and the Unix time of its end. The
     /// array still avoids its place.
-    #[serde(default)]
     pub earlier_failure: Option<(Start, u64)>,
 }
 
@@ -182,15 +179,11 @@ pub struct Start {
     pub at_ms: u64,
     pub pid: i32,
     start_ticks: u64,
-    #[serde(flatten)]
     pub(crate) host: Host,
     pub(crate) uid: String,
-    #[serde(default)]
     pub(crate) address: String,
-    #[serde(default)]
     pub(crate) ports: Vec<v1::Port>,
     /// With `--nodes`, this is the start of the first rank, and these are those of the others.
-    #[serde(default)]
     pub(crate) others: Vec<Start>,
 }
 

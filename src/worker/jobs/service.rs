@@ -26,6 +26,9 @@ use crate::succession::Location;
 
 /// The extension of the file in which a standby has its [`Location`].
 const LOCATION_EXTENSION: &str = "location";
+/// Schedulers that can read the same submissions must take the same lock. One that still runs with
+/// an unsupported format has another lock, so it cannot block new jobs.
+const LOCK_VERSION: &str = "v2";
 
 /// Starts the schedulers of those submissions that are from this machine, and a standby if the user
 /// has active jobs from others. It also deletes old submissions.
@@ -110,11 +113,12 @@ pub struct Service {
 }
 
 impl Service {
-    /// Returns the service of a submission on its own machine. All versions derive the same name.
+    /// Returns the service of a submission on its own machine.
     pub fn of(store: &Store, spec: &Spec) -> Service {
         let Spec { origin, connection, confinement, .. } = spec;
         let key = format!("{} {origin} {} {confinement}", store.dir.display(), connection.key());
-        let name = format!("portwarden-jobs-{:08x}", crc32fast::hash(key.as_bytes()));
+        let name =
+            format!("portwarden-jobs-{LOCK_VERSION}-{:08x}", crc32fast::hash(key.as_bytes()));
         Service { store: store.clone(), name, standby: None }
     }
 
@@ -122,7 +126,8 @@ impl Service {
     pub fn standby(store: &Store, location: Location) -> Service {
         let key =
             format!("{} {} {}", store.dir.display(), location.worker, location.connection.key());
-        let name = format!("portwarden-standby-{:08x}", crc32fast::hash(key.as_bytes()));
+        let name =
+            format!("portwarden-standby-{LOCK_VERSION}-{:08x}", crc32fast::hash(key.as_bytes()));
         Service { store: store.clone(), name, standby: Some(location) }
     }
 
@@ -140,7 +145,7 @@ impl Service {
 
     pub(crate) fn serves(&self, spec: &Spec) -> bool {
         match &self.standby {
-            Some(location) => spec.succession.is_some() && spec.origin != location.worker,
+            Some(location) => spec.origin != location.worker,
             None => Service::of(&self.store, spec).name == self.name,
         }
     }
@@ -199,7 +204,7 @@ impl Service {
 
         check_outside_run()?;
         if let Some(spec) = own
-            && confinement(spec.cluster.as_ref())? != spec.confinement
+            && confinement(&spec.cluster)? != spec.confinement
         {
             warn!(
                 "the scheduler of your jobs has restarted from this shell, so they get its hard \
@@ -237,5 +242,26 @@ impl Service {
 
     fn path(&self) -> PathBuf {
         self.store.dir.join(&self.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_scheduler_of_the_old_format_blocks_no_new_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store { dir: dir.path().into() };
+
+        for (old_prefix, new) in [
+            ("portwarden-jobs", Service::of(&store, &Spec::default())),
+            ("portwarden-standby", Service::standby(&store, Location::default())),
+        ] {
+            let (_, hash) = new.name.rsplit_once('-').unwrap();
+            let old = Service::at(&store.dir.join(format!("{old_prefix}-{hash}"))).unwrap();
+            let _held = old.lock().unwrap().unwrap();
+            assert!(new.lock().unwrap().is_some(), "{old_prefix}");
+        }
     }
 }

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use portwarden_client::UNIX_SCHEME;
 use portwarden_proto::v1;
 use portwarden_run::{JobSpec, split_rank};
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::array::{Array, with_index};
@@ -19,15 +18,35 @@ use crate::record::State;
 use crate::script::Script;
 use crate::succession::Succession;
 
-/// The version of all files of a submission. A new version must still read those of the earlier
-/// ones.
-const FORMAT: u32 = 1;
+/// The version of all files of a submission. A later format must still read this one. Versions up
+/// to 0.5.0 wrote format 1, which is refused with [`OldSubmission`].
+const FORMAT: u32 = 2;
 
 #[derive(Serialize, Deserialize)]
 struct Stored<T> {
-    #[serde(default)]
     format: u32,
     spec: T,
+}
+
+/// A submission in a format that is no longer supported. Its files are never changed or deleted.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{name} was submitted with portwarden 0.5.0 or earlier, so this version cannot show, start or \
+     stop it; use the old version, or read its output in {} and then delete that directory",
+    dir.display()
+)]
+pub(crate) struct OldSubmission {
+    pub name: String,
+    dir: PathBuf,
+}
+
+impl OldSubmission {
+    /// Whether a name can be that of the submission, or of a job in its array.
+    pub fn may_have(&self, name: &str) -> bool {
+        let is_job =
+            |(array, index): (&str, &str)| array == self.name && index.parse::<u32>().is_ok();
+        name == self.name || name.rsplit_once('-').is_some_and(is_job)
+    }
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -40,25 +59,20 @@ pub struct Spec {
     pub is_attached: bool,
     pub array: Option<Array>,
     /// The waiting jobs of the array are stopped once this many have failed.
-    #[serde(default)]
     pub max_fails: Option<NonZero<usize>>,
     pub after: Vec<Dependency>,
     /// How often a job waits again after its time limit.
-    #[serde(default)]
     pub continuations: u32,
     pub script: Option<Script>,
     pub directory: PathBuf,
     /// The jobs start only on machines that have these [paths](crate::requirements).
-    #[serde(default)]
     pub required_paths: Vec<PathBuf>,
     pub submitted_at_ms: u64,
     /// The worker of the submitting machine, whose scheduler has precedence.
     pub origin: String,
     pub connection: Connection,
-    /// The submissions of 0.4.0 have none.
-    pub cluster: Option<Cluster>,
-    /// Only the submitting machine serves a submission without this, such as one of 0.4.0.
-    pub succession: Option<Succession>,
+    pub cluster: Cluster,
+    pub succession: Succession,
     /// Jobs share a scheduler only if they have the same
     /// [`confinement`](crate::context::confinement).
     pub confinement: u32,
@@ -119,7 +133,6 @@ pub struct Dependency {
     pub id: String,
     pub name: String,
     /// The jobs only have to end, as with `--after-any`.
-    #[serde(default)]
     pub may_fail: bool,
 }
 
@@ -128,15 +141,23 @@ impl Spec {
         files::create(file, &Stored { format: FORMAT, spec: self })
     }
 
+    /// The error contains an [`OldSubmission`] if the file has an earlier format.
     pub(crate) fn read(file: &Path) -> io::Result<Spec> {
-        let format = match files::read::<Stored<Spec>>(file) {
-            Ok(Stored { format: FORMAT, spec }) => return Ok(spec),
-            Ok(Stored { format, .. }) => format,
-            Err(error) => match files::read::<Stored<Option<IgnoredAny>>>(file)?.format {
-                FORMAT => return Err(error),
-                format => format,
-            },
-        };
+        let parsed = files::read::<Stored<Spec>>(file);
+        if let Ok(Stored { format: FORMAT, spec }) = parsed {
+            return Ok(spec);
+        }
+
+        let json: serde_json::Value = files::read(file)?;
+        let format = json["format"].as_u64().unwrap_or(0);
+        if format == u64::from(FORMAT) {
+            return parsed.map(|stored| stored.spec);
+        }
+        if format < u64::from(FORMAT) {
+            let name = json["spec"]["job"]["grant"]["claim"]["name"].as_str().unwrap_or("a job");
+            let dir = file.parent().unwrap_or(file).into();
+            return Err(io::Error::other(OldSubmission { name: name.into(), dir }));
+        }
         Err(io::Error::other(format!(
             "{} has format {format}, and this portwarden reads format {FORMAT}; use the version \
              that has submitted it, or delete its directory",
@@ -144,15 +165,14 @@ impl Spec {
         )))
     }
 
-    /// Whether the jobs may run in a cluster. Only its connection ties a submission of 0.4.0 to
-    /// one.
+    /// Whether the jobs may run in a cluster.
     pub fn belongs_to(&self, cluster: &Cluster) -> bool {
-        self.cluster.as_ref().is_none_or(|own| cluster.continues(own))
+        cluster.continues(&self.cluster)
     }
 
     /// Names the cluster of the jobs for a command that uses another one.
     pub fn describe_cluster(&self) -> String {
-        let cluster = self.cluster.as_ref().map_or("the cluster".into(), Cluster::to_string);
+        let cluster = &self.cluster;
         match (&self.connection.endpoints[..], &self.connection.client_config) {
             ([], None) => format!("{cluster} without --endpoints"),
             ([], Some(file)) => format!("{cluster} with --client-config {}", file.display()),
@@ -230,8 +250,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn format_1_stays_readable_and_a_later_one_is_named() {
-        let stored = include_str!("spec-1.json");
+    fn format_2_stays_readable_and_a_later_one_is_named() {
+        let stored = include_str!("spec-2.json");
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, stored).unwrap();
         let job = Spec::read(file.path()).unwrap().job_of(2);
@@ -239,8 +259,8 @@ mod tests {
         assert_eq!(job.grant.claim.name, "alice/sweep-2");
         assert_eq!((job.grant.claim.gpus.unwrap().count, job.grant.time_ms), (1, 3_600_000));
 
-        std::fs::write(&file, r#"{"format": 2, "spec": []}"#).unwrap();
-        assert!(Spec::read(file.path()).unwrap_err().to_string().contains("has format 2"));
+        std::fs::write(&file, r#"{"format": 3, "spec": []}"#).unwrap();
+        assert!(Spec::read(file.path()).unwrap_err().to_string().contains("has format 3"));
     }
 
     #[test]

@@ -90,9 +90,7 @@ enum Trouble {
     /// The job waits, and the scheduler on this worker has taken it over.
     Successor(String),
     /// The job waits, and no live scheduler is known to serve it.
-    NoScheduler {
-        allows_takeover: bool,
-    },
+    NoScheduler,
 }
 
 #[derive(Serialize)]
@@ -146,14 +144,9 @@ impl Status {
                  on {}",
                 self.submitted_on
             ),
-            Some(Trouble::NoScheduler { allows_takeover: true }) => format!(
+            Some(Trouble::NoScheduler) => format!(
                 "if no scheduler has taken the job over within a minute, run `portwarden jobs` on \
                  {}, or on a machine that has joined as a node",
-                self.submitted_on
-            ),
-            Some(Trouble::NoScheduler { allows_takeover: false }) => format!(
-                "only {} can start the job; `portwarden jobs` there makes sure that its scheduler \
-                 runs",
                 self.submitted_on
             ),
             Some(Trouble::UnrecordedStop) => format!(
@@ -311,10 +304,7 @@ impl View {
             return is_taken_over.then(|| Trouble::Successor(worker.clone()));
         }
 
-        // A scheduler of 0.4.0 has no appointment, and only its requests show that it runs.
-        let allows_takeover = submission.spec.succession.is_some();
-        let is_served = !allows_takeover && self.queue.contains_key(&names[0]);
-        (state == State::Waiting && !is_served).then_some(Trouble::NoScheduler { allows_takeover })
+        (state == State::Waiting).then_some(Trouble::NoScheduler)
     }
 
     /// `after` names the dependencies for which the submission still waits.
@@ -344,7 +334,7 @@ impl View {
                 format!("its last allocation is on {worker}, which is LOST")
             }
             (Some(Trouble::UnrecordedStop), _) => "it was stopped, and will not start".into(),
-            (Some(Trouble::NoScheduler { allows_takeover: true }), _)
+            (Some(Trouble::NoScheduler), _)
                 if self.disk_error.is_none() && self.unserved.contains(&submission.id()) =>
             {
                 format!("no scheduler serves it now; it was submitted on {}", spec.origin)
@@ -450,7 +440,6 @@ mod tests {
     use portwarden_probes::own_runner;
 
     use super::*;
-    use crate::succession::Succession;
 
     fn status(record: &Record, held: Option<(v1::Phase, &str)>) -> Status {
         let held = held.map(|(phase, uid)| {
@@ -515,8 +504,7 @@ mod tests {
 
     #[test]
     fn scheduler_that_was_not_looked_up_is_not_reported_as_missing() {
-        let mut job = Submission { jobs: [(0, Record::default())].into(), ..Default::default() };
-        job.spec.succession = Some(Succession::default());
+        let job = Submission { jobs: [(0, Record::default())].into(), ..Default::default() };
         let reason = |view: &View| view.statuses(&job).remove(0).reason.unwrap();
 
         let mut view = View { has_cluster: true, ..View::default() };
@@ -529,6 +517,6 @@ mod tests {
     #[test]
     fn grant_does_not_prove_that_the_scheduler_runs() {
         let status = status(&Record::default(), Some((v1::Phase::Reserved, "")));
-        assert!(status.next_step("a").contains("makes sure that its scheduler runs"));
+        assert!(status.next_step("a").contains("if no scheduler has taken the job over"));
     }
 }

@@ -22,7 +22,7 @@ use crate::catalog::{Catalog, Entry, RETRIED};
 use crate::error::{JobError, Result};
 use crate::files;
 use crate::record::State;
-use crate::spec::Spec;
+use crate::spec::{OldSubmission, Spec};
 use crate::submission::{RECORDS, Submission};
 
 /// A submission is deleted this long after its last job has ended.
@@ -88,7 +88,7 @@ impl Store {
         }
 
         let old = match self.find(name) {
-            Err(JobError::NotFound(_)) => return Ok(()),
+            Err(JobError::NotFound(_) | JobError::OldFormat(_)) => return Ok(()),
             found => found?,
         };
         let mut failed = old.names_in(State::Failed).chain(old.names_in(State::Interrupted));
@@ -102,16 +102,47 @@ impl Store {
     }
 
     /// Opens a submission. An unreadable one causes only a warning, so that the others continue.
+    /// An old one is skipped silently, because a user may have thousands of them.
     pub(crate) fn open(&self, id: &str) -> Option<Submission> {
-        Submission::open(&self.dir.join(id))
-            .inspect_err(|error| warn!("skipping a submission: {error}"))
-            .ok()
+        self.open_or_record(id, &mut Catalog::default())
+    }
+
+    /// Like [`Store::open`], and records an old submission in the catalog.
+    fn open_or_record(&self, id: &str, catalog: &mut Catalog) -> Option<Submission> {
+        let error = match Submission::open(&self.dir.join(id)) {
+            Ok(submission) => return Some(submission),
+            Err(error) => error,
+        };
+
+        match error.downcast::<OldSubmission>() {
+            Ok(old) => catalog.record_old(id, old.name),
+            Err(error) => warn!("skipping a submission: {error}"),
+        }
+        None
+    }
+
+    /// Returns those of the submissions that have an old format, the latest first.
+    fn old_among(&self, ids: &[String]) -> impl Iterator<Item = OldSubmission> {
+        ids.iter()
+            .rev()
+            .filter_map(|id| Submission::open(&self.dir.join(id)).err()?.downcast().ok())
     }
 
     /// Returns all submissions with their records, the oldest first. A submission with an
-    /// unreadable record has no jobs.
+    /// unreadable record has no jobs. The submissions in an old format cause one warning.
     pub fn list(&self) -> io::Result<Vec<Submission>> {
-        self.read_whole(|_, _| true)
+        let found = self.read_whole(|_, _| true)?;
+
+        let mut skipped = self.ids()?;
+        skipped.retain(|id| found.binary_search_by_key(id, Submission::id).is_err());
+        match &self.old_among(&skipped).collect_vec()[..] {
+            [] => {}
+            [only] => warn!("{only}"),
+            all @ [latest, ..] => {
+                warn!("skipping {} old submissions; for example, {latest}", all.len())
+            }
+        }
+        Ok(found)
     }
 
     /// Like [`Store::list`], for the submissions that may have an active job, and whose id the
@@ -128,7 +159,8 @@ impl Store {
         let mut catalog = Catalog::read(&self.dir, &ids);
         ids.retain(|id| accepts(id, catalog.get(id).is_some_and(|entry| entry.has_ended)));
 
-        let mut found = ids.iter().filter_map(|id| self.open(id)).collect_vec();
+        let mut found =
+            ids.iter().filter_map(|id| self.open_or_record(id, &mut catalog)).collect_vec();
         for submission in &mut found {
             // The caller gets the error from its own refresh.
             if submission.refresh().is_err() {
@@ -143,18 +175,12 @@ impl Store {
 
     /// Returns the latest submission that has this name or a job with it, with only the named jobs.
     pub fn find(&self, name: &str) -> Result<Submission> {
-        self.find_where(name, |_| true)
-    }
-
-    /// Like [`Store::find`], among the submissions that a filter accepts.
-    pub fn find_where(&self, name: &str, accepts: impl Fn(&Spec) -> bool) -> Result<Submission> {
         let (mut catalog, ids) = self.candidates(|entry| entry.may_have(name))?;
 
         let mut found = None;
-        for mut submission in ids.iter().rev().filter_map(|id| self.open(id)) {
-            if accepts(&submission.spec) {
-                submission.refresh_jobs(&submission.spec.select(name))?;
-            }
+        for id in ids.iter().rev() {
+            let Some(mut submission) = self.open_or_record(id, &mut catalog) else { continue };
+            submission.refresh_jobs(&submission.spec.select(name))?;
             catalog.record(&submission);
             if !submission.jobs.is_empty() {
                 found = Some(submission);
@@ -163,7 +189,10 @@ impl Store {
         }
 
         catalog.save();
-        found.ok_or_else(|| JobError::NotFound(name.into()))
+        found.ok_or_else(|| match self.old_among(&ids).find(|old| old.may_have(name)) {
+            Some(old) => JobError::OldFormat(old.to_string()),
+            None => JobError::NotFound(name.into()),
+        })
     }
 
     /// Returns the active jobs that a filter selects, by their name and the claim of their
@@ -192,7 +221,8 @@ impl Store {
     ) -> Result<Vec<Submission>> {
         let (mut catalog, ids) = self.candidates(is_candidate)?;
 
-        let mut all = ids.iter().filter_map(|id| self.open(id)).collect_vec();
+        let mut all =
+            ids.iter().filter_map(|id| self.open_or_record(id, &mut catalog)).collect_vec();
         for found in &mut all {
             let mut indexes = found.spec.indexes();
             indexes.retain(|index| selects(&found.spec.name_of(*index), found.spec.claim()));
@@ -287,6 +317,16 @@ mod tests {
     use crate::catalog::CATALOG;
     use crate::spec::Dependency;
 
+    const OLD_SPEC: &str = include_str!("spec-1.json");
+
+    /// Adds the waiting array `alice/sweep` in format 1.
+    fn add_old(store: &Store, id: &str) -> PathBuf {
+        let dir = store.dir.join(id);
+        fs::create_dir_all(dir.join(RECORDS)).unwrap();
+        fs::write(dir.join("spec.json"), OLD_SPEC).unwrap();
+        dir
+    }
+
     fn add_job(store: &Store, name: &str, state: State) -> Submission {
         let submitted_at_ms = 1000 + store.ids().unwrap().len() as u64;
         let mut spec = Spec { submitted_at_ms, ..Spec::default() };
@@ -308,6 +348,7 @@ mod tests {
             for step in 0..steps {
                 add_job(&store, &format!("step-{step}"), State::Succeeded);
                 add_job(&store, "step", State::Failed);
+                add_old(&store, &format!("0-{step}"));
             }
             assert_eq!(count_unfinished(&store), 0);
 
@@ -327,10 +368,8 @@ mod tests {
 
     #[test]
     fn outdated_catalog_hides_no_retried_job() {
-        let after_the_retry: [fn(&Store); 5] = [
+        let after_the_retry: [fn(&Store); 4] = [
             |store| store.notify_retry().unwrap(),
-            // Version 0.4.0 has made the retry.
-            |store| fs::write(store.dir.join("changed"), "1700000000000 42").unwrap(),
             // The retry was killed, and the user looks at the job.
             |store| drop(store.find("job").unwrap()),
             |store| drop(store.list().unwrap()),
@@ -353,6 +392,30 @@ mod tests {
                 assert_eq!(count_unfinished(&store), 2);
             }
         }
+    }
+
+    #[test]
+    fn old_submission_is_refused_stays_untouched_and_blocks_no_new_job() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store { dir: dir.path().into() };
+        let old = add_old(&store, "2-old");
+        fs::File::open(old.join(RECORDS)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+
+        for name in ["alice/sweep", "alice/sweep-2"] {
+            let Err(JobError::OldFormat(why)) = store.find(name) else { panic!("{name}") };
+            assert!(why.contains("0.5.0 or earlier") && why.contains("2-old"), "{why}");
+        }
+        assert!(matches!(store.find("alice/sweep-b"), Err(JobError::NotFound(_))));
+        assert!(store.list().unwrap().is_empty());
+
+        let new = add_job(&store, "alice/sweep", State::Waiting);
+        assert_eq!(store.find("alice/sweep").unwrap().id(), new.id());
+        assert_eq!(count_unfinished(&store), 1);
+
+        store.expire("gpu1").unwrap();
+        assert_eq!(fs::read_to_string(old.join("spec.json")).unwrap(), OLD_SPEC);
+        assert_eq!(files::names_in(&old).unwrap().len(), 2);
+        assert!(files::names_in(&old.join(RECORDS)).unwrap().is_empty());
     }
 
     #[test]

@@ -129,7 +129,7 @@ impl Submission {
 
     /// The latest stamp of each worker that has proven to share the working directory.
     pub(crate) fn stamps(&self) -> io::Result<Stamps> {
-        let mut stamps = self.spec.succession.clone().unwrap_or_default().stamps;
+        let mut stamps = self.spec.succession.stamps.clone();
         stamps.extend(read_stamps(&self.dir)?);
         Ok(stamps)
     }

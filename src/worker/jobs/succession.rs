@@ -27,7 +27,6 @@ pub struct Succession {
     pub(crate) stamps: Stamps,
     /// The endpoints of all members, if the submitter has named some. It may have named only its
     /// own machine.
-    #[serde(default)]
     pub(crate) endpoints: Vec<String>,
 }
 

@@ -43,7 +43,7 @@ impl Targets {
 
         if let Some(store) = &user.store {
             let active = store.active_named(&(&targets.whole | &targets.names_in_cluster()))?;
-            targets.add_submitted(client, user, active).await?;
+            targets.add_submitted(client, active).await?;
         }
         Ok(targets)
     }
@@ -65,7 +65,7 @@ impl Targets {
             let active = store.active(|name, claim| {
                 names.contains(name) || has_caller && selection.matches(name, claim)
             })?;
-            targets.add_submitted(client, user, active).await?;
+            targets.add_submitted(client, active).await?;
         }
         Ok(targets)
     }
@@ -74,12 +74,13 @@ impl Targets {
         let found = names::find_to_change(client, user, name).await?;
         if found.is_empty() {
             let Some(mut jobs) = user.find_jobs(name) else {
+                user.check_format(name)?;
                 return Err(names::explain_absence(client, user, name).await);
             };
             jobs.jobs.retain(|_, job| job.state.is_active());
             if !jobs.is_active() {
                 (user.note)(&format!("{} has ended", found.name));
-            } else if !user.has_submitted_to(&Cluster::of(client).await?, &jobs.spec) {
+            } else if !jobs.spec.belongs_to(&Cluster::of(client).await?) {
                 self.elsewhere.push(jobs);
             }
         }
@@ -91,24 +92,13 @@ impl Targets {
     }
 
     /// Adds those of the submissions that belong to the cluster of this command.
-    async fn add_submitted(
-        &mut self,
-        client: &Client,
-        user: &User,
-        mut active: Vec<Submission>,
-    ) -> Result {
+    async fn add_submitted(&mut self, client: &Client, mut active: Vec<Submission>) -> Result {
         if active.is_empty() {
             return Ok(());
         }
 
-        // A claim counts as evidence only without an id, because a rehearsal has copies of the
-        // claims.
         let cluster = Cluster::of(client).await?;
-        active.retain(|submission| {
-            user.has_submitted_to(&cluster, &submission.spec)
-                || submission.spec.cluster.is_none()
-                    && self.jobs_in_cluster().any(|(_, job)| submission.owns(Some(job)))
-        });
+        active.retain(|submission| submission.spec.belongs_to(&cluster));
         self.submitted = active;
         Ok(())
     }

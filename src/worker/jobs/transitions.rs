@@ -353,17 +353,8 @@ impl Submission {
         self.give_up(index, grants)
     }
 
-    /// Makes the jobs in these final states wait again, and returns their number. `here` is the
-    /// worker of this machine.
-    pub fn retry(&mut self, states: &[State], update: Update, here: &str) -> Result<usize> {
-        let name = &self.spec.claim().name;
-        let origin = &self.spec.origin;
-        if origin != here && self.spec.succession.is_none() {
-            return Err(JobError::Conflict(format!(
-                "{name} was submitted on {origin} with version 0.4.0; retry it there"
-            )));
-        }
-
+    /// Makes the jobs in these final states wait again, and returns their number.
+    pub fn retry(&mut self, states: &[State], update: Update) -> Result<usize> {
         self.reap(&self.spec.local.clone())?;
 
         let mut count = 0;

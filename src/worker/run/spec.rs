@@ -32,7 +32,6 @@ pub struct GrantSpec {
     pub wait: Option<Duration>,
     pub lease_ttl: Duration,
     /// The number of ranks of a job with `--nodes`. The claim is then that of the first one.
-    #[serde(default)]
     pub nodes: Option<u32>,
 }
 

@@ -119,7 +119,7 @@ async fn retry(submission: &mut Submission, args: &Args, globals: &Globals) -> a
         output::note(&format!("cannot check for removed machines: {error}"));
     }
 
-    let count = submission.retry(&args.retry, update, &globals.own_worker()?)?;
+    let count = submission.retry(&args.retry, update)?;
     let name = &submission.spec.claim().name;
     let states = args.retry.iter().join(",");
     output::note(&format!("jobs of {name} that wait again after --retry={states}: {count}"));

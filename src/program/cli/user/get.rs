@@ -46,7 +46,10 @@ pub async fn run(Args { name }: Args, globals: Globals) -> anyhow::Result<()> {
     let found = names::find_to_show(&client, &user, &name).await;
     let Ok(submission) = account::find_jobs(&name) else {
         let found = match found? {
-            found if found.is_empty() => names::find_of_other_user(&client, &user, &name).await?,
+            found if found.is_empty() => {
+                user.check_format(&name)?;
+                names::find_of_other_user(&client, &user, &name).await?
+            }
             found => found,
         };
         return print_public(&client, &found, &globals).await;

@@ -42,15 +42,15 @@ impl Scheduler {
         let lease = self.observed.lease.filter(|_| self.is_of_cluster(backlog));
         let is_new = backlog.appointment.number == 0;
 
-        let (lease, worker) = match (lease, &self.service.standby, &spec.succession) {
-            (None, None, _) => return Ok(None),
-            (Some(lease), None, _) => {
+        let (lease, worker) = match (lease, &self.service.standby) {
+            (None, None) => return Ok(None),
+            (Some(lease), None) => {
                 backlog.is_vacant =
                     !lookups.liveness.of(&self.client, &backlog.appointment).await?;
                 let (precedence, worker) = (Precedence::Origin, spec.origin.clone());
                 return Ok(Some(Candidate { lease, precedence, worker, is_able: true }));
             }
-            (Some(lease), Some(standby), Some(succession)) if succession.caller == self.caller => {
+            (Some(lease), Some(standby)) if spec.succession.caller == self.caller => {
                 (lease, standby.worker.clone())
             }
             _ => {

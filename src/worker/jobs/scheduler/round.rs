@@ -223,10 +223,9 @@ impl Planner<'_> {
         if let Some(own) = backlog.candidate.as_ref().filter(|own| backlog.admits(own))
             && submission.is_active()
         {
-            // An audit finds the requests of a predecessor. That of 0.4.0 has no appointment.
-            let is_first = appointment.number == 0 && submission.spec.succession.is_some();
             self.push(backlog, Step::Appoint(Some(own.clone())));
-            if !is_first {
+            // An audit finds the requests of an earlier scheduler.
+            if appointment.number > 0 {
                 self.then(Next::Audit);
             }
             return;
