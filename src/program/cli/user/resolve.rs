@@ -31,9 +31,6 @@ use crate::{account, output, parse};
 
 /// Pause after a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Below feature level 8, a new address of a worker is no event of its allocations. So they are
-/// listed again after this time.
-const RELIST_INTERVAL: Duration = Duration::from_secs(60);
 /// After a restore, `run` has this time to claim its allocation again before its instance leaves
 /// the list.
 const RESTORE_GRACE: Duration = Duration::from_secs(60);
@@ -381,16 +378,10 @@ impl RestoreGrace {
 /// refuses the first listing, which means that the flags or the credentials are wrong.
 async fn publish(client: &Client, query: &Query, to: &watch::Sender<Instances>) -> ClientError {
     let mut copy = query.follow(client);
-    let mut listed_at = Instant::now();
     let mut is_failing = false;
     let mut grace = RestoreGrace::default();
 
     loop {
-        if listed_at.elapsed() > RELIST_INTERVAL {
-            copy = query.follow(client);
-            listed_at = Instant::now();
-        }
-
         match copy.next().await {
             Ok(_) => {
                 if std::mem::take(&mut is_failing) {
