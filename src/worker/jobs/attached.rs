@@ -106,8 +106,8 @@ async fn run_remotely(
     }
 
     let record = &draft.jobs[&0];
-    match record.exit_code {
-        Some(_) if record.state == State::Waiting => {
+    match record.exit_code() {
+        Some(_) if record.state() == State::Waiting => {
             Err(RunError::Requeue(record.reason.clone()).into())
         }
         Some(code) => Ok(Some(code)),

@@ -196,14 +196,14 @@ impl Gang<'_> {
             let is_in_vain = signal.is_some_and(|signal| signals::TERMINATING.contains(&signal))
                 || self.links.iter().any(|link| link.is_closed)
                 || Instant::now() > start_deadline;
-            if is_in_vain && self.draft.jobs[&0].start.is_none() && self.draft.withdraw_start()? {
+            if is_in_vain && self.draft.jobs[&0].start().is_none() && self.draft.withdraw_start()? {
                 return Ok(false);
             }
             if let Some(signal) = signal {
                 self.pass_on(signal)?;
             }
 
-            if self.draft.jobs[&0].start.is_none() {
+            if self.draft.jobs[&0].start().is_none() {
                 continue;
             }
             if self.is_over() {
@@ -266,7 +266,7 @@ impl Gang<'_> {
 
     /// Waits for the rest of the output, and returns the exit code of the job.
     async fn finish(mut self, signals: &mut Signals) -> Result<u8> {
-        let start = self.draft.jobs[&0].start.clone().expect("the job has started");
+        let start = self.draft.jobs[&0].start().cloned().expect("the job has started");
         self.draft.conclude(0, &start)?;
 
         let progress = self.attempt.read()?;
@@ -280,12 +280,12 @@ impl Gang<'_> {
 
         let record = &self.draft.jobs[&0];
         let mut end = End {
-            state: record.state,
-            code: record.exit_code,
+            state: record.state(),
+            code: record.exit_code(),
             reason: record.reason.clone(),
             continues: false,
         };
-        if record.state == State::Running {
+        if record.state() == State::Running {
             let silent = start.ranks().filter(|(rank, _)| !progress.has_ended(*rank));
             let lost = format!(
                 "no contact with {}; `portwarden list --mine` shows whether the program still runs \
@@ -303,7 +303,7 @@ impl Gang<'_> {
         }
 
         match end.code {
-            _ if record.state == State::Waiting && signals.last_termination().is_none() => {
+            _ if record.state() == State::Waiting && signals.last_termination().is_none() => {
                 Err(RunError::Requeue(end.reason).into())
             }
             None => Err(JobError::OutcomeUnknown(end.reason)),

@@ -12,7 +12,7 @@
 //! gang-UID/signal-0   the first signal that `portwarden run` has passed on to all ranks
 //! ```
 //!
-//! No file is ever changed, and only the first creation succeeds. The job still has one [`Record`].
+//! No file is ever changed, and only the first creation succeeds. The job still has one record.
 //! It changes to running when all ranks are ready, and again when all have ended.
 
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ use portwarden_run::rank_name;
 use serde::{Deserialize, Serialize};
 
 use crate::files;
-use crate::record::{Record, Start, State};
+use crate::record::{Start, State};
 use crate::status::Held;
 use crate::submission::Submission;
 
@@ -239,19 +239,19 @@ impl Submission {
         loop {
             let record = &self.jobs[&index];
             let is_open = matches!(
-                (record.state, record.exit_code),
+                (record.state(), record.exit_code()),
                 (State::Running, _) | (State::Stopped, None)
             );
-            if !is_open || record.start.as_ref().is_none_or(|recorded| recorded.uid != start.uid) {
+            if !is_open || record.start().is_none_or(|recorded| recorded.uid != start.uid) {
                 return Ok(());
             }
 
             let next = if end.continues {
-                record.continued(&end.reason)
+                record.continued(&end.reason, end.code)
             } else {
-                record.next(end.state, &end.reason)
+                record.exited(end.state, &end.reason, end.code)
             };
-            if self.advance(index, Record { exit_code: end.code, ..next })? {
+            if self.advance(index, next)? {
                 self.log_next_attempt(index);
                 return Ok(());
             }
@@ -308,8 +308,7 @@ mod tests {
 
             let mut start = on("v");
             start.others = job.other_ranks(uid, version).unwrap().unwrap();
-            let running =
-                Record { start: Some(start.clone()), ..job.jobs[&0].next(State::Running, "") };
+            let running = job.jobs[&0].started(start.clone());
             assert!(job.advance(0, running).unwrap());
             start
         };
@@ -317,16 +316,16 @@ mod tests {
         let first = begin(&mut job, "a");
         job.reap_if(|start| Ok(start.worker == "w")).unwrap();
         assert_eq!(job.attempt("a").read().unwrap().failure().unwrap().unwrap().rank, 1);
-        assert_eq!(job.jobs[&0].state, State::Running);
+        assert_eq!(job.jobs[&0].state(), State::Running);
         assert_eq!(job.unconfirmed(0, &Held::new()), [&first]);
 
         job.attempt("a").record_end(0, &End { state: State::Stopped, ..End::default() }).unwrap();
         job.conclude(0, &first).unwrap();
-        assert_eq!(job.jobs[&0].state, State::Waiting);
+        assert_eq!(job.jobs[&0].state(), State::Waiting);
         assert!(job.jobs[&0].reason.starts_with("rank 1 on w: "));
 
         begin(&mut job, "b");
         job.conclude(0, &first).unwrap();
-        assert_eq!(job.jobs[&0].state, State::Running);
+        assert_eq!(job.jobs[&0].state(), State::Running);
     }
 }

@@ -5,9 +5,10 @@
 
 use portwarden_proto::v1;
 use portwarden_run::GrantSpec;
+use serde::{Deserialize, Serialize};
 
 /// The priority and the time limit of a job.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct QueueSettings {
     pub priority: i32,
     pub time_ms: u64,
@@ -20,11 +21,6 @@ impl QueueSettings {
 
     pub fn of_request(request: &v1::WaitingRequest) -> QueueSettings {
         QueueSettings { priority: request.priority, time_ms: request.time_ms }
-    }
-
-    /// Returns the pair that a record stores.
-    pub fn to_terms(self) -> (i32, u64) {
-        (self.priority, self.time_ms)
     }
 }
 

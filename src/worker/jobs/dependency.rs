@@ -20,7 +20,8 @@ impl Dependency {
     pub(crate) fn verdict(&self, earlier: &Submission) -> Verdict {
         if earlier.is_active() {
             Verdict::Pending
-        } else if self.may_fail || earlier.jobs.values().all(|job| job.state == State::Succeeded) {
+        } else if self.may_fail || earlier.jobs.values().all(|job| job.state() == State::Succeeded)
+        {
             Verdict::Met
         } else {
             Verdict::Broken

@@ -22,13 +22,13 @@ pub struct Ending {
 impl Ending {
     /// Takes the version of a record that has ended an attempt.
     fn of(record: &Record) -> Option<Ending> {
-        let start = record.start.as_ref()?;
+        let start = record.start()?;
         Some(Ending {
             attempt: record.starts,
             workers: start.ranks().map(|(_, start)| start.worker.clone()).collect(),
             started_at_ms: start.at_ms,
             ended_at_ms: record.at_ms,
-            exit_code: record.exit_code,
+            exit_code: record.exit_code(),
             reason: Some(record.reason.clone()).filter(|reason| !reason.is_empty()),
         })
     }
@@ -52,9 +52,9 @@ impl Submission {
         let mut last = Record::default();
         for version in 1..=self.jobs[&index].version {
             let record = self.read_record(index, version)?;
-            if last.state == State::Running && record.state != State::Running {
+            if last.state() == State::Running && record.state() != State::Running {
                 endings.extend(Ending::of(&record));
-            } else if last.exit_code.is_none() && record.exit_code.is_some() {
+            } else if last.exit_code().is_none() && record.exit_code().is_some() {
                 // `stop` has recorded the end first, and the job's `run` has added the details.
                 endings.pop();
                 endings.extend(Ending::of(&record));
@@ -68,7 +68,7 @@ impl Submission {
     /// the end of an attempt.
     pub(crate) fn log_next_attempt(&self, index: u32) {
         let record = &self.jobs[&index];
-        let (State::Waiting, Some(ending)) = (record.state, Ending::of(record)) else { return };
+        let (State::Waiting, Some(ending)) = (record.state(), Ending::of(record)) else { return };
 
         let mut text = format!("{ending}; waiting for attempt {}", record.attempt());
         if record.continuations > 0 {
@@ -94,7 +94,7 @@ mod tests {
         let mut job = Submission::create(dir.path(), &Spec::default()).unwrap();
         job.refresh().unwrap();
         let held = v1::Allocation { worker: "w".into(), ..Default::default() };
-        let start = Start::new(&held, own_runner().unwrap()).ok();
+        let start = Start::new(&held, own_runner().unwrap()).unwrap();
 
         for (state, reason, exit_code) in [
             (State::Running, "", None),
@@ -106,8 +106,11 @@ mod tests {
             (State::Waiting, "", None),
             (State::Running, "", None),
         ] {
-            let next = job.jobs[&0].next(state, reason);
-            assert!(job.advance(0, Record { start: start.clone(), exit_code, ..next }).unwrap());
+            let next = match state {
+                State::Running => job.jobs[&0].started(start.clone()),
+                _ => job.jobs[&0].exited(state, reason, exit_code),
+            };
+            assert!(job.advance(0, next).unwrap());
         }
 
         let lines = Vec::from_iter(job.endings(0).unwrap().iter().map(Ending::to_string));

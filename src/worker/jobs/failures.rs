@@ -160,7 +160,7 @@ fn trials<'a>(records: impl Iterator<Item = &'a Record> + Clone, now_ms: u64) ->
 
     let survival_ms = QUICK_FAILURE_MS.min(2 * slowest_ms + SURVIVAL_MARGIN_MS);
     let survivors = records.filter_map(|record| {
-        record.start.as_ref().filter(|start| match record.state {
+        record.start().filter(|start| match record.state() {
             State::Succeeded => true,
             State::Running => run_ms(start, now_ms) >= survival_ms,
             // The time of a waiting job's record is not that of its end. One that continues has
@@ -168,7 +168,7 @@ fn trials<'a>(records: impl Iterator<Item = &'a Record> + Clone, now_ms: u64) ->
             State::Waiting => record.continuations > 0,
             State::Failed => false,
             State::Stopped | State::Interrupted => {
-                record.exit_code.is_some() && run_ms(start, record.at_ms) >= survival_ms
+                record.exit_code().is_some() && run_ms(start, record.at_ms) >= survival_ms
             }
         })
     });
@@ -250,7 +250,7 @@ mod tests {
                 _ => (State::Failed, 500),
             };
             let at_ms = start.at_ms + run_ms;
-            Record { state, at_ms, exit_code: Some(1), start: Some(start), ..Record::default() }
+            Record { at_ms, ..Record::default().started(start).exited(state, "", Some(1)) }
         };
         (0..).zip(jobs.split(' ')).map(record).collect()
     }

@@ -213,7 +213,7 @@ impl RankRunner {
 
     /// Takes step 4.
     pub async fn end(&self, submission: &mut Submission, end: End) -> Result {
-        let Some(start) = submission.jobs[&self.index].start.clone() else { return Ok(()) };
+        let Some(start) = submission.jobs[&self.index].start().cloned() else { return Ok(()) };
         loop {
             match self
                 .attempt

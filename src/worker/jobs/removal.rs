@@ -104,7 +104,7 @@ impl Submission {
         let record = &self.jobs[&index];
         let is_lost =
             |held: &v1::Allocation| held.is_out_of_contact() && record.has_started_in(held);
-        let is_ending = record.state == State::Running && record.is_stopping;
+        let is_ending = record.state() == State::Running && record.stop_requested();
 
         if is_ending && !grants.is_empty() && grants.iter().all(is_lost) {
             let workers = grants.iter().map(|held| &held.worker).join(", ");
@@ -145,7 +145,7 @@ mod tests {
         job.refresh().unwrap();
 
         let start = Start::new(&grant(), own_runner().unwrap()).unwrap();
-        let record = Record { start: Some(start.clone()), ..job.jobs[&0].next(State::Running, "") };
+        let record = job.jobs[&0].started(start.clone());
         std::fs::write(dir.join("unfinished-now"), "0").unwrap();
         assert!(job.advance(0, record).unwrap());
         (job, start)
@@ -178,7 +178,7 @@ mod tests {
             }
 
             job.record_removal(0, &start, 0, &[record]).unwrap();
-            assert_eq!(job.jobs[&0].state, expected, "{difference}");
+            assert_eq!(job.jobs[&0].state(), expected, "{difference}");
         }
     }
 
@@ -197,7 +197,7 @@ mod tests {
             (vec![lost()], State::Stopped),
         ] {
             job.give_up(0, &grants).unwrap();
-            assert_eq!(job.jobs[&0].state, expected, "{grants:?}");
+            assert_eq!(job.jobs[&0].state(), expected, "{grants:?}");
         }
     }
 }

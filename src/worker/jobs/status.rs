@@ -277,7 +277,7 @@ impl View {
     }
 
     fn trouble(&self, submission: &Submission, index: u32) -> Option<Trouble> {
-        let state = submission.jobs[&index].state;
+        let state = submission.jobs[&index].state();
         if !self.has_cluster {
             return state.is_active().then_some(Trouble::ClusterIsDown);
         }
@@ -312,7 +312,7 @@ impl View {
         let spec = &submission.spec;
         let record = &submission.jobs[&index];
         let name = spec.name_of(index);
-        let waits = record.state == State::Waiting;
+        let waits = record.state() == State::Waiting;
 
         // Without the cluster, only a process on this machine confirms that a job runs.
         let is_in_doubt =
@@ -349,11 +349,11 @@ impl View {
             _ => explain_failure(submission, record).unwrap_or_else(|| record.reason.clone()),
         };
 
-        let start = record.start.as_ref().filter(|_| !waits);
+        let start = record.start().filter(|_| !waits);
         // Only the job's own `run` records an exit code, and with it the true time of the end.
-        let until_ms = match record.state {
+        let until_ms = match record.state() {
             State::Running => unconfirmed.is_none().then(now_ms),
-            _ => record.exit_code.map(|_| record.at_ms),
+            _ => record.exit_code().map(|_| record.at_ms),
         };
         let ranks = start.iter().filter(|_| spec.nodes().is_some()).flat_map(|start| start.ranks());
         let ranks = ranks.map(|(rank, start)| RankStatus {
@@ -365,11 +365,11 @@ impl View {
 
         Status {
             name,
-            state: record.state,
+            state: record.state(),
             stale: unconfirmed.is_some(),
             worker: start.map(|start| start.worker.clone()),
             gpus: start.map(|start| start.gpus.clone()).unwrap_or_default(),
-            exit_code: record.exit_code.filter(|_| !waits),
+            exit_code: record.exit_code().filter(|_| !waits),
             attempt: record.attempt(),
             reason: Some(reason).filter(|reason| !reason.is_empty()),
             array: spec.array.as_ref().map(|_| spec.claim().name.clone()),
@@ -377,7 +377,7 @@ impl View {
             submitted_on: spec.origin.clone(),
             submitted_at_ms: spec.submitted_at_ms,
             started_at_ms: start.map(|start| start.at_ms),
-            ended_at_ms: (!record.state.is_active()).then_some(record.at_ms),
+            ended_at_ms: (!record.state().is_active()).then_some(record.at_ms),
             elapsed_ms: start.zip(until_ms).map(|(start, ms)| ms.saturating_sub(start.at_ms)),
             log: submission.log_file(index, 0),
             ranks,
@@ -428,8 +428,8 @@ impl View {
 
 /// Names the avoided place on which a job has failed, unless its record has a reason.
 fn explain_failure(submission: &Submission, record: &Record) -> Option<String> {
-    let is_unexplained = record.state == State::Failed && record.reason.is_empty();
-    let start = record.start.as_ref().filter(|_| is_unexplained)?;
+    let is_unexplained = record.state() == State::Failed && record.reason.is_empty();
+    let start = record.start().filter(|_| is_unexplained)?;
     let place =
         submission.avoided.iter().find(|place| place.contains(&start.worker, &start.gpus))?;
     Some(format!("later jobs avoided {place}"))
@@ -437,7 +437,6 @@ fn explain_failure(submission: &Submission, record: &Record) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_probes::own_runner;
 
     use super::*;
 
@@ -458,8 +457,7 @@ mod tests {
     }
 
     fn running() -> Record {
-        let start = Start::new(&v1::Allocation::default(), own_runner().unwrap()).ok();
-        Record { start, ..Record::default().next(State::Running, "") }
+        Record::default().in_state(State::Running)
     }
 
     #[test]
@@ -487,7 +485,8 @@ mod tests {
     fn run_time_is_unknown_if_another_process_has_recorded_the_end() {
         let ended = running().next(State::Interrupted, "");
         assert_eq!(status(&ended, None).elapsed_ms, None);
-        assert!(status(&Record { exit_code: Some(143), ..ended }, None).elapsed_ms.is_some());
+        let exited = running().exited(State::Interrupted, "", Some(143));
+        assert!(status(&exited, None).elapsed_ms.is_some());
     }
 
     #[test]

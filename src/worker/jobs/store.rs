@@ -228,7 +228,7 @@ impl Store {
             indexes.retain(|index| selects(&found.spec.name_of(*index), found.spec.claim()));
             found.refresh_jobs(&indexes)?;
             catalog.record(found);
-            found.jobs.retain(|_, job| job.state.is_active());
+            found.jobs.retain(|_, job| job.state().is_active());
         }
 
         catalog.save();

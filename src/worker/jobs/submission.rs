@@ -92,7 +92,7 @@ impl Submission {
     /// The holder in the claims of a job.
     pub(crate) fn holder(&self, index: u32) -> v1::SubmittedJob {
         let array = self.spec.array.as_ref().map(|_| self.spec.claim().name.clone());
-        let generation = self.jobs[&index].generation;
+        let generation = self.jobs[&index].generation();
         v1::SubmittedJob { submission: self.id(), array: array.unwrap_or_default(), generation }
     }
 
@@ -111,10 +111,7 @@ impl Submission {
     }
 
     pub(crate) fn queue_settings(&self, index: u32) -> QueueSettings {
-        match self.jobs[&index].terms {
-            Some((priority, time_ms)) => QueueSettings { priority, time_ms },
-            None => QueueSettings::of_grant(&self.spec.job.grant),
-        }
+        self.jobs[&index].queue_settings.unwrap_or(QueueSettings::of_grant(&self.spec.job.grant))
     }
 
     /// Changes the settings of a job, unless its record has changed since it was read.
@@ -124,7 +121,7 @@ impl Submission {
         settings: QueueSettings,
     ) -> io::Result<bool> {
         let next = self.jobs[&index].next(State::Waiting, "");
-        self.advance(index, Record { terms: Some(settings.to_terms()), ..next })
+        self.advance(index, Record { queue_settings: Some(settings), ..next })
     }
 
     /// The latest stamp of each worker that has proven to share the working directory.
@@ -145,11 +142,11 @@ impl Submission {
     }
 
     pub fn is_active(&self) -> bool {
-        self.jobs.values().any(|record| record.state.is_active())
+        self.jobs.values().any(|record| record.state().is_active())
     }
 
     pub fn in_state(&self, state: State) -> Vec<u32> {
-        self.jobs.iter().filter(|(_, job)| job.state == state).map(|(index, _)| *index).collect()
+        self.jobs.iter().filter(|(_, job)| job.state() == state).map(|(index, _)| *index).collect()
     }
 
     /// Reads the records that are new since the last call.
@@ -213,7 +210,7 @@ impl Submission {
         Ok(is_stored)
     }
 
-    /// Changes the state of a job, unless its record has changed since it was read.
+    /// Ends a job or makes it wait, unless its record has changed since it was read.
     pub fn set(&mut self, index: u32, state: State, reason: &str) -> io::Result<bool> {
         self.advance(index, self.jobs[&index].next(state, reason))
     }
@@ -307,8 +304,8 @@ mod tests {
             let mut loser = Submission::open(dir.path()).unwrap();
             winner.refresh().unwrap();
             loser.refresh().unwrap();
-            assert!(winner.set(0, first, "").unwrap());
-            assert!(!loser.set(0, second, "").unwrap());
+            assert!(winner.advance(0, winner.jobs[&0].in_state(first)).unwrap());
+            assert!(!loser.advance(0, loser.jobs[&0].in_state(second)).unwrap());
             assert_eq!(loser.jobs, winner.jobs);
         }
     }

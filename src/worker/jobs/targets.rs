@@ -77,7 +77,7 @@ impl Targets {
                 user.check_format(name)?;
                 return Err(names::explain_absence(client, user, name).await);
             };
-            jobs.jobs.retain(|_, job| job.state.is_active());
+            jobs.jobs.retain(|_, job| job.state().is_active());
             if !jobs.is_active() {
                 (user.note)(&format!("{} has ended", found.name));
             } else if !jobs.spec.belongs_to(&Cluster::of(client).await?) {

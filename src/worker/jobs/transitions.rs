@@ -74,7 +74,7 @@ impl Submission {
                 self.sync_unfinished(&unfinished)?;
             }
             let record = &self.jobs[&index];
-            let next = Record { start: Some(start), ..record.next(State::Running, "") };
+            let next = record.started(start);
             io::Result::Ok(
                 record.version == version
                     && (planted::is(Bug::StartNotRecorded) || self.advance(index, next)?),
@@ -97,7 +97,7 @@ impl Submission {
     /// [`Submission::end`] never succeeds. This only deletes a file, which also makes room for the
     /// record of the end.
     pub fn finish(&self, index: u32) {
-        let Some(start) = &self.jobs[&index].start else { return };
+        let Some(start) = self.jobs[&index].start() else { return };
         let file = self.unfinished_file(&start.uid);
         if let Err(error) = fs::remove_file(&file).and_then(|()| self.sync_unfinished(&file)) {
             warn!("cannot delete {}: {error}", file.display());
@@ -111,7 +111,7 @@ impl Submission {
     }
 
     pub(crate) fn is_unfinished(&self, index: u32) -> io::Result<bool> {
-        let start = self.jobs[&index].start.as_ref();
+        let start = self.jobs[&index].start();
         start.map_or(Ok(true), |start| self.unfinished_file(&start.uid).try_exists())
     }
 
@@ -185,8 +185,7 @@ impl Submission {
     /// Records the end of a job that this process has started. `stop` may have recorded it first,
     /// without the exit code.
     pub async fn end(&mut self, index: u32, state: State, reason: &str, code: u8) -> Result {
-        self.record_end(index, |last| Record { exit_code: Some(code), ..last.next(state, reason) })
-            .await
+        self.record_end(index, |last| last.exited(state, reason, Some(code))).await
     }
 
     /// Whether `--continue` lets a job wait again after its time limit.
@@ -196,14 +195,13 @@ impl Submission {
 
     /// Like [`Submission::end`], but the job waits again, unless it was stopped meanwhile.
     pub(crate) async fn continue_later(&mut self, index: u32, reason: &str, code: u8) -> Result {
-        self.record_end(index, |last| Record { exit_code: Some(code), ..last.continued(reason) })
-            .await
+        self.record_end(index, |last| last.continued(reason, Some(code))).await
     }
 
     async fn record_end(&mut self, index: u32, next: impl Fn(&Record) -> Record) -> Result {
         // Each conflict reads the next version, so the loop cannot skip one in which the job waits
         // again.
-        while self.jobs[&index].state != State::Waiting {
+        while self.jobs[&index].state() != State::Waiting {
             match self.advance(index, next(&self.jobs[&index])) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     warn!("cannot record the end of the job yet: {error}");
@@ -226,7 +224,7 @@ impl Submission {
             self.set(0, State::Stopped, "")?;
         }
         self.refresh()?;
-        Ok(self.jobs[&0].start.is_none())
+        Ok(self.jobs[&0].start().is_none())
     }
 
     /// Gives back a grant in which the job has not started. A runner that has collected it does
@@ -265,7 +263,7 @@ impl Submission {
         let mut unrecorded = Vec::new();
         // The held-back jobs stop first, or the scheduler would refill the queue with them.
         for index in self.indexes().into_iter().rev() {
-            while self.jobs[&index].state.is_active() && !self.jobs[&index].is_stopping {
+            while self.jobs[&index].state().is_active() && !self.jobs[&index].stop_requested() {
                 let next = Record { reason: reason.into(), ..self.jobs[&index].stopping() };
                 if let Err(error) = self.advance(index, next) {
                     unrecorded.push((self.spec.name_of(index), error));
@@ -290,7 +288,7 @@ impl Submission {
         self.check_terms(client, first, update).await?;
         let mut updated = Vec::new();
         for &index in indexes {
-            while self.jobs[&index].state == State::Waiting {
+            while self.jobs[&index].state() == State::Waiting {
                 if self.set_queue_settings(index, update.apply(self.queue_settings(index)))? {
                     updated.push(index);
                     break;
@@ -347,7 +345,7 @@ impl Submission {
             }
         }
 
-        if grants.is_empty() && self.jobs[&index].state == State::Running {
+        if grants.is_empty() && self.jobs[&index].state() == State::Running {
             self.set(index, State::Stopped, "outcome unknown: no allocation")?;
         }
         self.give_up(index, grants)
@@ -358,10 +356,10 @@ impl Submission {
         self.reap(&self.spec.local.clone())?;
 
         let mut count = 0;
-        let generation = files::now_ms();
+        let at_ms = files::now_ms();
         for index in states.iter().flat_map(|state| self.in_state(*state)).sorted().dedup() {
-            let terms = Some(update.apply(self.queue_settings(index)).to_terms());
-            if self.advance(index, Record { terms, ..self.jobs[&index].retried(generation) })? {
+            let queue_settings = Some(update.apply(self.queue_settings(index)));
+            if self.advance(index, Record { queue_settings, ..self.jobs[&index].retried(at_ms) })? {
                 self.log(index, "the job was submitted again");
                 count += 1;
             }

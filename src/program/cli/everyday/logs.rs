@@ -86,8 +86,9 @@ async fn print(
 
         let is_empty = logs.iter().all(|(offset, _)| *offset == 0);
         // The record is older than the output, so the output of an ended job is complete.
-        let Record { state, reason, .. } = &submission.jobs[&index];
-        if is_empty && *state != State::Running && reported.replace(*state) != Some(*state) {
+        let record = &submission.jobs[&index];
+        let (state, reason) = (record.state(), &record.reason);
+        if is_empty && state != State::Running && reported.replace(state) != Some(state) {
             let text =
                 format!("{} has no output: {state}; {reason}", submission.spec.name_of(index));
             output::note(text.trim_end_matches("; "));
@@ -102,7 +103,7 @@ async fn print(
 }
 
 fn exit_code(record: &Record) -> u8 {
-    match (record.state, record.exit_code) {
+    match (record.state(), record.exit_code()) {
         (State::Succeeded, _) => 0,
         (_, Some(code @ 1..)) => code,
         (State::Stopped, _) => STOPPED,

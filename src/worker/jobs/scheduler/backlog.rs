@@ -190,7 +190,7 @@ impl Backlog {
         }
         let Submission { spec, jobs, .. } = &self.submission;
         self.queued.retain(|index, queued| {
-            jobs[index].state.is_active() && jobs[index].is_current(queued.holder.as_ref())
+            jobs[index].state().is_active() && jobs[index].is_current(queued.holder.as_ref())
         });
 
         self.unsent.clear();

@@ -23,7 +23,7 @@ use crate::error::Result;
 use crate::failures::FailingPlace;
 use crate::files::now_ms;
 use crate::order::Action;
-use crate::record::{Record, State};
+use crate::record::State;
 use crate::submission::Submission;
 
 /// The exit code of `run` at the end of `--wait`.
@@ -96,7 +96,7 @@ impl Scheduler {
 
             Step::MarkStopping(index) => {
                 let record = &submission.jobs[&index];
-                if record.state.is_active() && !record.is_stopping {
+                if record.state().is_active() && !record.stop_requested() {
                     let is_stored = submission.advance(index, record.stopping())?;
                     return Ok(if is_stored { Outcome::AsPlanned } else { Outcome::Outdated });
                 }
@@ -364,7 +364,7 @@ enum Outcome {
 }
 
 fn waits(submission: &Submission, index: u32) -> bool {
-    submission.jobs[&index].state == State::Waiting
+    submission.jobs[&index].state() == State::Waiting
 }
 
 fn adopt(backlog: &mut Backlog, index: u32, request: &v1::WaitingRequest) -> io::Result<()> {
@@ -394,23 +394,23 @@ fn update_record(backlog: &mut Backlog, index: u32, listed: QueueSettings) -> io
 
 fn time_out(backlog: &mut Backlog, index: u32) -> io::Result<()> {
     let record = &backlog.submission.jobs[&index];
-    if backlog.waiting_since.remove(&index).is_none() || record.state != State::Waiting {
+    if backlog.waiting_since.remove(&index).is_none() || record.state() != State::Waiting {
         return Ok(());
     }
 
     let why = format!("not granted within --wait; {}", record.reason);
-    let failed = record.next(State::Failed, why.trim_end_matches("; "));
-    backlog.submission.advance(index, Record { exit_code: Some(NOT_GRANTED), ..failed }).map(drop)
+    let failed = record.exited(State::Failed, why.trim_end_matches("; "), Some(NOT_GRANTED));
+    backlog.submission.advance(index, failed).map(drop)
 }
 
 /// Records a stop that the cluster has reported for a job. `name` is that of the job, or that of
 /// its array.
 fn record_stop(submission: &mut Submission, refused: u32, name: &str) -> io::Result<()> {
-    let generation = submission.jobs[&refused].generation;
+    let generation = submission.jobs[&refused].generation();
     let why = format!("{name} was stopped in the cluster, for example by an operator");
 
     for index in submission.spec.select(name) {
-        if waits(submission, index) && submission.jobs[&index].generation == generation {
+        if waits(submission, index) && submission.jobs[&index].generation() == generation {
             submission.set(index, State::Stopped, &why)?;
         }
     }

@@ -373,7 +373,7 @@ impl Planner<'_> {
         let record = &backlog.submission.jobs[&index];
         let cause = held.stop.as_ref().map(v1::Stop::cause);
 
-        let can_stop = record.state.is_active() && !record.is_stopping;
+        let can_stop = record.state().is_active() && !record.stop_requested();
         if cause == Some(Cause::Requested) && can_stop && record.is_current(held.job()) {
             self.push(backlog, Step::MarkStopping(index));
             return self.then(Next::ObserveAgain);
@@ -386,7 +386,7 @@ impl Planner<'_> {
         }
 
         let ranks = backlog.submission.spec.names_of(index);
-        let is_usable = record.state == State::Waiting
+        let is_usable = record.state() == State::Waiting
             && held.phase() == v1::Phase::Reserved
             && cause.is_none()
             && ranks.iter().all(|name| observed.held.contains_key(name))
@@ -522,8 +522,10 @@ fn end_hopeless_jobs(backlog: &Backlog) -> Vec<Step> {
 
     // The count starts again with each retry.
     let Some(most) = spec.max_fails else { return Vec::new() };
-    let last_retry_ms = jobs.values().map(|job| job.generation).max().unwrap_or(0);
-    let counts = |job: &&Record| job.state == State::Failed && job.at_ms >= last_retry_ms;
+    let last_retry_ms = jobs.values().filter_map(|job| Some(job.retry.as_ref()?.at_ms)).max();
+    let counts = |job: &&Record| {
+        job.state() == State::Failed && last_retry_ms.is_none_or(|at_ms| job.at_ms >= at_ms)
+    };
     if jobs.values().filter(counts).count() < most.get() {
         return Vec::new();
     }

@@ -14,6 +14,7 @@ use super::backlog::{Backlog, Queued, Refusal, WaitLease};
 use super::round::{Next, Observed, REQUESTS_PER_ROUND, Step, decide};
 use crate::appointment::{Appointment, Candidate, Precedence};
 use crate::avoidance::{Avoidance, Places, record_outage};
+use crate::change::QueueSettings;
 use crate::failures::FailingPlace;
 use crate::order::Action;
 use crate::record::{Record, Start, State};
@@ -33,8 +34,8 @@ fn candidate(precedence: &str, worker: &str, lease: u64) -> Option<Candidate> {
     Some(Candidate { lease, precedence, worker: worker.into(), is_able: true })
 }
 
-fn record(state: &str) -> Record {
-    Record { state: serde_json::from_value(state.into()).unwrap(), ..Record::default() }
+fn parse_state(name: &str) -> State {
+    serde_json::from_value(name.into()).unwrap()
 }
 
 impl Scene {
@@ -59,7 +60,7 @@ impl Scene {
             ["array", indexes] => {
                 spec.array = indexes.parse().ok();
                 *jobs =
-                    spec.indexes().into_iter().map(|index| (index, record("waiting"))).collect();
+                    spec.indexes().into_iter().map(|index| (index, Record::default())).collect();
             }
             ["only", worker] => {
                 spec.job.grant.claim.placement = Some(Placement::Worker(worker.into()))
@@ -70,7 +71,7 @@ impl Scene {
             [flag @ ("after" | "after-any"), state] => {
                 let may_fail = flag == "after-any";
                 spec.after.push(Dependency { id: String::new(), name: "prep".into(), may_fail });
-                let jobs = [(0, record(state))].into();
+                let jobs = [(0, Record::default().in_state(parse_state(state)))].into();
                 backlog.dependencies.push(Submission { jobs, ..Submission::default() });
             }
 
@@ -153,8 +154,7 @@ impl Scene {
                 held.unwrap().stop = Some(stop);
             }
             ["started"] => {
-                job.start = Some(Start::new(held.unwrap(), own_runner().unwrap()).unwrap());
-                job.state = State::Running;
+                *job = job.started(Start::new(held.unwrap(), own_runner().unwrap()).unwrap());
             }
 
             ["queued"] => {
@@ -177,10 +177,10 @@ impl Scene {
                 backlog.refusal = Some(Refusal { index, why: "quota".into(), at: observed.now })
             }
 
-            ["raised"] => job.terms = Some((5, 0)),
-            ["retried"] => job.generation = 7,
+            ["raised"] => job.queue_settings = Some(QueueSettings { priority: 5, time_ms: 0 }),
+            ["retried"] => *job = job.retried(7),
             ["continued"] => job.continuations = 1,
-            [state] => job.state = record(state).state,
+            [state] => job.stage = job.in_state(parse_state(state)).stage,
             _ => panic!("unknown fact: {words:?}"),
         }
     }
