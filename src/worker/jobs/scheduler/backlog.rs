@@ -32,39 +32,71 @@ pub(super) struct Backlog {
     pub appointment: Appointment,
     /// No live scheduler is appointed, or about to be.
     pub is_vacant: bool,
-    /// This scheduler, if it may serve the submission.
-    pub candidate: Option<Candidate>,
-    /// This process has stored an appointment since it loaded the submission.
-    /// A submission that returns after `--retry` can still have an older one.
-    pub has_taken_over: bool,
-    /// This standby has been appointed as an able one since the submitting machine last served.
-    pub has_had_turn: bool,
-    /// The ready workers on which this standby has had no successful probe, or has an outage.
-    pub doubtful: Vec<String>,
-    /// The workers that had proven the working directory when this standby became a candidate.
-    pub proven: Vec<String>,
+    pub role: Role,
+    pub standby: StandbyState,
     /// The allocations of the jobs, the oldest first.
     pub grants: Vec<v1::Allocation>,
     /// The workers on which a job runs without a live allocation, at the last audit.
     pub unconfirmed: BTreeSet<String>,
-    pub lease: Option<WaitLease>,
-    /// The requests whose grant or end has not been seen yet, by the index of the job.
-    pub queued: BTreeMap<u32, Queued>,
+    pub requests: Requests,
     /// The jobs that need a request, in ascending order.
     pub unsent: Vec<u32>,
     /// The jobs whose name a `run` or a hold of the user has.
     pub blocked: Vec<u32>,
     /// The start of `--wait` for each job that has or needs a request.
     pub waiting_since: BTreeMap<u32, Instant>,
+    pub suspension: Option<Suspension>,
+}
+
+/// The role of this scheduler for one submission.
+#[derive(Default)]
+pub(super) enum Role {
+    /// It may not serve the submission, or it is a standby while the submitting machine serves.
+    #[default]
+    Observer,
+    /// It takes over as soon as [`Backlog::admits`] it.
+    Candidate(Candidate),
+    /// It serves the submission, because it has stored the latest appointment. One from before it
+    /// loaded the submission does not count, as when the submission returns after `--retry`.
+    Active(Candidate),
+}
+
+/// The facts with which a standby decides whether to take over.
+#[derive(Default)]
+pub(super) struct StandbyState {
+    /// It has been appointed as an able one since the submitting machine last served.
+    pub has_had_turn: bool,
+    /// The ready workers on which it has had no successful probe, or has an outage.
+    pub doubtful: Vec<String>,
+    /// The workers that had proven the working directory when it became a candidate.
+    pub proven: Vec<String>,
+}
+
+/// The requests that this scheduler has sent for a submission.
+#[derive(Default)]
+pub(super) struct Requests {
+    pub lease: Option<WaitLease>,
+    /// The requests whose grant or end has not been seen yet, by the index of the job.
+    pub queued: BTreeMap<u32, Queued>,
     /// No request is sent for a while after a refusal.
     pub refusal: Option<Refusal>,
-    /// The time of a recent error, after which the submission is suspended for a while.
-    pub failed_at: Option<Instant>,
-    /// It is suspended because of its files, and so holds nothing meanwhile. After a refusal of the
-    /// cluster, the jobs keep their places in the queue.
-    pub has_disk_error: bool,
     /// The uid of a request whose outcome is unknown. Its retry has the same one.
     pub unanswered_uid: Option<String>,
+}
+
+/// The backoff of a submission after an error.
+pub(super) struct Suspension {
+    pub since: Instant,
+    pub cause: SuspensionCause,
+}
+
+/// The causes, in ascending order of severity.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SuspensionCause {
+    /// The cluster has refused a call. The jobs keep their places in the queue.
+    Refusal,
+    /// The files are unusable, so the jobs give up their requests and their uncollected grants.
+    Disk,
 }
 
 /// The lease on which the requests wait, and the places that they all have.
@@ -120,9 +152,37 @@ impl Backlog {
 
     /// Whether this scheduler is the appointed one.
     pub fn is_served(&self) -> bool {
-        self.has_taken_over
-            && self.candidate.is_some()
-            && self.candidate == self.appointment.incumbent
+        matches!(self.role, Role::Active(_))
+    }
+
+    /// This scheduler, if it serves the submission or may do so.
+    pub fn candidate(&self) -> Option<&Candidate> {
+        match &self.role {
+            Role::Observer => None,
+            Role::Candidate(own) | Role::Active(own) => Some(own),
+        }
+    }
+
+    /// Stores a new assessment of this scheduler. After any change, it must take over again.
+    pub fn set_candidate(&mut self, assessed: Option<Candidate>) {
+        if self.candidate() != assessed.as_ref() {
+            self.role = assessed.map_or(Role::Observer, Role::Candidate);
+        }
+    }
+
+    /// Ends the active role unless the latest appointment is that of this scheduler.
+    pub fn step_down_if_replaced(&mut self) {
+        if let Role::Active(own) = &self.role
+            && self.appointment.incumbent.as_ref() != Some(own)
+        {
+            self.role = Role::Candidate(own.clone());
+        }
+    }
+
+    /// Begins a suspension. A further error does not extend it, but can make it more severe.
+    pub fn suspend(&mut self, cause: SuspensionCause, now: Instant) {
+        let suspension = self.suspension.get_or_insert(Suspension { since: now, cause });
+        suspension.cause = suspension.cause.max(cause);
     }
 
     /// Whether this scheduler may store an appointment as this candidate. A standby replaces an
@@ -130,14 +190,14 @@ impl Backlog {
     pub fn admits(&self, own: &Candidate) -> bool {
         self.is_vacant
             || self.appointment.incumbent.as_ref().is_some_and(|incumbent| {
-                let must_wait = self.has_had_turn && incumbent.is_able;
+                let must_wait = self.standby.has_had_turn && incumbent.is_able;
                 incumbent.lease == own.lease || own.supersedes(incumbent) && !must_wait
             })
     }
 
     /// The only worker that this scheduler can use, if it is confined to one.
     pub fn only_worker(&self) -> Option<&String> {
-        let own = self.candidate.as_ref()?;
+        let own = self.candidate()?;
         (own.precedence == Precedence::Confined).then_some(&own.worker)
     }
 
@@ -152,7 +212,7 @@ impl Backlog {
         Needs {
             origin: spec.origin.clone(),
             directory: spec.directory.clone(),
-            proven: self.proven.clone(),
+            proven: self.standby.proven.clone(),
             program: spec.claim().program.clone(),
             paths: spec.required_paths.clone(),
             worker,
@@ -186,10 +246,10 @@ impl Backlog {
 
         // A request is over once it is granted, its job has ended, or a retry has replaced it.
         for index in self.grants.iter().filter_map(|held| self.index_of(held)).collect_vec() {
-            self.queued.remove(&index);
+            self.requests.queued.remove(&index);
         }
         let Submission { spec, jobs, .. } = &self.submission;
-        self.queued.retain(|index, queued| {
+        self.requests.queued.retain(|index, queued| {
             jobs[index].state().is_active() && jobs[index].is_current(queued.holder.as_ref())
         });
 
@@ -198,7 +258,7 @@ impl Backlog {
         if self.readiness() == Readiness::Ready {
             for index in self.waiting() {
                 match spec.names_of(index).iter().find_map(|name| held.get(name)) {
-                    None if !self.queued.contains_key(&index) => self.unsent.push(index),
+                    None if !self.requests.queued.contains_key(&index) => self.unsent.push(index),
                     Some(namesake) if !is_own(&namesake) => self.blocked.push(index),
                     _ => {}
                 }
@@ -208,10 +268,10 @@ impl Backlog {
         if let Some(throttle) = spec.throttle() {
             // The ranks of a job share its uid.
             let granted = self.grants.iter().unique_by(|held| &held.uid).count();
-            self.unsent.truncate(throttle.saturating_sub(granted + self.queued.len()));
+            self.unsent.truncate(throttle.saturating_sub(granted + self.requests.queued.len()));
         }
 
-        let waiting = self.unsent.iter().chain(self.queued.keys()).chain(&self.blocked);
+        let waiting = self.unsent.iter().chain(self.requests.queued.keys()).chain(&self.blocked);
         self.waiting_since =
             waiting.map(|index| (*index, *self.waiting_since.get(index).unwrap_or(&now))).collect();
     }
@@ -231,7 +291,7 @@ impl Backlog {
 
         let mut groups = BTreeMap::<QueueSettings, Group>::new();
         for index in self.waiting() {
-            let queued = self.queued.get(&index);
+            let queued = self.requests.queued.get(&index);
             let settings =
                 queued.map_or(self.submission.queue_settings(index), |queued| queued.recorded);
             let group = groups.entry(settings).or_insert_with(|| Group {
@@ -243,7 +303,7 @@ impl Backlog {
                 group.queued += 1;
             } else if held.get(&spec.name_of(index)).is_some_and(is_reserved) {
                 group.starting += 1;
-            } else if self.refusal.is_none() && self.unsent.binary_search(&index).is_ok() {
+            } else if self.requests.refusal.is_none() && self.unsent.binary_search(&index).is_ok() {
                 group.unsent.push(index);
             }
         }
@@ -268,6 +328,6 @@ impl Backlog {
             recorded: self.submission.queue_settings(index),
             listed: QueueSettings::of_request(request),
         };
-        self.queued.insert(index, queued);
+        self.requests.queued.insert(index, queued);
     }
 }

@@ -71,7 +71,7 @@ impl Scheduler {
         if !backlog.is_vacant
             && incumbent.is_none_or(|other| other.precedence == Precedence::Origin)
         {
-            backlog.has_had_turn = false;
+            backlog.standby.has_had_turn = false;
             return Ok(None);
         }
         self.assess_standby(backlog, lease, worker, lookups).await
@@ -103,8 +103,8 @@ impl Scheduler {
         {
             return Ok(None);
         }
-        if backlog.candidate.is_none() {
-            backlog.proven = submission.stamps()?.into_keys().collect();
+        if backlog.candidate().is_none() {
+            backlog.standby.proven = submission.stamps()?.into_keys().collect();
         }
 
         let needs = backlog.needs();
@@ -113,7 +113,7 @@ impl Scheduler {
             reached.is_some_and(|reached| reached.contains(name))
                 && outages.is_none_or(|outages| !outages.contains_key(name))
         });
-        backlog.doubtful = doubtful;
+        backlog.standby.doubtful = doubtful;
 
         let placement = if is_confined {
             Some(Placement::Worker(worker.clone()))

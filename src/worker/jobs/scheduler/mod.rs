@@ -139,7 +139,8 @@ impl Scheduler {
         let next = self.perform(backlogs, round).await?;
 
         if next == Next::AfterChange {
-            backlogs.retain(|_, backlog| is_unfinished(backlog) || backlog.lease.is_some());
+            backlogs
+                .retain(|_, backlog| is_unfinished(backlog) || backlog.requests.lease.is_some());
         }
         Ok(next)
     }

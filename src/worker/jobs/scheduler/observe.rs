@@ -94,17 +94,17 @@ impl Scheduler {
         let in_motion = find_in_motion(backlogs, &self.observed.held);
         let mut lookups = Lookups::default();
         for (id, backlog) in backlogs.iter_mut() {
-            backlog.refusal.take_if(|refusal| refusal.at + RETRY_DELAY <= now);
-            let resumes = backlog.failed_at.take_if(|at| *at + RETRY_DELAY <= now).is_some();
-            if resumes {
-                backlog.has_disk_error = false;
-            }
+            backlog.requests.refusal.take_if(|refusal| refusal.at + RETRY_DELAY <= now);
+            let resumes = backlog
+                .suspension
+                .take_if(|suspension| suspension.since + RETRY_DELAY <= now)
+                .is_some();
 
             let earlier = backlog.submission.spec.after.iter().map(|dependency| &dependency.id);
             let is_in_motion =
                 backlog.is_served() && earlier.chain([id]).any(|id| in_motion.contains(id));
 
-            if backlog.failed_at.is_none()
+            if backlog.suspension.is_none()
                 && (reads_all || resumes || is_in_motion)
                 && let Err(error) = self.read(backlog, is_audit, &mut lookups).await
             {
@@ -147,11 +147,12 @@ impl Scheduler {
 
     /// Notes the leases that have ended, and replaces that of the scheduler itself.
     async fn check_leases(&mut self, backlogs: &mut Backlogs) -> Result {
-        let of_requests = backlogs.values().filter_map(|backlog| Some(backlog.lease.as_ref()?.id));
+        let of_requests =
+            backlogs.values().filter_map(|backlog| Some(backlog.requests.lease.as_ref()?.id));
         let used: BTreeSet<_> = of_requests.chain(self.observed.lease).collect();
         self.leases.retain(|id, lease| used.contains(id) && lease.status() != LeaseStatus::Gone);
 
-        for lease in backlogs.values_mut().filter_map(|backlog| backlog.lease.as_mut()) {
+        for lease in backlogs.values_mut().filter_map(|backlog| backlog.requests.lease.as_mut()) {
             lease.is_gone = !self.leases.contains_key(&lease.id);
         }
         self.observed.lease.take_if(|id| !self.leases.contains_key(id));
@@ -173,7 +174,7 @@ impl Scheduler {
         self.observed.queue = None;
         if serves && is_audit {
             let queue = read_queue(&self.client, &self.prefix).await?;
-            let tracked = backlogs.values().map(|backlog| backlog.queued.len()).sum();
+            let tracked = backlogs.values().map(|backlog| backlog.requests.queued.len()).sum();
             self.observed.other_requests = queue.len().saturating_sub(tracked);
             self.observed.queue = Some(queue);
         }
@@ -190,17 +191,20 @@ impl Scheduler {
         lookups: &mut Lookups,
     ) -> Result {
         let is_unread = backlog.appointment.number == 0;
-        if is_audit || is_unread || backlog.candidate.is_some() {
+        if is_audit || is_unread || backlog.candidate().is_some() {
             backlog.submission.refresh()?;
-            backlog.appointment.refresh(&backlog.submission.dir)?;
+            // An error can follow a later appointment that was read.
+            let refreshed = backlog.appointment.refresh(&backlog.submission.dir);
+            backlog.step_down_if_replaced();
+            refreshed?;
         }
 
         let is_settled = backlog.is_served() && backlog.appointment.lease() == self.observed.lease;
         if is_audit || !is_settled {
-            backlog.candidate = self.assess(backlog, lookups).await?;
+            let assessed = self.assess(backlog, lookups).await?;
+            backlog.set_candidate(assessed);
         }
         if !backlog.is_served() {
-            backlog.has_taken_over = false;
             backlog.waiting_since.clear();
             return Ok(());
         }
@@ -258,7 +262,7 @@ fn find_in_motion(backlogs: &Backlogs, held: &Held) -> BTreeSet<String> {
     let granted = held.values().filter_map(v1::Allocation::job).map(|job| &job.submission);
     let changing = backlogs.iter().filter(|(_, backlog)| {
         !backlog.grants.is_empty()
-            || backlog.lease.is_some() && !backlog.unsent.is_empty()
+            || backlog.requests.lease.is_some() && !backlog.unsent.is_empty()
             || !backlog.submission.in_state(State::Running).is_empty()
     });
     granted.chain(changing.map(|(id, _)| id)).cloned().collect()

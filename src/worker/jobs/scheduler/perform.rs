@@ -12,7 +12,7 @@ use portwarden_proto::v1;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::backlog::{Backlog, Backlogs, Refusal, WaitLease};
+use super::backlog::{Backlog, Backlogs, Refusal, Role, WaitLease};
 use super::round::{Next, Round, Step, in_flight};
 use super::state::{ROUND_INTERVAL, Scheduler, Sent, lease_ttl};
 use super::window::Demand;
@@ -41,7 +41,7 @@ impl Scheduler {
             }
 
             let backlog = backlogs.get_mut(&id).expect("the step is from this round");
-            let was_suspended = backlog.failed_at.is_some();
+            let was_suspended = backlog.suspension.is_some();
             match self.perform_step(backlog, step).await {
                 Ok(Outcome::AsPlanned) => continue,
                 Ok(Outcome::Outdated) => {}
@@ -113,13 +113,16 @@ impl Scheduler {
 
     fn appoint(&mut self, backlog: &mut Backlog, candidate: Option<Candidate>) -> Result<Outcome> {
         let is_able = candidate.as_ref().is_some_and(|own| own.is_able);
-        backlog.appointment.replace(&backlog.submission.dir, candidate)?;
+        backlog.appointment.replace(&backlog.submission.dir, candidate.clone())?;
         backlog.is_vacant = false;
-        backlog.has_taken_over = true;
+        if let Some(own) = candidate {
+            backlog.role = Role::Active(own);
+        }
+        backlog.step_down_if_replaced();
         self.refresh_at = Instant::now();
 
         if backlog.is_served() && self.service.standby.is_some() {
-            backlog.has_had_turn |= is_able;
+            backlog.standby.has_had_turn |= is_able;
             let spec = &backlog.submission.spec;
             warn!(name = spec.claim().name, origin = spec.origin, is_able, "serving a submission");
         }
@@ -127,12 +130,12 @@ impl Scheduler {
     }
 
     async fn withdraw(&mut self, backlog: &mut Backlog) -> Result {
-        if let Some(lease) = backlog.lease.as_ref().filter(|lease| !lease.is_gone) {
+        if let Some(lease) = backlog.requests.lease.as_ref().filter(|lease| !lease.is_gone) {
             self.client.lease_revoke(lease.id).await?;
         }
 
-        backlog.lease = None;
-        backlog.queued.clear();
+        backlog.requests.lease = None;
+        backlog.requests.queued.clear();
         Ok(())
     }
 
@@ -147,22 +150,22 @@ impl Scheduler {
         }
 
         let mut request = backlog.request(index, &places);
-        request.wait_lease = match &backlog.lease {
+        request.wait_lease = match &backlog.requests.lease {
             Some(lease) => lease.id,
             None => {
                 let id = self.grant_lease(lease_ttl(backlog)).await?;
-                backlog.lease.insert(WaitLease { id, places, is_gone: false }).id
+                backlog.requests.lease.insert(WaitLease { id, places, is_gone: false }).id
             }
         };
         let known_revision = self.client.known_revision().await?;
-        let uid = backlog.unanswered_uid.get_or_insert_with(|| self.client.new_uid());
+        let uid = backlog.requests.unanswered_uid.get_or_insert_with(|| self.client.new_uid());
         for claim in &mut request.claims {
             (claim.known_revision, claim.uid) = (known_revision, uid.clone());
         }
 
         let response = self.client.submit(request).await;
         if matches!(response, Ok(_) | Err(ClientError::Refused(_))) {
-            backlog.unanswered_uid = None;
+            backlog.requests.unanswered_uid = None;
         }
         match response {
             // The next round finds a request that was granted at once.
@@ -195,10 +198,10 @@ impl Scheduler {
                 record_stop(&mut backlog.submission, index, name.unwrap_or(&own))?;
             }
             _ => {
-                backlog.refusal =
+                backlog.requests.refusal =
                     Some(Refusal { index, why: error.to_string(), at: Instant::now() });
                 // Thousands of refused submissions would otherwise use all leases of the account.
-                if backlog.queued.is_empty() {
+                if backlog.requests.queued.is_empty() {
                     self.withdraw(backlog).await?;
                 }
             }
@@ -228,10 +231,10 @@ impl Scheduler {
     }
 
     async fn look_up(&self, backlog: &mut Backlog, index: u32) -> Result {
-        let id = std::slice::from_ref(&backlog.queued[&index].id);
+        let id = std::slice::from_ref(&backlog.requests.queued[&index].id);
         let found = self.client.await_request(id, Duration::ZERO).await?;
         if found.waiting.is_none() && found.allocations.is_empty() {
-            backlog.queued.remove(&index);
+            backlog.requests.queued.remove(&index);
         }
         Ok(())
     }
@@ -239,7 +242,7 @@ impl Scheduler {
     /// If the cluster refuses the change, the record returns to the settings of the request.
     async fn update_request(&self, backlog: &mut Backlog, index: u32, ticket: u64) -> Result {
         let recorded = backlog.submission.queue_settings(index);
-        let queued = backlog.queued.get_mut(&index).expect("the request is tracked");
+        let queued = backlog.requests.queued.get_mut(&index).expect("the request is tracked");
         let update = Update::between(queued.recorded, recorded);
         let time = update.time_ms.map(Duration::from_millis);
 
@@ -263,7 +266,9 @@ impl Scheduler {
         index: u32,
         place: &FailingPlace,
     ) -> Result<Outcome> {
-        let Some(queued) = backlog.queued.get(&index) else { return Ok(Outcome::Outdated) };
+        let Some(queued) = backlog.requests.queued.get(&index) else {
+            return Ok(Outcome::Outdated);
+        };
         let mut request = backlog.request(index, &Places::default());
         place.pin(&mut request.claims[0]);
 
@@ -276,7 +281,7 @@ impl Scheduler {
 
         // The next round finds the grant, or else sends an ordinary request again.
         self.client.cancel(std::slice::from_ref(&queued.id)).await?;
-        backlog.queued.remove(&index);
+        backlog.requests.queued.remove(&index);
         match self.client.submit(request).await {
             Ok(_) | Err(ClientError::Refused(_)) => Ok(Outcome::Outdated),
             Err(error) => Err(error.into()),
@@ -319,7 +324,7 @@ impl Scheduler {
         let is_probe = matches!(action, Action::Probe);
         if action.needs_directory() && error.is_none() {
             let is_new = self.reached.entry(backlog.needs()).or_default().insert(worker.clone());
-            if (is_new || is_probe) && backlog.candidate.as_ref().is_some_and(|own| !own.is_able) {
+            if (is_new || is_probe) && backlog.candidate().is_some_and(|own| !own.is_able) {
                 // An audit assesses this standby again.
                 self.audit_at = Instant::now();
             }
@@ -373,7 +378,7 @@ fn adopt(backlog: &mut Backlog, index: u32, request: &v1::WaitingRequest) -> io:
         backlog.submission.set_queue_settings(index, listed)?;
     }
 
-    if backlog.lease.as_ref().is_some_and(|lease| lease.id == request.lease) {
+    if backlog.requests.lease.as_ref().is_some_and(|lease| lease.id == request.lease) {
         backlog.track(index, request);
     }
     Ok(())
@@ -381,7 +386,7 @@ fn adopt(backlog: &mut Backlog, index: u32, request: &v1::WaitingRequest) -> io:
 
 fn update_record(backlog: &mut Backlog, index: u32, listed: QueueSettings) -> io::Result<()> {
     let recorded = backlog.submission.queue_settings(index);
-    let queued = backlog.queued.get_mut(&index).expect("the request is tracked");
+    let queued = backlog.requests.queued.get_mut(&index).expect("the request is tracked");
     let update = Update::between(queued.listed, listed);
 
     let changed = update.apply(recorded);

@@ -22,7 +22,7 @@ use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::v1::{self, stop::Cause};
 use tokio::time::Instant;
 
-use super::backlog::{Backlog, Backlogs, Needs, Readiness};
+use super::backlog::{Backlog, Backlogs, Needs, Readiness, SuspensionCause};
 use super::window::{Admission, Demand, Group, Window, may_start_on};
 use crate::appointment::{Candidate, Precedence};
 use crate::avoidance::{Avoidance, Fault, Outages, Places};
@@ -148,8 +148,8 @@ pub(super) fn decide(observed: &Observed, backlogs: &Backlogs) -> Round {
 
     let mut groups = Vec::new();
     for backlog in backlogs.values() {
-        if backlog.failed_at.is_some() {
-            if backlog.has_disk_error || !backlog.is_served() {
+        if let Some(suspension) = &backlog.suspension {
+            if suspension.cause == SuspensionCause::Disk || !backlog.is_served() {
                 planner.release_claims(backlog);
             }
             continue;
@@ -185,7 +185,7 @@ impl Planner<'_> {
 
     fn push_order(&mut self, backlog: &Backlog, worker: &str, action: Action) {
         let is_at_origin =
-            backlog.candidate.as_ref().is_some_and(|own| own.precedence == Precedence::Origin);
+            backlog.candidate().is_some_and(|own| own.precedence == Precedence::Origin);
         let is_local = is_at_origin && backlog.submission.spec.local.contains(&worker.into());
         let most = if is_local { LOCAL_ORDERS } else { 1 };
 
@@ -204,7 +204,7 @@ impl Planner<'_> {
 
     /// Gives up the requests and the uncollected grants. This needs no disk.
     fn release_claims(&mut self, backlog: &Backlog) {
-        if backlog.lease.is_some() {
+        if backlog.requests.lease.is_some() {
             self.push(backlog, Step::Withdraw);
         }
 
@@ -220,7 +220,7 @@ impl Planner<'_> {
         let Backlog { submission, appointment, .. } = backlog;
         let is_appointed = appointment.lease().is_some_and(|id| Some(id) == self.observed.lease);
 
-        if let Some(own) = backlog.candidate.as_ref().filter(|own| backlog.admits(own))
+        if let Some(own) = backlog.candidate().filter(|own| backlog.admits(own))
             && submission.is_active()
         {
             self.push(backlog, Step::Appoint(Some(own.clone())));
@@ -231,7 +231,7 @@ impl Planner<'_> {
             return;
         }
 
-        if backlog.lease.is_some() {
+        if backlog.requests.lease.is_some() {
             self.push(backlog, Step::Withdraw);
         }
         if is_appointed {
@@ -241,14 +241,14 @@ impl Planner<'_> {
 
     /// Probes the workers for a standby that is not able, unless a success would change nothing.
     fn qualify(&mut self, backlog: &Backlog) {
-        let Some(own) = backlog.candidate.clone().filter(|own| !own.is_able) else { return };
+        let Some(own) = backlog.candidate().cloned().filter(|own| !own.is_able) else { return };
         if !backlog.submission.is_active() || !backlog.admits(&Candidate { is_able: true, ..own }) {
             return;
         }
 
         let observed = self.observed;
         let outages = observed.outages.get(&backlog.needs());
-        for worker in &backlog.doubtful {
+        for worker in &backlog.standby.doubtful {
             let outage = outages.and_then(|outages| outages.get(worker));
             if outage.is_none_or(|outage| outage.probe_at_ms <= observed.now_ms) {
                 self.push_order(backlog, worker, Action::Probe);
@@ -281,7 +281,7 @@ impl Planner<'_> {
         let waits = !backlog.waiting().is_empty();
         let places = avoidance.restrict(placement).filter(|_| waits && !observed.is_disk_suspect);
 
-        if let Some(lease) = &backlog.lease
+        if let Some(lease) = &backlog.requests.lease
             && (lease.is_gone || places.as_ref() != Some(&lease.places))
         {
             self.withdraw(backlog);
@@ -305,7 +305,7 @@ impl Planner<'_> {
 
     fn withdraw(&mut self, backlog: &Backlog) {
         // Without an audit, the withdrawal would undo a recent `update` of a request.
-        if self.observed.queue.is_none() && !backlog.queued.is_empty() {
+        if self.observed.queue.is_none() && !backlog.requests.queued.is_empty() {
             return self.then(Next::Audit);
         }
 
@@ -345,7 +345,7 @@ impl Planner<'_> {
             self.then(Next::ObserveAgain);
         }
 
-        let own = backlog.lease.as_ref().map(|lease| lease.id);
+        let own = backlog.requests.lease.as_ref().map(|lease| lease.id);
         for lease in leases.into_iter().filter(|lease| Some(*lease) != own) {
             self.push(backlog, Step::RevokeLease(lease));
         }
@@ -408,7 +408,7 @@ impl Planner<'_> {
     /// Records why a job cannot join the queue, for `portwarden jobs`. It and the jobs behind it
     /// fail at the end of `--wait`.
     fn explain_obstacles(&mut self, backlog: &Backlog, avoidance: &Avoidance<'_>, has_place: bool) {
-        let (index, refused, at) = match (backlog.unsent.first(), &backlog.refusal) {
+        let (index, refused, at) = match (backlog.unsent.first(), &backlog.requests.refusal) {
             (Some(&first), _) if !has_place => (first, None, self.observed.now),
             (_, Some(refusal)) => (refusal.index, Some(refusal.why.clone()), refusal.at),
             _ => return,
@@ -428,7 +428,8 @@ impl Planner<'_> {
         // A job that can start elsewhere is no probe. Neither is one that continues earlier work,
         // because a probe may well fail.
         let jobs = &backlog.submission.jobs;
-        let fresh = backlog.queued.keys().filter(|index| !jobs[index].has_started_since_retry());
+        let fresh =
+            backlog.requests.queued.keys().filter(|index| !jobs[index].has_started_since_retry());
         let fresh = fresh.min_by_key(|index| jobs[index].starts);
 
         for avoided in avoidance.due(self.observed.now_ms) {
@@ -542,7 +543,7 @@ fn end_hopeless_jobs(backlog: &Backlog) -> Vec<Step> {
 
 /// Makes the record of a job agree with its listed request. A change applies to no other job.
 fn reconcile(backlog: &Backlog, index: u32, request: Option<&v1::WaitingRequest>) -> Option<Step> {
-    let Some(queued) = backlog.queued.get(&index) else {
+    let Some(queued) = backlog.requests.queued.get(&index) else {
         // An earlier scheduler has sent the request, or its response was lost.
         return request.map(|request| Step::Adopt(index, request.clone().into()));
     };

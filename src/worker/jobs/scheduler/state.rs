@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::backlog::{Backlog, Needs};
+use super::backlog::{Backlog, Needs, SuspensionCause};
 use super::round::Observed;
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
@@ -105,16 +105,14 @@ impl Scheduler {
     /// Suspends a submission after an error of its own, so that the others continue. Any other
     /// error is returned, and ends the round.
     pub fn suspend(&mut self, backlog: &mut Backlog, error: JobError) -> Result {
-        match error {
-            JobError::Store(_) => {
-                self.observed.is_disk_suspect = true;
-                backlog.has_disk_error = true;
-            }
-            JobError::Cluster(ClientError::Refused(_)) => {}
+        let cause = match error {
+            JobError::Store(_) => SuspensionCause::Disk,
+            JobError::Cluster(ClientError::Refused(_)) => SuspensionCause::Refusal,
             _ => return Err(error),
-        }
+        };
 
-        backlog.failed_at.get_or_insert(Instant::now());
+        self.observed.is_disk_suspect |= cause == SuspensionCause::Disk;
+        backlog.suspend(cause, Instant::now());
         self.report(&error);
         Ok(())
     }

@@ -10,7 +10,7 @@ use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::v1::{self, stop::Cause};
 use tokio::time::Instant;
 
-use super::backlog::{Backlog, Queued, Refusal, WaitLease};
+use super::backlog::{Backlog, Queued, Refusal, Role, SuspensionCause, WaitLease};
 use super::round::{Next, Observed, REQUESTS_PER_ROUND, Step, decide};
 use crate::appointment::{Appointment, Candidate, Precedence};
 use crate::avoidance::{Avoidance, Places, record_outage};
@@ -29,9 +29,9 @@ struct Scene {
     backlog: Backlog,
 }
 
-fn candidate(precedence: &str, worker: &str, lease: u64) -> Option<Candidate> {
+fn candidate(precedence: &str, worker: &str, lease: u64) -> Candidate {
     let precedence: Precedence = serde_json::from_value(precedence.into()).unwrap();
-    Some(Candidate { lease, precedence, worker: worker.into(), is_able: true })
+    Candidate { lease, precedence, worker: worker.into(), is_able: true }
 }
 
 fn parse_state(name: &str) -> State {
@@ -76,23 +76,26 @@ impl Scene {
             }
 
             ["serving", "as", precedence] => {
-                backlog.candidate = candidate(precedence, "here", OWN_LEASE);
-                backlog.appointment =
-                    Appointment { number: 1, incumbent: backlog.candidate.clone() };
-                backlog.has_taken_over = true;
+                let own = candidate(precedence, "here", OWN_LEASE);
+                backlog.appointment = Appointment { number: 1, incumbent: Some(own.clone()) };
+                backlog.role = Role::Active(own);
             }
             [own, "finds", other, worker, lease] => {
-                backlog.candidate = candidate(own, "here", OWN_LEASE);
-                backlog.appointment.incumbent = candidate(other, worker, lease.parse().unwrap());
+                backlog.role = Role::Active(candidate(own, "here", OWN_LEASE));
+                backlog.appointment.incumbent =
+                    Some(candidate(other, worker, lease.parse().unwrap()));
             }
             ["vacant"] => backlog.is_vacant = true,
-            ["barred"] => backlog.candidate = None,
-            ["unable"] => backlog.candidate.as_mut().unwrap().is_able = false,
+            ["barred"] => backlog.set_candidate(None),
+            ["unable"] => {
+                let Role::Active(own) = &mut backlog.role else { panic!("it is barred") };
+                own.is_able = false;
+            }
             ["incumbent", "unable"] => {
                 backlog.appointment.incumbent.as_mut().unwrap().is_able = false
             }
-            ["had", "turn"] => backlog.has_had_turn = true,
-            [worker, "doubtful"] => backlog.doubtful.push(worker.into()),
+            ["had", "turn"] => backlog.standby.has_had_turn = true,
+            [worker, "doubtful"] => backlog.standby.doubtful.push(worker.into()),
 
             [worker, "unreachable"] => {
                 let outages = observed.outages.entry(backlog.needs()).or_default();
@@ -111,9 +114,9 @@ impl Scene {
             [worker, "unconfirmed"] => backlog.unconfirmed.extend([worker.into()]),
             ["audit"] => observed.queue = Some(observed.queue.take().unwrap_or_default()),
             ["full", "disk"] => observed.is_disk_suspect = true,
-            ["unreadable"] => backlog.has_disk_error = true,
-            ["suspended"] => backlog.failed_at = Some(observed.now),
-            ["lease", "gone"] => backlog.lease.as_mut().unwrap().is_gone = true,
+            ["unreadable"] => backlog.suspend(SuspensionCause::Disk, observed.now),
+            ["suspended"] => backlog.suspend(SuspensionCause::Refusal, observed.now),
+            ["lease", "gone"] => backlog.requests.lease.as_mut().unwrap().is_gone = true,
             ["later"] => {
                 backlog.classify_jobs(&observed.held, observed.now);
                 observed.now += Duration::from_secs(60);
@@ -160,9 +163,12 @@ impl Scene {
             ["queued"] => {
                 let outages = observed.outages.get(&backlog.needs());
                 let places = Avoidance::new(outages, &backlog.submission.avoided).restrict(None);
-                backlog.lease =
+                backlog.requests.lease =
                     Some(WaitLease { id: WAIT_LEASE, places: places.unwrap(), is_gone: false });
-                backlog.queued.insert(index, Queued { holder: Some(holder), ..Queued::default() });
+                backlog
+                    .requests
+                    .queued
+                    .insert(index, Queued { holder: Some(holder), ..Queued::default() });
             }
             ["listed", "on", lease, "at", priority] => {
                 let request = v1::WaitingRequest {
@@ -174,7 +180,8 @@ impl Scene {
                 observed.queue.get_or_insert_default().insert(name, request);
             }
             ["refused"] => {
-                backlog.refusal = Some(Refusal { index, why: "quota".into(), at: observed.now })
+                backlog.requests.refusal =
+                    Some(Refusal { index, why: "quota".into(), at: observed.now })
             }
 
             ["raised"] => job.queue_settings = Some(QueueSettings { priority: 5, time_ms: 0 }),
@@ -230,6 +237,7 @@ fn check(rows: &[(&str, &str)]) {
             scene.add(fact);
         }
         let Scene { observed, mut backlog } = scene;
+        backlog.step_down_if_replaced();
         backlog.classify_jobs(&observed.held, observed.now);
 
         let round = decide(&observed, &[(String::new(), backlog)].into());
