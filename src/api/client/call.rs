@@ -116,53 +116,57 @@ impl Client {
             }
 
             let mut gives_up = false;
-            let requested_pause =
-                match self.attempt_next(method, &mut rotation, &request, deadline).await {
-                    Ok(response) => {
-                        rotation.answered();
-                        return Ok(response);
-                    }
-                    Err(AttemptError::Refused(refused)) => {
-                        rotation.answered();
-                        match refused.closing_delay().filter(|_| method.writes()) {
-                            // The retry needs ample time: if it timed out, its outcome would be
-                            // unknown.
-                            Some(delay) if self.has_time(2 * delay, deadline) => sleep(delay).await,
-                            _ => return Err(resolve_refusal(effect, uncertain.clone(), refused)),
+            let requested_pause = match self
+                .attempt_next(method, &mut rotation, &request, deadline)
+                .await
+            {
+                Ok(response) => {
+                    rotation.answered();
+                    return Ok(response);
+                }
+                Err(AttemptError::Refused(refused)) => {
+                    rotation.answered();
+                    match refused.closing_delay() {
+                        // The retry needs ample time: if it timed out, its outcome would be
+                        // unknown.
+                        Some(delay) if method.writes() && self.has_time(2 * delay, deadline) => {
+                            sleep(delay).await
                         }
-                        continue;
+                        _ => return Err(resolve_refusal(effect, uncertain.clone(), refused)),
                     }
-                    // An attempt that the deadline has cut short must not hide the earlier error of
-                    // its endpoint.
-                    Err(error)
-                        if Instant::now() >= deadline
-                            && rotation.has_failed()
-                            && (effect == Effect::Read
-                                || matches!(error, AttemptError::NotDone { .. })) =>
-                    {
-                        break;
+                    continue;
+                }
+                // An attempt that the deadline has cut short must not hide the earlier error of
+                // its endpoint.
+                Err(error)
+                    if Instant::now() >= deadline
+                        && rotation.has_failed()
+                        && (effect == Effect::Read
+                            || matches!(error, AttemptError::NotDone { .. })) =>
+                {
+                    break;
+                }
+                Err(AttemptError::NotDone { why, pause }) => {
+                    gives_up = rotation.failed(&why);
+                    if rotation.endpoint().answered().is_some() {
+                        overloaded = Some(overloaded.unwrap_or(true) && pause.is_some());
                     }
-                    Err(AttemptError::NotDone { why, pause }) => {
-                        gives_up = rotation.failed(&why);
-                        if rotation.endpoint().answered().is_some() {
-                            overloaded = Some(overloaded.unwrap_or(true) && pause.is_some());
+                    pause
+                }
+                Err(AttemptError::Uncertain { why }) => {
+                    rotation.failed(&why);
+                    let why = with_endpoint(rotation.endpoint(), why);
+                    overloaded = Some(false);
+                    match effect {
+                        Effect::Read => {}
+                        Effect::Once => return Err(ClientError::OutcomeUnknown { why }),
+                        Effect::Fenced | Effect::Expiring | Effect::Idempotent => {
+                            *uncertain = Some(why);
                         }
-                        pause
                     }
-                    Err(AttemptError::Uncertain { why }) => {
-                        rotation.failed(&why);
-                        let why = with_endpoint(rotation.endpoint(), why);
-                        overloaded = Some(false);
-                        match effect {
-                            Effect::Read => {}
-                            Effect::Once => return Err(ClientError::OutcomeUnknown { why }),
-                            Effect::Fenced | Effect::Expiring | Effect::Idempotent => {
-                                *uncertain = Some(why);
-                            }
-                        }
-                        None
-                    }
-                };
+                    None
+                }
+            };
 
             tracing::debug!(
                 method = path,

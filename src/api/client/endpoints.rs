@@ -237,7 +237,10 @@ impl Endpoints {
                 return Vec::new();
             }
             let found = resolve(name.into()).await.unwrap_or_default();
-            let usable = found.iter().take(CANDIDATES_MAX).filter(|_| found.len() > 1);
+            if found.len() <= 1 {
+                return Vec::new();
+            }
+            let usable = found.iter().take(CANDIDATES_MAX);
             usable.filter_map(|address| self.connect(name, Some(*address))).collect()
         });
         join_all(resolved).await.concat()

@@ -60,8 +60,10 @@ impl Refused {
     /// If the request was refused because its uids have expired, returns the current revision. A
     /// new uid must be chosen at this revision.
     pub fn uid_expired_at(&self) -> Option<u64> {
-        let expired = own_reason(&self.details) == Some(Reason::UidExpired);
-        self.details.error_info().filter(|_| expired)?.metadata.get("revision")?.parse().ok()
+        if own_reason(&self.details) != Some(Reason::UidExpired) {
+            return None;
+        }
+        self.details.error_info()?.metadata.get("revision")?.parse().ok()
     }
 
     /// If the request only has to wait for closing ports, returns the delay before its retry. A
@@ -69,7 +71,10 @@ impl Refused {
     pub(super) fn closing_delay(&self) -> Option<Duration> {
         let is_closing = own_reason(&self.details) == Some(Reason::PortsClosing);
         let is_foreign = self.details.error_info()?.metadata.contains_key("kept_for");
-        self.details.retry_info().filter(|_| is_closing && !is_foreign)?.retry_delay
+        if !is_closing || is_foreign {
+            return None;
+        }
+        self.details.retry_info()?.retry_delay
     }
 }
 
@@ -116,8 +121,13 @@ impl ClientError {
             }
             ClientError::Unavailable { .. } => (Code::Unavailable, Reason::NotReady),
         };
-        let repeat_with = repeat_with.filter(|_| reason == Reason::OutcomeUnknown);
-        let fields = HashMap::from_iter(repeat_with.map(|how| ("repeat_with".into(), how.into())));
+
+        let mut fields = HashMap::new();
+        if reason == Reason::OutcomeUnknown
+            && let Some(how) = repeat_with
+        {
+            fields.insert("repeat_with".into(), how.into());
+        }
         let details = ErrorDetails::with_error_info(reason, DOMAIN, fields);
         Status::with_error_details(code, message, details)
     }

@@ -342,8 +342,10 @@ impl Client {
 
         let names = endpoints.iter().map(|(name, _)| name.as_str());
         let replaced = Arc::new(ReplacedClusters::load(options.members_dir.as_deref()));
-        let members_dir = options.members_dir.filter(|_| options.saves_members);
-        let saved = members_dir.map(|dir| SavedMembers::new(dir, names));
+        let saved = match options.members_dir {
+            Some(dir) if options.saves_members => Some(SavedMembers::new(dir, names)),
+            _ => None,
+        };
         let rng = options.seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64);
         let refresh_members_every = options.refresh_members_every;
         let endpoints = Endpoints::new(

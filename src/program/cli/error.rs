@@ -170,9 +170,10 @@ pub(crate) fn describe(error: &anyhow::Error, verbose: bool) -> String {
     let mut lines = Vec::new();
     if let ClientError::Refused(refused) = error {
         lines.push(format!("error: {}", refused.status.message()));
-        let info = refused.details.error_info().filter(|_| verbose);
-        let fields = info.into_iter().flat_map(|info| &info.metadata).sorted();
-        lines.extend(fields.map(|(key, value)| format!("  {key}: {value}")));
+        if verbose && let Some(info) = refused.details.error_info() {
+            let fields = info.metadata.iter().sorted();
+            lines.extend(fields.map(|(key, value)| format!("  {key}: {value}")));
+        }
     } else {
         lines.push(format!("error: {error}"));
     }

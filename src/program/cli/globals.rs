@@ -111,7 +111,12 @@ impl Globals {
     /// Reads `client.toml`, and decides whether to use the socket of `portwarden up`.
     pub fn config(&self) -> anyhow::Result<ClientConfig> {
         let config = self.config_with_socket()?;
-        Ok(config.without_socket().filter(|_| config.is_socket_down()).unwrap_or(config))
+        if let Some(remote) = config.without_socket()
+            && config.is_socket_down()
+        {
+            return Ok(remote);
+        }
+        Ok(config)
     }
 
     fn config_with_socket(&self) -> anyhow::Result<ClientConfig> {
@@ -130,7 +135,7 @@ impl Globals {
     pub fn or(mut self, config: ClientConfig) -> Globals {
         let ClientConfig { socket, endpoints, ca, cert, key, token_file, worker: _ } = config;
         let names_node = !self.endpoints.is_empty() || self.ca.is_some() || self.cert.is_some();
-        if let Some(socket) = socket.filter(|_| !names_node) {
+        if !names_node && let Some(socket) = socket {
             self.endpoints.push(format!("{UNIX_SCHEME}{}", socket.display()));
         }
         if self.uses_socket() {
@@ -275,8 +280,8 @@ impl Globals {
                 remote = remote_of(&current);
             }
 
-            let fallback = remote.clone().filter(|_| current.is_socket_down());
-            let is_remote = fallback.is_some();
+            let is_remote = remote.is_some() && current.is_socket_down();
+            let fallback = if is_remote { remote.clone() } else { None };
             if current == used && is_remote == was_remote {
                 continue;
             }

@@ -295,10 +295,10 @@ fn allocation_note(a: &v1::Allocation) -> String {
         v1::Phase::Bound | v1::Phase::Unspecified => None,
     };
     let stop = a.stop.as_ref().map(|stop| format!("{stop} ({} ago)", since(stop.at_ms)));
-    let notice = non_empty(&a.notice).filter(|_| stop.is_none()).map(String::from);
+    let notice = non_empty(&a.notice).map(String::from);
     let preemptible = a.preemptible.then(|| "preemptible".into());
     let lost = a.worker_lost.then(|| "its worker is LOST".into());
-    [lost, phase, stop, notice, preemptible].into_iter().flatten().join("; ")
+    [lost, phase, stop.or(notice), preemptible].into_iter().flatten().join("; ")
 }
 
 pub fn labels_text(labels: &BTreeMap<String, String>) -> String {

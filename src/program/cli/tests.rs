@@ -304,7 +304,9 @@ fn up_and_dev_take_every_setting_of_serve_or_refuse_it() {
         for of_serve in flags("serve") {
             let own = flags(name).find(|flag| flag.get_id() == of_serve.get_id()).unwrap();
             assert_eq!(own.get_env(), of_serve.get_env(), "{name} {own}");
-            refused.extend(own.get_long().filter(|_| own.is_hide_set()));
+            if own.is_hide_set() {
+                refused.extend(own.get_long());
+            }
         }
         refused.retain(|flag| *flag != "join" || name != "dev");
         let expected =

@@ -36,9 +36,14 @@ pub fn data_dir() -> anyhow::Result<PathBuf> {
 /// The paths of `client.toml`. Commands read the first file that exists, and `portwarden up` writes
 /// the first path.
 pub fn client_configs() -> Vec<PathBuf> {
-    let own = user_dir("XDG_CONFIG_HOME", ".config").filter(|_| !is_root());
-    let own = own.map(|dir| dir.join("portwarden/client.toml"));
-    own.into_iter().chain([SYSTEM_CLIENT_CONFIG.into()]).collect()
+    let mut paths = Vec::new();
+    if !is_root()
+        && let Some(dir) = user_dir("XDG_CONFIG_HOME", ".config")
+    {
+        paths.push(dir.join("portwarden/client.toml"));
+    }
+    paths.push(SYSTEM_CLIENT_CONFIG.into());
+    paths
 }
 
 /// The socket on which `portwarden up` listens. With `--client-config`, it is beside that file.

@@ -133,8 +133,10 @@ impl Options {
         plan.config.advertise = self.advertise(plan.clients)?;
         (plan.config.entry, plan.config.advertise_peer) = self.entry(&plan)?;
         // Clients can reach the node under these names too.
-        let names = self.advertise.iter().chain(self.join.iter().filter(|_| self.expect.is_some()));
-        plan.web.hosts.extend(names.map(HostPort::url_host));
+        plan.web.hosts.extend(self.advertise.iter().map(HostPort::url_host));
+        if self.expect.is_some() {
+            plan.web.hosts.extend(self.join.iter().map(HostPort::url_host));
+        }
         Ok(plan)
     }
 

@@ -119,8 +119,12 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     // Any user can create a socket that `find_socket` finds, and that must not keep root from
     // starting.
     let find_other = || options.client_config.is_none().then(paths::find_socket).flatten();
-    let running = Some(socket_path.clone()).filter(|path| paths::is_running(path));
-    if let Some(socket) = running.or_else(|| find_other().filter(|_| !paths::is_root())) {
+    if paths::is_running(&socket_path) {
+        return report(runs_for_another(&socket_path, options)?);
+    }
+    if !paths::is_root()
+        && let Some(socket) = find_other()
+    {
         return report(runs_for_another(&socket, options)?);
     }
 
@@ -142,7 +146,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
         Ok(Some(started)) => started,
         Ok(None) => return Ok(()),
         Err(error) => {
-            let other = find_other().filter(|_| is_port_in_use(&error));
+            let other = if is_port_in_use(&error) { find_other() } else { None };
             return match (wait_for_holder(data_dir).await, other) {
                 (Some(pid), _) => report(Event::AlreadyRuns { pid, data_dir }),
                 (None, Some(socket)) => report(runs_for_another(&socket, options)?),
@@ -159,8 +163,10 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     let agent = agent.map_err(machine::agent_error)?.run(stop_signals(1)?);
 
     // No other machine can reach a node on loopback.
-    let only_node =
-        own.as_ref().filter(|_| machine.address().is_none()).map(|own| own.node.clone());
+    let only_node = match &own {
+        Some(own) if machine.address().is_none() => Some(own.node.clone()),
+        _ => None,
+    };
     let worker = machine.worker().parse()?;
     let boot_id = boot_id()?;
     let agent = async {
@@ -232,7 +238,9 @@ async fn serve_users(
     }
     // The system-wide `client.toml` takes precedence over the search for an ordinary user's socket.
     let shared = paths::client_configs().into_iter().skip(1).find(|path| path.exists());
-    if let Some(shared) = shared.filter(|_| socket == paths::socket(None)) {
+    if let Some(shared) = shared
+        && socket == paths::socket(None)
+    {
         warn!(
             file = %shared.display(),
             "other users find this socket only after root has deleted this file"

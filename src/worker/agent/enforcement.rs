@@ -105,8 +105,10 @@ pub fn observation(
     kernel: &LocalPorts,
     seen: &Seen,
 ) -> Observation {
-    let shown = seen.gpus.as_ref().filter(|_| follows_driver);
-    let updated = shown.and_then(|look| gpu_record::follow(&spec.gpus, &[].into(), look, false));
+    let updated = match &seen.gpus {
+        Some(look) if follows_driver => gpu_record::follow(&spec.gpus, &[].into(), look, false),
+        _ => None,
+    };
     let look = seen.gpus.clone().unwrap_or_default();
     let with_uuid = |v1::GpuSpec { index, uuid, .. }: &v1::GpuSpec| {
         (*index, look.find(*index, uuid).map_or(uuid, |gpu| &gpu.uuid).clone())

@@ -74,7 +74,8 @@ fn find(
         // The port counts as the instance's if one of its processes has the socket, or if no
         // process is visible: an agent without privileges cannot see the owners of other users'
         // sockets.
-        match pids.first().filter(|_| !pids.iter().any(belongs)) {
+        let foreign = if pids.iter().any(belongs) { None } else { pids.first() };
+        match foreign {
             None if pids.is_empty() && seen.may_miss_owners && is_listener && socket.inode != 0 => {
                 finding.conflict = format!("an unknown process listens on port {port}");
             }

@@ -49,11 +49,13 @@ impl GpuReport {
                 report.add_use(gpu.index, shown, &holders, seen, ended);
             }
 
-            let blocked = || describe_blocker(shown.filter(|_| holders.is_empty())?, seen);
+            let blocked = || if holders.is_empty() { describe_blocker(shown?, seen) } else { None };
             if let Some(mut reason) = fault(gpu, seen, follows_driver).or_else(blocked) {
-                for held in holders.iter().filter(|_| shown.is_none()) {
-                    let doubt = describe_doubt(held, gpu.index, &Use::HiddenProcesses, ended);
-                    report.problems.extend(doubt);
+                if shown.is_none() {
+                    for held in &holders {
+                        let doubt = describe_doubt(held, gpu.index, &Use::HiddenProcesses, ended);
+                        report.problems.extend(doubt);
+                    }
                 }
                 // A node refuses a report with a longer reason.
                 reason.truncate(reason.floor_char_boundary(REASON_MAX_BYTES));
@@ -260,7 +262,10 @@ fn fault_in(look: &Look, gpu: &v1::GpuSpec) -> Option<String> {
 
 /// The index of a GPU, or that of the GPU to which a slice belongs.
 fn index_in_driver(gpu: &v1::GpuSpec) -> u32 {
-    gpu_of_slice(gpu.index).filter(|_| gpu.uuid.starts_with("MIG-")).unwrap_or(gpu.index)
+    if !gpu.uuid.starts_with("MIG-") {
+        return gpu.index;
+    }
+    gpu_of_slice(gpu.index).unwrap_or(gpu.index)
 }
 
 #[cfg(test)]

@@ -602,9 +602,10 @@ impl Agent {
 
         let held = view.held_gpus();
         let exact = self.options.gpus_of_driver;
-        let followed =
-            gpu_record::follow(&record.gpus, &held, look, exact).filter(|_| !self.lists_gpus());
-        let mut gpus = followed.unwrap_or_else(|| record.gpus.clone());
+        let mut gpus = match gpu_record::follow(&record.gpus, &held, look, exact) {
+            Some(followed) if !self.lists_gpus() => followed,
+            _ => record.gpus.clone(),
+        };
         gpu_record::follow_residents(&mut gpus, in_use, &held);
         gpu_record::follow_compute_modes(&mut gpus, record.gpu_overcommit_percent, seen);
 

@@ -64,9 +64,10 @@ impl OverdueHolds {
         let overdue = view.held().filter(|held| self.is_overdue(held));
         let pids: BTreeSet<_> =
             overdue.flat_map(|held| processes_on(held, seen)).map(|(.., pid)| pid).collect();
-        let Some(worker) = view.worker.as_ref().filter(|_| !pids.is_empty()) else {
+        if pids.is_empty() {
             return Ok(Vec::new());
-        };
+        }
+        let Some(worker) = &view.worker else { return Ok(Vec::new()) };
         if worker.phase() == v1::WorkerPhase::Unverified {
             return Err(io::Error::other(
                 "the restored cluster may lack a later grant of their GPUs",

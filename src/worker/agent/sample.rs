@@ -52,9 +52,15 @@ impl Plan {
     /// worker already tells the leader that their processes are gone.
     pub fn of(view: &WorkerView, boot_id: &str) -> Self {
         let handle = |a: &v1::Allocation| {
-            let of_run = || runner_handle(a).filter(|_| a.phase() == v1::Phase::Lingering);
-            let liveness = a.liveness.clone().or_else(of_run)?;
-            Some((a.name.clone(), liveness.handle.filter(|_| liveness.boot_id == boot_id)?))
+            let liveness = match &a.liveness {
+                Some(liveness) => liveness.clone(),
+                None if a.phase() == v1::Phase::Lingering => runner_handle(a)?,
+                None => return None,
+            };
+            if liveness.boot_id != boot_id {
+                return None;
+            }
+            Some((a.name.clone(), liveness.handle?))
         };
         let (names, handles) = view.in_fair_order().filter_map(handle).take(HANDLES_MAX).unzip();
         let wanted = SampleRequest { ports: managed_ranges(view), handles };

@@ -21,7 +21,10 @@ pub struct OpenGpus {
 }
 
 pub fn scan(managed: &BTreeMap<Resource, u32>) -> Vec<OpenGpus> {
-    let processes = all_processes().into_iter().filter(|_| !managed.is_empty()).flatten();
+    if managed.is_empty() {
+        return Vec::new();
+    }
+    let processes = all_processes().into_iter().flatten();
     processes.filter_map(|process| open_gpus(&process.ok()?, managed)).collect()
 }
 

@@ -112,10 +112,13 @@ impl Enforcer {
     pub async fn observe(self: &Arc<Self>, mut seen: Observation) -> io::Result<Vec<String>> {
         let observe = |this: &Self| {
             let mut state = guard(&this.state);
-            let overlap = seen.ephemeral_overlap.take().filter(|_| state.machine.scope.has_ports());
-            if let Some(why) = overlap.clone().filter(|_| this.is_first_start && !state.is_observed)
+            let reported = seen.ephemeral_overlap.take();
+            let overlap = if state.machine.scope.has_ports() { reported } else { None };
+            if let Some(why) = &overlap
+                && this.is_first_start
+                && !state.is_observed
             {
-                return Err(io::Error::other(why));
+                return Err(io::Error::other(why.clone()));
             }
             state.attempt(|state| {
                 state.machine.addresses = local_addresses()?;

@@ -59,8 +59,10 @@ impl Job {
         let caller = open_process(pid)?.ok_or_else(gone)?;
         let status =
             Process::new(pid).and_then(|process| process.status()).map_err(io::Error::other)?;
-        let is_own = status.ruid == uid && status.euid == uid;
-        let run = open_process(status.ppid)?.filter(|_| is_own).ok_or_else(gone)?;
+        if status.ruid != uid || status.euid != uid {
+            return Err(gone());
+        }
+        let run = open_process(status.ppid)?.ok_or_else(gone)?;
 
         let dir = cgroup::dir_of(pid).map_err(cannot("use the cgroup of `run`"))?;
         let dir = dir.join(format!("portwarden-{pid}-{}", now().as_micros()));

@@ -216,12 +216,13 @@ impl Machine {
 
         // A rootless engine leaves the job, and prepares the GPUs before its container exists.
         let is_for_account = held.is_hold() || cgroups.is_none() || container.is_some();
+        let account = if is_for_account { uid } else { None };
         // A new MIG slice can have the index of a destroyed one that is still held.
         let is_same =
             |gpu: &&v1::Gpu| gpu.uuid.is_empty() || self.gpus.get(&gpu.index) == Some(&gpu.uuid);
         for node in held.gpus.iter().filter(is_same).flat_map(|gpu| self.nodes_of(gpu.index)) {
             match held.request_to_end() {
-                None => rules.extend(rights(*node, uid.filter(|_| is_for_account))),
+                None => rules.extend(rights(*node, account)),
                 // Only the job keeps its right, because its deadline ends it.
                 Some(_) => rules.extend(of_job(*node)),
             }

@@ -185,9 +185,13 @@ fn deciding_rank(ends: &[End], first_failure: Option<u32>) -> Option<usize> {
     let mut ranks = first_failure.map(|rank| rank as usize).into_iter().chain(0..ends.len());
     let first =
         ranks.find(|rank| ends.get(*rank).is_some_and(|end| end.state != State::Succeeded))?;
+    if ends[first].state != State::Failed {
+        return Some(first);
+    }
+
     let interrupted =
         ends.iter().position(|end| matches!(end.state, State::Interrupted | State::Waiting));
-    interrupted.filter(|_| ends[first].state == State::Failed).or(Some(first))
+    interrupted.or(Some(first))
 }
 
 impl Submission {

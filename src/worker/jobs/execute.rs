@@ -147,7 +147,9 @@ async fn run_job(
     if let Some(log) = log {
         // `report` has explained any other end. The end of one rank is not yet that of the attempt.
         let attempt = submission.jobs[&index].attempt();
-        if let Some(code) = program_code.filter(|_| state != State::Succeeded || attempt > 1) {
+        if let Some(code) = program_code
+            && (state != State::Succeeded || attempt > 1)
+        {
             let cause = if is_terminated { " after a signal" } else { "" };
             info!(target: SUMMARY_TARGET, "the program of attempt {attempt} has ended with exit \
                                            code {code}{cause}");

@@ -70,7 +70,9 @@ impl FailingPlace {
     pub(crate) fn pin(&self, claim: &mut v1::Claim) {
         claim.placement = Some(v1::claim::Placement::Worker(self.worker.clone()));
         claim.exclude.clear();
-        if let Some(request) = claim.gpus.as_mut().filter(|_| !self.probe_gpus.is_empty()) {
+        if let Some(request) = &mut claim.gpus
+            && !self.probe_gpus.is_empty()
+        {
             request.count = 0;
             request.indexes.clone_from(&self.probe_gpus);
         }
@@ -125,8 +127,11 @@ impl<'a> Findings<'a> {
     }
 
     /// The workers that may have a working place. Without a failing place, none is needed.
-    pub fn alternatives(&self) -> impl Iterator<Item = &'a str> {
-        self.survivors.keys().copied().filter(|_| !self.failing.is_empty())
+    pub fn alternatives(&self) -> Vec<&'a str> {
+        if self.failing.is_empty() {
+            return Vec::new();
+        }
+        self.survivors.keys().copied().collect()
     }
 
     pub fn has_working_place_on(&self, worker: &v1::Worker) -> bool {

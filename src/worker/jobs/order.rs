@@ -246,8 +246,10 @@ impl Sender {
         let needs_proof = is_remote && action.needs_directory();
         let unproven =
             |error| io::Error::other(format!("cannot prove a shared directory: {error}"));
-        let working_dir = self.working_dir.as_ref().filter(|_| needs_proof);
-        let marker = working_dir.map(new_in).transpose().map_err(unproven)?;
+        let marker = match &self.working_dir {
+            Some(dir) if needs_proof => Some(new_in(dir).map_err(unproven)?),
+            _ => None,
+        };
 
         let path = marker.as_ref().map(|marker| marker.path().into());
         let order = Order {

@@ -63,10 +63,14 @@ impl Selection {
         // The next job may get another worker or port. A selected request names the worker, as all
         // of its array do.
         let is_by_grant = self.worker.is_some() || self.phase.is_some() || self.port.is_some();
-        let granted = held.iter().filter(|_| !is_by_grant).filter_map(v1::Allocation::array);
-        let arrays = waiting.iter().filter_map(v1::WaitingRequest::array).chain(granted);
+        let mut arrays: Vec<_> = waiting.iter().filter_map(v1::WaitingRequest::array).collect();
+        if !is_by_grant {
+            arrays.extend(held.iter().filter_map(v1::Allocation::array));
+        }
+
         let prefix = self.prefix.as_deref().unwrap_or_default();
-        arrays.filter(|array| format!("{array}-").starts_with(prefix)).map(String::from).collect()
+        arrays.retain(|array| format!("{array}-").starts_with(prefix));
+        arrays.into_iter().map(String::from).collect()
     }
 
     /// Whether the filter for the owner accepts the caller's own requests.

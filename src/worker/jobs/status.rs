@@ -349,19 +349,23 @@ impl View {
             _ => explain_failure(submission, record).unwrap_or_else(|| record.reason.clone()),
         };
 
-        let start = record.start().filter(|_| !waits);
+        let (start, exit_code) =
+            if waits { (None, None) } else { (record.start(), record.exit_code()) };
         // Only the job's own `run` records an exit code, and with it the true time of the end.
         let until_ms = match record.state() {
             State::Running => unconfirmed.is_none().then(now_ms),
             _ => record.exit_code().map(|_| record.at_ms),
         };
-        let ranks = start.iter().filter(|_| spec.nodes().is_some()).flat_map(|start| start.ranks());
-        let ranks = ranks.map(|(rank, start)| RankStatus {
-            worker: start.worker.clone(),
-            gpus: start.gpus.clone(),
-            log: submission.log_file(index, rank),
-        });
-        let ranks = ranks.collect();
+        let mut ranks = Vec::new();
+        if let Some(first) = start
+            && spec.nodes().is_some()
+        {
+            ranks.extend(first.ranks().map(|(rank, start)| RankStatus {
+                worker: start.worker.clone(),
+                gpus: start.gpus.clone(),
+                log: submission.log_file(index, rank),
+            }));
+        }
 
         Status {
             name,
@@ -369,7 +373,7 @@ impl View {
             stale: unconfirmed.is_some(),
             worker: start.map(|start| start.worker.clone()),
             gpus: start.map(|start| start.gpus.clone()).unwrap_or_default(),
-            exit_code: record.exit_code().filter(|_| !waits),
+            exit_code,
             attempt: record.attempt(),
             reason: Some(reason).filter(|reason| !reason.is_empty()),
             array: spec.array.as_ref().map(|_| spec.claim().name.clone()),
@@ -428,8 +432,11 @@ impl View {
 
 /// Names the avoided place on which a job has failed, unless its record has a reason.
 fn explain_failure(submission: &Submission, record: &Record) -> Option<String> {
-    let is_unexplained = record.state() == State::Failed && record.reason.is_empty();
-    let start = record.start().filter(|_| is_unexplained)?;
+    if record.state() != State::Failed || !record.reason.is_empty() {
+        return None;
+    }
+
+    let start = record.start()?;
     let place =
         submission.avoided.iter().find(|place| place.contains(&start.worker, &start.gpus))?;
     Some(format!("later jobs avoided {place}"))

@@ -43,7 +43,9 @@ impl Submission {
         acquirer.abandon().await;
         let grant = collected?;
 
-        if let Some(stop) = grant.allocation().request_to_end().filter(|_| !self.spec.is_attached) {
+        if !self.spec.is_attached
+            && let Some(stop) = grant.allocation().request_to_end()
+        {
             let lost = RunError::GrantLost(format!("{} was {stop}", offer.name));
             grant.give_back(client).await;
             return Err(lost);

@@ -35,8 +35,8 @@ pub fn administers(user: Uid) -> bool {
 /// Returns the owner and the first id of the range that contains `uid`. The lines are
 /// `OWNER:FIRST:COUNT`: see subuid(5).
 pub(super) fn find_range(ranges: &str, uid: u32) -> Option<(&str, u32)> {
-    ranges.lines().find_map(|line| {
-        let (owner, range) = line.trim().split_once(':').filter(|_| !line.starts_with('#'))?;
+    ranges.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
+        let (owner, range) = line.trim().split_once(':')?;
         let (first, count) = range.split_once(':')?;
         let first = first.parse().ok()?;
         (uid.checked_sub(first)? < count.parse().ok()?).then_some((owner, first))

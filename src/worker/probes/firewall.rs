@@ -145,7 +145,7 @@ fn published(effects: &[Effect]) -> Vec<Published> {
     for Effect { ports, next, .. } in effects {
         let all = reached(next, &targets);
         if let Some((first, ports)) = all.first().zip(ports.as_ref()) {
-            let to = first.filter(|_| all.len() == 1);
+            let to = if all.len() == 1 { *first } else { None };
             published.extend(ports.iter().map(|ports| Published { ports: ports.clone(), to }));
         }
     }

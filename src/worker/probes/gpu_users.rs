@@ -151,7 +151,11 @@ impl<'a> GpuUsers<'a> {
     /// Rule 4. A server of MPS with unknown clients may compute for any holder, however old it is.
     fn is_older_than(&self, pid: u32, held: &v1::Allocation) -> bool {
         let Some(program) = self.seen.gpu_programs.get(&pid) else { return false };
-        let Some(start) = start_of(held).filter(|_| !program.is_mps_server()) else { return false };
+        if program.is_mps_server() {
+            return false;
+        }
+
+        let Some(start) = start_of(held) else { return false };
         let mut process = self.seen.processes.select([&pid]);
         process.any(|found| found.start_ticks != UNKNOWN_START && found.start_ticks < start)
     }

@@ -189,7 +189,7 @@ impl Seen {
         };
         let named = read_each(self.processes.iter(), read);
         let unread = self.processes.iter().filter(|process| !named.contains_key(&process.pid));
-        let user = |uid| accounts::account_of(uid).ok().filter(|_| uid != 0);
+        let user = |uid| if uid == 0 { None } else { accounts::account_of(uid).ok() };
         self.unread_users = by_account(unread).into_keys().map(user).collect();
         named.into_iter().filter_map(|(pid, instance)| Some((pid, instance?))).collect()
     }

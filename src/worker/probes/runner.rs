@@ -22,5 +22,5 @@ pub fn own_runner() -> io::Result<v1::Runner> {
 /// The process of a runner, if it was started on this boot and in this PID namespace.
 pub fn local_process(runner: &v1::Runner) -> io::Result<Option<v1::Process>> {
     let is_local = runner.boot_id == boot_id()? && runner.pid_namespace == pid_namespace()?;
-    Ok(runner.process.filter(|_| is_local))
+    Ok(if is_local { runner.process } else { None })
 }

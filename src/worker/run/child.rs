@@ -156,7 +156,7 @@ impl Child {
         let signal = self.exit_status?.signal()?;
         let is_expected =
             matches!(signal, libc::SIGINT | libc::SIGPIPE) || Some(signal) == received;
-        self.exit_status.filter(|_| !is_expected)
+        if is_expected { None } else { self.exit_status }
     }
 
     /// The living process of the program that was started first.

@@ -86,7 +86,10 @@ impl Deadlines {
     /// The grace of the stop mark, if the cluster itself has asked for the stop.
     pub fn grace(&self) -> Option<Duration> {
         let seen = self.0.borrow();
-        seen.grace.filter(|_| seen.is_stopped_by_cluster).map(|(grace, _)| grace)
+        if !seen.is_stopped_by_cluster {
+            return None;
+        }
+        seen.grace.map(|(grace, _)| grace)
     }
 
     /// Begins the grace that another rank of the gang has received, unless this one has its own.

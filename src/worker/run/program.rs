@@ -198,7 +198,11 @@ fn threads(held: &v1::Allocation) -> Option<usize> {
 
 /// Explains how to reach a private program from another computer.
 pub fn tunnel_advice(held: &v1::Allocation) -> Option<String> {
-    let port = held.ports.first().filter(|_| held.is_private())?.number;
+    if !held.is_private() {
+        return None;
+    }
+
+    let port = held.ports.first()?.number;
     let is_loopback = held.address.parse().is_ok_and(portwarden_probes::sockets::is_loopback);
     let host = if is_loopback { &held.worker } else { &held.address };
     Some(format!("from another computer, first run `ssh -L {port}:127.0.0.1:{port} {host}`"))

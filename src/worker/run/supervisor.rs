@@ -407,7 +407,7 @@ impl<'a> Supervisor<'a> {
 
     /// The error of a program that is not ready after [`JobSpec::start_timeout`].
     fn timed_out(&self, held: &v1::Allocation, listens: bool) -> RunError {
-        if let Some(path) = self.job.ready_path.as_ref().filter(|_| listens) {
+        if listens && let Some(path) = &self.job.ready_path {
             return RunError::NotHealthy { path: path.to_string(), within: self.job.start_timeout };
         }
         let ports: Vec<_> = held.port_numbers().iter().map(u16::to_string).collect();
@@ -654,7 +654,9 @@ async fn replace_handle(
     process: Option<v1::Process>,
     at_most: Duration,
 ) {
-    let process = process.filter(|_| !child.is_contained());
+    if child.is_contained() {
+        return;
+    }
     if let Some(liveness) = process.and_then(|process| liveness_of(Handle::Process(process)).ok()) {
         let result = timeout(at_most, tenure.confirm(Some(liveness))).await;
         info!(?process, ?result, "tried to replace the handle of the allocation");

@@ -429,7 +429,7 @@ pub async fn release_allocation(
             may_run,
             closed: closed && !may_run,
             now: !may_run,
-            exit_code: exit_code.filter(|_| !may_run).map(i32::from),
+            exit_code: if may_run { None } else { exit_code.map(i32::from) },
         })
     };
 

@@ -162,8 +162,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 
 /// The rows and columns of the terminal, if the result is laid out for one.
 fn screen(format: Format) -> Option<(usize, usize)> {
-    let size = Term::stdout().size_checked().filter(|_| format == Format::Table);
-    size.map(|(rows, columns)| (rows.into(), columns.into()))
+    if format != Format::Table {
+        return None;
+    }
+    let (rows, columns) = Term::stdout().size_checked()?;
+    Some((rows.into(), columns.into()))
 }
 
 fn format(overview: &Overview, format: Format) -> String {

@@ -505,8 +505,10 @@ fn prepare_gang(claim: &mut v1::Claim, nodes: u32) -> anyhow::Result<()> {
 }
 
 fn http_path(text: &str) -> Result<PathAndQuery, &'static str> {
-    let path = text.parse().ok().filter(|_| text.starts_with('/'));
-    path.ok_or("must be the path of a URL, such as /health")
+    match text.parse() {
+        Ok(path) if text.starts_with('/') => Ok(path),
+        _ => Err("must be the path of a URL, such as /health"),
+    }
 }
 
 /// Adds a tip to the error of a `run` without `--`, or of another scheduler's command. `words` is

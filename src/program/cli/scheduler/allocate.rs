@@ -417,7 +417,10 @@ pub(crate) fn gpu_share(memory_bytes: Option<u64>) -> Share {
 /// the placement, and applies to the workers and to their GPUs. It is an error if the policy would
 /// have no effect.
 fn gpu_policy(is_placed: bool, policy: Option<Policy>, gpus: bool) -> Result<Option<i32>, String> {
-    match policy.filter(|_| is_placed) {
+    if !is_placed {
+        return Ok(None);
+    }
+    match policy {
         Some(_) if !gpus => {
             Err("policy: there is nothing to choose from on a worker without gpus".into())
         }

@@ -152,7 +152,9 @@ async fn print_own(
         let endings = submission.endings(index)?;
         json["attempts"] = json!(endings);
         // The other lines already show the end of a job that has started only once.
-        attempts.extend(endings.iter().filter(|_| jobs[0].attempt > 1).map(ToString::to_string));
+        if jobs[0].attempt > 1 {
+            attempts.extend(endings.iter().map(ToString::to_string));
+        }
     }
     if let (Value::Object(fields), Value::Object(more)) = (&mut json, json!(details)) {
         fields.extend(more);

@@ -399,7 +399,11 @@ fn parse_time(text: &str, now_ms: u64, zone: &TimeZone) -> Result<u64, String> {
 fn local_time(text: &str, now_ms: u64, zone: &TimeZone) -> Option<civil::DateTime> {
     text.parse().ok().or_else(|| {
         // Without a colon, `12` would be noon.
-        let time = format!("{text:0>5}").parse().ok().filter(|_| text.contains(':'))?;
+        if !text.contains(':') {
+            return None;
+        }
+
+        let time = format!("{text:0>5}").parse().ok()?;
         let now = Timestamp::from_millisecond(now_ms.try_into().ok()?).ok()?;
         let today = zone.to_datetime(now).date().to_datetime(time);
         let has_occurred = zone.to_ambiguous_timestamp(today).earlier().ok()? <= now;

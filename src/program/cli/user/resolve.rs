@@ -232,7 +232,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         return print(&look_up(&client, query).await?, &globals);
     }
 
-    let limit = globals.timeout.filter(|_| wait).unwrap_or(Duration::MAX);
+    let limit = match globals.timeout {
+        Some(timeout) if wait => timeout,
+        _ => Duration::MAX,
+    };
     let started = Instant::now();
     globals.wait_for_up(limit).await?;
     let client = globals.patient_client()?;

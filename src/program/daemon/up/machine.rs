@@ -108,8 +108,11 @@ impl Machine {
         // Flags override the stored values, but a member with valid certificates ignores `--join`.
         let credentials = Credentials::new(&data_dir);
         let has_expired = credentials.have_expired();
-        let join =
-            options.join.clone().filter(|_| !has_cluster || has_expired).or(stored.join.clone());
+        let join = if has_cluster && !has_expired {
+            stored.join.clone()
+        } else {
+            options.join.clone().or(stored.join.clone())
+        };
         let address = options.address.clone().or(stored.address.clone());
         let worker = options.worker.clone().or(stored.worker.clone());
 
@@ -421,7 +424,10 @@ impl Machine {
 
     /// The endpoint of this machine's node, if it has one.
     fn own_endpoint(&self) -> Option<String> {
-        self.addresses().into_iter().next().filter(|_| !self.is_worker())
+        if self.is_worker() {
+            return None;
+        }
+        self.addresses().into_iter().next()
     }
 
     /// Creates a client for the node of this machine. While the node is a learner, it forwards no
@@ -430,9 +436,14 @@ impl Machine {
         let tls = Some(self.client_tls()?);
         let joined = self.stored.join.iter().map(|member| join::endpoint(member).to_string());
         // The socket follows this client, so a new machine begins at a node that accepts changes.
-        let first = joined.clone().filter(|_| self.is_name_tentative());
-        let known = first.chain(self.own_endpoint()).chain(joined).chain(self.stored.nodes.clone());
-        let endpoints = known.unique().collect();
+        let mut known = Vec::new();
+        if self.is_name_tentative() {
+            known.extend(joined.clone());
+        }
+        known.extend(self.own_endpoint());
+        known.extend(joined.chain(self.stored.nodes.clone()));
+
+        let endpoints = known.into_iter().unique().collect();
         let options = portwarden_client::Options {
             tls,
             members_dir: Some(self.data_dir.clone()),

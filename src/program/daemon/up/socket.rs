@@ -146,7 +146,11 @@ impl Relay {
     async fn stay_connected(self: Arc<Self>, tls: ClientTls) -> Infallible {
         loop {
             let endpoints = self.trusted_endpoints().await;
-            for endpoint in endpoints.iter().filter(|_| !self.agent_uses_own_node()) {
+            for endpoint in &endpoints {
+                if self.agent_uses_own_node() {
+                    break;
+                }
+
                 let connected = timeout(CONNECT_TIMEOUT, Tunnels::connect(&tls, endpoint)).await;
                 match connected.map_err(io::Error::from).flatten() {
                     Ok(tunnels) => {

@@ -39,7 +39,7 @@ impl Scheduler {
         lookups: &mut Lookups,
     ) -> Result<Option<Candidate>> {
         let spec = &backlog.submission.spec;
-        let lease = self.observed.lease.filter(|_| self.is_of_cluster(backlog));
+        let lease = if self.is_of_cluster(backlog) { self.observed.lease } else { None };
         let is_new = backlog.appointment.number == 0;
 
         let (lease, worker) = match (lease, &self.service.standby) {

@@ -244,7 +244,7 @@ impl Scheduler {
                 && backlog.only_worker().is_none_or(|own| own == name)
         };
 
-        for name in findings.alternatives().filter(is_usable) {
+        for name in findings.alternatives().into_iter().filter(is_usable) {
             let worker = match self.client.worker_get(name, None).await {
                 Err(ClientError::Refused(_)) => continue,
                 found => found?.worker.unwrap_or_default(),

@@ -279,7 +279,8 @@ impl Planner<'_> {
         let confined = backlog.only_worker().cloned().map(Placement::Worker);
         let placement = confined.as_ref().or(submission.spec.claim().placement.as_ref());
         let waits = !backlog.waiting().is_empty();
-        let places = avoidance.restrict(placement).filter(|_| waits && !observed.is_disk_suspect);
+        let places =
+            if waits && !observed.is_disk_suspect { avoidance.restrict(placement) } else { None };
 
         if let Some(lease) = &backlog.requests.lease
             && (lease.is_gone || places.as_ref() != Some(&lease.places))
@@ -440,7 +441,7 @@ impl Planner<'_> {
                 }
                 Fault::JobsFail(place) => {
                     let is_probed = backlog.grants.iter().any(|held| avoided.contains(held));
-                    if let Some(&index) = fresh.filter(|_| !is_probed) {
+                    if !is_probed && let Some(&index) = fresh {
                         self.push(backlog, Step::ProbePlace(index, place.clone()));
                     }
                 }

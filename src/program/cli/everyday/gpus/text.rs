@@ -149,8 +149,9 @@ fn cells(gpu: &Gpu, model_columns: usize) -> [String; 6] {
 
 /// Draws the used memory, the rest of the granted memory, and the free memory.
 fn bar(gpu: &Gpu) -> String {
-    let Some(used) = gpu.used_bytes.filter(|_| gpu.memory_bytes > 0) else {
-        return style(UNKNOWN.repeat(BAR_COLUMNS as usize)).dim().to_string();
+    let used = match gpu.used_bytes {
+        Some(used) if gpu.memory_bytes > 0 => used,
+        _ => return style(UNKNOWN.repeat(BAR_COLUMNS as usize)).dim().to_string(),
     };
     let cells = |bytes: u64| {
         let total = gpu.memory_bytes;

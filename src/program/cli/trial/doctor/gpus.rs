@@ -43,7 +43,9 @@ pub fn check(seen: &Seen) -> io::Result<Vec<Check>> {
             .map(|(index, verdict, text)| Check::new(format!("GPU {index}"), verdict, text)),
     );
     checks.extend(device_nodes(&look));
-    checks.extend(visibility().filter(|_| has_usable));
+    if has_usable {
+        checks.extend(visibility());
+    }
     Ok(checks)
 }
 
