@@ -4,7 +4,7 @@
 //!    array of them.
 //! 2. The [`Service`] of this user and machine runs the scheduler, which keeps the next jobs in the
 //!    cluster's queue. While that machine is down, the scheduler of another one takes over
-//!    ([`appointment`]).
+//!    ([`election`]).
 //! 3. After a grant, the scheduler sends an [`Order`] to the granted worker, through `ssh` if that
 //!    is another machine.
 //! 4. The receiver collects the grant, stores a [`Record`] of the start, runs the program, and
@@ -25,7 +25,6 @@
 //! - The crate uses the cluster like any other client, and sends it neither arguments nor
 //!   environments.
 
-mod appointment;
 mod array;
 mod attached;
 mod attached_gang;
@@ -36,9 +35,11 @@ mod change;
 mod cluster;
 mod context;
 mod dependency;
+mod election;
 mod endings;
 mod error;
 mod execute;
+mod failover;
 mod failures;
 mod files;
 mod host;
@@ -61,7 +62,6 @@ mod status;
 mod stop;
 mod store;
 mod submission;
-mod succession;
 mod targets;
 mod transitions;
 mod update;
@@ -73,6 +73,7 @@ pub use self::cluster::{Cluster, ClusterId};
 pub use self::endings::Ending;
 pub use self::error::JobError;
 pub use self::execute::execute;
+pub use self::failover::{Failover, Location};
 pub use self::failures::FailingPlace;
 pub use self::logout::{account_name, lingers, logout_kills};
 pub use self::marked::Marked;
@@ -89,6 +90,5 @@ pub use self::status::{Status, View};
 pub use self::stop::{StopReport, mark_to_stop};
 pub use self::store::Store;
 pub use self::submission::Submission;
-pub use self::succession::{Location, Succession};
 pub use self::targets::Targets;
 pub use self::update::{Unreached, UpdateReport};

@@ -30,12 +30,12 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::context::{SUBMISSION_VARIABLE, detach, portable_variables};
+use crate::failover::{DirectoryId, Location};
 use crate::files;
 use crate::host::is_on_machine;
 use crate::logout::{LOGOUT_KILLS, account_name, kills_sessions, lingers};
 use crate::spec::{Connection, Spec};
 use crate::submission::Submission;
-use crate::succession::{Location, Stamp};
 
 const ORDER_TIMEOUT: Duration = Duration::from_secs(45);
 const ACCEPTED: &str = "portwarden has accepted the order";
@@ -151,7 +151,8 @@ impl Sender {
             None => worker.name == location.worker,
         };
 
-        // A marker proves nothing to its own sender. Without one, the receiver checks its stamp.
+        // A marker proves nothing to its own sender. Without one, the receiver checks its directory
+        // id.
         let is_proven_here = submission.has_proven_directory(&location.worker)?;
         let sends_marker = is_proven_here && worker.name != location.worker;
         Ok(Sender {
@@ -347,7 +348,7 @@ impl Order {
             return spec.connection.clone();
         }
 
-        let members = &spec.succession.endpoints;
+        let members = &spec.failover.endpoints;
         let endpoints = spec.connection.endpoints.iter().chain(members).unique().cloned().collect();
         Connection { endpoints, ..spec.connection.elsewhere() }
     }
@@ -361,7 +362,7 @@ impl Order {
         }
 
         if self.marker.is_some() {
-            Stamp::of(&spec.directory)?.record(&submission.dir, &self.worker)
+            DirectoryId::of(&spec.directory)?.record(&submission.dir, &self.worker)
         } else if submission.has_proven_directory(&self.worker)? {
             Ok(())
         } else {
@@ -477,7 +478,7 @@ pub(crate) fn accept(log: Option<&File>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::succession::Succession;
+    use crate::failover::Failover;
 
     #[test]
     fn runner_on_another_machine_gets_the_endpoints_of_all_members() {
@@ -485,7 +486,7 @@ mod tests {
         let spec = Spec {
             local: vec!["gpu1".into()],
             connection: Connection { endpoints: vec!["gpu1:7601".into()], ..Connection::default() },
-            succession: Succession { endpoints: members, ..Succession::default() },
+            failover: Failover { endpoints: members, ..Failover::default() },
             ..Spec::default()
         };
 

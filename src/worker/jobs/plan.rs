@@ -16,6 +16,7 @@ use crate::avoidance::excluding;
 use crate::cluster::Cluster;
 use crate::context::{SUBMISSION_VARIABLE, confinement};
 use crate::error::{JobError, Result};
+use crate::failover::{DirectoryId, DirectoryIds, Failover, Location};
 use crate::files::now_ms;
 use crate::host::is_on_machine;
 use crate::logout::{LOGOUT_KILLS, logout_kills};
@@ -25,7 +26,6 @@ use crate::service::{Service, resume};
 use crate::spec::Spec;
 use crate::store::Store;
 use crate::submission::Submission;
-use crate::succession::{Location, Stamp, Stamps, Succession};
 
 const PROBES_AT_ONCE: usize = 16;
 /// The TTL of the lease for a dry run, which expires if the command is killed.
@@ -85,7 +85,7 @@ impl Plan {
             warn!("cannot use {} until its agent reports again", lost.name);
         }
 
-        let mut stamps = Stamps::new();
+        let mut directory_ids = DirectoryIds::new();
         if !self.remote.is_empty() {
             // This request has neither a priority nor a time limit, for which the cluster could
             // also deny it.
@@ -114,7 +114,7 @@ impl Plan {
                     }
                 }
             }
-            stamps = draft.stamps()?;
+            directory_ids = draft.directory_ids()?;
         }
 
         let placement = self.placement()?;
@@ -142,7 +142,7 @@ impl Plan {
                 members.map(|member| member.endpoint).filter(|endpoint| !endpoint.is_empty()),
             );
         }
-        self.spec.succession = Succession { caller: lease.owner, stamps, endpoints };
+        self.spec.failover = Failover { caller: lease.owner, directory_ids, endpoints };
         Ok(())
     }
 
@@ -183,7 +183,9 @@ impl Plan {
         if let Some(Submission { spec: parent, .. }) = parent
             && parent.connection.elsewhere() == spec.connection.elsewhere()
         {
-            spec.succession.stamps.insert(here.worker.clone(), Stamp::of(&spec.directory)?);
+            spec.failover
+                .directory_ids
+                .insert(here.worker.clone(), DirectoryId::of(&spec.directory)?);
 
             let Spec { origin, local, connection, confinement, .. } = parent;
             spec = Spec { origin, local, connection, confinement, ..spec };

@@ -16,13 +16,13 @@ use tracing::warn;
 
 use crate::context::{confinement, lift_soft_limits, portable_variables, spawn_detached};
 use crate::error::Result;
+use crate::failover::Location;
 use crate::files;
 use crate::logout::lingers;
 use crate::order::executable;
 use crate::spec::{Connection, Spec};
 use crate::store::Store;
 use crate::submission::Submission;
-use crate::succession::Location;
 
 /// The extension of the file in which a standby has its [`Location`].
 const LOCATION_EXTENSION: &str = "location";

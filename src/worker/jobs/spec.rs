@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::array::{Array, with_index};
 use crate::cluster::Cluster;
+use crate::failover::Failover;
 use crate::files;
 use crate::record::State;
 use crate::script::Script;
-use crate::succession::Succession;
 
 /// The version of all files of a submission. A later format must still read this one. Versions up
 /// to 0.5.0 wrote format 1, which is refused with [`OldSubmission`].
@@ -72,7 +72,7 @@ pub struct Spec {
     pub origin: String,
     pub connection: Connection,
     pub cluster: Cluster,
-    pub succession: Succession,
+    pub failover: Failover,
     /// Jobs share a scheduler only if they have the same
     /// [`confinement`](crate::context::confinement).
     pub confinement: u32,

@@ -12,9 +12,9 @@ use portwarden_client::{Client, ClientError};
 use portwarden_proto::{Reason, v1};
 use serde::Serialize;
 
-use crate::appointment::{Appointment, Liveness};
 use crate::cluster::Cluster;
 use crate::dependency::Verdict;
+use crate::election::{Election, LeaseCache};
 use crate::error::Result;
 use crate::failures::FailingPlace;
 use crate::files::now_ms;
@@ -216,16 +216,16 @@ impl View {
 
     /// Finds the schedulers that serve the waiting jobs.
     pub async fn read_schedulers(&mut self, client: &Client, submissions: &[Submission]) -> Result {
-        let mut liveness = Liveness::default();
+        let mut leases = LeaseCache::default();
         for submission in submissions {
             let origin = &submission.spec.origin;
             if self.has_resumed && *origin == self.here {
                 self.schedulers.insert(submission.id(), origin.clone());
             } else if !submission.in_state(State::Waiting).is_empty() {
-                let mut appointment = Appointment::default();
-                appointment.refresh(&submission.dir)?;
-                if liveness.of(client, &appointment).await?
-                    && let Some(incumbent) = appointment.incumbent
+                let mut election = Election::default();
+                election.refresh(&submission.dir)?;
+                if leases.has_live_incumbent(client, &election).await?
+                    && let Some(incumbent) = election.incumbent
                 {
                     self.schedulers.insert(submission.id(), incumbent.worker);
                 } else {

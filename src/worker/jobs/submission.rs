@@ -31,11 +31,11 @@ use tracing::warn;
 
 use crate::change::QueueSettings;
 use crate::context::Context;
+use crate::failover::{DirectoryId, DirectoryIds, read_directory_ids};
 use crate::failures::FailingPlace;
 use crate::files;
 use crate::record::{Brief, Record, State};
 use crate::spec::Spec;
-use crate::succession::{Stamp, Stamps, read_stamps};
 
 const SPEC: &str = "spec.json";
 const CONTEXT: &str = "context.json";
@@ -124,17 +124,17 @@ impl Submission {
         self.advance(index, Record { queue_settings: Some(settings), ..next })
     }
 
-    /// The latest stamp of each worker that has proven to share the working directory.
-    pub(crate) fn stamps(&self) -> io::Result<Stamps> {
-        let mut stamps = self.spec.succession.stamps.clone();
-        stamps.extend(read_stamps(&self.dir)?);
-        Ok(stamps)
+    /// The latest directory id of each worker that has proven to share the working directory.
+    pub(crate) fn directory_ids(&self) -> io::Result<DirectoryIds> {
+        let mut directory_ids = self.spec.failover.directory_ids.clone();
+        directory_ids.extend(read_directory_ids(&self.dir)?);
+        Ok(directory_ids)
     }
 
     /// Whether the working directory on this machine is still the one that its worker has proven.
     pub(crate) fn has_proven_directory(&self, worker: &str) -> io::Result<bool> {
-        let Some(proven) = self.stamps()?.remove(worker) else { return Ok(false) };
-        Ok(Stamp::of(&self.spec.directory).is_ok_and(|stamp| stamp == proven))
+        let Some(proven) = self.directory_ids()?.remove(worker) else { return Ok(false) };
+        Ok(DirectoryId::of(&self.spec.directory).is_ok_and(|directory_id| directory_id == proven))
     }
 
     pub(crate) fn context(&self) -> io::Result<Context> {

@@ -287,7 +287,7 @@ impl Submission {
         update: Update,
     ) -> Result<Vec<u32>> {
         let Some(&first) = indexes.first() else { return Ok(Vec::new()) };
-        self.check_terms(client, first, update).await?;
+        self.check_quota(client, first, update).await?;
         let mut updated = Vec::new();
         for &index in indexes {
             while self.jobs[&index].state() == State::Waiting {
@@ -300,8 +300,8 @@ impl Submission {
         Ok(updated)
     }
 
-    /// Fails if the quota forbids the terms that a job would have after an update.
-    pub async fn check_terms(&self, client: &Client, index: u32, update: Update) -> Result {
+    /// Fails if the quota forbids the settings that a job would have after an update.
+    pub async fn check_quota(&self, client: &Client, index: u32, update: Update) -> Result {
         let claim = v1::Claim { name: client.new_uid(), ..self.spec.claim().clone() };
         let QueueSettings { priority, time_ms } = update.apply(self.queue_settings(index));
         let request = self.spec.job.grant.request(claim);

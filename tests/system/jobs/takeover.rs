@@ -16,7 +16,7 @@ fn expect_starts(machine: &Machine, expected: &[&str]) {
     assert_eq!(wait_for(&expected.join(", "), starts), expected);
 }
 
-fn wait_for_appointment(machine: &Machine, worker: &str) {
+fn wait_for_election(machine: &Machine, worker: &str) {
     let latest = "readlink $(ls -v .local/state/portwarden/jobs/*/scheduler-* | tail -n 1)";
     wait_for(worker, || machine.sh("alice", latest).stdout().contains(worker).then_some(()));
 }
@@ -70,7 +70,7 @@ fn successor_of_a_cut_off_scheduler_repeats_nothing_and_needs_the_proven_directo
     // The submitter keeps its processes and the shared files.
     submitter.sh("root", "ip link set eth0 down").ok();
     node.cli("alice", "jobs").ok();
-    wait_for_appointment(&node, "w1");
+    wait_for_election(&node, "w1");
     node.wait_for_states("s", "running waiting waiting");
 
     node.sh("root", "mount -t tmpfs tmpfs ../alice/work; echo 0 >../alice/exit-1").ok();
@@ -81,7 +81,7 @@ fn successor_of_a_cut_off_scheduler_repeats_nothing_and_needs_the_proven_directo
     expect_starts(&node, &["1 w1", "2 w1"]);
 
     submitter.sh("root", "ip link set eth0 up").ok();
-    wait_for_appointment(&node, "w2");
+    wait_for_election(&node, "w2");
     node.sh("alice", "echo 0 | tee exit-2 >exit-3").ok();
     node.wait_for_states("s", "succeeded succeeded succeeded");
     expect_starts(&node, &["1 w1", "2 w1", "3 w1"]);

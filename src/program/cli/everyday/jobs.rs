@@ -107,7 +107,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 async fn retry(submission: &mut Submission, args: &Args, globals: &Globals) -> anyhow::Result<()> {
     let update = Update { priority: args.priority, time_ms: args.time.map(parse::ms) };
     if args.priority.is_some() || args.time.is_some() {
-        submission.check_terms(&globals.client()?, submission.indexes()[0], update).await?;
+        submission.check_quota(&globals.client()?, submission.indexes()[0], update).await?;
     }
 
     // The jobs that have ended can wait again without the cluster.

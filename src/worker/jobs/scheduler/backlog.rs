@@ -12,11 +12,11 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::claim::Placement;
 use tokio::time::Instant;
 
-use super::window::{Demand, Group};
-use crate::appointment::{Appointment, Candidate, Precedence};
+use super::window::{Group, Shape};
 use crate::avoidance::Places;
 use crate::change::QueueSettings;
 use crate::dependency::Verdict;
+use crate::election::{Candidate, Election, Precedence};
 use crate::record::State;
 use crate::status::Held;
 use crate::submission::Submission;
@@ -29,8 +29,8 @@ pub(super) struct Backlog {
     pub submission: Submission,
     /// The submissions of `--after`, in its order. The list ends at the first unmet one.
     pub dependencies: Vec<Submission>,
-    pub appointment: Appointment,
-    /// No live scheduler is appointed, or about to be.
+    pub election: Election,
+    /// No live scheduler is elected, or about to be.
     pub is_vacant: bool,
     pub role: Role,
     pub standby: StandbyState,
@@ -56,7 +56,7 @@ pub(super) enum Role {
     Observer,
     /// It takes over as soon as [`Backlog::admits`] it.
     Candidate(Candidate),
-    /// It serves the submission, because it has stored the latest appointment. One from before it
+    /// It serves the submission, because it has won the latest election. One from before it
     /// loaded the submission does not count, as when the submission returns after `--retry`.
     Active(Candidate),
 }
@@ -64,7 +64,7 @@ pub(super) enum Role {
 /// The facts with which a standby decides whether to take over.
 #[derive(Default)]
 pub(super) struct StandbyState {
-    /// It has been appointed as an able one since the submitting machine last served.
+    /// It has been elected as a feasible one since the submitting machine last served.
     pub has_had_turn: bool,
     /// The ready workers on which it has had no successful probe, or has an outage.
     pub doubtful: Vec<String>,
@@ -150,7 +150,7 @@ impl Backlog {
         self.submission.in_state(State::Waiting)
     }
 
-    /// Whether this scheduler is the appointed one.
+    /// Whether this scheduler is the elected one.
     pub fn is_served(&self) -> bool {
         matches!(self.role, Role::Active(_))
     }
@@ -170,10 +170,10 @@ impl Backlog {
         }
     }
 
-    /// Ends the active role unless the latest appointment is that of this scheduler.
+    /// Ends the active role unless this scheduler is the incumbent.
     pub fn step_down_if_replaced(&mut self) {
         if let Role::Active(own) = &self.role
-            && self.appointment.incumbent.as_ref() != Some(own)
+            && self.election.incumbent.as_ref() != Some(own)
         {
             self.role = Role::Candidate(own.clone());
         }
@@ -185,12 +185,12 @@ impl Backlog {
         suspension.cause = suspension.cause.max(cause);
     }
 
-    /// Whether this scheduler may store an appointment as this candidate. A standby replaces an
-    /// able one only once, because its starts can fail although its probes succeed.
+    /// Whether this scheduler may campaign as this candidate. A standby replaces a
+    /// feasible one only once, because its starts can fail although its probes succeed.
     pub fn admits(&self, own: &Candidate) -> bool {
         self.is_vacant
-            || self.appointment.incumbent.as_ref().is_some_and(|incumbent| {
-                let must_wait = self.standby.has_had_turn && incumbent.is_able;
+            || self.election.incumbent.as_ref().is_some_and(|incumbent| {
+                let must_wait = self.standby.has_had_turn && incumbent.is_feasible;
                 incumbent.lease == own.lease || own.supersedes(incumbent) && !must_wait
             })
     }
@@ -284,7 +284,7 @@ impl Backlog {
         }
     }
 
-    /// Divides the waiting jobs by their demand, the highest priority first.
+    /// Divides the waiting jobs by their shape, the highest priority first.
     pub fn groups(&self, held: &Held, places: &Places) -> Vec<Group> {
         let spec = &self.submission.spec;
         let is_reserved = |held: &v1::Allocation| held.phase() == v1::Phase::Reserved;
@@ -295,7 +295,7 @@ impl Backlog {
             let settings =
                 queued.map_or(self.submission.queue_settings(index), |queued| queued.recorded);
             let group = groups.entry(settings).or_insert_with(|| Group {
-                demand: Demand::of(&spec.job.grant, settings, places),
+                shape: Shape::of(&spec.job.grant, settings, places),
                 ..Group::default()
             });
 

@@ -1,6 +1,7 @@
 //! Observes whether this scheduler may serve a submission, and whether it could start its jobs.
 //!
-//! A standby is *able* if the jobs fit on the ready workers on which its own probes have succeeded.
+//! A standby is *feasible* if the jobs fit on the ready workers on which its own probes have
+//! succeeded.
 
 use itertools::Itertools as _;
 use portwarden_client::ClientError;
@@ -9,19 +10,19 @@ use portwarden_proto::{ms, v1};
 
 use super::backlog::Backlog;
 use super::state::{Scheduler, lease_ttl};
-use super::window::Demand;
-use crate::appointment::{Candidate, Liveness, Precedence};
+use super::window::Shape;
 use crate::avoidance::{Places, excluding};
 use crate::change::QueueSettings;
+use crate::election::{Candidate, LeaseCache, Precedence};
 use crate::error::Result;
 use crate::spec::Spec;
 
 /// The results of a round's lookups, which many submissions share.
 #[derive(Default)]
 pub(super) struct Lookups {
-    liveness: Liveness,
+    leases: LeaseCache,
     reach: Vec<(Option<Placement>, Reach)>,
-    fits: Vec<(Demand, bool)>,
+    fits: Vec<(Shape, bool)>,
 }
 
 /// The workers of a placement that the cluster grants to a standby.
@@ -32,7 +33,7 @@ struct Reach {
 }
 
 impl Scheduler {
-    /// Checks the appointed scheduler of a submission, and returns this one if it may serve it.
+    /// Checks the elected scheduler of a submission, and returns this one if it may serve it.
     pub async fn assess(
         &mut self,
         backlog: &mut Backlog,
@@ -40,17 +41,17 @@ impl Scheduler {
     ) -> Result<Option<Candidate>> {
         let spec = &backlog.submission.spec;
         let lease = if self.is_of_cluster(backlog) { self.observed.lease } else { None };
-        let is_new = backlog.appointment.number == 0;
+        let is_new = backlog.election.number == 0;
 
         let (lease, worker) = match (lease, &self.service.standby) {
             (None, None) => return Ok(None),
             (Some(lease), None) => {
                 backlog.is_vacant =
-                    !lookups.liveness.of(&self.client, &backlog.appointment).await?;
+                    !lookups.leases.has_live_incumbent(&self.client, &backlog.election).await?;
                 let (precedence, worker) = (Precedence::Origin, spec.origin.clone());
-                return Ok(Some(Candidate { lease, precedence, worker, is_able: true }));
+                return Ok(Some(Candidate { lease, precedence, worker, is_feasible: true }));
             }
-            (Some(lease), Some(standby)) if spec.succession.caller == self.caller => {
+            (Some(lease), Some(standby)) if spec.failover.caller == self.caller => {
                 (lease, standby.worker.clone())
             }
             _ => {
@@ -64,10 +65,10 @@ impl Scheduler {
         backlog.is_vacant = if is_new {
             age_ms > ms(lease_ttl(backlog))
         } else {
-            !lookups.liveness.of(&self.client, &backlog.appointment).await?
+            !lookups.leases.has_live_incumbent(&self.client, &backlog.election).await?
         };
 
-        let incumbent = backlog.appointment.incumbent.as_ref();
+        let incumbent = backlog.election.incumbent.as_ref();
         if !backlog.is_vacant
             && incumbent.is_none_or(|other| other.precedence == Precedence::Origin)
         {
@@ -104,7 +105,7 @@ impl Scheduler {
             return Ok(None);
         }
         if backlog.candidate().is_none() {
-            backlog.standby.proven = submission.stamps()?.into_keys().collect();
+            backlog.standby.proven = submission.directory_ids()?.into_keys().collect();
         }
 
         let needs = backlog.needs();
@@ -121,9 +122,9 @@ impl Scheduler {
             let others = workers.iter().filter(|other| !usable.contains(&other.name));
             excluding(claim.placement.as_ref(), others.map(|other| other.name.as_str()))
         };
-        let is_able = usable.len() >= spec.nodes().unwrap_or(1) as usize
+        let is_feasible = usable.len() >= spec.nodes().unwrap_or(1) as usize
             && self.can_ever_fit(spec, placement, lease, lookups).await?;
-        Ok(Some(Candidate { lease, precedence, worker, is_able }))
+        Ok(Some(Candidate { lease, precedence, worker, is_feasible }))
     }
 
     async fn find_reach(
@@ -175,8 +176,8 @@ impl Scheduler {
     ) -> Result<bool> {
         let grant = &spec.job.grant;
         let places = Places { placement: placement.clone(), exclude: Vec::new() };
-        let demand = Demand::of(grant, QueueSettings::of_grant(grant), &places);
-        if let Some((_, fits)) = lookups.fits.iter().find(|(known, _)| *known == demand) {
+        let shape = Shape::of(grant, QueueSettings::of_grant(grant), &places);
+        if let Some((_, fits)) = lookups.fits.iter().find(|(known, _)| *known == shape) {
             return Ok(*fits);
         }
 
@@ -191,7 +192,7 @@ impl Scheduler {
             Err(error) => return Err(error.into()),
         };
 
-        lookups.fits.push((demand, fits));
+        lookups.fits.push((shape, fits));
         Ok(fits)
     }
 }

@@ -190,16 +190,16 @@ impl Scheduler {
         is_audit: bool,
         lookups: &mut Lookups,
     ) -> Result {
-        let is_unread = backlog.appointment.number == 0;
+        let is_unread = backlog.election.number == 0;
         if is_audit || is_unread || backlog.candidate().is_some() {
             backlog.submission.refresh()?;
-            // An error can follow a later appointment that was read.
-            let refreshed = backlog.appointment.refresh(&backlog.submission.dir);
+            // The refresh may have found another incumbent before it fails.
+            let refreshed = backlog.election.refresh(&backlog.submission.dir);
             backlog.step_down_if_replaced();
             refreshed?;
         }
 
-        let is_settled = backlog.is_served() && backlog.appointment.lease() == self.observed.lease;
+        let is_settled = backlog.is_served() && backlog.election.lease() == self.observed.lease;
         if is_audit || !is_settled {
             let assessed = self.assess(backlog, lookups).await?;
             backlog.set_candidate(assessed);

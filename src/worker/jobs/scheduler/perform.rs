@@ -15,10 +15,10 @@ use tracing::warn;
 use super::backlog::{Backlog, Backlogs, Refusal, Role, WaitLease};
 use super::round::{Next, Round, Step, in_flight};
 use super::state::{ROUND_INTERVAL, Scheduler, Sent, lease_ttl};
-use super::window::Demand;
-use crate::appointment::Candidate;
+use super::window::Shape;
 use crate::avoidance::{Places, record_outage};
 use crate::change::{QueueSettings, Update};
+use crate::election::Candidate;
 use crate::error::Result;
 use crate::failures::FailingPlace;
 use crate::files::now_ms;
@@ -61,11 +61,12 @@ impl Scheduler {
     async fn perform_step(&mut self, backlog: &mut Backlog, step: Step) -> Result<Outcome> {
         let submission = &mut backlog.submission;
         match step {
-            Step::Appoint(candidate) => return self.appoint(backlog, candidate),
+            Step::Campaign(own) => return self.set_incumbent(backlog, Some(own)),
+            Step::Resign => return self.set_incumbent(backlog, None),
 
             Step::Request(index, places) => return self.request(backlog, index, places).await,
-            Step::RequestIfItFits(index, demand) => {
-                return self.request_if_it_fits(backlog, index, *demand).await;
+            Step::RequestIfItFits(index, shape) => {
+                return self.request_if_it_fits(backlog, index, *shape).await;
             }
             Step::Withdraw => self.withdraw(backlog).await?,
             Step::RevokeLease(id) => match self.client.lease_revoke(id).await {
@@ -111,9 +112,13 @@ impl Scheduler {
         Ok(Outcome::AsPlanned)
     }
 
-    fn appoint(&mut self, backlog: &mut Backlog, candidate: Option<Candidate>) -> Result<Outcome> {
-        let is_able = candidate.as_ref().is_some_and(|own| own.is_able);
-        backlog.appointment.replace(&backlog.submission.dir, candidate.clone())?;
+    fn set_incumbent(
+        &mut self,
+        backlog: &mut Backlog,
+        candidate: Option<Candidate>,
+    ) -> Result<Outcome> {
+        let is_feasible = candidate.as_ref().is_some_and(|own| own.is_feasible);
+        backlog.election.replace(&backlog.submission.dir, candidate.clone())?;
         backlog.is_vacant = false;
         if let Some(own) = candidate {
             backlog.role = Role::Active(own);
@@ -122,9 +127,14 @@ impl Scheduler {
         self.refresh_at = Instant::now();
 
         if backlog.is_served() && self.service.standby.is_some() {
-            backlog.standby.has_had_turn |= is_able;
+            backlog.standby.has_had_turn |= is_feasible;
             let spec = &backlog.submission.spec;
-            warn!(name = spec.claim().name, origin = spec.origin, is_able, "serving a submission");
+            warn!(
+                name = spec.claim().name,
+                origin = spec.origin,
+                is_feasible,
+                "serving a submission"
+            );
         }
         Ok(Outcome::Outdated)
     }
@@ -213,21 +223,21 @@ impl Scheduler {
         &mut self,
         backlog: &mut Backlog,
         index: u32,
-        demand: Demand,
+        shape: Shape,
     ) -> Result<Outcome> {
-        let trial = v1::AllocateRequest { dry_run: true, ..backlog.request(index, &demand.places) };
+        let trial = v1::AllocateRequest { dry_run: true, ..backlog.request(index, &shape.places) };
         match self.client.submit(trial).await {
             Ok(_) => {}
             Err(error) if error.reason() == Some(Reason::JobStopped) => {}
             Err(ClientError::Refused(_)) => {
-                self.observed.unfit.push(demand);
+                self.observed.unfit.push(shape);
                 self.dry_runs_at = Instant::now() + ROUND_INTERVAL;
                 return Ok(Outcome::AsPlanned);
             }
             Err(error) => return Err(error.into()),
         }
 
-        self.request(backlog, index, demand.places).await
+        self.request(backlog, index, shape.places).await
     }
 
     async fn look_up(&self, backlog: &mut Backlog, index: u32) -> Result {
@@ -324,7 +334,7 @@ impl Scheduler {
         let is_probe = matches!(action, Action::Probe);
         if action.needs_directory() && error.is_none() {
             let is_new = self.reached.entry(backlog.needs()).or_default().insert(worker.clone());
-            if (is_new || is_probe) && backlog.candidate().is_some_and(|own| !own.is_able) {
+            if (is_new || is_probe) && backlog.candidate().is_some_and(|own| !own.is_feasible) {
                 // An audit assesses this standby again.
                 self.audit_at = Instant::now();
             }

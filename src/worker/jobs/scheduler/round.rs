@@ -23,10 +23,10 @@ use portwarden_proto::v1::{self, stop::Cause};
 use tokio::time::Instant;
 
 use super::backlog::{Backlog, Backlogs, Needs, Readiness, SuspensionCause};
-use super::window::{Admission, Demand, Group, Window, may_start_on};
-use crate::appointment::{Candidate, Precedence};
+use super::window::{Admission, Group, Shape, Window, may_start_on};
 use crate::avoidance::{Avoidance, Fault, Outages, Places};
 use crate::change::QueueSettings;
+use crate::election::{Candidate, Precedence};
 use crate::failures::FailingPlace;
 use crate::order::Action;
 use crate::record::{Record, State};
@@ -63,8 +63,8 @@ pub(super) struct Observed {
     pub is_disk_suspect: bool,
     pub busy: BTreeSet<InFlight>,
     pub outages: BTreeMap<Needs, Outages>,
-    /// The demands whose dry run has recently failed.
-    pub unfit: Vec<Demand>,
+    /// The shapes whose dry run has recently failed.
+    pub unfit: Vec<Shape>,
 }
 
 impl Observed {
@@ -87,12 +87,14 @@ impl Observed {
 /// An action for one submission. A number is the index of a job.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// Store the next appointment. `None` resigns.
-    Appoint(Option<Candidate>),
+    /// Try to win the next election.
+    Campaign(Candidate),
+    /// Leave the submission to any other scheduler.
+    Resign,
 
     Request(u32, Places),
     /// Send a request if a dry run shows that the cluster decides on it at once.
-    RequestIfItFits(u32, Box<Demand>),
+    RequestIfItFits(u32, Box<Shape>),
     /// Take all requests out of the queue. Their grants stay.
     Withdraw,
     /// Revoke the lease on which the requests of an earlier scheduler wait.
@@ -217,15 +219,15 @@ impl Planner<'_> {
 
     /// Takes a submission over, or else leaves it and its grants to another scheduler.
     fn stand_by(&mut self, backlog: &Backlog) {
-        let Backlog { submission, appointment, .. } = backlog;
-        let is_appointed = appointment.lease().is_some_and(|id| Some(id) == self.observed.lease);
+        let Backlog { submission, election, .. } = backlog;
+        let is_elected = election.lease().is_some_and(|id| Some(id) == self.observed.lease);
 
         if let Some(own) = backlog.candidate().filter(|own| backlog.admits(own))
             && submission.is_active()
         {
-            self.push(backlog, Step::Appoint(Some(own.clone())));
+            self.push(backlog, Step::Campaign(own.clone()));
             // An audit finds the requests of an earlier scheduler.
-            if appointment.number > 0 {
+            if election.number > 0 {
                 self.then(Next::Audit);
             }
             return;
@@ -234,15 +236,18 @@ impl Planner<'_> {
         if backlog.requests.lease.is_some() {
             self.push(backlog, Step::Withdraw);
         }
-        if is_appointed {
-            self.push(backlog, Step::Appoint(None));
+        if is_elected {
+            self.push(backlog, Step::Resign);
         }
     }
 
-    /// Probes the workers for a standby that is not able, unless a success would change nothing.
+    /// Probes the workers for a standby that is not feasible, unless a success would change
+    /// nothing.
     fn qualify(&mut self, backlog: &Backlog) {
-        let Some(own) = backlog.candidate().cloned().filter(|own| !own.is_able) else { return };
-        if !backlog.submission.is_active() || !backlog.admits(&Candidate { is_able: true, ..own }) {
+        let Some(own) = backlog.candidate().cloned().filter(|own| !own.is_feasible) else { return };
+        if !backlog.submission.is_active()
+            || !backlog.admits(&Candidate { is_feasible: true, ..own })
+        {
             return;
         }
 
@@ -479,17 +484,17 @@ impl Planner<'_> {
 
                 match window.admit(&group) {
                     Admission::Send => {
-                        self.push(backlog, Step::Request(index, group.demand.places.clone()));
+                        self.push(backlog, Step::Request(index, group.shape.places.clone()));
                         window.count_request(&mut group);
                         requests += 1;
                         continue;
                     }
-                    Admission::SendIfItFits if observed.unfit.contains(&group.demand) => {
+                    Admission::SendIfItFits if observed.unfit.contains(&group.shape) => {
                         self.time_out(backlog, &unsent, observed.now);
                     }
-                    Admission::SendIfItFits if !tried.contains(&group.demand) => {
-                        tried.push(group.demand.clone());
-                        self.push(backlog, Step::RequestIfItFits(index, group.demand.into()));
+                    Admission::SendIfItFits if !tried.contains(&group.shape) => {
+                        tried.push(group.shape.clone());
+                        self.push(backlog, Step::RequestIfItFits(index, group.shape.into()));
                         self.then(Next::ObserveAgain);
                     }
                     // An audit notices the end of `--wait` only for a group that has a request.

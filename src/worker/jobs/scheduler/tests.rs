@@ -12,9 +12,9 @@ use tokio::time::Instant;
 
 use super::backlog::{Backlog, Queued, Refusal, Role, SuspensionCause, WaitLease};
 use super::round::{Next, Observed, REQUESTS_PER_ROUND, Step, decide};
-use crate::appointment::{Appointment, Candidate, Precedence};
 use crate::avoidance::{Avoidance, Places, record_outage};
 use crate::change::QueueSettings;
+use crate::election::{Candidate, Election, Precedence};
 use crate::failures::FailingPlace;
 use crate::order::Action;
 use crate::record::{Record, Start, State};
@@ -31,7 +31,7 @@ struct Scene {
 
 fn candidate(precedence: &str, worker: &str, lease: u64) -> Candidate {
     let precedence: Precedence = serde_json::from_value(precedence.into()).unwrap();
-    Candidate { lease, precedence, worker: worker.into(), is_able: true }
+    Candidate { lease, precedence, worker: worker.into(), is_feasible: true }
 }
 
 fn parse_state(name: &str) -> State {
@@ -77,22 +77,21 @@ impl Scene {
 
             ["serving", "as", precedence] => {
                 let own = candidate(precedence, "here", OWN_LEASE);
-                backlog.appointment = Appointment { number: 1, incumbent: Some(own.clone()) };
+                backlog.election = Election { number: 1, incumbent: Some(own.clone()) };
                 backlog.role = Role::Active(own);
             }
             [own, "finds", other, worker, lease] => {
                 backlog.role = Role::Active(candidate(own, "here", OWN_LEASE));
-                backlog.appointment.incumbent =
-                    Some(candidate(other, worker, lease.parse().unwrap()));
+                backlog.election.incumbent = Some(candidate(other, worker, lease.parse().unwrap()));
             }
             ["vacant"] => backlog.is_vacant = true,
             ["barred"] => backlog.set_candidate(None),
-            ["unable"] => {
+            ["infeasible"] => {
                 let Role::Active(own) = &mut backlog.role else { panic!("it is barred") };
-                own.is_able = false;
+                own.is_feasible = false;
             }
-            ["incumbent", "unable"] => {
-                backlog.appointment.incumbent.as_mut().unwrap().is_able = false
+            ["incumbent", "infeasible"] => {
+                backlog.election.incumbent.as_mut().unwrap().is_feasible = false
             }
             ["had", "turn"] => backlog.standby.has_had_turn = true,
             [worker, "doubtful"] => backlog.standby.doubtful.push(worker.into()),
@@ -195,9 +194,9 @@ impl Scene {
 
 fn describe(step: &Step) -> String {
     match step {
-        Step::Appoint(Some(own)) if !own.is_able => "serve as unable".into(),
-        Step::Appoint(Some(_)) => "take over".into(),
-        Step::Appoint(None) => "resign".into(),
+        Step::Campaign(own) if !own.is_feasible => "serve as infeasible".into(),
+        Step::Campaign(_) => "take over".into(),
+        Step::Resign => "resign".into(),
         Step::Request(index, Places { placement, exclude }) => {
             let placement = match placement.as_ref().unwrap() {
                 Placement::Worker(worker) => worker,
@@ -355,27 +354,27 @@ fn one_scheduler_serves_and_a_replaced_one_only_withdraws() {
 }
 
 #[test]
-fn unable_standby_displaces_nobody_and_probes_only_if_that_could_change() {
+fn infeasible_standby_displaces_nobody_and_probes_only_if_that_could_change() {
     check(&[
-        ("Remote finds Confined v 7, unable, w doubtful", "probe w"),
-        ("Remote finds Confined v 7, unable, w doubtful, w unreachable", ""),
-        ("Remote finds Confined v 7, unable, w doubtful, w unreachable, later", "probe w"),
-        ("Remote finds Confined v 7, unable, w doubtful, had turn", ""),
-        ("Remote finds Remote v 7, unable, w doubtful", ""),
-        ("Remote finds Remote v 7, unable, w doubtful, incumbent unable", "probe w"),
-        ("Remote finds Remote here 7, unable", ""),
-        ("Remote finds Origin v 7, unable, vacant", "serve as unable, audit"),
+        ("Remote finds Confined v 7, infeasible, w doubtful", "probe w"),
+        ("Remote finds Confined v 7, infeasible, w doubtful, w unreachable", ""),
+        ("Remote finds Confined v 7, infeasible, w doubtful, w unreachable, later", "probe w"),
+        ("Remote finds Confined v 7, infeasible, w doubtful, had turn", ""),
+        ("Remote finds Remote v 7, infeasible, w doubtful", ""),
+        ("Remote finds Remote v 7, infeasible, w doubtful, incumbent infeasible", "probe w"),
+        ("Remote finds Remote here 7, infeasible", ""),
+        ("Remote finds Origin v 7, infeasible, vacant", "serve as infeasible, audit"),
     ]);
 }
 
 #[test]
-fn unable_successor_serves_until_an_able_one_replaces_it_for_good() {
+fn infeasible_successor_serves_until_a_feasible_one_replaces_it_for_good() {
     check(&[
-        ("serving as Remote, 1 queued, unable", "serve as unable, audit"),
-        ("serving as Remote, unable, incumbent unable, 1 granted v", "start 1, request 2"),
-        ("serving as Remote, 1 queued, incumbent unable, had turn", "take over, audit"),
-        ("Confined finds Remote v 7, incumbent unable", "take over, audit"),
-        ("Confined finds Remote v 7, incumbent unable, had turn", "take over, audit"),
+        ("serving as Remote, 1 queued, infeasible", "serve as infeasible, audit"),
+        ("serving as Remote, infeasible, incumbent infeasible, 1 granted v", "start 1, request 2"),
+        ("serving as Remote, 1 queued, incumbent infeasible, had turn", "take over, audit"),
+        ("Confined finds Remote v 7, incumbent infeasible", "take over, audit"),
+        ("Confined finds Remote v 7, incumbent infeasible, had turn", "take over, audit"),
         ("Remote finds Confined v 7, had turn", ""),
     ]);
 }

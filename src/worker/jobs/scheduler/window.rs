@@ -38,10 +38,9 @@ const RUNNING_PER_WORKER_MAX: usize = 384;
 /// quarter of an account's.
 const QUEUED_SHAPES_MAX: usize = 24;
 
-/// The properties of a request that decide when it is granted. Requests with equal demands have the
-/// same shape in the queue.
+/// The properties of a request that decide when it is granted.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Demand {
+pub(super) struct Shape {
     preemptible: bool,
     priority: i32,
     time_ms: u64,
@@ -53,10 +52,10 @@ pub(super) struct Demand {
     pub places: Places,
 }
 
-impl Demand {
-    pub fn of(grant: &GrantSpec, settings: QueueSettings, places: &Places) -> Demand {
+impl Shape {
+    pub fn of(grant: &GrantSpec, settings: QueueSettings, places: &Places) -> Shape {
         let QueueSettings { priority, time_ms } = settings;
-        Demand {
+        Shape {
             preemptible: grant.preemptible,
             priority,
             time_ms,
@@ -79,7 +78,7 @@ impl Demand {
 /// only after an `update`.
 #[derive(Default)]
 pub(super) struct Group {
-    pub demand: Demand,
+    pub shape: Shape,
     /// The number of jobs in the queue.
     pub queued: usize,
     /// The number of jobs that have a grant, and have not started yet.
@@ -100,9 +99,9 @@ pub(super) enum Admission {
 pub(super) struct Window {
     claims: usize,
     /// The shapes that are in the queue.
-    queued: Vec<Demand>,
+    queued: Vec<Shape>,
     /// The shapes that should be in the queue.
-    chosen: Vec<Demand>,
+    chosen: Vec<Shape>,
 }
 
 impl Window {
@@ -110,23 +109,23 @@ impl Window {
     /// user's jobs, and the requests from other machines.
     pub fn new(groups: &[&Group], other_claims: usize) -> Window {
         let in_queue = groups.iter().filter(|group| group.queued > 0);
-        let queued = distinct_demands(in_queue.copied(), usize::MAX);
+        let queued = distinct_shapes(in_queue.copied(), usize::MAX);
         let claims = other_claims
-            + groups.iter().map(|group| group.queued * group.demand.claims()).sum::<usize>();
+            + groups.iter().map(|group| group.queued * group.shape.claims()).sum::<usize>();
 
         // At equal priority, a shape keeps its place in the queue.
-        let ranked = groups
+        let by_priority = groups
             .iter()
             .filter(|group| group.queued > 0 || !group.unsent.is_empty())
             .sorted_by_key(|group| {
-                (group.demand.preemptible, Reverse(group.demand.priority), group.queued == 0)
+                (group.shape.preemptible, Reverse(group.shape.priority), group.queued == 0)
             });
-        Window { claims, queued, chosen: distinct_demands(ranked.copied(), QUEUED_SHAPES_MAX) }
+        Window { claims, queued, chosen: distinct_shapes(by_priority.copied(), QUEUED_SHAPES_MAX) }
     }
 
     /// Whether the requests of a group must leave the queue in favour of another shape.
     pub fn evicts(&self, group: &Group) -> bool {
-        group.queued > 0 && !self.chosen.contains(&group.demand)
+        group.queued > 0 && !self.chosen.contains(&group.shape)
     }
 
     /// Decides on the next job of a group.
@@ -135,8 +134,8 @@ impl Window {
             return Admission::HoldBack;
         }
 
-        let is_chosen = self.chosen.contains(&group.demand);
-        if self.queued.contains(&group.demand) {
+        let is_chosen = self.chosen.contains(&group.shape);
+        if self.queued.contains(&group.shape) {
             if is_chosen && self.claims < BACKLOG_CLAIMS_MAX {
                 Admission::Send
             } else {
@@ -152,21 +151,21 @@ impl Window {
     /// Counts a new request of a group.
     pub fn count_request(&mut self, group: &mut Group) {
         group.queued += 1;
-        self.claims += group.demand.claims();
-        if !self.queued.contains(&group.demand) {
-            self.queued.push(group.demand.clone());
+        self.claims += group.shape.claims();
+        if !self.queued.contains(&group.shape) {
+            self.queued.push(group.shape.clone());
         }
     }
 }
 
-fn distinct_demands<'a>(groups: impl Iterator<Item = &'a Group>, limit: usize) -> Vec<Demand> {
-    let mut demands = Vec::new();
+fn distinct_shapes<'a>(groups: impl Iterator<Item = &'a Group>, limit: usize) -> Vec<Shape> {
+    let mut shapes = Vec::new();
     for group in groups {
-        if demands.len() < limit && !demands.contains(&group.demand) {
-            demands.push(group.demand.clone());
+        if shapes.len() < limit && !shapes.contains(&group.shape) {
+            shapes.push(group.shape.clone());
         }
     }
-    demands
+    shapes
 }
 
 /// Whether a further job may start on a worker, given its orders in flight and the allocations of
@@ -186,8 +185,8 @@ mod tests {
 
     /// Groups with different time limits have different shapes.
     fn group(jobs: u32, time_ms: u64) -> Group {
-        let demand = Demand { time_ms, ..Demand::default() };
-        Group { demand, unsent: (0..jobs).collect(), ..Group::default() }
+        let shape = Shape { time_ms, ..Shape::default() };
+        Group { shape, unsent: (0..jobs).collect(), ..Group::default() }
     }
 
     /// Runs a round in which nothing is granted.
@@ -269,7 +268,7 @@ mod tests {
         let window = fill(&mut groups, 0);
         assert!(!groups.iter().any(|group| window.evicts(group)));
 
-        groups[99].demand.priority = 1;
+        groups[99].shape.priority = 1;
         let window = fill(&mut groups, 0);
         let evicted = groups.iter().positions(|group| window.evicts(group)).collect_vec();
         assert_eq!(evicted, [QUEUED_SHAPES_MAX]);

@@ -1,6 +1,6 @@
-//! Chooses the scheduler that serves a submission (decision 47).
+//! Elects the scheduler that serves a submission (decision 47).
 //!
-//! Each scheduler holds a lease of the cluster. It appoints itself by creating the next numbered
+//! Each scheduler holds a lease of the cluster. It wins an election by creating the next numbered
 //! file in the directory of the submission, and the highest number counts.
 //!
 //! ```text
@@ -9,7 +9,7 @@
 //! scheduler-3    lease 90, gpu1    gpu1 is back, and has precedence
 //! ```
 //!
-//! An appointment only keeps schedulers from undoing each other's requests. A replaced one may
+//! An election only keeps schedulers from undoing each other's requests. A replaced one may
 //! finish its round, and the records of the jobs still prevent a second start.
 
 use std::collections::BTreeMap;
@@ -45,15 +45,15 @@ pub(crate) struct Candidate {
     /// The worker of its machine.
     pub worker: String,
     /// Its probes have found workers on which the jobs can start. The scheduler of the submitting
-    /// machine always counts as able.
-    pub is_able: bool,
+    /// machine always counts as feasible.
+    pub is_feasible: bool,
 }
 
-/// The latest appointment that was read. The default is that of a new submission.
+/// The result of the latest election that was read. The default is that of a new submission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Appointment {
+pub(crate) struct Election {
     pub number: u32,
-    /// `None` before the first appointment, and after a resignation.
+    /// `None` before the first election, and after a resignation.
     pub incumbent: Option<Candidate>,
 }
 
@@ -67,16 +67,17 @@ impl Candidate {
         let is_restart = self.precedence == incumbent.precedence
             && self.worker == incumbent.worker
             && self.lease > incumbent.lease;
-        self.is_able && (!incumbent.is_able || self.precedence > incumbent.precedence || is_restart)
+        self.is_feasible
+            && (!incumbent.is_feasible || self.precedence > incumbent.precedence || is_restart)
     }
 }
 
-impl Appointment {
+impl Election {
     pub fn lease(&self) -> Option<u64> {
         self.incumbent.as_ref().map(|incumbent| incumbent.lease)
     }
 
-    /// Reads the later appointments in the directory of a submission.
+    /// Reads the later elections in the directory of a submission.
     pub fn refresh(&mut self, dir: &Path) -> io::Result<()> {
         // An NFS client sees new files after it has opened their directory.
         dir.read_dir().map_err(files::at(dir))?;
@@ -87,19 +88,19 @@ impl Appointment {
                 stored => stored?.flatten(),
             };
             self.number += 1;
-            self.incumbent = stored.map(|(lease, precedence, worker, is_able)| Candidate {
+            self.incumbent = stored.map(|(lease, precedence, worker, is_feasible)| Candidate {
                 lease,
                 precedence,
                 worker,
-                is_able,
+                is_feasible,
             });
         }
     }
 
-    /// Stores the next appointment unless another scheduler has done that, and reads the result.
+    /// Stores the next incumbent unless another scheduler was faster, and reads the result.
     pub fn replace(&mut self, dir: &Path, next: Option<Candidate>) -> io::Result<()> {
         let stored: Stored =
-            next.map(|next| (next.lease, next.precedence, next.worker, next.is_able));
+            next.map(|next| (next.lease, next.precedence, next.worker, next.is_feasible));
         match files::create_link(&self.next_file(dir), &stored) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => self.refresh(dir),
@@ -113,12 +114,15 @@ impl Appointment {
 
 /// Looks up the leases of schedulers, each one once.
 #[derive(Default)]
-pub(crate) struct Liveness(BTreeMap<u64, bool>);
+pub(crate) struct LeaseCache(BTreeMap<u64, bool>);
 
-impl Liveness {
-    /// Whether a scheduler is appointed, and its lease exists.
-    pub async fn of(&mut self, client: &Client, appointment: &Appointment) -> Result<bool> {
-        let Some(lease) = appointment.lease() else { return Ok(false) };
+impl LeaseCache {
+    pub async fn has_live_incumbent(
+        &mut self,
+        client: &Client,
+        election: &Election,
+    ) -> Result<bool> {
+        let Some(lease) = election.lease() else { return Ok(false) };
         if let Some(&exists) = self.0.get(&lease) {
             return Ok(exists);
         }
@@ -137,17 +141,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_of_two_successors_is_appointed() {
+    fn only_one_of_two_successors_is_elected() {
         let dir = tempfile::tempdir().unwrap();
         let candidate = |lease| {
             Some(Candidate {
                 lease,
                 precedence: Precedence::Remote,
                 worker: "w".into(),
-                is_able: true,
+                is_feasible: true,
             })
         };
-        let (mut first, mut second) = (Appointment::default(), Appointment::default());
+        let (mut first, mut second) = (Election::default(), Election::default());
 
         first.replace(dir.path(), candidate(1)).unwrap();
         second.replace(dir.path(), candidate(2)).unwrap();
@@ -155,6 +159,6 @@ mod tests {
 
         first.replace(dir.path(), None).unwrap();
         second.refresh(dir.path()).unwrap();
-        assert_eq!(second, Appointment { number: 2, incumbent: None });
+        assert_eq!(second, Election { number: 2, incumbent: None });
     }
 }
