@@ -27,7 +27,7 @@ use portwarden_jobs::{
     Action, Cluster, Courier, JobError, Location, Service, Spec, State, Store, Submission, schedule,
 };
 use portwarden_proto::v1;
-use portwarden_run::{Acquirer, Grant, GrantSpec, JobSpec, Launch, Machine, Predecessor, RunError};
+use portwarden_run::{Acquirer, Grant, GrantSpec, JobSpec, Launch, Machine, Remains, RunError};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::oneshot;
@@ -525,13 +525,13 @@ impl Machine for Process {
         Arc::new(move || began.elapsed())
     }
 
-    fn remains_of(&self, held: &v1::Allocation) -> io::Result<Predecessor> {
+    fn remains_of(&self, held: &v1::Allocation) -> io::Result<Remains> {
         let process = held.runner.as_ref().or(held.requester()).and_then(|runner| runner.process);
         Ok(match process.map(|process| process.pid) {
-            None => Predecessor::Unknown,
-            Some(pid) if pid == self.pid => Predecessor::Own,
-            Some(pid) if self.kernel.runs(pid) => Predecessor::Supervisor(pid),
-            Some(_) => Predecessor::Nothing,
+            None => Remains::Unknown,
+            Some(pid) if pid == self.pid => Remains::Own,
+            Some(pid) if self.kernel.runs(pid) => Remains::Supervisor(pid),
+            Some(_) => Remains::Nothing,
         })
     }
 }

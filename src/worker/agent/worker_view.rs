@@ -73,10 +73,10 @@ impl WorkerView {
     /// entries of the callers that have the most.
     pub fn in_fair_order(&self) -> impl Iterator<Item = &v1::Allocation> {
         let mut counts = BTreeMap::<&str, u32>::new();
-        let ranked = self.held().map(|held| {
+        let numbered = self.held().map(|held| {
             (*counts.entry(&held.granted_by).and_modify(|count| *count += 1).or_default(), held)
         });
-        ranked.sorted_by_key(|(rank, _)| *rank).map(|(_, held)| held)
+        numbered.sorted_by_key(|(round, _)| *round).map(|(_, held)| held)
     }
 
     /// Copies the view for one sample.

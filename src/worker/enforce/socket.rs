@@ -81,20 +81,20 @@ pub async fn serve(listener: &UnixListener, callers: &Callers, handler: Handler)
         let mut stream = accept_in_turn(listener).await;
         let admitted = stream.peer_cred().and_then(|peer| {
             let caller = callers.get(peer.uid()).ok_or_else(|| not_the_account(peer.uid()))?;
-            let slot = caller.connections.clone().try_acquire_owned().map_err(|_| {
+            let permit = caller.connections.clone().try_acquire_owned().map_err(|_| {
                 io::Error::other(format!("this user has {JOBS_PER_ACCOUNT_MAX} requests in flight"))
             })?;
-            Ok((caller, slot))
+            Ok((caller, permit))
         });
 
         let handler = handler.clone();
         match admitted {
             Err(error) => respond(&stream, Err(error)),
-            Ok((caller, slot)) => drop(tokio::spawn(async move {
+            Ok((caller, permit)) => drop(tokio::spawn(async move {
                 if let Err(error) = answer(&mut stream, &caller, handler).await {
                     respond(&stream, Err(error));
                 }
-                drop(slot);
+                drop(permit);
             })),
         }
     }

@@ -47,7 +47,7 @@ pub async fn run_attached(client: &Client, store: &Store, mut plan: Plan) -> Res
     Ok(code)
 }
 
-/// Tries offers until the program has started in one of them, and returns its exit code.
+/// Tries grants until the program has started in one of them, and returns its exit code.
 async fn run_once(
     client: &Client,
     store: &Store,
@@ -57,26 +57,27 @@ async fn run_once(
 ) -> Result<u8> {
     loop {
         acquirer.place(plan.placement()?);
-        let offer = unless_signalled(acquirer.wait_for_offer(), signals).await?;
-        let v1::Allocation { name, worker, .. } = &offer;
+        let allocation = unless_signalled(acquirer.wait_for_grant(), signals).await?;
+        let v1::Allocation { name, worker, .. } = &allocation;
 
         if plan.spec.nodes().is_some() {
-            let offers = acquirer.offers().to_vec();
-            if let Some(code) = run_gang(client, store, plan, offers, signals).await? {
+            let allocations = acquirer.allocations().to_vec();
+            if let Some(code) = run_gang(client, store, plan, allocations, signals).await? {
                 return Ok(code);
             }
         } else if plan.spec.local.contains(worker) {
             let job = &plan.spec.job;
-            match unless_signalled(acquirer.collect(&offer, job.contained.is_some()), signals).await
+            match unless_signalled(acquirer.collect(&allocation, job.contained.is_some()), signals)
+                .await
             {
                 Err(lost @ RunError::GrantLost(_)) => warn!("{lost}; requesting it again"),
                 grant => return Ok(run_in(client.clone(), job, signals, grant?, || {}).await?),
             }
-        } else if offer.is_hold() && !plan.can_use(worker) {
+        } else if allocation.is_hold() && !plan.can_use(worker) {
             return Err(JobError::Conflict(format!(
                 "{name} is a hold on {worker}, where the program cannot start"
             )));
-        } else if let Some(code) = run_remotely(client, store, plan, offer, signals).await? {
+        } else if let Some(code) = run_remotely(client, store, plan, allocation, signals).await? {
             return Ok(code);
         }
     }
@@ -87,12 +88,12 @@ async fn run_remotely(
     client: &Client,
     store: &Store,
     plan: &mut Plan,
-    offer: v1::Allocation,
+    allocation: v1::Allocation,
     signals: &mut Signals,
 ) -> Result<Option<u8>> {
     let (_guard, mut draft) = store.draft(&plan.spec)?;
-    let worker = client.worker_get(&offer.worker, None).await?.worker.unwrap_or_default();
-    let attached = attach(&mut draft, &worker, offer, signals).await;
+    let worker = client.worker_get(&allocation.worker, None).await?.worker.unwrap_or_default();
+    let attached = attach(&mut draft, &worker, allocation, signals).await;
 
     let worker = &worker.name;
     if draft.withdraw_start()? {

@@ -66,38 +66,38 @@ struct Gang<'a> {
     signals_passed: usize,
 }
 
-/// Runs the job in these offers, one for each rank. Returns `None` if no program has started. The
+/// Runs the job in these grants, one for each rank. Returns `None` if no program has started. The
 /// plan then avoids the workers that are at fault.
 pub(crate) async fn run_gang(
     client: &Client,
     store: &Store,
     plan: &mut Plan,
-    offers: Vec<v1::Allocation>,
+    allocations: Vec<v1::Allocation>,
     signals: &mut Signals,
 ) -> Result<Option<u8>> {
     let (_guard, draft) = store.draft(&plan.spec)?;
-    let probes = offers.iter().map(|offer| probe(client, &draft, &offer.worker));
+    let probes = allocations.iter().map(|allocation| probe(client, &draft, &allocation.worker));
     let probes = tokio::select! {
         probes = join_all(probes) => probes,
         signal = signals.next_termination() => return Err(RunError::Stopped(signal).into()),
     };
 
     let mut senders = Vec::new();
-    for (offer, probed) in offers.iter().zip(probes) {
+    for (allocation, probed) in allocations.iter().zip(probes) {
         match probed? {
             Ok(sender) => senders.push(sender),
-            Err(why) => plan.avoid(&offer.worker, &why.to_string()),
+            Err(why) => plan.avoid(&allocation.worker, &why.to_string()),
         }
     }
-    if senders.len() < offers.len() {
+    if senders.len() < allocations.len() {
         return Ok(None);
     }
 
-    let attempt = draft.attempt(&offers[0].uid);
+    let attempt = draft.attempt(&allocations[0].uid);
     let links = (0..)
         .zip(senders)
-        .zip(offers)
-        .map(|((rank, sender), offer)| Link::open(rank, sender, offer));
+        .zip(allocations)
+        .map(|((rank, sender), allocation)| Link::open(rank, sender, allocation));
     let links = links.try_collect()?;
     let mut gang =
         Gang { client, draft, attempt, links, checks: JoinSet::new(), signals_passed: 0 };
@@ -117,13 +117,13 @@ async fn probe(client: &Client, draft: &Submission, worker: &str) -> Result<io::
 
 impl Link {
     /// Starts the `run` of a rank. Only the first one gets the input of this process.
-    fn open(rank: u32, sender: Sender, offer: v1::Allocation) -> io::Result<Link> {
+    fn open(rank: u32, sender: Sender, allocation: v1::Allocation) -> io::Result<Link> {
         let (stdout, stdout_end) = forward(Marked::new(rank, io::stdout()))?;
         let (stderr, stderr_end) = forward(Marked::new(rank, io::stderr()))?;
         let stdin = if rank == 0 { Stdio::inherit() } else { Stdio::null() };
 
-        let worker = offer.worker.clone();
-        let start = Action::Start { index: 0, version: 0, held: offer.into() };
+        let worker = allocation.worker.clone();
+        let start = Action::Start { index: 0, version: 0, held: allocation.into() };
         let (process, _order) = sender.attach_to(start, false, [stdin, stdout, stderr])?;
         Ok(Link {
             worker,

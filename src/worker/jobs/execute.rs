@@ -79,16 +79,16 @@ async fn run_job(
     mut submission: Submission,
     index: u32,
     version: u32,
-    offer: &v1::Allocation,
+    allocation: &v1::Allocation,
     report: fn(RunError) -> u8,
 ) -> Result {
     let is_detached = !submission.spec.is_attached;
-    let rank = RankRunner::of(&submission, index, offer);
+    let rank = RankRunner::of(&submission, index, allocation);
     let number = rank.as_ref().map_or(0, |rank| rank.number);
     let log = is_detached.then(|| submission.open_log(index, number)).transpose()?;
 
     let machine = Arc::new(ThisMachine);
-    let grant = match submission.collect(&client, machine, index, offer).await {
+    let grant = match submission.collect(&client, machine, index, allocation).await {
         // The job waits again, and the machine is not at fault.
         Err(RunError::GrantLost(_)) if is_detached => return Ok(accept(None)?),
         collected => collected?,

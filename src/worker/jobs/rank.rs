@@ -52,14 +52,18 @@ pub(crate) struct RankRunner {
 
 impl RankRunner {
     /// Returns `None` if the job has no `--nodes`.
-    pub fn of(submission: &Submission, index: u32, offer: &v1::Allocation) -> Option<RankRunner> {
-        let (count, (_, number)) = submission.spec.nodes().zip(rank_of(offer))?;
+    pub fn of(
+        submission: &Submission,
+        index: u32,
+        allocation: &v1::Allocation,
+    ) -> Option<RankRunner> {
+        let (count, (_, number)) = submission.spec.nodes().zip(rank_of(allocation))?;
         Some(RankRunner {
             number,
             count,
             index,
-            uid: offer.uid.clone(),
-            attempt: submission.attempt(&offer.uid),
+            uid: allocation.uid.clone(),
+            attempt: submission.attempt(&allocation.uid),
         })
     }
 

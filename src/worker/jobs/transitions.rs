@@ -28,25 +28,25 @@ use crate::submission::Submission;
 pub(crate) const RECORD_DELAY: Duration = Duration::from_secs(10);
 
 impl Submission {
-    /// Collects the offer for a job. A submitted job declines one that was already asked to end,
+    /// Collects the grant for a job. A submitted job declines one that was already asked to end,
     /// and so waits again.
     pub async fn collect(
         &self,
         client: &Client,
         machine: Arc<dyn Machine>,
         index: u32,
-        offer: &v1::Allocation,
+        allocation: &v1::Allocation,
     ) -> std::result::Result<Grant, RunError> {
         let job = self.spec.job_of(index);
         let mut acquirer = Acquirer::new(client, machine, job.grant, Launch::Here);
-        let collected = acquirer.collect(offer, job.contained.is_some()).await;
+        let collected = acquirer.collect(allocation, job.contained.is_some()).await;
         acquirer.abandon().await;
         let grant = collected?;
 
         if !self.spec.is_attached
             && let Some(stop) = grant.allocation().request_to_end()
         {
-            let lost = RunError::GrantLost(format!("{} was {stop}", offer.name));
+            let lost = RunError::GrantLost(format!("{} was {stop}", allocation.name));
             grant.give_back(client).await;
             return Err(lost);
         }

@@ -1,16 +1,18 @@
 //! The state machine that acquires a grant, for `run`, `hold` and submitted jobs (decision 38).
 //!
 //! ```text
-//!      wait_for_offer                          collect
-//! Idle -------------> Waiting -----> Offered --------> Collecting -----> a Grant, in which
+//!      wait_for_grant                          collect
+//! Idle -------------> Waiting -----> Granted --------> Collecting -----> a Grant, in which
 //!  ^                     |              |                  |             the program may start
 //!  +---------------------+--- abandon --+------------------+
 //! ```
 //!
-//! An *offer* is an uncollected grant, or the caller's hold with the requested name. It can pass to
-//! another process, whose acquirer then begins with `collect`. A process can die in any stage: its
-//! request and its offer end with its lease, and the agent sees that the runner of a collected
-//! grant is gone.
+//! In the stage `Granted`, the allocation is not collected yet, and no program may start in it. The
+//! caller's hold with the requested name can take its place. Either one can pass to another
+//! process, whose acquirer then begins with `collect`.
+//!
+//! A process can die in any stage. Its request and its uncollected grant end with its lease, and
+//! the agent sees that the runner of a collected grant is gone.
 //!
 //! A claim that lacks ports, GPUs or a ready worker waits in the queue. The acquirer retries after
 //! these other errors:
@@ -40,11 +42,11 @@ use tonic::Code;
 use tracing::{debug, info, warn};
 
 use super::error::RunError;
+use super::holder::{Grant, find_again, release_allocation, revoke};
 use super::machine::{Machine, check_host, find_remains};
-use super::predecessor::Predecessor;
+use super::remains::Remains;
 use super::reuse;
 use super::spec::{GrantSpec, SUMMARY_TARGET};
-use super::tenure::{Grant, find_again, release_allocation, revoke};
 use super::waiting::report_places;
 
 /// Pause between two attempts.
@@ -68,7 +70,7 @@ enum Stage {
     /// The cluster may have the request.
     Waiting(Box<Waiter>),
     /// Other processes may collect these grants, one for each rank.
-    Offered(Vec<v1::Allocation>),
+    Granted(Vec<v1::Allocation>),
     /// This process may have collected the grant, and has started no program.
     Collecting(Box<v1::Allocation>),
 }
@@ -130,24 +132,24 @@ impl Acquirer {
         self.spec.claim.placement = Some(placement);
     }
 
-    /// Waits for an offer, and collects it for this process.
+    /// Waits for a grant, and collects it for this process.
     pub async fn acquire(&mut self, has_container: bool) -> Result<Grant, RunError> {
         loop {
-            let offer = self.wait_for_offer().await?;
-            match self.collect(&offer, has_container).await {
+            let allocation = self.wait_for_grant().await?;
+            match self.collect(&allocation, has_container).await {
                 Err(lost @ RunError::GrantLost(_)) => warn!("{lost}; requesting it again"),
                 collected => return collected,
             }
         }
     }
 
-    /// Requests the claim until there is an offer, within the limits of [`GrantSpec::wait`]. Gives
-    /// up an earlier offer.
-    pub async fn wait_for_offer(&mut self) -> Result<v1::Allocation, RunError> {
+    /// Requests the claim until there is a grant, within the limits of [`GrantSpec::wait`]. Gives
+    /// up an earlier grant.
+    pub async fn wait_for_grant(&mut self) -> Result<v1::Allocation, RunError> {
         self.abandon().await;
         loop {
             let refused = match self.request().await {
-                Ok(offer) => return Ok(offer),
+                Ok(allocation) => return Ok(allocation),
                 Err(refused) => refused,
             };
 
@@ -166,8 +168,8 @@ impl Acquirer {
         }
     }
 
-    /// Looks up the offer that another process has requested under the name of the claim.
-    pub(super) async fn find_offer(&mut self) -> Result<v1::Allocation, RunError> {
+    /// Looks up the grant that another process has requested under the name of the claim.
+    pub(super) async fn find_grant(&mut self) -> Result<v1::Allocation, RunError> {
         loop {
             let found = self.client.get(&self.spec.claim.name, None).await;
             match found.map_err(RunError::Call) {
@@ -181,28 +183,28 @@ impl Acquirer {
         }
     }
 
-    /// The offers of all ranks, after [`Acquirer::wait_for_offer`] has returned that of the first
+    /// The grants of all ranks, after [`Acquirer::wait_for_grant`] has returned that of the first
     /// one.
-    pub fn offers(&self) -> &[v1::Allocation] {
-        if let Stage::Offered(offers) = &self.stage { offers } else { &[] }
+    pub fn allocations(&self) -> &[v1::Allocation] {
+        if let Stage::Granted(allocations) = &self.stage { allocations } else { &[] }
     }
 
-    /// Makes this process the only one that may start a program in an offer. After
-    /// [`RunError::GrantLost`], the job needs another offer.
+    /// Makes this process the only one that may start a program in a grant. After
+    /// [`RunError::GrantLost`], the job needs another grant.
     pub async fn collect(
         &mut self,
-        offer: &v1::Allocation,
+        allocation: &v1::Allocation,
         has_container: bool,
     ) -> Result<Grant, RunError> {
-        if !offer.is_hold() {
-            self.stage = Stage::Collecting(offer.clone().into());
+        if !allocation.is_hold() {
+            self.stage = Stage::Collecting(allocation.clone().into());
         }
 
         loop {
-            let error = match self.try_collect(offer, has_container).await {
+            let error = match self.try_collect(allocation, has_container).await {
                 Ok(Some(grant)) => return Ok(grant),
                 Ok(None) => {
-                    RunError::Held(format!("another program may still run in {}", offer.name))
+                    RunError::Held(format!("another program may still run in {}", allocation.name))
                 }
                 Err(error) if is_transient(&error) => error,
                 Err(RunError::Call(error))
@@ -216,8 +218,8 @@ impl Acquirer {
         }
     }
 
-    /// Gives up the request or the offer, and the lease. A hold stays, and so does a grant in which
-    /// a program may run.
+    /// Gives up the request or the uncollected grant, and the lease. A hold stays, and so does a
+    /// grant in which a program may run.
     pub async fn abandon(&mut self) {
         let stage = std::mem::replace(&mut self.stage, Stage::Idle);
         if !matches!(timeout(ABANDON_TIMEOUT, self.withdraw(stage)).await, Ok(Ok(()))) {
@@ -230,15 +232,17 @@ impl Acquirer {
 
     async fn withdraw(&self, stage: Stage) -> Result<(), ClientError> {
         let client = &self.client;
-        let (offers, own_lease) = match stage {
+        let (allocations, own_lease) = match stage {
             Stage::Idle => return Ok(()),
             Stage::Waiting(waiter) => return waiter.cancel().await,
-            Stage::Offered(offers) => (offers, None),
-            Stage::Collecting(offer) => (vec![*offer], self.lease.as_ref().map(Holding::id)),
+            Stage::Granted(allocations) => (allocations, None),
+            Stage::Collecting(allocation) => {
+                (vec![*allocation], self.lease.as_ref().map(Holding::id))
+            }
         };
 
-        for offer in &offers {
-            match find_again(client, offer).await {
+        for allocation in &allocations {
+            match find_again(client, allocation).await {
                 Ok(Some(found)) if Some(found.lease) == own_lease => {
                     release_allocation(client, &found, None).await?;
                 }
@@ -285,9 +289,9 @@ impl Acquirer {
             Some(Duration::ZERO) => self.client.submit(request).await?.allocations,
             _ => self.wait_in_queue(v1::AllocateRequest { wait_lease, ..request }).await?,
         };
-        let offer = granted.first().cloned().unwrap_or_default();
-        self.stage = if offer.is_hold() { Stage::Idle } else { Stage::Offered(granted) };
-        Ok(offer)
+        let allocation = granted.first().cloned().unwrap_or_default();
+        self.stage = if allocation.is_hold() { Stage::Idle } else { Stage::Granted(granted) };
+        Ok(allocation)
     }
 
     async fn wait_in_queue(
@@ -337,16 +341,16 @@ impl Acquirer {
         is_own && fact("cause").is_some_and(|cause| cause == Cause::Unconfirmed.name())
     }
 
-    /// Returns `None` if the offer is a hold in which another program may run.
+    /// Returns `None` if the grant is a hold in which another program may run.
     async fn try_collect(
         &mut self,
-        offer: &v1::Allocation,
+        allocation: &v1::Allocation,
         has_container: bool,
     ) -> Result<Option<Grant>, RunError> {
         let Acquirer { client, keeper, machine, spec, lease, .. } = self;
         let has_agent = match self.has_agent {
             Some(has_agent) => has_agent,
-            None => check_host(client, &**machine, &offer.worker).await?,
+            None => check_host(client, &**machine, &allocation.worker).await?,
         };
         let lease = match lease {
             Some(lease) => lease,
@@ -354,17 +358,18 @@ impl Acquirer {
         };
 
         let requested_at = keeper.now();
-        let held = if offer.is_hold() {
-            let ended = || RunError::GrantLost(format!("the hold {} has ended", offer.name));
-            let found =
-                reuse::find_hold(client, &spec.claim).await?.filter(|hold| hold.uid == offer.uid);
+        let held = if allocation.is_hold() {
+            let ended = || RunError::GrantLost(format!("the hold {} has ended", allocation.name));
+            let found = reuse::find_hold(client, &spec.claim)
+                .await?
+                .filter(|hold| hold.uid == allocation.uid);
             let Some(held) = reuse::enter(client, machine, found.ok_or_else(ended)?).await? else {
                 return Ok(None);
             };
             held
         } else {
             client
-                .collect(offer, lease.id(), v1::Runner { has_container, ..machine.runner()? })
+                .collect(allocation, lease.id(), v1::Runner { has_container, ..machine.runner()? })
                 .await?
         };
 
@@ -448,7 +453,7 @@ impl Acquirer {
             };
             if !held.is_hold()
                 && (held.phase() == v1::Phase::Lingering
-                    || find_remains(held, &self.machine).await == Predecessor::Nothing)
+                    || find_remains(held, &self.machine).await == Remains::Nothing)
             {
                 return true;
             }
@@ -489,26 +494,26 @@ impl Acquirer {
         }
 
         match find_remains(held.clone(), &self.machine).await {
-            Predecessor::Nothing | Predecessor::Own => self.release_predecessor(&held).await,
-            Predecessor::Supervisor(pid) => AfterRefusal::GiveUp(RunError::Held(format!(
+            Remains::Nothing | Remains::Own => self.release_orphaned(&held).await,
+            Remains::Supervisor(pid) => AfterRefusal::GiveUp(RunError::Held(format!(
                 "{name} is held by another `portwarden run` on this host that is still running \
                  (process {pid})"
             ))),
-            Predecessor::Remains(what) => AfterRefusal::Wait(RunError::Held(format!(
+            Remains::Orphan(what) => AfterRefusal::Wait(RunError::Held(format!(
                 "{name} is held by an earlier `portwarden run` that was killed and has left this \
                  behind: {what}"
             ))),
             // A BOUND allocation without a lease never expires, so waiting for it is useless.
-            Predecessor::Unknown if held.phase() == v1::Phase::Bound && held.lease == 0 => {
+            Remains::Unknown if held.phase() == v1::Phase::Bound && held.lease == 0 => {
                 AfterRefusal::GiveUp(refused)
             }
-            Predecessor::Unknown => AfterRefusal::Wait(refused),
+            Remains::Unknown => AfterRefusal::Wait(refused),
         }
     }
 
     /// Ends the allocation or the request of an earlier `run` whose processes have all ended.
-    async fn release_predecessor(&self, held: &v1::Allocation) -> AfterRefusal {
-        // The earlier `run` may have passed its offer on. Unlike a release, a cancellation
+    async fn release_orphaned(&self, held: &v1::Allocation) -> AfterRefusal {
+        // The earlier `run` may have passed its grant on. Unlike a release, a cancellation
         // respects that.
         let released = if held.uncollected {
             self.client.cancel(&[held.into()]).await.map(drop)

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::warn;
 
-use super::tenure::find_again;
+use super::holder::find_again;
 
 /// The parts of the grace after which the program receives SIGTERM and SIGKILL at the latest, in
 /// percent.

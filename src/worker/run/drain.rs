@@ -17,8 +17,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use super::holder::find_again;
 use super::spec::SUMMARY_TARGET;
-use super::tenure::find_again;
 use crate::signals::Received;
 
 /// Longest wait for the cluster, if the delay is shorter.

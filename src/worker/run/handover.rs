@@ -9,9 +9,9 @@ use portwarden_proto::v1::port_request::Ports;
 
 use super::acquire::Acquirer;
 use super::error::RunError;
+use super::holder::Grant;
 use super::program;
 use super::spec::JobSpec;
-use super::tenure::Grant;
 
 /// Collects the grant with the name of the job and this token. The job gets a claim that describes
 /// the grant.
@@ -27,28 +27,28 @@ pub async fn collect(
         error => error,
     };
 
-    let offer = acquirer.find_offer().await.map_err(without_retry)?;
-    job.grant.claim = claim_of(&offer);
-    check(&offer, job, token).map_err(unusable)?;
+    let allocation = acquirer.find_grant().await.map_err(without_retry)?;
+    job.grant.claim = claim_of(&allocation);
+    check(&allocation, job, token).map_err(unusable)?;
 
-    acquirer.collect(&offer, job.contained.is_some()).await.map_err(without_retry)
+    acquirer.collect(&allocation, job.contained.is_some()).await.map_err(without_retry)
 }
 
-/// Checks that the offer is the grant that the scheduler has meant, and that the job fits it.
-fn check(offer: &v1::Allocation, job: &JobSpec, token: u64) -> Result<(), String> {
+/// Checks that the allocation is the one that the scheduler has meant, and that the job fits it.
+fn check(allocation: &v1::Allocation, job: &JobSpec, token: u64) -> Result<(), String> {
     // The cluster hides the token from a caller that cannot change the allocation.
-    if offer.token == 0 {
+    if allocation.token == 0 {
         let why = "these credentials cannot change it; pass a --token-file with the role \
                    scheduler, whose scope has this name and this worker";
         return Err(why.into());
     }
-    if offer.token != token {
+    if allocation.token != token {
         return Err(format!("token {token} is not that of the current allocation with this name"));
     }
-    if !offer.is_handover() {
+    if !allocation.is_handover() {
         return Err("its claim is not for a handover; see `portwarden allocate --handover`".into());
     }
-    if job.ready_path.is_some() && offer.ports.is_empty() {
+    if job.ready_path.is_some() && allocation.ports.is_empty() {
         return Err("it has no port for --ready; request one in its claim".into());
     }
     program::check(&job.command, &job.grant.claim)

@@ -9,7 +9,7 @@
 //! 3. Wait until the program listens on its ports ([`readiness`]) and can serve ([`health`]), then
 //!    confirm the allocation. The confirmation contains a handle of the program, which the worker's
 //!    agent watches.
-//! 4. Keep the lease alive ([`tenure`]) and forward signals ([`crate::child`]) until the program
+//! 4. Keep the lease alive ([`holder`]) and forward signals ([`crate::child`]) until the program
 //!    has ended.
 //! 5. Release the allocation and return the program's exit code.
 //!
@@ -30,7 +30,7 @@
 //! - A scheduler has requested the allocation, and names it with `--grant`: see [`handover`].
 //! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
 //! - The program is one rank of a job on several machines: see [`gang`].
-//! - The lease is lost: see [`tenure`].
+//! - The lease is lost: see [`holder`].
 //! - `run` itself is killed: the kernel kills the program. Processes that the program has started
 //!   may survive. The agent finds them by their environment, and the allocation stays. An agent
 //!   with `--enforce` kills them.
@@ -51,20 +51,20 @@ mod gpu_names;
 mod gpu_warnings;
 mod handover;
 mod health;
+mod holder;
 mod machine;
 mod memory;
 mod monitor;
 mod notice;
 mod ports;
-mod predecessor;
 mod program;
 mod ranks;
 mod readiness;
+mod remains;
 mod reuse;
 pub mod signals;
 mod spec;
 mod supervisor;
-mod tenure;
 #[cfg(test)]
 mod testing;
 mod waiting;
@@ -85,18 +85,18 @@ pub use self::acquire::{Acquirer, Launch};
 pub use self::container::ContainerSource;
 pub use self::error::RunError;
 pub use self::gang::{Halt, Membership};
+pub use self::holder::Grant;
+use self::holder::Holder;
 pub use self::machine::{Machine, ThisMachine, check_host, host};
-pub use self::predecessor::Predecessor;
 pub use self::program::{
     check as check_command, check_executable, inherited_port_variables, names_cidfile, summary,
     tunnel_advice,
 };
 pub use self::ranks::{MASTER_PORT, rank_name, rank_of, split_rank};
+pub use self::remains::Remains;
 use self::signals::{Received, Sender, Signals, raise_with_default_action};
 pub use self::spec::{GrantSpec, JobSpec, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 use self::supervisor::Supervisor;
-pub use self::tenure::Grant;
-use self::tenure::Tenure;
 pub use self::waiting::report_places;
 
 /// Longest wait of `hold` for an enforcing agent.
@@ -166,9 +166,9 @@ pub async fn hold(client: &Client, mut spec: GrantSpec) -> Result<v1::Allocation
     }
     let mut signals = Signals::listen()?;
     let mut acquirer = Acquirer::new(client, Arc::new(ThisMachine), spec, Launch::Never);
-    let offer = unless_signalled(acquirer.wait_for_offer(), &mut signals).await;
+    let allocation = unless_signalled(acquirer.wait_for_grant(), &mut signals).await;
     acquirer.abandon().await;
-    match offer? {
+    match allocation? {
         // A grant needs a confirmation, so that the grant of a dead client expires.
         held if held.phase() == v1::Phase::Reserved => {
             Ok(client.confirm(&held).await?.allocation.unwrap_or_default())
@@ -238,12 +238,12 @@ pub async fn run_in(
     let has_memory = held.memory_bytes > 0 && job.contained.is_none();
     let memory = memory::watch(held.memory_bytes);
 
-    let mut tenure = Tenure::new(client, grant, on_lease_lost);
-    let mut supervisor = Supervisor::new(host(), job, signals, &tenure);
-    let warning = tenure.deadlines.clone().warn_before_end(tenure.held.name.clone());
+    let mut holder = Holder::new(client, grant, on_lease_lost);
+    let mut supervisor = Supervisor::new(host(), job, signals, &holder);
+    let warning = holder.deadlines.clone().warn_before_end(holder.held.name.clone());
     let ended = tokio::select! {
         never = warning => match never {},
-        ended = supervisor.supervise(&mut tenure) => ended,
+        ended = supervisor.supervise(&mut holder) => ended,
         never = gpu_warnings, if has_watched_gpus => match never {},
         never = memory, if has_memory => match never {},
     };
@@ -262,20 +262,20 @@ pub async fn run_in(
     // After a signal, a user or a shutdown waits for this process. Without its lease, the
     // allocation ends anyway.
     if signals.last_termination().is_none() && !matches!(ended, Err(RunError::LeaseEnds)) {
-        tenure.client = tenure.client.with_timeout(RELEASE_TIMEOUT);
+        holder.client = holder.client.with_timeout(RELEASE_TIMEOUT);
     }
-    if tenure.held.is_hold() && !is_stopped {
-        if let Some(Err(error)) = deliver(tenure.leave(), signals).await {
+    if holder.held.is_hold() && !is_stopped {
+        if let Some(Err(error)) = deliver(holder.leave(), signals).await {
             warn!("the hold counts as in use until the lease expires: {error}");
         }
         return ended;
     }
 
     // A rank that another one has stopped has no stop mark, so 0 would be a success in the history.
-    let is_halted = tenure.gang.is_some() && matches!(ended, Err(RunError::Requested(_)));
+    let is_halted = holder.gang.is_some() && matches!(ended, Err(RunError::Requested(_)));
     let terminated = 128 + Signal::TERM.as_raw() as u8;
     let exit_code = exit_code.map(|code| if is_halted && code == 0 { terminated } else { code });
-    let last_reason = deliver(tenure.release(exit_code), signals).await.flatten();
+    let last_reason = deliver(holder.release(exit_code), signals).await.flatten();
     match (ended, last_reason) {
         // Another mark, such as that of `portwarden stop`, has replaced the preemption while the
         // program was ending.

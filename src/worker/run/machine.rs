@@ -12,7 +12,7 @@ use portwarden_util::spawn_blocking;
 use tracing::debug;
 
 use super::error::RunError;
-use super::predecessor::{self, Predecessor};
+use super::remains::{self, Remains};
 
 pub trait Machine: Send + Sync + 'static {
     fn identity(&self) -> io::Result<v1::Identity>;
@@ -21,7 +21,7 @@ pub trait Machine: Send + Sync + 'static {
     /// The clock by which leases expire.
     fn clock(&self) -> Clock;
     /// Looks for processes of an allocation's holder. It can block.
-    fn remains_of(&self, held: &v1::Allocation) -> io::Result<Predecessor>;
+    fn remains_of(&self, held: &v1::Allocation) -> io::Result<Remains>;
 }
 
 pub struct ThisMachine;
@@ -39,8 +39,8 @@ impl Machine for ThisMachine {
         boot_clock()
     }
 
-    fn remains_of(&self, held: &v1::Allocation) -> io::Result<Predecessor> {
-        predecessor::remains_of(held, &*host())
+    fn remains_of(&self, held: &v1::Allocation) -> io::Result<Remains> {
+        remains::remains_of(held, &*host())
     }
 }
 
@@ -50,12 +50,12 @@ pub fn host() -> Arc<dyn Host> {
 }
 
 /// Calls [`Machine::remains_of`] on another thread.
-pub async fn find_remains(held: v1::Allocation, machine: &Arc<dyn Machine>) -> Predecessor {
+pub async fn find_remains(held: v1::Allocation, machine: &Arc<dyn Machine>) -> Remains {
     let machine = machine.clone();
     let looked = spawn_blocking(move || machine.remains_of(&held)).await;
     looked.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
         debug!(%error, "cannot determine whether the holder has ended");
-        Predecessor::Unknown
+        Remains::Unknown
     })
 }
 

@@ -34,7 +34,7 @@ use tracing::{debug, warn};
 
 use super::deadlines::Deadlines;
 use super::error::RunError;
-use super::tenure::{is_same_allocation, is_same_or_adopted};
+use super::holder::{is_same_allocation, is_same_or_adopted};
 
 /// Delay after a failed watch, lookup or adoption.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -206,7 +206,7 @@ impl Monitor {
         Ok(())
     }
 
-    /// Requests an adoption on the terms of the allocation, with the rest of its time limit.
+    /// Requests an adoption with the settings of the allocation, and the rest of its time limit.
     async fn submit(&self, claim: v1::Claim) -> Result<v1::AllocateResponse, ClientError> {
         let (claims, preemptible) = (vec![claim], self.held.preemptible);
         let time_ms =

@@ -24,8 +24,8 @@ use tracing::warn;
 
 use super::error::RunError;
 use super::machine::{Machine, find_remains};
-use super::predecessor::Predecessor;
 use super::program::summary;
+use super::remains::Remains;
 use super::spec::GrantSpec;
 
 /// Returns the caller's hold with the name of a claim, unless it was asked to end. It is an error
@@ -135,7 +135,7 @@ pub async fn enter(
     // The handle is this process if the outcome of an earlier attempt was unknown.
     let is_vacant = held.liveness.is_none()
         || held.liveness == own
-        || find_remains(held.clone(), machine).await == Predecessor::Nothing;
+        || find_remains(held.clone(), machine).await == Remains::Nothing;
     // A hold is `RESERVED` while a `run` starts its program on a replaced port.
     if held.lease != 0 || held.phase() == v1::Phase::Reserved || !is_vacant {
         return Ok(None);

@@ -18,7 +18,7 @@ pub const SUMMARY_TARGET: &str = "portwarden_run::summary";
 /// How long `run` retries after transient errors if the job has no time limit.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The ports and GPUs to request, and the terms of the request.
+/// The ports and GPUs to request, and the settings of the request in the queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct GrantSpec {
     /// Each request adds its uid, its lease and its holder.
@@ -94,7 +94,7 @@ pub struct JobSpec {
     pub all_gpus_visible: bool,
 }
 
-/// Whether the program continues when its lease is lost, see [`super::tenure`].
+/// Whether the program continues when its lease is lost, see [`super::holder`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnLeaseLost {
     Keep,

@@ -28,11 +28,11 @@ use super::deadlines::{KILL_PERCENT, STOP_TIMEOUT, TERM_PERCENT, torchrun_timeou
 use super::drain::Drain;
 use super::gpu_names::{self, Indexes};
 use super::health::wait_until_healthy;
+use super::holder::{Holder, find_again};
 use super::monitor::{own_process, stop_reason};
 use super::notice::{Notice, STOP_FILE_VARIABLE};
 use super::ports::{self, Conflict, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
-use super::tenure::{Tenure, find_again};
 use super::{JobSpec, RunError, SUMMARY_TARGET, program};
 use crate::child::{ChildEvent, Program};
 use crate::signals::{Received, Signals};
@@ -82,7 +82,7 @@ impl<'a> Supervisor<'a> {
         host: Arc<dyn Host>,
         job: &'a JobSpec,
         signals: &'a mut Signals,
-        tenure: &Tenure,
+        holder: &Holder,
     ) -> Self {
         let notice = Notice::prepare().inspect_err(|error| {
             warn!(
@@ -94,7 +94,7 @@ impl<'a> Supervisor<'a> {
             host,
             job,
             signals,
-            drain: Drain::new(tenure.client.clone(), tenure.held.clone()),
+            drain: Drain::new(holder.client.clone(), holder.held.clone()),
             notice: notice.ok(),
             variables: Vec::new(),
             replaced: Vec::new(),
@@ -106,16 +106,16 @@ impl<'a> Supervisor<'a> {
 
     /// Runs the program and returns its exit code. Afterwards none of its processes is left, or
     /// `processes_left` is set.
-    pub async fn supervise(&mut self, tenure: &mut Tenure) -> Result<u8, RunError> {
-        let (client, held) = (tenure.client.clone(), tenure.held.clone());
+    pub async fn supervise(&mut self, holder: &mut Holder) -> Result<u8, RunError> {
+        let (client, held) = (holder.client.clone(), holder.held.clone());
         self.variables.extend(torchrun_timeout(&client, &held, self.job.stop_grace).await);
 
         let ports_in_use = |with_closing| ports::list_in_use(&client, &held, with_closing);
         // The ports of a gang were settled before its start.
-        let retries = if tenure.gang.is_some() { 0 } else { self.job.retries };
+        let retries = if holder.gang.is_some() { 0 } else { self.job.retries };
         let ended = client.start_avoiding(held.clone(), retries, ports_in_use, async |held| {
-            tenure.held = held.clone();
-            let conflict = match self.attempt(tenure).await? {
+            holder.held = held.clone();
+            let conflict = match self.attempt(holder).await? {
                 Ok(code) => return Ok(StartAttempt::Started(code)),
                 Err(conflict) => conflict,
             };
@@ -124,7 +124,7 @@ impl<'a> Supervisor<'a> {
             // A tolerable port may stay, and so does the cluster's deadline for the confirmation
             // then.
             if !conflict.is_tolerable {
-                tenure.restart_confirm_time();
+                holder.restart_confirm_time();
             }
             Ok::<_, RunError>(conflict.into_attempt())
         });
@@ -133,11 +133,11 @@ impl<'a> Supervisor<'a> {
 
     /// Runs the program on the current ports. Returns its exit code, or a port that must be
     /// replaced.
-    async fn attempt(&mut self, tenure: &mut Tenure) -> Result<Result<u8, Conflict>, RunError> {
-        let (client, held) = (tenure.client.clone(), tenure.held.clone());
-        let lost = tenure.wait_until_lost();
+    async fn attempt(&mut self, holder: &mut Holder) -> Result<Result<u8, Conflict>, RunError> {
+        let (client, held) = (holder.client.clone(), holder.held.clone());
+        let lost = holder.wait_until_lost();
         let has_container = self.job.contained.is_some();
-        let is_settled = tenure.gang.is_some();
+        let is_settled = holder.gang.is_some();
         let prepare = async {
             let (mut probed, enforced) =
                 ports::prepare_start(&client, self.job, &held, &self.replaced).await?;
@@ -151,7 +151,7 @@ impl<'a> Supervisor<'a> {
             biased;
             prepared = prepare => prepared?,
             signal = self.signals.next_termination() => return Err(RunError::Stopped(signal)),
-            () = tenure.wait_until_ending() => return Err(RunError::LeaseEnds),
+            () = holder.wait_until_ending() => return Err(RunError::LeaseEnds),
             lost = lost => return Err(lost),
         };
         if let Some(conflict) = probed.in_use {
@@ -159,22 +159,22 @@ impl<'a> Supervisor<'a> {
         }
 
         let mut child = if is_enforced {
-            self.start_as_job(tenure, indexes).await?
+            self.start_as_job(holder, indexes).await?
         } else {
-            self.start(tenure, indexes, None)?
+            self.start(holder, indexes, None)?
         };
         let mut readiness =
-            ReadinessCheck::new(self.host.clone(), self.job.ready, &tenure.awaited());
-        let started = self.wait_until_ready(&mut child, &mut readiness, tenure).await;
+            ReadinessCheck::new(self.host.clone(), self.job.ready, &holder.awaited());
+        let started = self.wait_until_ready(&mut child, &mut readiness, holder).await;
         let was_ready = matches!(started, Ok(None));
-        tenure.loopback_ports.clone_from(&readiness.loopback_ports);
+        holder.loopback_ports.clone_from(&readiness.loopback_ports);
         let outcome = match started {
             Ok(Some(outcome)) => Ok(outcome),
-            Ok(None) => self.keep_running(&mut child, tenure).await.map(Outcome::Exited),
+            Ok(None) => self.keep_running(&mut child, holder).await.map(Outcome::Exited),
             Err(error) => Err(error),
         };
 
-        let outcome = self.finish(&mut child, tenure, outcome, was_ready).await;
+        let outcome = self.finish(&mut child, holder, outcome, was_ready).await;
 
         let may_restart = !self.processes_left && self.signals.last_termination().is_none();
         let conflict = match outcome? {
@@ -201,37 +201,37 @@ impl<'a> Supervisor<'a> {
     async fn finish(
         &mut self,
         child: &mut Running,
-        tenure: &mut Tenure,
+        holder: &mut Holder,
         outcome: Result<Outcome, RunError>,
         was_ready: bool,
     ) -> Result<Outcome, RunError> {
-        let mut outcome = settle_race_with_stop(child, tenure, outcome).await;
+        let mut outcome = settle_race_with_stop(child, holder, outcome).await;
         if let Some(status) = child.process.unexpected_death() {
             warn!("the program was killed: {status}");
         }
-        if let Some(gang) = &tenure.gang
+        if let Some(gang) = &holder.gang
             && !matches!(outcome, Ok(Outcome::Exited(0)))
         {
             // The programs of the other ranks may end once this one has its notice or has ended,
             // and must not decide the result of the job.
-            gang.report_failure(tenure.deadlines.grace()).await;
+            gang.report_failure(holder.deadlines.grace()).await;
         }
 
         if outcome.as_ref().is_err_and(RunError::is_stop) {
             self.give_notice();
-            self.wait_for_stop_delay(child, tenure).await;
+            self.wait_for_stop_delay(child, holder).await;
         }
 
         let has_ended_by_itself = child.has_ended();
-        let needed_kill = self.end_all(child, tenure, was_ready).await;
+        let needed_kill = self.end_all(child, holder, was_ready).await;
         self.exit_code = child.process.exit_code();
         if self.processes_left {
-            tenure.retire().await;
+            holder.retire().await;
 
             // The remaining processes run as another user, as below `sudo`, or wait for a device.
             // The oldest becomes the handle, so the allocation stays after `run` has exited.
             let oldest = child.process.oldest_process();
-            replace_handle(child, tenure, oldest, HANDLE_TIMEOUT).await;
+            replace_handle(child, holder, oldest, HANDLE_TIMEOUT).await;
         }
 
         if let (Err(reason), Some(code)) = (&mut outcome, self.exit_code) {
@@ -254,23 +254,23 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Forwards signals until the program has ended or is suspended, or SIGTERM is due.
-    async fn wait_for_stop_delay(&mut self, child: &mut Running, tenure: &mut Tenure) {
+    async fn wait_for_stop_delay(&mut self, child: &mut Running, holder: &mut Holder) {
         let mut delay = self.job.stop_delay;
         if delay.is_zero() || child.has_ended() {
             return;
         }
 
-        if let Some(grace) = tenure.deadlines.grace() {
+        if let Some(grace) = holder.deadlines.grace() {
             delay = delay.min(grace * TERM_PERCENT / 100);
         }
         info!(target: SUMMARY_TARGET, "the program has the notice to stop; SIGTERM follows in \
                                        {delay:?}");
 
         // A grace can also begin during the delay.
-        let half_of_grace = tenure.wait_for_grace(TERM_PERCENT);
+        let half_of_grace = holder.wait_for_grace(TERM_PERCENT);
         tokio::select! {
             _ = self.next_event(child) => {}
-            () = tenure.wait_until_ending() => {}
+            () = holder.wait_until_ending() => {}
             () = half_of_grace => {}
             () = sleep(delay) => {}
         }
@@ -279,27 +279,27 @@ impl<'a> Supervisor<'a> {
     /// Starts the program in a cgroup that the enforcing agent creates for it.
     async fn start_as_job(
         &mut self,
-        tenure: &Tenure,
+        holder: &Holder,
         indexes: Indexes,
     ) -> Result<Running, RunError> {
         // The agent applies the grace instead if the stop has one.
         let stop_within = self.job.stop_delay + self.job.stop_grace.unwrap_or(STOP_TIMEOUT);
         let settings = JobSettings { stop_within, has_container: self.job.contained.is_some() };
-        let entry = Arc::new(Call::new(&tenure.held, Action::Enter(settings))?);
-        match (self.start(tenure, indexes, Some(entry.clone())), entry.response()) {
+        let entry = Arc::new(Call::new(&holder.held, Action::Enter(settings))?);
+        match (self.start(holder, indexes, Some(entry.clone())), entry.response()) {
             // The agent may have received a stop mark before this process has.
             (Err(RunError::NotStarted { .. }), Err(refusal)) => {
-                let found = find_again(&tenure.client, &tenure.held).await.ok().flatten();
-                let stopped = found.and_then(|found| stop_reason(&tenure.held, &found));
+                let found = find_again(&holder.client, &holder.held).await.ok().flatten();
+                let stopped = found.and_then(|found| stop_reason(&holder.held, &found));
                 Err(stopped.unwrap_or(RunError::Host(refusal)))
             }
-            (started, _) => started.map(|child| child.sharing(&tenure.held)),
+            (started, _) => started.map(|child| child.sharing(&holder.held)),
         }
     }
 
     fn start(
         &mut self,
-        tenure: &Tenure,
+        holder: &Holder,
         indexes: Indexes,
         entry: Option<Arc<Call>>,
     ) -> Result<Running, RunError> {
@@ -312,11 +312,11 @@ impl<'a> Supervisor<'a> {
             );
         }
         // A grant from the queue can have a stop mark before it arrives.
-        if let Some(reason) = stop_reason(&tenure.held, &tenure.held) {
+        if let Some(reason) = stop_reason(&holder.held, &holder.held) {
             return Err(reason);
         }
         // The requests to the cluster may have taken so long that the lease is about to expire.
-        if tenure.is_ending() {
+        if holder.is_ending() {
             return Err(RunError::LeaseEnds);
         }
 
@@ -324,19 +324,19 @@ impl<'a> Supervisor<'a> {
             warn!("starting the program again, because {reason}");
         }
         let JobSpec { command, contained, all_gpus_visible, .. } = self.job;
-        info!(target: SUMMARY_TARGET, "{}", program::summary(&tenure.held));
+        info!(target: SUMMARY_TARGET, "{}", program::summary(&holder.held));
         if std::env::var_os("SSH_CONNECTION").is_some()
-            && let Some(advice) = program::tunnel_advice(&tenure.held)
+            && let Some(advice) = program::tunnel_advice(&holder.held)
         {
             info!(target: SUMMARY_TARGET, "{advice}");
         }
         info!(program = program::display(command), "starting the program");
 
         let make = |cidfile: Option<&Path>| {
-            let mut program = match &tenure.gang {
-                Some(gang) => gang.program(self.job, &tenure.held, cidfile, indexes),
+            let mut program = match &holder.gang {
+                Some(gang) => gang.program(self.job, &holder.held, cidfile, indexes),
                 None => {
-                    program::program(command, &tenure.held, cidfile, *all_gpus_visible, indexes)
+                    program::program(command, &holder.held, cidfile, *all_gpus_visible, indexes)
                 }
             };
             program.env.extend(self.variables.clone());
@@ -358,11 +358,11 @@ impl<'a> Supervisor<'a> {
         &mut self,
         child: &mut Running,
         readiness: &mut ReadinessCheck,
-        tenure: &mut Tenure,
+        holder: &mut Holder,
     ) -> Result<Option<Outcome>, RunError> {
         let mut listens = readiness.is_needless() && !child.is_contained();
-        let check = self.job.ready_path.as_ref().zip(tenure.held.port_numbers().first().copied());
-        let address = tenure.held.address.clone();
+        let check = self.job.ready_path.as_ref().zip(holder.held.port_numbers().first().copied());
+        let address = holder.held.address.clone();
         let mut healthy = pin!(async {
             if let Some((path, port)) = check {
                 wait_until_healthy(&address, port, path).await;
@@ -370,7 +370,7 @@ impl<'a> Supervisor<'a> {
         });
 
         let mut deadline = Instant::now() + self.job.start_timeout;
-        let mut lost = pin!(tenure.wait_until_lost());
+        let mut lost = pin!(holder.wait_until_lost());
         let mut check_failure = RepeatedWarning::default();
         while !listens || check.is_some() {
             tokio::select! {
@@ -379,11 +379,11 @@ impl<'a> Supervisor<'a> {
                     ChildEvent::Ended(code) => return Ok(Some(Outcome::Failed(code))),
                     ChildEvent::Suspended => {
                         let since = Instant::now();
-                        self.suspend(child, tenure).await?;
+                        self.suspend(child, holder).await?;
                         deadline += since.elapsed();
                     }
                 },
-                () = tenure.wait_until_ending() => return Err(announce(RunError::LeaseEnds)),
+                () = holder.wait_until_ending() => return Err(announce(RunError::LeaseEnds)),
                 lost = &mut lost => return Err(announce(lost)),
                 () = &mut healthy, if listens => break,
                 () = sleep(readiness.pause), if !listens => match readiness.run(child).await {
@@ -399,7 +399,7 @@ impl<'a> Supervisor<'a> {
                         check_failure.warn(&why);
                     }
                 },
-                () = sleep_until(deadline) => return Err(self.timed_out(&tenure.held, listens)),
+                () = sleep_until(deadline) => return Err(self.timed_out(&holder.held, listens)),
             }
         }
         Ok(None)
@@ -423,28 +423,28 @@ impl<'a> Supervisor<'a> {
     async fn keep_running(
         &mut self,
         child: &mut Running,
-        tenure: &mut Tenure,
+        holder: &mut Holder,
     ) -> Result<u8, RunError> {
         self.drain.delay = self.job.stop_delay;
         let liveness = child.liveness();
         let liveness = liveness
             .inspect_err(|why| warn!("{why}; the agent can only watch the ports of the program"))
             .ok();
-        tenure.held.liveness.clone_from(&liveness);
+        holder.held.liveness.clone_from(&liveness);
 
         let lost = loop {
-            let lost = tenure.wait_until_lost();
+            let lost = holder.wait_until_lost();
             let event = tokio::select! {
                 // The end of the program is checked first. Otherwise a program that has finished
                 // could count as preempted, and be requeued.
                 biased;
                 event = self.next_event(child) => event,
-                lost = confirm_and_keep(tenure, liveness.clone()) => break lost,
+                lost = confirm_and_keep(holder, liveness.clone()) => break lost,
                 lost = lost => break lost,
             };
             match event {
                 ChildEvent::Ended(code) => return Ok(code),
-                ChildEvent::Suspended => self.suspend(child, tenure).await?,
+                ChildEvent::Suspended => self.suspend(child, holder).await?,
             }
         };
         Err(announce(lost))
@@ -488,9 +488,9 @@ impl<'a> Supervisor<'a> {
 
     /// Stops this process with its suspended program, and returns after `fg` or `bg`. The lease is
     /// not renewed meanwhile.
-    async fn suspend(&mut self, child: &mut Running, tenure: &mut Tenure) -> Result<(), RunError> {
+    async fn suspend(&mut self, child: &mut Running, holder: &mut Holder) -> Result<(), RunError> {
         let Some(signal) = child.process.suspended_by() else { return Ok(()) };
-        if !tenure.stops_without_lease() {
+        if !holder.stops_without_lease() {
             child.process.stop_supervisor(signal);
             self.resume(child);
             return Ok(());
@@ -499,12 +499,12 @@ impl<'a> Supervisor<'a> {
         warn!(
             "a suspended job does not renew its lease; unless it continues within {} s, it loses \
              its allocation and is killed",
-            tenure.lease_remaining().as_secs()
+            holder.lease_remaining().as_secs()
         );
         let _frozen = child.process.freeze()?;
         child.process.stop_supervisor(signal);
 
-        let checked = tenure.check_after_suspension().await;
+        let checked = holder.check_after_suspension().await;
         match checked {
             // Another program may already have the ports and GPUs.
             Err(RunError::LeaseEnds) => child.kill(),
@@ -527,12 +527,12 @@ impl<'a> Supervisor<'a> {
     /// Ends all remaining processes of the program with SIGTERM. SIGKILL follows after the stop
     /// timeout, or when the grace of a stop by the cluster ends. Returns whether the program itself
     /// needed SIGKILL.
-    async fn end_all(&mut self, child: &mut Running, tenure: &mut Tenure, was_ready: bool) -> bool {
-        let end_of_grace = tenure.wait_for_grace(KILL_PERCENT);
+    async fn end_all(&mut self, child: &mut Running, holder: &mut Holder, was_ready: bool) -> bool {
+        let end_of_grace = holder.wait_for_grace(KILL_PERCENT);
         let have_ended = tokio::select! {
             // The program gets its SIGTERM even if the grace is already over.
             biased;
-            have_ended = self.terminate_all(child, tenure, was_ready) => have_ended,
+            have_ended = self.terminate_all(child, holder, was_ready) => have_ended,
             () = end_of_grace => false,
         };
         if have_ended {
@@ -563,30 +563,30 @@ impl<'a> Supervisor<'a> {
     async fn terminate_all(
         &mut self,
         child: &mut Running,
-        tenure: &mut Tenure,
+        holder: &mut Holder,
         was_ready: bool,
     ) -> bool {
         let had_ended = child.has_ended();
-        if had_ended && self.wait_until_all_ended(child, tenure, ORPHAN_DELAY).await {
+        if had_ended && self.wait_until_all_ended(child, holder, ORPHAN_DELAY).await {
             return true;
         }
 
-        let stop_timeout = self.job.stop_grace.unwrap_or(tenure.deadlines.default_stop_timeout());
+        let stop_timeout = self.job.stop_grace.unwrap_or(holder.deadlines.default_stop_timeout());
         if child.terminate(stop_timeout) && had_ended {
             warn!("the program has ended; stopping its orphaned child processes");
         }
 
         let kill_at = Instant::now() + stop_timeout;
         let grace = || kill_at.saturating_duration_since(Instant::now());
-        if self.wait_until_all_ended(child, tenure, ORPHAN_DELAY.min(grace())).await {
+        if self.wait_until_all_ended(child, holder, ORPHAN_DELAY.min(grace())).await {
             return true;
         }
 
         if was_ready {
-            let at_most = HANDLE_TIMEOUT.min(grace()).min(tenure.time_until_kill());
-            replace_handle(child, tenure, own_process().ok(), at_most).await;
+            let at_most = HANDLE_TIMEOUT.min(grace()).min(holder.time_until_kill());
+            replace_handle(child, holder, own_process().ok(), at_most).await;
         }
-        self.wait_until_all_ended(child, tenure, grace()).await
+        self.wait_until_all_ended(child, holder, grace()).await
     }
 
     /// Forwards signals until all processes have ended. Returns false after `at_most`, or when the
@@ -594,13 +594,13 @@ impl<'a> Supervisor<'a> {
     async fn wait_until_all_ended(
         &mut self,
         child: &mut Running,
-        tenure: &Tenure,
+        holder: &Holder,
         at_most: Duration,
     ) -> bool {
         let began = Instant::now();
         loop {
             // The time is computed again in each round, because a renewal of the lease extends it.
-            let left = at_most.saturating_sub(began.elapsed()).min(tenure.time_until_kill());
+            let left = at_most.saturating_sub(began.elapsed()).min(holder.time_until_kill());
             tokio::select! {
                 biased;
                 () = child.wait_until_all_ended() => return true,
@@ -615,7 +615,7 @@ impl<'a> Supervisor<'a> {
 /// Corrects the outcome of a program that has ended at about the time of a stop.
 async fn settle_race_with_stop(
     child: &mut Running,
-    tenure: &Tenure,
+    holder: &Holder,
     mut outcome: Result<Outcome, RunError>,
 ) -> Result<Outcome, RunError> {
     // A program that has finished before its notice must not be requeued.
@@ -626,10 +626,10 @@ async fn settle_race_with_stop(
     }
 
     // The notice of another rank can reach the program first, through a collective operation.
-    if let (Some(gang), Ok(Outcome::Exited(0))) = (&tenure.gang, &outcome)
+    if let (Some(gang), Ok(Outcome::Exited(0))) = (&holder.gang, &outcome)
         && let Some(halt) = gang.latest_halt().await
     {
-        tenure.deadlines.share_grace(halt.grace);
+        holder.deadlines.share_grace(halt.grace);
         return Err(RunError::Requested(halt.why));
     }
     outcome
@@ -650,7 +650,7 @@ fn announce(reason: RunError) -> RunError {
 /// allocation.
 async fn replace_handle(
     child: &Running,
-    tenure: &mut Tenure,
+    holder: &mut Holder,
     process: Option<v1::Process>,
     at_most: Duration,
 ) {
@@ -658,23 +658,23 @@ async fn replace_handle(
         return;
     }
     if let Some(liveness) = process.and_then(|process| liveness_of(Handle::Process(process)).ok()) {
-        let result = timeout(at_most, tenure.confirm(Some(liveness))).await;
+        let result = timeout(at_most, holder.confirm(Some(liveness))).await;
         info!(?process, ?result, "tried to replace the handle of the allocation");
     }
 }
 
 /// Confirms the allocation, then keeps it until the program must stop.
-async fn confirm_and_keep(tenure: &mut Tenure, liveness: Option<v1::Liveness>) -> RunError {
-    if let Err(lost) = tenure.confirm(liveness.clone()).await {
+async fn confirm_and_keep(holder: &mut Holder, liveness: Option<v1::Liveness>) -> RunError {
+    if let Err(lost) = holder.confirm(liveness.clone()).await {
         return lost;
     }
     info!(
-        name = tenure.held.name,
-        ports = ?tenure.held.port_numbers(),
-        lease = tenure.lease.id(),
+        name = holder.held.name,
+        ports = ?holder.held.port_numbers(),
+        lease = holder.lease.id(),
         "the program listens; its allocation is confirmed"
     );
-    tenure.keep(liveness).await
+    holder.keep(liveness).await
 }
 
 /// Logs that closing connections may have caused a failed start. That is only a guess, so the

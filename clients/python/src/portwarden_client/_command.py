@@ -73,26 +73,26 @@ def claim_flags(claim: Claim) -> list[str]:
 
 def _port_flags(requests: Sequence[Ports]) -> list[str]:
     """The command requests unnamed ports first, then single ones, and then contiguous ones."""
-    ranked = []
+    by_kind = []
     for ports in requests:
         name = f"{ports.name}=" if ports.name else ""
         if ports.band and ports.number is None:
-            ranked.append((2, f"--contiguous={name}{ports.count}"))
+            by_kind.append((2, f"--contiguous={name}{ports.count}"))
         elif not name and ports.number is None:
-            ranked.append((0, f"--ports={ports.count}"))
+            by_kind.append((0, f"--ports={ports.count}"))
         elif ports.count == 1:
-            ranked.append((1, f"--port={name}{ports.number or 'any'}"))
+            by_kind.append((1, f"--port={name}{ports.number or 'any'}"))
         else:
             raise _unsupported(repr(ports))
 
-    ranks = [rank for rank, _ in ranked]
-    if ranks != sorted(ranks) or ranks.count(0) > 1 or ranks.count(2) > 1:
+    kinds = [kind for kind, _ in by_kind]
+    if kinds != sorted(kinds) or kinds.count(0) > 1 or kinds.count(2) > 1:
         raise _unsupported("ports in another order than: one count, single ports, one band")
 
     ranges = {ports.range for ports in requests} or {""}
     if len(ranges) > 1:
         raise _unsupported("ports of several ranges")
-    return [flag for _, flag in ranked] + flags(range=ranges.pop())
+    return [flag for _, flag in by_kind] + flags(range=ranges.pop())
 
 
 def _gpu_flags(gpus: Gpus) -> list[str]:

@@ -181,10 +181,10 @@ class Core(Generic[E]):
         Raises `NoCapacity`, `NameTaken`, `WorkerNotReady` or `RequestEnded`.
         """
         gang = [claims] if isinstance(claims, Claim) else claims
-        terms = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
+        options = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
 
         if wait > 0:
-            allocations, lease = await self._wait(lambda _: gang, terms, wait, LEASE_TTL)
+            allocations, lease = await self._wait(lambda _: gang, options, wait, LEASE_TTL)
             try:
                 await self._end(lease)
             except BaseException:
@@ -192,11 +192,15 @@ class Core(Generic[E]):
                     self._withdrawals.add(allocations)
                 raise
         else:
-            allocations = (await self._allocate(gang, terms, self._caller.deadline())).allocations
+            allocations = (await self._allocate(gang, options, self._caller.deadline())).allocations
         return allocations[0] if isinstance(claims, Claim) else allocations
 
     async def _wait(
-        self, gang: Callable[[int], Sequence[Claim]], terms: dict[str, Any], wait: float, ttl: float
+        self,
+        gang: Callable[[int], Sequence[Claim]],
+        options: dict[str, Any],
+        wait: float,
+        ttl: float,
     ) -> tuple[list[Allocation], Lease[E]]:
         """Waits in the queue on a new lease, from whose id `gang` builds the claims.
 
@@ -208,7 +212,7 @@ class Core(Generic[E]):
             lease = await self._grant(ttl)
             try:
                 claims = gang(lease.id)
-                named, request = _request(claims, terms, self._revision.value)
+                named, request = _request(claims, options, self._revision.value)
                 request["waitLease"] = str(lease.id)
                 try:
                     granted = await self._queue.wait_for(named, request, until, _has_uid(claims))
@@ -225,25 +229,25 @@ class Core(Generic[E]):
             await self._end(lease)
 
     async def _allocate(
-        self, claims: Sequence[Claim], terms: dict[str, Any], deadline: float
+        self, claims: Sequence[Claim], options: dict[str, Any], deadline: float
     ) -> calls.AllocationsResponse:
         await self._withdrawals.finish(claims, deadline)
         revision = 0
         if not all(claim.uid for claim in claims):
             revision = await self._known_revision(deadline)
         try:
-            return await self._submit(claims, terms, revision, deadline)
+            return await self._submit(claims, options, revision, deadline)
         except errors.StaleToken as refused:
             if refused.reason != "UID_EXPIRED" or _has_uid(claims):
                 raise
             # The cluster never grants the old uids, so new ones are safe.
             revision = int(refused.metadata.get("revision", 0))
-        return await self._submit(claims, terms, revision, deadline)
+        return await self._submit(claims, options, revision, deadline)
 
     async def _submit(
-        self, claims: Sequence[Claim], terms: dict[str, Any], revision: int, deadline: float
+        self, claims: Sequence[Claim], options: dict[str, Any], revision: int, deadline: float
     ) -> calls.AllocationsResponse:
-        named, request = _request(claims, terms, revision)
+        named, request = _request(claims, options, revision)
         try:
             response = await self._wait_for_closing_ports(request, deadline)
             if len(response.allocations) != len(claims):
@@ -695,20 +699,20 @@ class Core(Generic[E]):
         claim = _on_own_worker(claim)
         # The lease protects the allocation, so an instance can take long to start.
         claim = replace(claim, confirm_within=claim.confirm_within or CONFIRM_WITHIN_MAX)
-        terms = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
+        options = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
 
         def gang(lease: int) -> list[Claim]:
             return [replace(claim, lease=lease)]
 
         granted: list[Allocation] = []
         if wait > 0:
-            granted, lease = await self._wait(gang, terms, wait, ttl)
+            granted, lease = await self._wait(gang, options, wait, ttl)
         else:
             lease = await self._grant(ttl)
 
         try:
             if not granted:
-                response = await self._allocate(gang(lease.id), terms, self._caller.deadline())
+                response = await self._allocate(gang(lease.id), options, self._caller.deadline())
                 granted = response.allocations
             if lease._ends_soon():
                 # After an outage of the cluster, `lost` would be set although the lease exists.
@@ -944,12 +948,12 @@ def _time_limit(seconds: float | None) -> dict[str, Any]:
 
 
 def _request(
-    claims: Sequence[Claim], terms: dict[str, Any], revision: int
+    claims: Sequence[Claim], options: dict[str, Any], revision: int
 ) -> tuple[list[Claim], dict[str, Any]]:
     """Returns the claims, with a new uid for each one that has none, and the request for them."""
     named = [_with_uid(claim) for claim in claims]
     messages = [one._message(0 if given.uid else revision) for given, one in zip(claims, named)]
-    return named, {"claims": messages, **terms}
+    return named, {"claims": messages, **options}
 
 
 def _has_uid(claims: Sequence[Claim]) -> bool:

@@ -21,16 +21,16 @@ class Reloaded(Generic[T]):
 
     def __init__(self, files: Sequence[File], load: Callable[[], T]) -> None:
         self._files, self._load = files, load
-        self._stamps = self._read_stamps()
+        self._versions = self._read_versions()
         self._value: T | None = None
 
     def get(self) -> T:
         if self._value is None:
             self._value = self._load()
         try:
-            stamps = self._read_stamps()
-            if stamps != self._stamps:
-                self._stamps = stamps
+            versions = self._read_versions()
+            if versions != self._versions:
+                self._versions = versions
                 self._value = self._load()
         except (OSError, ValueError) as error:
             # Somebody may be replacing the files at this moment.
@@ -39,7 +39,7 @@ class Reloaded(Generic[T]):
             )
         return self._value
 
-    def _read_stamps(self) -> list[tuple[int, int, int]]:
+    def _read_versions(self) -> list[tuple[int, int, int]]:
         stats = [os.stat(file) for file in self._files]
         return [(stat.st_mtime_ns, stat.st_size, stat.st_ino) for stat in stats]
 

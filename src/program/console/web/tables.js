@@ -58,7 +58,7 @@ function countdown(items, field) {
   return items.some((item) => item[field]) && ((item) => (item[field] ? timeUntil(item[field]) : "–"));
 }
 
-export function demand({ names, gpus, ports, cpus, memoryBytes }) {
+export function requested({ names, gpus, ports, cpus, memoryBytes }) {
   const parts = [
     gpus > 0 && count(gpus, "GPU"),
     ports > 0 && count(ports, "port"),
@@ -88,7 +88,7 @@ export function requestsTable(requests) {
     Place: ({ position }) => position,
     Name: (row) => (row.jobs > 1 ? arrayLink(row) : allocationLink(row)),
     Owner: PLACE.Owner,
-    Needs: demand,
+    Needs: requested,
     Priority: ({ priority, preemptible }) => [priority, preemptible && [" ", badge("preemptible")]],
     Waiting: ({ queuedAtMs }) => age(queuedAtMs),
     "Starts in": countdown(requests, "startsAtMs"),

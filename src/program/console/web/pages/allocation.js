@@ -8,7 +8,7 @@ import { allocationsByWorker, live } from "../live.js";
 import { ownerLabel, ownerName } from "../owners.js";
 import { queue, records, usage } from "../poll.js";
 import { href } from "../route.js";
-import { demand, ending, mergeRanks } from "../tables.js";
+import { ending, mergeRanks, requested } from "../tables.js";
 import {
   allocationBadge,
   allocationLink,
@@ -76,7 +76,7 @@ function waiting(name, request) {
       facts({
         Owner: ownerLabel(owner),
         Requested: `${exactTime(queuedAtMs)}, ${age(queuedAtMs)} ago`,
-        Needs: demand(request),
+        Needs: requested(request),
         "Time limit": request.timeMs > 0 && duration(request.timeMs),
         "Starts in": request.startsAtMs && `about ${timeUntil(request.startsAtMs)}`,
         Gang: names.length > 1 && names.join(", "),

@@ -40,7 +40,7 @@ use super::spec::{JobSpec, OnLeaseLost};
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Longest wait for the cluster before a suspended program continues or is killed.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for the cluster in [`Tenure::retire`].
+/// Longest wait for the cluster in [`Holder::retire`].
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The remaining time at which the program receives SIGTERM, and at which it receives SIGKILL.
 const TERM_MARGIN: Margin = Margin { fraction: 3, unconfirmed_max: Duration::from_secs(30) };
@@ -96,8 +96,8 @@ impl Grant {
     }
 }
 
-/// An allocation, the lease that it is on, and the deadlines that follow from both.
-pub struct Tenure {
+/// This process as the holder of an allocation: its lease, and the deadlines that follow from both.
+pub struct Holder {
     pub client: Client,
     keeper: Keeper,
     pub lease: Holding,
@@ -116,12 +116,12 @@ pub struct Tenure {
     restored: Arc<Notify>,
 }
 
-impl Tenure {
+impl Holder {
     pub fn new(client: Client, grant: Grant, on_lease_lost: OnLeaseLost) -> Self {
         let Grant { keeper, lease, requested_at, held, gang, .. } = grant;
         let deadlines = Deadlines::default();
         deadlines.observe(&held);
-        Tenure {
+        Holder {
             client,
             keeper,
             lease,
@@ -383,7 +383,7 @@ impl Tenure {
     /// If an enforcing agent objects, only the lease ends. The allocation then lingers, as after a
     /// killed `run`.
     pub async fn release(self, exit_code: Option<u8>) -> Option<RunError> {
-        let Tenure { client, lease, held, .. } = &self;
+        let Holder { client, lease, held, .. } = &self;
         let last = match portwarden_enforce::client::finish(held).await {
             Ok(()) => {
                 let released = release_allocation(client, held, exit_code).await;
@@ -491,15 +491,15 @@ mod tests {
     use super::*;
     use crate::testing::{allocate_on_lease, start_node_with_worker};
 
-    fn tenure_with_keep(
+    fn holder_with_keep(
         client: &Client,
         keeper: Keeper,
         lease: Holding,
         held: v1::Allocation,
-    ) -> Tenure {
+    ) -> Holder {
         let requested_at = keeper.now();
         let grant = Grant { keeper, lease, requested_at, held, has_agent: true, gang: None };
-        Tenure::new(client.clone(), grant, OnLeaseLost::Keep)
+        Holder::new(client.clone(), grant, OnLeaseLost::Keep)
     }
 
     /// A cluster that was restored from a backup has other tokens.
@@ -507,14 +507,14 @@ mod tests {
     async fn allocation_with_a_new_token_after_a_restore_is_kept() {
         let (node, client) = start_node_with_worker().await;
         let (keeper, lease, held) = allocate_on_lease(&client, Duration::from_secs(3)).await;
-        let mut tenure = tenure_with_keep(&client, keeper, lease, held.clone());
-        tenure.confirm(None).await.unwrap();
-        tenure.held.token = held.token + 1;
-        let gone = tenure.wait_until_lost();
+        let mut holder = holder_with_keep(&client, keeper, lease, held.clone());
+        holder.confirm(None).await.unwrap();
+        holder.held.token = held.token + 1;
+        let gone = holder.wait_until_lost();
         tokio::pin!(gone);
         assert!(timeout(Duration::from_millis(1_500), &mut gone).await.is_err());
-        tenure.confirm(None).await.unwrap();
-        assert_eq!(tenure.held.token, held.token);
+        holder.confirm(None).await.unwrap();
+        assert_eq!(holder.held.token, held.token);
         node.apply(table::Command::Release {
             name: "b".parse().unwrap(),
             facts: table::ReleaseFacts::by_operator("test"),
@@ -529,15 +529,15 @@ mod tests {
     async fn program_must_stop_when_its_allocation_gets_other_ports() {
         let (_, client) = start_node_with_worker().await;
         let (keeper, lease, held) = allocate_on_lease(&client, Duration::from_secs(3)).await;
-        let mut tenure = tenure_with_keep(&client, keeper, lease, held.clone());
-        tenure.confirm(None).await.unwrap();
-        let gone = tenure.wait_until_lost();
+        let mut holder = holder_with_keep(&client, keeper, lease, held.clone());
+        holder.confirm(None).await.unwrap();
+        let gone = holder.wait_until_lost();
         let taken = held.ports[0].number;
-        let version = tenure.held.version;
+        let version = holder.held.version;
         client.report_conflict("b", held.token, version, taken).await.unwrap();
         let RunError::Gone(why) = gone.await else { panic!("not the lease") };
         assert!(why.contains(&format!("was given ports {taken}")), "{why}");
-        let Err(RunError::Gone(_)) = tenure.confirm(None).await else { panic!("it was confirmed") };
+        let Err(RunError::Gone(_)) = holder.confirm(None).await else { panic!("it was confirmed") };
         let found = client.get("b", None).await.unwrap().allocation.unwrap();
         assert_eq!(found.phase(), v1::Phase::Reserved);
     }
@@ -547,7 +547,7 @@ mod tests {
         let (_, client) = start_node_with_worker().await;
         let (keeper, lease, held) = allocate_on_lease(&client, Duration::from_secs(60)).await;
         let before = v1::Allocation { token: held.token + 1, ..held };
-        tenure_with_keep(&client, keeper, lease, before).release(None).await;
+        holder_with_keep(&client, keeper, lease, before).release(None).await;
         let error = client.get("b", None).await.unwrap_err();
         assert_eq!(error.code(), Some(Code::NotFound), "{error}");
     }
@@ -557,14 +557,14 @@ mod tests {
         let (_, client) = start_node_with_worker().await;
         let (keeper, lease, held) = allocate_on_lease(&client, Duration::from_secs(3)).await;
         let id = lease.id();
-        let mut tenure = tenure_with_keep(&client, keeper, lease, held);
-        tenure.on_lease_lost = OnLeaseLost::Stop;
-        assert!(!tenure.is_ending());
+        let mut holder = holder_with_keep(&client, keeper, lease, held);
+        holder.on_lease_lost = OnLeaseLost::Stop;
+        assert!(!holder.is_ending());
         client.lease_revoke(id).await.unwrap();
-        tenure.wait_until_ending().await;
-        assert!(tenure.is_ending());
-        tenure.on_lease_lost = OnLeaseLost::Keep;
-        assert!(!tenure.is_ending(), "with an agent, the allocation lingers");
+        holder.wait_until_ending().await;
+        assert!(holder.is_ending());
+        holder.on_lease_lost = OnLeaseLost::Keep;
+        assert!(!holder.is_ending(), "with an agent, the allocation lingers");
     }
 
     /// The cluster reuses the ports at that deadline, however long the lease is.
@@ -586,21 +586,21 @@ mod tests {
             })
             .await
             .unwrap();
-        let mut tenure = tenure_with_keep(&client, keeper, lease, held);
-        tenure.on_lease_lost = OnLeaseLost::Stop;
-        assert_eq!(tenure.held.confirm_within_ms, 600_000);
+        let mut holder = holder_with_keep(&client, keeper, lease, held);
+        holder.on_lease_lost = OnLeaseLost::Stop;
+        assert_eq!(holder.held.confirm_within_ms, 600_000);
         clock.store(569, Ordering::Relaxed);
-        assert_eq!(tenure.time_until_term(), Duration::from_secs(1));
-        assert_eq!(tenure.time_until_kill(), Duration::from_secs(21));
+        assert_eq!(holder.time_until_term(), Duration::from_secs(1));
+        assert_eq!(holder.time_until_kill(), Duration::from_secs(21));
         clock.store(570, Ordering::Relaxed);
-        tenure.wait_until_ending().await;
-        assert!(tenure.is_ending());
-        assert!(matches!(tenure.confirm(None).await, Err(RunError::LeaseEnds)));
-        tenure.restart_confirm_time();
-        assert!(!tenure.is_ending(), "other ports have their own time");
-        tenure.confirm(None).await.unwrap();
+        holder.wait_until_ending().await;
+        assert!(holder.is_ending());
+        assert!(matches!(holder.confirm(None).await, Err(RunError::LeaseEnds)));
+        holder.restart_confirm_time();
+        assert!(!holder.is_ending(), "other ports have their own time");
+        holder.confirm(None).await.unwrap();
         clock.store(6_000, Ordering::Relaxed);
-        assert!(!tenure.is_ending(), "it is confirmed");
+        assert!(!holder.is_ending(), "it is confirmed");
     }
 
     #[tokio::test]
@@ -616,8 +616,8 @@ mod tests {
             under: node.leader(),
         })
         .await;
-        let mut tenure = tenure_with_keep(&client, keeper, lease, held);
-        tenure.confirm(None).await.unwrap();
+        let mut holder = holder_with_keep(&client, keeper, lease, held);
+        holder.confirm(None).await.unwrap();
         let found = client.get("b", None).await.unwrap().allocation.unwrap();
         assert_eq!((found.phase(), found.lease), (v1::Phase::Bound, id));
     }

@@ -18,7 +18,7 @@ use portwarden_proto::v1::liveness::Handle;
 
 /// The processes that remain of an allocation's holder.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Predecessor {
+pub enum Remains {
     /// The supervisor and everything that it has started have ended.
     Nothing,
     /// This process made the allocation in an earlier attempt.
@@ -26,21 +26,21 @@ pub enum Predecessor {
     /// The supervisor with this pid is still running.
     Supervisor(u32),
     /// The supervisor has ended, but this process, container or cgroup has not.
-    Remains(String),
+    Orphan(String),
     /// The holder is not a `run`, or it was started on another host, boot or PID namespace.
     Unknown,
 }
 
 /// Looks for processes of an allocation's holder on this host. It blocks, because it reads `/proc`.
-pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor> {
+pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Remains> {
     let this = own_runner()?;
     let runner = if held.uncollected { held.requester() } else { held.runner.as_ref() };
     let supervisor = match runner.map(local_process).transpose()?.flatten() {
-        supervisor if supervisor == this.process => return Ok(Predecessor::Own),
+        supervisor if supervisor == this.process => return Ok(Remains::Own),
         Some(supervisor) => Some(supervisor),
         // A hold has no runner. Its handle is the last `run` in it, or the program of that one.
         None if held.is_hold() => None,
-        None => return Ok(Predecessor::Unknown),
+        None => return Ok(Remains::Unknown),
     };
 
     let liveness = held.liveness.iter().filter(|liveness| liveness.boot_id == this.boot_id);
@@ -52,13 +52,13 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     if let Some(named) = supervisor
         && seen.processes.select([&named.pid]).any(|process| process.is(&named) && !process.dead)
     {
-        return Ok(Predecessor::Supervisor(named.pid));
+        return Ok(Remains::Supervisor(named.pid));
     }
     if seen.processes.unread.is_some() || !sees_other_users() {
-        return Ok(Predecessor::Unknown);
+        return Ok(Remains::Unknown);
     }
     if held.uncollected {
-        return Ok(Predecessor::Nothing);
+        return Ok(Remains::Nothing);
     }
 
     // All descendants of the program inherit its environment, including those that left its process
@@ -66,14 +66,14 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     if let Some((pid, _)) =
         seen.read_instances(0).iter().find(|(_, instance)| is_instance(instance, held))
     {
-        return Ok(Predecessor::Remains(describe_process(*pid)));
+        return Ok(Remains::Orphan(describe_process(*pid)));
     }
 
     if !held.gpus.is_empty() {
         read_gpus(&mut seen)?;
     }
     if let Some(pid) = seen.orphan_on_gpus(held) {
-        return Ok(Predecessor::Remains(describe_process(pid)));
+        return Ok(Remains::Orphan(describe_process(pid)));
     }
     if seen.may_miss_orphan(held) || seen.may_miss_instance(held) {
         return Err(io::Error::other("a GPU or a process of the allocation has not responded"));
@@ -87,14 +87,14 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
             // processes of the host. But the handle names a process of this PID namespace, and all
             // processes of this namespace are visible.
             (None, Handle::Process(process)) if !seen.processes.is_alive(process) => {}
-            (None, _) => return Ok(Predecessor::Unknown),
+            (None, _) => return Ok(Remains::Unknown),
             (Some(true), Handle::Process(process)) => {
-                return Ok(Predecessor::Remains(format!(
+                return Ok(Remains::Orphan(format!(
                     "a process that process {} has started",
                     process.pid
                 )));
             }
-            (Some(true), handle) => return Ok(Predecessor::Remains(handle.to_string())),
+            (Some(true), handle) => return Ok(Remains::Orphan(handle.to_string())),
         }
     }
 
@@ -107,8 +107,8 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     // loading a model.
     let may_have_container =
         runner.is_none_or(|runner| runner.has_container) && held.liveness.is_none();
-    let unseen = if may_have_container { Predecessor::Unknown } else { Predecessor::Nothing };
-    Ok(user.map_or(unseen, Predecessor::Remains))
+    let unseen = if may_have_container { Remains::Unknown } else { Remains::Nothing };
+    Ok(user.map_or(unseen, Remains::Orphan))
 }
 
 /// Adds the GPUs and their programs to a sample. The driver is slow to load, so the [`Host`] of
@@ -149,21 +149,20 @@ mod tests {
         let process =
             this.process.map(|own| v1::Process { start_ticks: own.start_ticks - 1, ..own });
         let ended = v1::Runner { process, ..this.clone() };
-        assert_eq!(left(&this, 1), Predecessor::Own);
-        assert_eq!(left(&ended, 1), Predecessor::Nothing);
-        let Predecessor::Remains(what) = left(&ended, port) else { panic!("its port is in use") };
+        assert_eq!(left(&this, 1), Remains::Own);
+        assert_eq!(left(&ended, 1), Remains::Nothing);
+        let Remains::Orphan(what) = left(&ended, port) else { panic!("its port is in use") };
         assert!(what.contains(&format!("process {}", std::process::id())), "{what}");
         for unseen in [
             v1::Runner { has_container: true, ..ended.clone() },
             v1::Runner { boot_id: "another".into(), ..ended.clone() },
             v1::Runner { pid_namespace: 1, ..ended.clone() },
         ] {
-            assert_eq!(left(&unseen, 1), Predecessor::Unknown);
+            assert_eq!(left(&unseen, 1), Remains::Unknown);
         }
 
         // After a restore, a grant without a runner may have a program on any machine.
-        for (uncollected, expected) in [(true, Predecessor::Nothing), (false, Predecessor::Unknown)]
-        {
+        for (uncollected, expected) in [(true, Remains::Nothing), (false, Remains::Unknown)] {
             let held = v1::Allocation {
                 holder: Some(ended.clone().into()),
                 uncollected,
