@@ -1,7 +1,7 @@
 //! The settings of a job, however it starts.
 //!
 //! `portwarden submit` stores these types. So a new field needs `#[serde(default)]`, and any other
-//! change a new version of the stored format (`src/worker/jobs/spec.rs`).
+//! change a new version of the stored format (`src/worker/jobs/spec/mod.rs`).
 
 use std::ffi::OsString;
 use std::time::Duration;

@@ -12,14 +12,14 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::claim::Placement;
 use tokio::time::Instant;
 
+use super::avoidance::Places;
+use super::election::{Candidate, Election, Precedence};
 use super::window::{Group, Shape};
-use crate::avoidance::Places;
-use crate::change::QueueSettings;
-use crate::dependency::Verdict;
-use crate::election::{Candidate, Election, Precedence};
-use crate::record::State;
-use crate::status::Held;
-use crate::submission::Submission;
+use crate::listing::Held;
+use crate::spec::queue_settings::QueueSettings;
+use crate::store::dependency::Verdict;
+use crate::store::record::State;
+use crate::store::submission::Submission;
 
 /// The backlogs by the id of their submission, and so the oldest first.
 pub(super) type Backlogs = BTreeMap<String, Backlog>;

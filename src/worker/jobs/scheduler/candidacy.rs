@@ -8,14 +8,14 @@ use portwarden_client::ClientError;
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{ms, v1};
 
+use super::avoidance::{Places, excluding};
 use super::backlog::Backlog;
+use super::election::{Candidate, LeaseCache, Precedence};
 use super::state::{Scheduler, lease_ttl};
 use super::window::Shape;
-use crate::avoidance::{Places, excluding};
-use crate::change::QueueSettings;
-use crate::election::{Candidate, LeaseCache, Precedence};
 use crate::error::Result;
 use crate::spec::Spec;
+use crate::spec::queue_settings::QueueSettings;
 
 /// The results of a round's lookups, which many submissions share.
 #[derive(Default)]

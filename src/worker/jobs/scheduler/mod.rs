@@ -9,11 +9,14 @@
 //! All lasting state is in the cluster and in the files. So the process can be killed at any time,
 //! and its successor needs no recovery, on this machine or on another one.
 
+pub(crate) mod avoidance;
 mod backlog;
 mod candidacy;
+pub(crate) mod election;
 mod observe;
 mod perform;
 mod round;
+pub(crate) mod service;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -29,10 +32,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::backlog::{Backlog, Backlogs};
 use self::round::{Next, decide};
+use self::service::Service;
 use self::state::{ROUND_INTERVAL, Scheduler};
 use crate::error::Result;
-use crate::order::Courier;
-use crate::service::Service;
+use crate::runner::order::Courier;
 
 const NOTIFICATION_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest delay of the exit. A lease that is not revoked by then expires.

@@ -16,18 +16,18 @@ use portwarden_client::{ClientError, LeaseStatus};
 use portwarden_proto::v1;
 use tokio::time::Instant;
 
+use super::avoidance::record_outage;
 use super::backlog::{Backlog, Backlogs};
 use super::candidacy::Lookups;
 use super::state::{ROUND_INTERVAL, Scheduler, lease_ttl};
-use crate::avoidance::record_outage;
 use crate::cluster::Cluster;
-use crate::dependency::Verdict;
 use crate::error::Result;
-use crate::failures::{FailingPlace, Findings};
 use crate::files::now_ms;
-use crate::record::State;
-use crate::status::{Held, read_held, read_queue};
-use crate::submission::Submission;
+use crate::listing::{Held, read_held, read_queue};
+use crate::store::dependency::Verdict;
+use crate::store::failures::{FailingPlace, Findings};
+use crate::store::record::State;
+use crate::store::submission::Submission;
 
 /// A listing of the queue is expensive, because it has the reason of each request.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);

@@ -12,19 +12,19 @@ use portwarden_proto::v1;
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::avoidance::{Places, record_outage};
 use super::backlog::{Backlog, Backlogs, Refusal, Role, WaitLease};
+use super::election::Candidate;
 use super::round::{Next, Round, Step, in_flight};
 use super::state::{ROUND_INTERVAL, Scheduler, Sent, lease_ttl};
 use super::window::Shape;
-use crate::avoidance::{Places, record_outage};
-use crate::change::{QueueSettings, Update};
-use crate::election::Candidate;
 use crate::error::Result;
-use crate::failures::FailingPlace;
 use crate::files::now_ms;
-use crate::order::Action;
-use crate::record::State;
-use crate::submission::Submission;
+use crate::runner::order::Action;
+use crate::spec::queue_settings::{QueueSettings, Update};
+use crate::store::failures::FailingPlace;
+use crate::store::record::State;
+use crate::store::submission::Submission;
 
 /// The exit code of `run` at the end of `--wait`.
 const NOT_GRANTED: u8 = 5;

@@ -22,15 +22,15 @@ use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::v1::{self, stop::Cause};
 use tokio::time::Instant;
 
+use super::avoidance::{Avoidance, Fault, Outages, Places};
 use super::backlog::{Backlog, Backlogs, Needs, Readiness, SuspensionCause};
+use super::election::{Candidate, Precedence};
 use super::window::{Admission, Group, Shape, Window, may_start_on};
-use crate::avoidance::{Avoidance, Fault, Outages, Places};
-use crate::change::QueueSettings;
-use crate::election::{Candidate, Precedence};
-use crate::failures::FailingPlace;
-use crate::order::Action;
-use crate::record::{Record, State};
-use crate::status::{Held, Queue};
+use crate::listing::{Held, Queue};
+use crate::runner::order::Action;
+use crate::spec::queue_settings::QueueSettings;
+use crate::store::failures::FailingPlace;
+use crate::store::record::{Record, State};
 
 /// A round sends only this many requests, so that a large array does not delay the starts.
 pub(super) const REQUESTS_PER_ROUND: usize = 25;

@@ -10,11 +10,11 @@ use tracing::warn;
 
 use super::backlog::{Backlog, Needs, SuspensionCause};
 use super::round::Observed;
+use super::service::Service;
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
 use crate::files::now_ms;
-use crate::order::{Action, Courier};
-use crate::service::Service;
+use crate::runner::order::{Action, Courier};
 
 /// The longest time between two rounds. The end of a job causes no event after its record is
 /// written.

@@ -10,16 +10,16 @@ use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::v1::{self, stop::Cause};
 use tokio::time::Instant;
 
+use super::avoidance::{Avoidance, Places, record_outage};
 use super::backlog::{Backlog, Queued, Refusal, Role, SuspensionCause, WaitLease};
+use super::election::{Candidate, Election, Precedence};
 use super::round::{Next, Observed, REQUESTS_PER_ROUND, Step, decide};
-use crate::avoidance::{Avoidance, Places, record_outage};
-use crate::change::QueueSettings;
-use crate::election::{Candidate, Election, Precedence};
-use crate::failures::FailingPlace;
-use crate::order::Action;
-use crate::record::{Record, Start, State};
+use crate::runner::order::Action;
 use crate::spec::Dependency;
-use crate::submission::Submission;
+use crate::spec::queue_settings::QueueSettings;
+use crate::store::failures::FailingPlace;
+use crate::store::record::{Record, Start, State};
+use crate::store::submission::Submission;
 
 const OWN_LEASE: u64 = 50;
 const WAIT_LEASE: u64 = 51;

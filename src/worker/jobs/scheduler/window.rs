@@ -21,8 +21,8 @@ use itertools::Itertools as _;
 use portwarden_proto::v1;
 use portwarden_run::GrantSpec;
 
-use crate::avoidance::Places;
-use crate::change::QueueSettings;
+use super::avoidance::Places;
+use crate::spec::queue_settings::QueueSettings;
 
 /// Most jobs of one [`Group`] that have a request or an unused grant.
 const GROUP_REQUESTS_MAX: usize = 256;

@@ -33,7 +33,7 @@ use itertools::Itertools as _;
 use portwarden_proto::v1;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Record, Start, State};
+use super::record::{Record, Start, State};
 
 const CONSECUTIVE_FAILURES: usize = 3;
 /// A program may load its libraries and data for this long before it first uses the GPU.

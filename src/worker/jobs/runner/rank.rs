@@ -25,13 +25,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use crate::attempt::{Attempt, End, Failure, Ready};
 use crate::error::Result;
 use crate::files;
-use crate::record::{Start, State};
-use crate::status::read_held;
-use crate::submission::Submission;
-use crate::transitions::RECORD_DELAY;
+use crate::listing::read_held;
+use crate::store::attempt::{Attempt, End, Failure, Ready};
+use crate::store::record::{Start, State};
+use crate::store::submission::Submission;
+use crate::store::transitions::RECORD_DELAY;
 
 /// Longest wait for the other ranks. It outlasts an order and an uncollected grant, whose failures
 /// have better messages.

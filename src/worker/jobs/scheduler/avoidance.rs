@@ -12,7 +12,7 @@ use itertools::Itertools as _;
 use portwarden_proto::v1;
 use portwarden_proto::v1::claim::Placement;
 
-use crate::failures::FailingPlace;
+use crate::store::failures::FailingPlace;
 
 /// The delay of the next probe is the age of the outage, within these bounds. Frequent failed
 /// logins can lock a user out.

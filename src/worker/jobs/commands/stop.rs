@@ -18,14 +18,14 @@ use portwarden_proto::{Precondition, v1};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
+use super::names::User;
+use super::targets::{Targets, allocations_of};
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
-use crate::names::User;
-use crate::record::State;
-use crate::removal::may_still_run;
 use crate::spec::Connection;
-use crate::submission::Submission;
-use crate::targets::{Targets, allocations_of};
+use crate::store::record::State;
+use crate::store::removal::may_still_run;
+use crate::store::submission::Submission;
 
 /// The command reports what it waits for after this time. Most programs have ended by then.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,6 +6,17 @@
 //! Only [`Store::list`], [`Store::active`] and the daily [`Store::expire`] read all submissions.
 //! The other functions skip most of them with the [`Catalog`].
 
+pub(crate) mod attempt;
+pub(crate) mod catalog;
+pub(crate) mod dependency;
+pub(crate) mod endings;
+pub(crate) mod failures;
+pub(crate) mod host;
+pub(crate) mod record;
+pub(crate) mod removal;
+pub(crate) mod submission;
+pub(crate) mod transitions;
+
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -18,12 +29,12 @@ use portwarden_proto::v1;
 use tempfile::TempDir;
 use tracing::warn;
 
-use crate::catalog::{Catalog, Entry, RETRIED};
+use self::catalog::{Catalog, Entry, RETRIED};
+use self::record::State;
+use self::submission::{RECORDS, Submission};
 use crate::error::{JobError, Result};
 use crate::files;
-use crate::record::State;
 use crate::spec::{OldSubmission, Spec};
-use crate::submission::{RECORDS, Submission};
 
 /// A submission is deleted this long after its last job has ended.
 const RETENTION_MAX_DAYS: u64 = 30;
@@ -314,10 +325,10 @@ fn age_of(path: &Path) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::CATALOG;
     use crate::spec::Dependency;
+    use crate::store::catalog::CATALOG;
 
-    const OLD_SPEC: &str = include_str!("spec-1.json");
+    const OLD_SPEC: &str = include_str!("../spec/spec-1.json");
 
     /// Adds the waiting array `alice/sweep` in format 1.
     fn add_old(store: &Store, id: &str) -> PathBuf {

@@ -2,9 +2,9 @@
 
 use std::io;
 
-use crate::record::State;
+use super::record::State;
+use super::submission::Submission;
 use crate::spec::Dependency;
-use crate::submission::Submission;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {

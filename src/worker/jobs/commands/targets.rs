@@ -9,12 +9,12 @@ use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
 use tonic::Code;
 
+use super::names::{self, User};
+use super::selection::Selection;
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
-use crate::names::{self, User};
-use crate::record::State;
-use crate::selection::Selection;
-use crate::submission::Submission;
+use crate::store::record::State;
+use crate::store::submission::Submission;
 
 #[derive(Default)]
 pub struct Targets {

@@ -15,13 +15,13 @@ use portwarden_run::{Acquirer, Launch, RunError, ThisMachine, run_in, unless_sig
 use rustix::process::Signal;
 use tracing::warn;
 
-use crate::attached_gang::run_gang;
+use super::attached_gang::run_gang;
+use super::plan::Plan;
 use crate::error::{JobError, Result};
-use crate::order::{Action, Sender};
-use crate::plan::Plan;
-use crate::record::State;
+use crate::runner::order::{Action, Sender};
 use crate::store::Store;
-use crate::submission::Submission;
+use crate::store::record::State;
+use crate::store::submission::Submission;
 
 /// Runs the program on the worker that the cluster grants, and returns its exit code.
 pub async fn run_attached(client: &Client, store: &Store, mut plan: Plan) -> Result<u8> {

@@ -25,10 +25,10 @@ use portwarden_proto::{ms, v1};
 use portwarden_run::rank_name;
 use serde::{Deserialize, Serialize};
 
+use super::record::{Start, State};
+use super::submission::Submission;
 use crate::files;
-use crate::record::{Start, State};
-use crate::status::Held;
-use crate::submission::Submission;
+use crate::listing::Held;
 
 const FAILURE: &str = "failure";
 

@@ -8,17 +8,17 @@ use portwarden_run::signals::Signals;
 use portwarden_run::{RunError, SUMMARY_TARGET, ThisMachine, check_executable, check_host, run_in};
 use tracing::{info, warn};
 
-use crate::array::INDEX;
-use crate::attempt::End;
+use super::order::{Action, Order, accept};
+use super::rank::RankRunner;
+use super::rendezvous::Rendezvous;
 use crate::error::Result;
 use crate::files;
-use crate::host::Relation;
-use crate::order::{Action, Order, accept};
-use crate::rank::RankRunner;
-use crate::record::State;
-use crate::rendezvous::Rendezvous;
-use crate::requirements;
-use crate::submission::Submission;
+use crate::spec::array::INDEX;
+use crate::spec::requirements;
+use crate::store::attempt::End;
+use crate::store::host::Relation;
+use crate::store::record::State;
+use crate::store::submission::Submission;
 
 /// `report` prints an error of `run`, and returns its exit code.
 pub async fn execute(
@@ -130,7 +130,7 @@ async fn run_job(
         && rank
             .as_ref()
             .map_or_else(|| submission.is_unfinished(index), RankRunner::is_unfinished)?;
-    let interrupted = submission.spec.state_after_interruption();
+    let interrupted = submission.state_after_interruption();
     let (state, reason) = match &ended {
         Err(RunError::Requested(why) | RunError::Gone(why)) => (State::Stopped, why.clone()),
         Err(RunError::Preempted(why) | RunError::Requeue(why)) => (interrupted, why.clone()),

@@ -29,13 +29,13 @@ use portwarden_proto::v1;
 use portwarden_run::rank_name;
 use tracing::warn;
 
-use crate::change::QueueSettings;
-use crate::context::Context;
-use crate::failover::{DirectoryId, DirectoryIds, read_directory_ids};
-use crate::failures::FailingPlace;
+use super::failures::FailingPlace;
+use super::record::{Brief, Record, State};
 use crate::files;
-use crate::record::{Brief, Record, State};
 use crate::spec::Spec;
+use crate::spec::context::Context;
+use crate::spec::failover::{DirectoryId, DirectoryIds, read_directory_ids};
+use crate::spec::queue_settings::QueueSettings;
 
 const SPEC: &str = "spec.json";
 const CONTEXT: &str = "context.json";

@@ -4,8 +4,8 @@ use std::{fmt, io};
 
 use serde::Serialize;
 
-use crate::record::{Record, State};
-use crate::submission::Submission;
+use super::record::{Record, State};
+use super::submission::Submission;
 
 /// The end of one attempt, and its JSON in `portwarden get`.
 #[derive(Debug, Serialize)]
@@ -85,8 +85,8 @@ mod tests {
     use portwarden_proto::v1;
 
     use super::*;
-    use crate::record::Start;
     use crate::spec::Spec;
+    use crate::store::record::Start;
 
     #[test]
     fn each_attempt_has_one_ending() {

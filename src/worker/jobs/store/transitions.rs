@@ -16,13 +16,13 @@ use portwarden_proto::v1;
 use portwarden_run::{Acquirer, Grant, Launch, Machine, RunError};
 use tracing::warn;
 
-use crate::attempt::End;
-use crate::change::{QueueSettings, Update};
+use super::attempt::End;
+use super::record::{Record, Start, State};
+use super::submission::Submission;
 use crate::error::{JobError, Result};
 use crate::files;
-use crate::record::{Record, Start, State};
-use crate::status::read_held;
-use crate::submission::Submission;
+use crate::listing::read_held;
+use crate::spec::queue_settings::{QueueSettings, Update};
 
 /// The delay between two attempts to record the end of a job, for example on a full disk.
 pub(crate) const RECORD_DELAY: Duration = Duration::from_secs(10);
@@ -121,6 +121,10 @@ impl Submission {
         self.dir.join(format!("unfinished-{uid}"))
     }
 
+    pub(crate) fn state_after_interruption(&self) -> State {
+        if self.spec.job.requeue { State::Waiting } else { State::Interrupted }
+    }
+
     /// Records the interruption of each job whose `run` is gone. The workers must be on this
     /// machine.
     pub fn reap(&mut self, workers: &[String]) -> io::Result<()> {
@@ -131,7 +135,7 @@ impl Submission {
 
     /// Like [`Submission::reap`], with another check of the process.
     pub fn reap_if(&mut self, is_gone: impl Fn(&Start) -> io::Result<bool>) -> io::Result<()> {
-        let state = self.spec.state_after_interruption();
+        let state = self.state_after_interruption();
         for index in self.in_state(State::Running) {
             let Some(first) = self.jobs[&index].running().cloned() else { continue };
             for (rank, start) in first.ranks() {

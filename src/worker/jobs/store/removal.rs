@@ -13,11 +13,11 @@ use portwarden_client::Client;
 use portwarden_proto::v1::{self, stop::Cause};
 use portwarden_run::rank_name;
 
+use super::record::{Record, Start, State};
+use super::submission::Submission;
 use crate::cluster::Cluster;
 use crate::error::Result;
-use crate::record::{Record, Start, State};
-use crate::status::{Held, read_held};
-use crate::submission::Submission;
+use crate::listing::{Held, read_held};
 
 /// The number of the latest records of one name and worker among which an attempt is searched.
 const SEARCHED_RECORDS: usize = 100;
@@ -93,7 +93,7 @@ impl Submission {
         let is_stopped = record.stop.as_ref().is_some_and(|stop| {
             matches!(stop.cause(), Cause::Requested | Cause::Released | Cause::Forced)
         });
-        let state = if is_stopped { State::Stopped } else { self.spec.state_after_interruption() };
+        let state = if is_stopped { State::Stopped } else { self.state_after_interruption() };
         let why = format!("{} was LOST, and an operator has removed it", record.worker);
         Ok(self.record_lost_run(index, first, rank, state, &why)?)
     }

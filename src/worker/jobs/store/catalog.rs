@@ -19,8 +19,8 @@ use portwarden_run::split_rank;
 use serde::{Deserialize, Serialize};
 use tracing::{debug, warn};
 
+use super::submission::Submission;
 use crate::files;
-use crate::submission::Submission;
 
 /// The name has the format, because a submission in an earlier one counts as ended here.
 pub(crate) const CATALOG: &str = "catalog-2.json";

@@ -20,9 +20,9 @@ use procfs::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::change::QueueSettings;
+use super::host::{Host, Relation};
 use crate::files::now_ms;
-use crate::host::{Host, Relation};
+use crate::spec::queue_settings::QueueSettings;
 
 /// The [`Stage`] of a job without its data, as users see it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -13,10 +13,10 @@ use portwarden_client::{Client, ClientError};
 use portwarden_proto::{Precondition, v1};
 use serde::Serialize;
 
-use crate::change::Update;
+use super::targets::{Targets, allocations_of};
 use crate::error::{JobError, Result};
-use crate::record::State;
-use crate::targets::{Targets, allocations_of};
+use crate::spec::queue_settings::Update;
+use crate::store::record::State;
 
 /// The result of an update. If some changes fail, the others still take effect.
 pub struct UpdateReport {

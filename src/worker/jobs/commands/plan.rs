@@ -12,20 +12,20 @@ use portwarden_run::{SUMMARY_TARGET, host};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use crate::avoidance::excluding;
 use crate::cluster::Cluster;
-use crate::context::{SUBMISSION_VARIABLE, confinement};
 use crate::error::{JobError, Result};
-use crate::failover::{DirectoryId, DirectoryIds, Failover, Location};
 use crate::files::now_ms;
-use crate::host::is_on_machine;
-use crate::logout::{LOGOUT_KILLS, logout_kills};
-use crate::order::{Action, Sender};
-use crate::requirements;
-use crate::service::{Service, resume};
+use crate::runner::logout::{LOGOUT_KILLS, logout_kills};
+use crate::runner::order::{Action, Sender};
+use crate::scheduler::avoidance::excluding;
+use crate::scheduler::service::{Service, resume};
 use crate::spec::Spec;
+use crate::spec::context::{SUBMISSION_VARIABLE, confinement};
+use crate::spec::failover::{DirectoryId, DirectoryIds, Failover, Location};
+use crate::spec::requirements;
 use crate::store::Store;
-use crate::submission::Submission;
+use crate::store::host::is_on_machine;
+use crate::store::submission::Submission;
 
 const PROBES_AT_ONCE: usize = 16;
 /// The TTL of the lease for a dry run, which expires if the command is killed.

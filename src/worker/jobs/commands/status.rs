@@ -13,39 +13,17 @@ use portwarden_proto::{Reason, v1};
 use serde::Serialize;
 
 use crate::cluster::Cluster;
-use crate::dependency::Verdict;
-use crate::election::{Election, LeaseCache};
 use crate::error::Result;
-use crate::failures::FailingPlace;
 use crate::files::now_ms;
-use crate::record::{Record, Start, State};
-use crate::submission::Submission;
+use crate::listing::{Held, Queue, read_held, read_queue};
+use crate::scheduler::election::{Election, LeaseCache};
+use crate::store::dependency::Verdict;
+use crate::store::failures::FailingPlace;
+use crate::store::record::{Record, Start, State};
+use crate::store::submission::Submission;
 
 /// A command asks the cluster about the stops of only this many submissions, the newest ones.
 const STOP_CHECKS_MAX: usize = 8;
-
-/// The user's allocations by name.
-pub type Held = BTreeMap<String, v1::Allocation>;
-/// The user's waiting requests by name.
-pub type Queue = BTreeMap<String, v1::WaitingRequest>;
-
-pub async fn read_held(client: &Client, prefix: &str) -> Result<Held> {
-    let request = v1::ListRequest { name_prefix: prefix.into(), mine: true, ..Default::default() };
-    let listing = client.list(request).await?;
-    client.record_revision(listing.revision);
-    Ok(listing.items.into_iter().map(|held| (held.name.clone(), held)).collect())
-}
-
-pub async fn read_queue(client: &Client, prefix: &str) -> Result<Queue> {
-    let request = v1::ListQueueRequest { name_prefix: prefix.into(), ..Default::default() };
-    Ok(client
-        .queue(request)
-        .await?
-        .items
-        .into_iter()
-        .map(|queued| (queued.name().into(), queued))
-        .collect())
-}
 
 /// One job, and its JSON in `portwarden jobs`.
 #[derive(Serialize)]

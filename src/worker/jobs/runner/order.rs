@@ -29,13 +29,13 @@ use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::context::{SUBMISSION_VARIABLE, detach, portable_variables};
-use crate::failover::{DirectoryId, Location};
+use super::logout::{LOGOUT_KILLS, account_name, kills_sessions, lingers};
 use crate::files;
-use crate::host::is_on_machine;
-use crate::logout::{LOGOUT_KILLS, account_name, kills_sessions, lingers};
+use crate::spec::context::{SUBMISSION_VARIABLE, detach, portable_variables};
+use crate::spec::failover::{DirectoryId, Location};
 use crate::spec::{Connection, Spec};
-use crate::submission::Submission;
+use crate::store::host::is_on_machine;
+use crate::store::submission::Submission;
 
 const ORDER_TIMEOUT: Duration = Duration::from_secs(45);
 const ACCEPTED: &str = "portwarden has accepted the order";
@@ -478,7 +478,7 @@ pub(crate) fn accept(log: Option<&File>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::failover::Failover;
+    use crate::spec::failover::Failover;
 
     #[test]
     fn runner_on_another_machine_gets_the_endpoints_of_all_members() {

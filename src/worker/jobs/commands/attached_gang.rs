@@ -23,16 +23,16 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::attempt::{Attempt, End};
+use super::plan::Plan;
+use super::rank_output::Marked;
 use crate::error::{JobError, Result};
-use crate::marked::Marked;
-use crate::order::{Action, Sender};
-use crate::plan::Plan;
-use crate::rank::START_TIMEOUT;
-use crate::record::State;
-use crate::status::read_held;
+use crate::listing::read_held;
+use crate::runner::order::{Action, Sender};
+use crate::runner::rank::START_TIMEOUT;
 use crate::store::Store;
-use crate::submission::Submission;
+use crate::store::attempt::{Attempt, End};
+use crate::store::record::State;
+use crate::store::submission::Submission;
 
 /// The interval at which the cluster is read, and the ranks without an allocation are checked on
 /// their machines.

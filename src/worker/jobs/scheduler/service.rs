@@ -14,15 +14,15 @@ use std::process::Command;
 use itertools::Itertools as _;
 use tracing::warn;
 
-use crate::context::{confinement, lift_soft_limits, portable_variables, spawn_detached};
 use crate::error::Result;
-use crate::failover::Location;
 use crate::files;
-use crate::logout::lingers;
-use crate::order::executable;
+use crate::runner::logout::lingers;
+use crate::runner::order::executable;
+use crate::spec::context::{confinement, lift_soft_limits, portable_variables, spawn_detached};
+use crate::spec::failover::Location;
 use crate::spec::{Connection, Spec};
 use crate::store::Store;
-use crate::submission::Submission;
+use crate::store::submission::Submission;
 
 /// The extension of the file in which a standby has its [`Location`].
 const LOCATION_EXTENSION: &str = "location";

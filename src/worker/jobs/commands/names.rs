@@ -16,7 +16,7 @@ use tonic::Code;
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
 use crate::store::Store;
-use crate::submission::Submission;
+use crate::store::submission::Submission;
 
 /// The number of records in which `history` looks for the users of a bare name.
 const SEARCHED_RECORDS: usize = 100_000;

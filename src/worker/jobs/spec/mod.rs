@@ -1,6 +1,13 @@
 //! The settings of a submission, as they are stored. Waiting jobs outlive an upgrade of portwarden,
 //! and other machines may have another version.
 
+pub(crate) mod array;
+pub(crate) mod context;
+pub(crate) mod failover;
+pub(crate) mod queue_settings;
+pub(crate) mod requirements;
+pub(crate) mod script;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::num::NonZero;
@@ -11,12 +18,11 @@ use portwarden_proto::v1;
 use portwarden_run::{JobSpec, split_rank};
 use serde::{Deserialize, Serialize};
 
-use crate::array::{Array, with_index};
+use self::array::{Array, with_index};
+use self::failover::Failover;
+use self::script::Script;
 use crate::cluster::Cluster;
-use crate::failover::Failover;
 use crate::files;
-use crate::record::State;
-use crate::script::Script;
 
 /// The version of all files of a submission. A later format must still read this one. Versions up
 /// to 0.5.0 wrote format 1, which is refused with [`OldSubmission`].
@@ -65,7 +71,7 @@ pub struct Spec {
     pub continuations: u32,
     pub script: Option<Script>,
     pub directory: PathBuf,
-    /// The jobs start only on machines that have these [paths](crate::requirements).
+    /// The jobs start only on machines that have these [paths](crate::spec::requirements).
     pub required_paths: Vec<PathBuf>,
     pub submitted_at_ms: u64,
     /// The worker of the submitting machine, whose scheduler has precedence.
@@ -74,7 +80,7 @@ pub struct Spec {
     pub cluster: Cluster,
     pub failover: Failover,
     /// Jobs share a scheduler only if they have the same
-    /// [`confinement`](crate::context::confinement).
+    /// [`confinement`](crate::spec::context::confinement).
     pub confinement: u32,
     /// The workers that are on that machine, and so need no `ssh`.
     pub local: Vec<String>,
@@ -238,10 +244,6 @@ impl Spec {
     /// The number of jobs that may run at the same time.
     pub fn throttle(&self) -> Option<usize> {
         self.array.as_ref()?.throttle.map(usize::from)
-    }
-
-    pub fn state_after_interruption(&self) -> State {
-        if self.job.requeue { State::Waiting } else { State::Interrupted }
     }
 }
 

@@ -1,0 +1,19 @@
+//! The work of the user's commands. The command line only parses their flags and prints the result.
+//!
+//! | command | modules |
+//! |---|---|
+//! | `submit` | [`plan`] |
+//! | `run --anywhere`, `run --nodes` | [`plan`], then [`attached`] and [`attached_gang`] |
+//! | `jobs`, `get` | [`status`] |
+//! | `stop`, `update` | [`targets`] from [`names`] or a [`selection`], then [`stop`] or [`update`] |
+
+pub(crate) mod attached;
+pub(crate) mod attached_gang;
+pub mod names;
+pub(crate) mod plan;
+pub(crate) mod rank_output;
+pub(crate) mod selection;
+pub(crate) mod status;
+pub(crate) mod stop;
+pub(crate) mod targets;
+pub(crate) mod update;
