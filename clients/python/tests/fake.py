@@ -97,6 +97,18 @@ class Fake:
         allocations = [self.held[claim["name"]] for claim in claims]
         return 200, {"allocations": allocations, "repeatedRequest": repeated, "revision": token}
 
+    def allocator_ensure(self, request: Json) -> Answer:
+        [claim] = request["claims"]
+        found = self.held.get(claim["name"])
+        if found and found["uid"] != claim["uid"]:
+            return 200, {"allocation": found, "revision": str(self.revision)}
+
+        status, body = self.allocator_allocate(request)
+        if status != 200:
+            return status, body
+        [granted] = body["allocations"]
+        return 200, {"allocation": granted, "created": True, "revision": body["revision"]}
+
     def grant(self, claim: Json, token: str) -> Json:
         ports: list[Json] = []
         for request in claim["ports"]:

@@ -272,12 +272,33 @@ def test_unknown_confirmation_counts_only_with_its_handle(node: Fake, pw: Client
         pw.confirm(allocation, liveness=Liveness("b", cgroup="/second"))
 
 
-@pytest.mark.parametrize(("uid", "created"), [("", True), ("shared", False)])
+@pytest.mark.parametrize(
+    ("uid", "method", "created"), [("", "Ensure", True), ("shared", "Allocate", False)]
+)
 def test_repeat_counts_as_created_only_with_a_private_uid(
-    node: Fake, pw: Client, uid: str, created: bool
+    node: Fake, pw: Client, uid: str, method: str, created: bool
 ) -> None:
-    node.answers["Allocator/Allocate"].append(LOST_RESPONSE)
+    node.answers[f"Allocator/{method}"].append(LOST_RESPONSE)
     assert pw.ensure(Claim("web", ports=[Ports()], uid=uid)).created == created
+    assert node.methods().count(method) == 2
+
+
+def test_ensure_fences_its_uid_only_after_a_retry(node: Fake, pw: Client) -> None:
+    web = pw.allocate(WEB)
+    assert pw.ensure(WEB) == (web, False)
+    assert "Cancel" not in node.methods()
+
+    node.answers["Allocator/Ensure"].append(LOST_REQUEST)
+    assert pw.ensure(WEB) == (web, False)
+    [claim] = dict(node.requests)["Allocator/Ensure"]["claims"]
+    assert node.ended == {claim["uid"]}
+
+
+def test_ensure_withdraws_a_grant_whose_outcome_is_unknown(node: Fake, pw: Client) -> None:
+    node.answers["Allocator/Ensure"].extend([LOST_RESPONSE, problem("permission_denied")])
+    with pytest.raises(OutcomeUnknown):
+        pw.ensure(WEB)
+    assert pw.ensure(WEB).created
 
 
 def test_follow_lists_again_if_the_changes_are_lost(node: Fake, pw: Client) -> None:

@@ -482,49 +482,54 @@ impl Client {
             self.give_uids(&mut request.claims, 0);
             return self.call(methods::DRY_RUN, request).await;
         }
-        let deadline = Instant::now() + self.timeout;
-        self.finish_withdrawals(&request.claims).await?;
-        let chosen = self.until(deadline).choose_uids(&mut request.claims).await?;
-        let mut answer = self.until(deadline).send_claims(&request, chosen).await;
-        if chosen
-            && let Err(ClientError::Refused(refused)) = &answer
-            && self.renew_uids(&mut request.claims, refused)
-        {
-            answer = self.until(deadline).send_claims(&request, chosen).await;
-        }
-        self.record_revision(answer.as_ref().map_or(0, |answer| answer.revision));
-        answer
+        self.request_grant(request, Client::send_allocate).await
     }
 
-    /// Sends a request. If only this client has its uids, it withdraws the request unless the
-    /// caller receives the outcome.
-    async fn send_claims(
-        &self,
-        request: &v1::AllocateRequest,
-        has_chosen_uids: bool,
-    ) -> Result<v1::AllocateResponse> {
-        // An adopted instance already runs, so it needs its grant.
-        let adopts = request.claims.iter().any(|claim| claim.adopt.is_some());
-        let withdrawal = scopeguard::guard(&request.claims, |claims| {
-            if has_chosen_uids && !adopts {
-                self.withdraw(claims);
-            }
-        });
-
-        let answer = self.call_command(methods::ALLOCATE, Command::Allocate(request.clone())).await;
-        if let Ok(response) = &answer
-            && response.waiting.is_none()
-            && response.allocations.len() != request.claims.len()
-        {
+    async fn send_allocate(self, request: v1::AllocateRequest) -> Result<v1::AllocateResponse> {
+        let claims = request.claims.len();
+        let response = self.call_command(methods::ALLOCATE, Command::Allocate(request)).await?;
+        if response.waiting.is_none() && response.allocations.len() != claims {
             let why = "the response lacks the allocation of a claim".into();
             return Err(ClientError::OutcomeUnknown { why });
         }
 
-        // The caller receives a definite outcome, so the withdrawal is disarmed.
-        if !matches!(answer, Err(ClientError::OutcomeUnknown { .. })) {
+        self.record_revision(response.revision);
+        Ok(response)
+    }
+
+    /// Chooses the missing uids of a request, and passes it to `send` with a client that has the
+    /// remaining time. If these uids have expired, it tries once more with new ones.
+    async fn request_grant<T, F: Future<Output = Result<T>>>(
+        &self,
+        mut request: v1::AllocateRequest,
+        send: impl Fn(Client, v1::AllocateRequest) -> F,
+    ) -> Result<T> {
+        let deadline = Instant::now() + self.timeout;
+        self.finish_withdrawals(&request.claims).await?;
+        let has_chosen_uids = self.until(deadline).choose_uids(&mut request.claims).await?;
+
+        // The caller can find a grant by its own uid, and an adopted instance needs its grant.
+        let adopts = request.claims.iter().any(|claim| claim.adopt.is_some());
+        let mut may_renew = has_chosen_uids;
+        loop {
+            let withdrawal = scopeguard::guard(&request.claims, |claims| {
+                if has_chosen_uids && !adopts {
+                    self.withdraw(claims);
+                }
+            });
+            let answer = send(self.until(deadline), request.clone()).await;
+            if matches!(answer, Err(ClientError::OutcomeUnknown { .. })) {
+                return answer;
+            }
+            // The outcome is definite, so the withdrawal is disarmed.
             ScopeGuard::into_inner(withdrawal);
+
+            let Err(ClientError::Refused(refused)) = &answer else { return answer };
+            if !may_renew || !self.renew_uids(&mut request.claims, refused) {
+                return answer;
+            }
+            may_renew = false;
         }
-        answer
     }
 
     /// Returns the newest revision that any response to this client contained. Before the first

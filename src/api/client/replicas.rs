@@ -33,6 +33,20 @@ impl Client {
     /// waiting request, or to an allocation that this claim cannot find.
     pub async fn ensure(&self, claim: impl Into<v1::Claim>) -> Result<Ensured> {
         let claim = claim.into();
+        if !claim.uid.is_empty() || claim.adopt.is_some() {
+            return self.allocate_or_get(claim).await;
+        }
+
+        let request = v1::AllocateRequest { claims: vec![claim], ..Default::default() };
+        self.request_grant(request, |client, request| async move {
+            client.ensure_with_own_uid(request, false).await
+        })
+        .await
+    }
+
+    /// Serves the claims that `Allocator.Ensure` cannot. That method refuses adoptions, and would
+    /// report `created` to all replicas that share a uid.
+    async fn allocate_or_get(&self, claim: v1::Claim) -> Result<Ensured> {
         let deadline = Instant::now() + self.timeout;
 
         loop {
@@ -60,7 +74,7 @@ impl Client {
     }
 
     /// Calls `Allocator.Ensure`, for a caller that has chosen a new uid and shares it with nobody.
-    /// Unlike [`Client::ensure`], it reports `created` to every retry with that uid.
+    /// It reports `created` to every retry with that uid, also in a later call.
     ///
     /// Set `is_retry` if an earlier call may have sent this request.
     ///

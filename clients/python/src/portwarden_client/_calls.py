@@ -88,6 +88,13 @@ class AllocationResponse:
 
 
 @dataclass(frozen=True)
+class EnsureResponse:
+    allocation: Allocation = field(default_factory=Allocation)
+    created: bool = False
+    revision: int = 0
+
+
+@dataclass(frozen=True)
 class AllocationsResponse:
     allocations: list[Allocation] = field(default_factory=list)
     repeated_request: bool = False
@@ -156,6 +163,7 @@ class MembersResponse:
 
 
 ALLOCATE = Method("Allocator/Allocate", Effect.REPEATABLE, AllocationsResponse)
+ENSURE = Method("Allocator/Ensure", Effect.REPEATABLE, EnsureResponse)
 CONFIRM = Method("Allocator/Confirm", Effect.FENCED, AllocationResponse)
 ATTACH = Method("Allocator/Attach", Effect.FENCED, AllocationResponse)
 # The first attempt may have replaced the token, so that the repeat is refused.
@@ -219,6 +227,18 @@ class Caller(Generic[E]):
         `uncertain` is the error of an earlier call for the same change, if its outcome is unknown.
         `delay` is the time for which the request lets a node delay its response.
         """
+        response, _ = await self.call_tracked(method, request, deadline, uncertain, delay)
+        return response
+
+    async def call_tracked(
+        self,
+        method: Method[T],
+        request: dict[str, Any],
+        deadline: float | None = None,
+        uncertain: str = "",
+        delay: float = 0,
+    ) -> tuple[T, bool]:
+        """Like `call`, and also returns whether an earlier attempt may still take effect."""
         deadline = self.deadline() if deadline is None else deadline
         request_id = str(uuid.uuid4())
         rotation = Rotation(self.endpoints)
@@ -249,7 +269,7 @@ class Caller(Generic[E]):
                     uncertain = failure
             else:
                 self.answered(rotation)
-                return response
+                return response, bool(uncertain)
 
             log.debug("an attempt of %s failed: %s", method.path, failure)
             pause = rotation.move_on(requested_pause)

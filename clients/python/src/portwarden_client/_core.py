@@ -12,7 +12,7 @@ import os
 import time
 import uuid
 import weakref
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any, Generic, TypeVar, overload
@@ -53,6 +53,8 @@ from .types import (
 T = TypeVar("T")
 R = TypeVar("R")
 C = TypeVar("C", bound="Core[Any]")
+SendClaims = Callable[[dict[str, Any], float], Awaitable[T]]
+"""Sends an `AllocateRequest` before a deadline."""
 
 log = logging.getLogger("portwarden_client")
 
@@ -231,27 +233,46 @@ class Core(Generic[E]):
     async def _allocate(
         self, claims: Sequence[Claim], options: dict[str, Any], deadline: float
     ) -> calls.AllocationsResponse:
+        return await self._request_grant(self._send_allocate, claims, options, deadline)
+
+    async def _send_allocate(
+        self, request: dict[str, Any], deadline: float
+    ) -> calls.AllocationsResponse:
+        response = await self._caller.call(calls.ALLOCATE, request, deadline)
+        if len(response.allocations) != len(request["claims"]):
+            raise errors.OutcomeUnknown("the response lacks the allocation of a claim")
+
+        self._revision.record(response.revision)
+        return response
+
+    async def _request_grant(
+        self, send: SendClaims[T], claims: Sequence[Claim], options: dict[str, Any], deadline: float
+    ) -> T:
+        """Chooses the missing uids, and sends the claims. It replaces expired uids once."""
         await self._withdrawals.finish(claims, deadline)
         revision = 0
         if not all(claim.uid for claim in claims):
             revision = await self._known_revision(deadline)
         try:
-            return await self._submit(claims, options, revision, deadline)
+            return await self._submit(send, claims, options, revision, deadline)
         except errors.StaleToken as refused:
             if refused.reason != "UID_EXPIRED" or _has_uid(claims):
                 raise
             # The cluster never grants the old uids, so new ones are safe.
             revision = int(refused.metadata.get("revision", 0))
-        return await self._submit(claims, options, revision, deadline)
+        return await self._submit(send, claims, options, revision, deadline)
 
     async def _submit(
-        self, claims: Sequence[Claim], options: dict[str, Any], revision: int, deadline: float
-    ) -> calls.AllocationsResponse:
+        self,
+        send: SendClaims[T],
+        claims: Sequence[Claim],
+        options: dict[str, Any],
+        revision: int,
+        deadline: float,
+    ) -> T:
         named, request = _request(claims, options, revision)
         try:
-            response = await self._wait_for_closing_ports(request, deadline)
-            if len(response.allocations) != len(claims):
-                raise errors.OutcomeUnknown("the response lacks the allocation of a claim")
+            return await self._wait_for_closing_ports(send, request, deadline)
         except (errors.Refused, errors.Unavailable):
             raise
         except BaseException as cause:
@@ -263,16 +284,13 @@ class Core(Generic[E]):
                 cause.claims = named if keeps_grant else list(claims)
             raise
 
-        self._revision.record(response.revision)
-        return response
-
     async def _wait_for_closing_ports(
-        self, request: dict[str, Any], deadline: float
-    ) -> calls.AllocationsResponse:
+        self, send: SendClaims[T], request: dict[str, Any], deadline: float
+    ) -> T:
         """Retries an allocation while its ports are closing, unless they are kept for others."""
         while True:
             try:
-                return await self._caller.call(calls.ALLOCATE, request, deadline)
+                return await send(request, deadline)
             except errors.NoCapacity as refused:
                 is_closing = (
                     refused.reason == "PORTS_CLOSING" and "kept_for" not in refused.metadata
@@ -311,6 +329,31 @@ class Core(Generic[E]):
         ended, and `NameTaken` if it has another uid, or other ports or GPUs.
         """
         deadline = self._caller.deadline()
+        if claim.uid or claim.adopt:
+            return await self._allocate_or_get(claim, deadline)
+        return await self._request_grant(self._send_ensure, [claim], {}, deadline)
+
+    async def _send_ensure(self, request: dict[str, Any], deadline: float) -> Ensured:
+        response, was_retried = await self._caller.call_tracked(calls.ENSURE, request, deadline)
+        if not response.allocation.name:
+            raise errors.OutcomeUnknown("the response lacks the allocation")
+        self._revision.record(response.revision)
+
+        # A delayed copy of the request would be granted once the other allocation has ended.
+        if was_retried and not response.created:
+            ids = [{"name": claim["name"], "uid": claim["uid"]} for claim in request["claims"]]
+            try:
+                await self._caller.call(calls.CANCEL, {"claims": ids}, deadline)
+            except (errors.Refused, errors.Unavailable) as error:
+                why = f"cannot withdraw an earlier attempt: {error}"
+                raise errors.OutcomeUnknown(why) from error
+        return Ensured(response.allocation, response.created)
+
+    async def _allocate_or_get(self, claim: Claim, deadline: float) -> Ensured:
+        """Serves the claims that `Allocator.Ensure` cannot.
+
+        That method refuses adoptions, and would report `created` to all replicas that share a uid.
+        """
         while True:
             try:
                 granted = await self._allocate([claim], {}, deadline)
