@@ -12,9 +12,9 @@
 //!
 //! | layer | content | a change belongs here if it |
 //! |---|---|---|
-//! | `values` | claims, allocations, specs and other plain data | adds a field |
+//! | `values` | claims, allocations, specs and other plain data | adds a field, or a limit on its value |
 //! | `state` | the [`State`], with its workers, its queue and its indexes | adds an index or a query |
-//! | `command` | each [`Command`], its validation and its results | adds a command, or a check that needs no state |
+//! | `command` | each [`Command`], its validation and its results | adds a command, or a check of its arguments |
 //! | `placement` | the search for a worker, ports and GPUs | changes which resources a claim gets |
 //! | `rules` | the effect of each command, in one file for each subject | changes what is granted, refused or freed |
 //! | `snapshot` | the stored form, and the invariants | stores a new part of the state |

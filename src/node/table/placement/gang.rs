@@ -23,6 +23,7 @@ use crate::state::State;
 use crate::state::worker::Worker;
 use crate::values::claim::{Claim, GpuChoice, Placement, Policy, Ports};
 use crate::values::counted_resources::Counted;
+use crate::values::extensions::ClaimExtensions;
 use crate::values::gpu_filter::GpuFilter;
 use crate::values::names::WorkerName;
 use crate::values::place::Place;
@@ -56,6 +57,8 @@ fn names_gpus(claim: &Claim) -> bool {
 }
 
 pub(super) fn is_same_request(a: &Claim, b: &Claim) -> bool {
+    // A new extension does not compile until it is compared or ignored here.
+    let ClaimExtensions {} = &a.extensions;
     (&a.placement, &a.ports, &a.gpus, a.memory_bytes)
         == (&b.placement, &b.ports, &b.gpus, b.memory_bytes)
         && (a.cpus, &a.exclusions) == (b.cpus, &b.exclusions)

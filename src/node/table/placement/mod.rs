@@ -24,7 +24,7 @@
 //!
 //! 1. [`candidates`] orders the ready workers by the policy of the claim, with the index of free
 //!    capacity.
-//! 2. The first worker that matches the selector and can serve the whole claim is chosen. If its
+//! 2. [`worker_search`] chooses the first one that matches and can serve the whole claim. If its
 //!    GPUs would be in foreign use, of mixed models or without NVLink, a better one among the next
 //!    [`PLACEMENT_LOOKAHEAD_MAX`](crate::limits::PLACEMENT_LOOKAHEAD_MAX) workers is preferred.
 //! 3. [`gpus`] and [`ports`] choose the resources on that worker.

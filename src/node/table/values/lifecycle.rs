@@ -18,7 +18,9 @@
 //! - A release frees the allocation in any state. If the instance may still use its GPUs, CPUs or
 //!   host memory, it lingers instead, and cannot be revived.
 //! - The leader also frees a `Bound` allocation once the agent has seen its instance end.
+//! - A port conflict frees the allocation if there is no port to replace it.
 //!
+//! [`Collection`] records whether a runner has taken the grant, and so whether a program may exist.
 //! Two marks are independent of the state, and are never removed: [`Draining`] and [`Stop`].
 
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use strum::IntoStaticStr;
 
 use super::claim::Claim;
 use super::digest::Hasher;
-use super::extensions::RequestExtensions;
+use super::extensions::{ClaimExtensions, RequestExtensions};
 use super::invalid::Invalid;
 use super::names::{InstanceName, LeaseId, Millis, Revision, Token, WorkerName};
 use super::owner::Owner;
@@ -273,9 +273,12 @@ impl Reservation {
 
 /// Computes the shape of a request.
 pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
+    // A new extension does not compile until it is hashed or ignored here.
+    let RequestExtensions {} = options.extensions;
     let mut hasher = Hasher::default();
     hasher.add((options.priority, options.preemptible, options.time));
     for claim in claims {
+        let ClaimExtensions {} = &claim.extensions;
         hasher.add(claim.distinct_worker);
         hasher.add((&claim.placement, &claim.ports, &claim.gpus, claim.memory_bytes));
         hasher.add((claim.cpus, &claim.exclusions));

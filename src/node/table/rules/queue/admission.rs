@@ -17,6 +17,7 @@ use crate::rules::change::{Change, check_token};
 use crate::state::accounts::Cap;
 use crate::state::queue::named_workers;
 use crate::values::claim::Claim;
+use crate::values::extensions::RequestExtensions;
 use crate::values::names::{InstanceName, LeaseId, Millis, Token, Uid};
 use crate::values::request::{Departure, Request, RequestOptions, Shape, Standing, Status, shape};
 
@@ -32,6 +33,8 @@ impl Change<'_> {
             |claim: &Arc<Claim>| Some((claim.name.clone(), self.state.request(&claim.name)?));
         let Some((name, request)) = claims.iter().find_map(waiting) else { return Ok(None) };
 
+        // A new extension does not compile until it is compared or ignored here.
+        let RequestExtensions {} = options.extensions;
         let in_claim = |claim: &Arc<Claim>| {
             let same = request.claims.iter().find(|other| other.name == claim.name);
             same.map_or(Some("gang"), |same| claim.first_difference(same))
