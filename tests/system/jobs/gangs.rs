@@ -278,7 +278,7 @@ fn train_with_two_users(kind: Kind) {
     const LIMIT: Duration = Duration::from_secs(300);
     let machines = Machine::cluster_with::<3>(&["node", "node"], kind);
     for machine in &machines {
-        install_torchrun(&machine);
+        install_torchrun(machine);
     }
     let first = &machines[0];
     first.cli("root", &format!("worker apply w1 {}", "--gpu memory=1GiB ".repeat(4))).ok();

@@ -147,7 +147,7 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_
     machines[0].power_off();
     let other = &machines[1];
     let _filler = Spawned::start(&other.files, "the filler".into(), other.command("root", FILL));
-    wait_until_full(&other);
+    wait_until_full(other);
     other.sh("root", "touch ../alice/go ../bob/go").ok();
     let listing = |flags: &str| {
         Some(other.cli("root", &format!("list {flags}"))).filter(|ran| ran.code() == 0)

@@ -56,7 +56,7 @@ fn jobs_of_a_dead_submitter_continue_only_where_their_flags_allow() {
     node.cli("alice", "submit unrelated -- true").ok();
     expect_starts(&node, &["1 w3", "2 w3", "2 w3", "3 w2", "4 w1"]);
     for machine in [&node, &submitter, &worker] {
-        wait_for_schedulers(&machine, 0);
+        wait_for_schedulers(machine, 0);
     }
 }
 

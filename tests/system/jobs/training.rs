@@ -40,7 +40,7 @@ fn steps(machine: &Machine, attempt: u32) -> Vec<String> {
 }
 
 fn wait_for_steps(machine: &Machine, attempt: u32) {
-    let has_steps = || (!steps(&machine, attempt).is_empty()).then_some(());
+    let has_steps = || (!steps(machine, attempt).is_empty()).then_some(());
     wait_within(LIMIT, &format!("a step of attempt {attempt}"), has_steps);
 }
 

@@ -51,7 +51,7 @@ fn install(machine: &Machine, source: &Path, target: &str) {
 }
 
 fn restart_with(machine: &mut Machine, program: &Path) {
-    install(&machine, program, "/run/bin/portwarden");
+    install(machine, program, "/run/bin/portwarden");
     machine.stop_up();
     machine.start_up("");
     wait_within(TIMEOUT, "healthy members", || {
@@ -97,7 +97,7 @@ fn start_programs(machines: &[Machine; 3]) -> Vec<Spawned> {
 
     let [first, second, _] = machines;
     let client = std::env::var(BASELINE_PYTHON).expect("scripts/upgrade-test sets the variable");
-    install(&second, client.as_ref(), "/run/python");
+    install(second, client.as_ref(), "/run/python");
     let command = second.command("bob", &format!("PYTHONPATH=/run/python python3 -c '{PYTHON}'"));
     let python = Spawned::start(&second.files, "the Python client".into(), command);
     wait_for("the Python client", || python.stdout().contains("confirmed").then_some(()));
@@ -118,7 +118,7 @@ fn baseline_servers_jobs_and_backups_survive_the_upgrade_of_their_machines() {
     let mut machines = Machine::boot_all::<3>(Kind::Rebootable);
     for machine in &machines {
         machine.sh("root", "umount /run/bin/portwarden").ok();
-        install(&machine, old, "/run/bin/portwarden");
+        install(machine, old, "/run/bin/portwarden");
     }
     Machine::form_cluster(&mut machines, &["node", "node"]);
     let [follower, other, leader] = followers_first(&machines[0]);
@@ -142,10 +142,10 @@ fn baseline_servers_jobs_and_backups_survive_the_upgrade_of_their_machines() {
         let mut jobs = machine.jobs("alice", "sweep").into_iter();
         let last = jobs.rposition(|job| job["state"] == "running" && job["worker"] == worker);
         machine.sh("alice", &format!("touch end-{}", last.expect("a running job") + 1)).ok();
-        wait_for_starts(&machine, GPUS + ended);
+        wait_for_starts(machine, GPUS + ended);
 
         programs.iter_mut().for_each(Spawned::assert_running);
-        assert_eq!(list_servers(&machine), servers);
+        assert_eq!(list_servers(machine), servers);
     }
 
     // A new scheduler continues the array, of which old processes still run three jobs.

@@ -61,8 +61,8 @@ fn users_share_a_machine_and_then_a_cluster() {
     let mut programs = ["alice", "bob", "carol"].map(|user| first.run(user, &format!("of-{user}")));
     let held = first.get("alice", "of-alice").expect("an allocation");
     assert_eq!(held["owner"], "unix:alice");
-    assert_eq!(own_names(&first, "bob"), ["bob/of-bob"]);
-    assert_cannot_change(&first, "bob", &held);
+    assert_eq!(own_names(first, "bob"), ["bob/of-bob"]);
+    assert_cannot_change(first, "bob", &held);
     assert_no_way_around_the_socket(first);
     let again = first.cli("bob", "up");
     again.ok();
@@ -80,14 +80,14 @@ fn users_share_a_machine_and_then_a_cluster() {
     // machine.
     let _second = second.join(first, "node", "--address 10.65.0.2 --worker w2");
     let mut elsewhere = second.run("alice", "elsewhere");
-    assert_eq!(own_names(&first, "alice"), ["alice/elsewhere", "alice/of-alice"]);
-    assert_cannot_change(&second, "carol", &held);
-    assert_cannot_change(&first, "bob", &second.get("alice", "elsewhere").expect("an allocation"));
+    assert_eq!(own_names(first, "alice"), ["alice/elsewhere", "alice/of-alice"]);
+    assert_cannot_change(second, "carol", &held);
+    assert_cannot_change(first, "bob", &second.get("alice", "elsewhere").expect("an allocation"));
     for program in programs.iter_mut().chain([&mut elsewhere]) {
         program.assert_running();
         assert_eq!(program.terminate(), 128 + 15);
     }
-    assert_eq!(own_names(&first, "alice"), [] as [Value; 0]);
+    assert_eq!(own_names(first, "alice"), [] as [Value; 0]);
 }
 
 /// Attacks a machine without `--address` as bob, through its ports, its files and its socket.
