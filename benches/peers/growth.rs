@@ -187,9 +187,11 @@ pub async fn measure(
     wanted: impl Fn(&str) -> bool,
 ) -> anyhow::Result<Growth> {
     let mut all = Growth::default();
-    for clients in [1, 16, 64, 256].into_iter().filter(|_| wanted("stages")) {
-        all.stages.push(stages(ours, clients).await?);
-        eprintln!("{:?}", all.stages.last());
+    if wanted("stages") {
+        for clients in [1, 16, 64, 256] {
+            all.stages.push(stages(ours, clients).await?);
+            eprintln!("{:?}", all.stages.last());
+        }
     }
     if wanted("leases") {
         all.leases = Some(measure_leases(ours, leases).await?);
@@ -199,15 +201,19 @@ pub async fn measure(
         all.watchers = Some(measure_watchers(ours, 1000).await?);
         eprintln!("{:?}", all.watchers);
     }
-    for under_way in [2048, 20_480].into_iter().filter(|_| wanted("overload")) {
-        all.overload.push(measure_overload(ours, under_way).await?);
-        eprintln!("{:?}", all.overload.last());
+    if wanted("overload") {
+        for under_way in [2048, 20_480] {
+            all.overload.push(measure_overload(ours, under_way).await?);
+            eprintln!("{:?}", all.overload.last());
+        }
     }
     let mut size = (0, 0);
-    for to in steps.iter().filter(|_| wanted("table")) {
-        all.table.push(measure_table(ours, size, *to).await?);
-        eprintln!("{:?}", all.table.last());
-        size = *to;
+    if wanted("table") {
+        for to in steps {
+            all.table.push(measure_table(ours, size, *to).await?);
+            eprintln!("{:?}", all.table.last());
+            size = *to;
+        }
     }
     Ok(all)
 }

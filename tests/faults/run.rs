@@ -314,8 +314,11 @@ impl Run {
     fn clients(&self, stopped: &watch::Receiver<bool>) -> Result<Vec<HostThread>, String> {
         let workloads = if self.plan.real { REAL_WORKLOADS } else { WORKLOADS };
         let clients = workloads.iter().cycle().take(self.clients.len());
-        let clients = clients.map(|workload| (None, workload));
-        let clients = clients.chain(queue::clients().filter(|_| !self.plan.real));
+        let mut clients: Vec<_> = clients.map(|workload| (None, workload)).collect();
+        if !self.plan.real {
+            clients.extend(queue::clients());
+        }
+
         let mut threads = Vec::new();
         for ((me, (owner, workload)), host) in (1..).zip(clients).zip(self.clients.iter().cycle()) {
             let (recorder, endpoints) = (self.recorder.clone(), self.rig.endpoints());

@@ -172,8 +172,10 @@ impl Caller {
 /// The revision from which on the client may choose a new uid, from a `UID_EXPIRED` error.
 fn expired_at(status: &Status) -> Option<u64> {
     let info = status.get_details_error_info()?;
-    let expired = info.reason == Reason::UidExpired.as_str_name();
-    info.metadata.get("revision").filter(|_| expired)?.parse().ok()
+    if info.reason != Reason::UidExpired.as_str_name() {
+        return None;
+    }
+    info.metadata.get("revision")?.parse().ok()
 }
 
 /// Translates a response into the outcome for the workload, and the record for the history.

@@ -261,7 +261,9 @@ impl Lab {
             if self.rng.random_ratio(1, 1_200) {
                 self.spawn(sim, None);
             }
-            if let Some(leader) = self.leader.filter(|_| self.rng.random_ratio(1, 8_000)) {
+            if let Some(leader) = self.leader
+                && self.rng.random_ratio(1, 8_000)
+            {
                 sim.kill(leader, 0, false);
                 sim.start(leader);
             }

@@ -462,7 +462,10 @@ fn lost_disk(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
 /// Permanently loses a voter. A spare must replace it without an operator. In half of the cases,
 /// the machine starts again with an empty disk, and joins as a new member.
 fn lose_node(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
-    let at = sim.expendable(rng).filter(|_| sim.has_spare())?;
+    let at = sim.expendable(rng)?;
+    if !sim.has_spare() {
+        return None;
+    }
     let what = ids(sim, &[at]);
     sim.lose(at);
     if rng.random() {

@@ -83,7 +83,11 @@ impl Site {
             // The table refuses workers that share an address and ports.
             address: format!("{}.example", self.worker),
             ranges: vec![v1::PortRange { name: "service".into(), first: FIRST_PORT, last }],
-            gpus: (0..).zip(GPUS).filter(|_| self.agent.is_some()).map(gpu).collect(),
+            gpus: if self.agent.is_some() {
+                (0..).zip(GPUS).map(gpu).collect()
+            } else {
+                Vec::new()
+            },
             identity: self.agent.map(|_| self.kernel.own_identity()),
             ..Default::default()
         }
@@ -303,7 +307,10 @@ impl Machine {
 
     fn end(&mut self, pid: u32) {
         let Some(process) = self.processes.remove(&pid) else { return };
-        let Some((name, token)) = process.of.filter(|_| process.confirmed) else { return };
+        if !process.confirmed {
+            return;
+        }
+        let Some((name, token)) = process.of else { return };
         for port in process.ports {
             let (name, worker, port) = (name.clone(), self.worker.clone(), u32::from(port));
             self.recorder.put(|at| Record::Closed { at, name, token, worker, port });
@@ -510,7 +517,9 @@ impl Supervisor {
         }
         let mut claim = self.claim(holding.as_ref().map_or(0, Holding::id));
         // Some instances are restarts, which request their last port.
-        if let Some(last) = self.last.take().filter(|_| self.rng.random_bool(0.3)) {
+        if let Some(last) = self.last.take()
+            && self.rng.random_bool(0.3)
+        {
             claim.ports[0].ports = Some(v1::port_request::Ports::Specific(last.ports[0].number));
             claim.name = last.name;
         } else if self.rng.random_bool(0.2) {
@@ -633,8 +642,8 @@ impl Supervisor {
             return; // the machine has rebooted
         }
         // The last requests can take longer than the lease lasts.
-        let (kernel, needed_lease) =
-            (self.kernel.clone(), holding.as_mut().filter(|_| !self.has_agent));
+        let kernel = self.kernel.clone();
+        let needed_lease = if self.has_agent { None } else { holding.as_mut() };
         let end_with_lease = async {
             if let Some(lease) = needed_lease {
                 lease.lost().await;

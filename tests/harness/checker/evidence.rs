@@ -28,9 +28,10 @@ fn freed_gpus(history: &History) -> Vec<String> {
         else {
             continue;
         };
-        let Some(held) = response.allocation.as_ref().filter(|_| !response.lingering) else {
+        if response.lingering {
             continue;
-        };
+        }
+        let Some(held) = &response.allocation else { continue };
 
         let has_ended = request.now || request.exit_code.is_some();
         let may_run = request.may_run || (held.liveness.is_some() && !has_ended);

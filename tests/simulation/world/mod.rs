@@ -208,7 +208,10 @@ impl World {
     fn run(&mut self, host: HostId) {
         let now = self.now;
         let Host { running, wall_skew, paused, .. } = &mut self.hosts[host];
-        let Some(running) = running.as_mut().filter(|_| !*paused) else { return };
+        if *paused {
+            return;
+        }
+        let Some(running) = running else { return };
         let ended = as_host(host, *wall_skew, || running.run_until(now));
         if let Some(why) = ended {
             EXITS.with_borrow_mut(|exits| exits.push(Exit { host, code: None, why }));

@@ -27,7 +27,7 @@ fn leader_behind_a_firewall_is_replaced() {
     cli(0, "member promote 3").ok();
     let healthy = || {
         let ran = cli(0, "status --check -o json");
-        ran.json().filter(|_| ran.code() == 0)
+        if ran.code() == 0 { ran.json() } else { None }
     };
     let leader = wait_for("a healthy cluster", healthy)["leader"].as_u64().expect("an id") as usize;
     let follower = leader % 3 + 1;

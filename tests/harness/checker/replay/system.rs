@@ -23,16 +23,24 @@ pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Comm
             event.allocation.as_ref().and_then(|a| InstanceName::parse(&a.name).ok())
         {
             commands.extend(unconfirmed(state, &name));
-            commands.extend(overdue(state, &name).filter(|_| event.r#type == "overdue"));
-            commands.extend(seen_open(state, &name).filter(|_| event.r#type == "seen_open"));
+            if event.r#type == "overdue" {
+                commands.extend(overdue(state, &name));
+            }
+            if event.r#type == "seen_open" {
+                commands.extend(seen_open(state, &name));
+            }
             commands.extend(gone(state, &name, &event.reason));
             commands.extend(loopback(state, &name, event));
             commands.extend(notice(&name, event));
         }
-        if let Some(lease) = event.lease.as_ref().filter(|_| event.r#type == "lease_ended") {
+        if event.r#type == "lease_ended"
+            && let Some(lease) = &event.lease
+        {
             commands.push(Command::ExpireLease { id: LeaseId(lease.id), under: Leader::default() });
         }
-        if let Some(worker) = event.worker.as_ref().filter(|_| event.r#type == "worker") {
+        if event.r#type == "worker"
+            && let Some(worker) = &event.worker
+        {
             commands.extend(phases(&worker.name));
             commands.extend(quarantines(state, worker));
             let marked = worker.gpus.iter().filter(|gpu| gpu.foreign_use);
@@ -67,7 +75,10 @@ pub fn possible_system_commands(state: &State) -> Vec<Command> {
 /// The command that stores the size of a new cluster. `None` if the nodes were started without a
 /// size, or if the table already has one.
 pub fn initial_sizing(header: &Header, state: &State) -> Option<Command> {
-    let size = header.initial_size.filter(|_| state.sizing().is_none())?;
+    if state.sizing().is_some() {
+        return None;
+    }
+    let size = header.initial_size?;
     let sizing = Sizing { voters: size.voters, replace_after: Millis(size.replace_after_ms) };
     Some(Command::SetSizing { sizing, initial: true })
 }
@@ -78,7 +89,10 @@ fn tick(state: &State, elapsed: Millis) -> Command {
 
 /// The command that sets the notice in a watch event.
 fn notice(name: &InstanceName, event: &v1::WatchEvent) -> Option<Command> {
-    let seen = event.allocation.as_ref().filter(|_| event.r#type == "updated")?;
+    if event.r#type != "updated" {
+        return None;
+    }
+    let seen = event.allocation.as_ref()?;
     let (token, text) = (Token(seen.token), seen.notice.clone());
     Some(Command::SetNotice { name: name.clone(), token, text, under: Leader::default() })
 }
@@ -90,8 +104,12 @@ fn idle_stops(events: &[v1::WatchEvent]) -> Vec<Command> {
         .filter_map(|event| event.allocation.as_ref())
         .filter_map(|held| Some((InstanceName::parse(&held.name).ok()?, Token(held.token))))
         .collect();
+    if idle.is_empty() {
+        return Vec::new();
+    }
+
     let requests = events.iter().filter_map(|event| event.waiting.as_ref()?.names.first());
-    let requests = requests.filter(|_| !idle.is_empty()).flat_map(|name| InstanceName::parse(name));
+    let requests = requests.flat_map(|name| InstanceName::parse(name));
     let stop =
         |request| Command::StopIdle { request, idle: idle.clone(), under: Leader::default() };
     requests.map(stop).collect()
@@ -120,7 +138,10 @@ fn seen_open(state: &State, name: &InstanceName) -> Option<Command> {
 
 /// The command with which an agent has recorded the loopback ports in a watch event.
 fn loopback(state: &State, name: &InstanceName, event: &v1::WatchEvent) -> Option<Command> {
-    let seen = event.allocation.as_ref().filter(|_| event.r#type == "loopback")?;
+    if event.r#type != "loopback" {
+        return None;
+    }
+    let seen = event.allocation.as_ref()?;
     let ports = seen.loopback_ports.iter().filter_map(|n| Port::new("port", (*n).into()).ok());
     let token = state.allocation(name)?.token;
     Some(Command::SetLoopbackPorts { name: name.clone(), token, ports: ports.collect() })
