@@ -13,7 +13,8 @@
 //! cy     1 GPU   cy1 (8)
 //! ```
 //!
-//! The heads are served in the order of their [`OrderKey`]: `big`, `ann1`, `cy1`.
+//! The heads are served in the order of their [`OrderKey`](crate::OrderKey):
+//! `big`, `ann1`, `cy1`.
 //!
 //! ```text
 //! release a     big does not fit, and reserves GPUs 0 and 1.
