@@ -4,12 +4,12 @@
 //! entries unnoticed. The next start compares the log with this file, and refuses to continue if
 //! entries or the vote are missing.
 //!
-//! The file consists of two slots of one page each. Each slot has a sequence number and a checksum,
-//! and the valid slot with the highest number counts. After each flush of the log, the writer
-//! updates the current slot. It syncs the slot after [`SYNC_INTERVAL`], or at once if the vote
-//! changed. After each sync, the other slot becomes the current one.
+//! The file consists of two pages. Each page has a sequence number and a checksum,
+//! and the valid page with the highest number counts. After each flush of the log, the writer
+//! updates the current page. It syncs the page after [`SYNC_INTERVAL`], or at once if the vote
+//! changed. After each sync, the other page becomes the current one.
 //!
-//! - There is always one synced slot that is not being written, so an interrupted write cannot
+//! - There is always one synced page that is not being written, so an interrupted write cannot
 //!   destroy both.
 //! - The mark is never ahead of the log. It is lowered durably before entries are truncated.
 //! - If only the process is killed, the mark is complete. After a power failure it can lack the
@@ -27,7 +27,7 @@ use super::files::{open_or_create, sync_dir};
 
 /// Longest time between a write to the mark and its sync.
 const SYNC_INTERVAL: Duration = Duration::from_millis(50);
-const SLOT_BYTES: u64 = 4096;
+const PAGE_BYTES: u64 = 4096;
 const MAGIC: &[u8; 4] = b"PWMK";
 const VERSION: u8 = 2;
 /// Magic, version, sequence, position (index + 1, 0 for none), vote (0 for none), CRC-32.
@@ -87,7 +87,7 @@ pub(super) struct HighWaterMark {
     file: File,
     /// The content that was written last.
     written: LogEnd,
-    /// Sequence number for the current slot. Each sync increments it, which selects the other slot.
+    /// Sequence number for the current page. Each sync increments it, which selects the other page.
     sequence: u64,
     /// Time of the first write since the last sync.
     unsynced: Option<Instant>,
@@ -97,22 +97,22 @@ impl HighWaterMark {
     /// Opens or creates the file. Also returns its content, which the log must not fall short of.
     pub fn open(path: &Path) -> Result<(HighWaterMark, LogEnd), StoreError> {
         let file = open_or_create(path).map_err(StoreError::io(path, "cannot be opened"))?;
-        HighWaterMark::allocate_slots(path, &file)?;
-        let (sequence, marked) = HighWaterMark::read_newest_slot(path, &file)?.unwrap_or_default();
+        HighWaterMark::allocate_pages(path, &file)?;
+        let (sequence, marked) = HighWaterMark::read_newest_page(path, &file)?.unwrap_or_default();
 
-        // A killed process may have left unsynced content. Sync it now, because the other slot is
+        // A killed process may have left unsynced content. Sync it now, because the other page is
         // written next.
         file.sync_data().map_err(StoreError::io(path, "cannot be synced"))?;
         let mark = HighWaterMark { file, written: marked, sequence: sequence + 1, unsynced: None };
         Ok((mark, marked))
     }
 
-    /// Allocates both slots of a new file at once, so that later writes change no metadata. Checks
+    /// Allocates both pages of a new file at once, so that later writes change no metadata. Checks
     /// the size of an existing file.
-    fn allocate_slots(path: &Path, file: &File) -> Result<(), StoreError> {
+    fn allocate_pages(path: &Path, file: &File) -> Result<(), StoreError> {
         let size = file.metadata().map_err(StoreError::io(path, "cannot be read"))?.len();
         // If a crash interrupted the creation of the file, it is short and contains only zeros.
-        let is_new = size < 2 * SLOT_BYTES && {
+        let is_new = size < 2 * PAGE_BYTES && {
             let mut made = vec![0; size as usize];
             let read = file.read_exact_at(&mut made, 0);
             read.map_err(StoreError::io(path, "cannot be read"))?;
@@ -121,28 +121,28 @@ impl HighWaterMark {
 
         if is_new {
             let fill = || {
-                file.write_all_at(&[0; 2 * SLOT_BYTES as usize], 0)?;
+                file.write_all_at(&[0; 2 * PAGE_BYTES as usize], 0)?;
                 file.sync_all()
             };
             fill().map_err(StoreError::io(path, "cannot be written"))?;
             if let Some(dir) = path.parent() {
                 sync_dir(dir)?;
             }
-        } else if size != 2 * SLOT_BYTES {
-            let what = format!("it has {size} bytes instead of {}", 2 * SLOT_BYTES);
+        } else if size != 2 * PAGE_BYTES {
+            let what = format!("it has {size} bytes instead of {}", 2 * PAGE_BYTES);
             return Err(StoreError::damaged(path, what));
         }
         Ok(())
     }
 
-    /// Returns the sequence number and the content of the newest valid slot, or `None` if both
-    /// slots are empty.
-    fn read_newest_slot(path: &Path, file: &File) -> Result<Option<(u64, LogEnd)>, StoreError> {
+    /// Returns the sequence number and the content of the newest valid page, or `None` if both
+    /// pages are empty.
+    fn read_newest_page(path: &Path, file: &File) -> Result<Option<(u64, LogEnd)>, StoreError> {
         let mut newest: Option<(u64, LogEnd)> = None;
         let mut damaged = 0;
-        for slot in 0..2 {
+        for page in 0..2 {
             let mut bytes = [0; RECORD_BYTES];
-            file.read_exact_at(&mut bytes, slot * SLOT_BYTES)
+            file.read_exact_at(&mut bytes, page * PAGE_BYTES)
                 .map_err(StoreError::io(path, "cannot be read"))?;
             match decode(&bytes) {
                 Some(found) if newest.is_none_or(|newest| newest.0 < found.0) => {
@@ -158,7 +158,7 @@ impl HighWaterMark {
         }
 
         if damaged == 2 || (damaged == 1 && newest.is_none()) {
-            return Err(StoreError::damaged(path, "neither slot is valid"));
+            return Err(StoreError::damaged(path, "neither page is valid"));
         }
         Ok(newest)
     }
@@ -189,23 +189,23 @@ impl HighWaterMark {
     pub fn lower(&mut self, marked: LogEnd) -> io::Result<()> {
         let index = |marked: &LogEnd| marked.last.map(|at| at.index);
         if index(&self.written) > index(&marked) {
-            // The other slot is synced and has the higher entry, so the new content needs a higher
+            // The other page is synced and has the higher entry, so the new content needs a higher
             // number and a sync.
             self.write(marked)?;
         }
         self.sync()
     }
 
-    /// Writes the current slot without a sync.
+    /// Writes the current page without a sync.
     fn write(&mut self, marked: LogEnd) -> io::Result<()> {
-        let offset = self.sequence % 2 * SLOT_BYTES;
+        let offset = self.sequence % 2 * PAGE_BYTES;
         self.file.write_all_at(&encode(self.sequence, &marked), offset)?;
         self.written = marked;
         self.unsynced.get_or_insert_with(Instant::now);
         Ok(())
     }
 
-    /// Syncs the current slot if it was written, and switches to the other one.
+    /// Syncs the current page if it was written, and switches to the other one.
     pub fn sync(&mut self) -> io::Result<()> {
         if self.unsynced.take().is_some() {
             self.file.sync_data()?;
@@ -239,7 +239,7 @@ fn encode(sequence: u64, marked: &LogEnd) -> Record {
     record
 }
 
-/// Returns the sequence number and the content of a slot. `None` if the slot is empty or damaged.
+/// Returns the sequence number and the content of a page. `None` if the page is empty or damaged.
 fn decode(bytes: &Record) -> Option<(u64, LogEnd)> {
     let (body, checksum) = bytes.split_last_chunk::<4>()?;
     let sound = crc32fast::hash(body) == u32::from_be_bytes(*checksum);
@@ -289,15 +289,15 @@ mod tests {
             write(marked);
             assert_eq!(read().unwrap(), marked);
         }
-        // Destroying one slot, as an interrupted write can do, leaves the older one.
+        // Destroying one page, as an interrupted write can do, leaves the older one.
         let file = File::options().write(true).open(&path).unwrap();
         write(at(4));
-        let tear = |slot| file.write_all_at(b"torn", SLOT_BYTES * slot + 6).unwrap();
+        let tear = |page| file.write_all_at(b"torn", PAGE_BYTES * page + 6).unwrap();
         tear(0);
         assert_eq!(read().unwrap(), at(3));
         tear(1);
         let error = read().unwrap_err().to_string();
-        assert!(error.contains("neither slot is valid"), "{error}");
+        assert!(error.contains("neither page is valid"), "{error}");
         file.set_len(100).unwrap();
         assert!(read().unwrap_err().to_string().contains("it has 100 bytes"));
     }
@@ -306,10 +306,10 @@ mod tests {
     fn mark_with_interrupted_creation_is_created_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("mark");
-        for made in [0, 100, SLOT_BYTES as usize] {
+        for made in [0, 100, PAGE_BYTES as usize] {
             std::fs::write(&path, vec![0; made]).unwrap();
             assert_eq!(HighWaterMark::open(&path).unwrap().1, LogEnd::default());
-            assert_eq!(std::fs::metadata(&path).unwrap().len(), 2 * SLOT_BYTES);
+            assert_eq!(std::fs::metadata(&path).unwrap().len(), 2 * PAGE_BYTES);
         }
     }
 
