@@ -1,5 +1,5 @@
 //! Checks that no import cycle within a crate has more than three files, and that the imports
-//! between the layers of the table run one way.
+//! between the layers of `table` and of `jobs` run one way.
 //!
 //! A file imports another one if it names an item that the other one defines, in a `use` or in a
 //! path such as `crate::a::b`. A re-export is followed to the definition. Tests, comments and `mod`
@@ -33,6 +33,20 @@ const TABLE_LAYERS: &[&str] = &[
     "testing",
 ];
 
+/// Like [`TABLE_LAYERS`], for `src/worker/jobs`.
+const JOBS_LAYERS: &[&str] = &[
+    "files",
+    "error",
+    "listing",
+    "cluster",
+    "spec",
+    "store",
+    "runner",
+    "scheduler",
+    "commands",
+    "lib",
+];
+
 #[test]
 fn import_cycles_are_small() {
     let sources = product_sources();
@@ -41,10 +55,13 @@ fn import_cycles_are_small() {
 }
 
 #[test]
-fn imports_between_the_layers_of_the_table_run_one_way() {
+fn imports_between_layers_run_one_way() {
     let sources = product_sources();
-    let problems = layer_problems(&imports(&sources), "node/table/", TABLE_LAYERS);
-    assert!(problems.is_empty(), "see src/node/table/lib.rs for the layers: {problems:#?}");
+    let imports = imports(&sources);
+    for (directory, layers) in [("node/table/", TABLE_LAYERS), ("worker/jobs/", JOBS_LAYERS)] {
+        let problems = layer_problems(&imports, directory, layers);
+        assert!(problems.is_empty(), "see src/{directory}lib.rs for the layers: {problems:#?}");
+    }
 }
 
 // Layers.
