@@ -61,6 +61,7 @@ class Fake:
         self.revision = 1
         self.held: dict[str, Json] = {}
         self.ended: set[str] = set()
+        self.quarantined: set[int] = set()
         self.leases: dict[int, int] = {}
         self.server = Server(address, handler(self))
         self.endpoint = f"{address[0]}:{self.server.server_address[1]}"
@@ -129,7 +130,7 @@ class Fake:
 
     def free_port(self, taken: set[int]) -> int:
         held = {port["number"] for one in self.held.values() for port in one["ports"]}
-        return next(port for port in range(40000, 40064) if port not in held | taken)
+        return min(set(range(40000, 40064)) - held - taken - self.quarantined)
 
     def find(self, request: Json) -> Answer | None:
         """Returns the error if the request has the wrong token, or there is no allocation."""
@@ -169,8 +170,12 @@ class Fake:
     def allocator_reportconflict(self, request: Json) -> Answer:
         if request["name"] not in self.held:
             return self.update(request)
-        port = {"range": "service", "number": self.free_port(set())}
-        return self.update(request, ports=[port], phase="RESERVED")
+        self.quarantined.add(request["port"])
+        ports = [
+            {**port, "number": self.free_port(set())} if port["number"] == request["port"] else port
+            for port in self.held[request["name"]]["ports"]
+        ]
+        return self.update(request, ports=ports, phase="RESERVED")
 
     def allocator_release(self, request: Json) -> Answer:
         refusal = self.find(request)

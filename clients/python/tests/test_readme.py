@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +40,12 @@ def test_code_runs(
     # The command cannot use the fake node. `test_cluster.py` runs the code with the real one.
     program.unlink()
     program.symlink_to("/bin/true")
-    run_readme(node.url, tmp_path, monkeypatch)
+    with contextlib.ExitStack() as listeners:
+        for port in (40000, 40001):
+            # If another process has the port, it causes the conflict instead.
+            with contextlib.suppress(OSError):
+                listeners.enter_context(socket.create_server(("127.0.0.1", port)))
+        run_readme(node.url, tmp_path, monkeypatch)
     assert not node.held
     assert not node.leases
 
