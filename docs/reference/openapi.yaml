@@ -195,7 +195,8 @@ paths:
 
         Idempotent by name and uid: a retry returns the existing allocations, with `repeated_request` set. The same name
         with another uid, or with any other difference, is refused with NAME_TAKEN. A retry ignores
-        `priority` and `time_ms`, because Update can have changed them. After TakeOver, a retry is refused too.
+        `priority` and `time_ms`, because Update can have changed them. A grant also keeps its `program` and `preemptible`.
+        After TakeOver, a retry is refused too.
 
         With `wait_lease`, a request that does not fit now joins the queue. The service Queue describes the next steps.
 
@@ -399,6 +400,7 @@ paths:
         - Without that statement, an allocation that has GPUs or host memory becomes LINGERING and gets a `stop` mark if
           the request sets `force` or `may_run`. It also does if it has a liveness handle. It ends
           when the agent has seen its instance end, or with a release that has the statement.
+        - So does each grant of a `run`, a job or a handover that is not `uncollected`, even if it has only ports.
 
         Role: `scheduler`.
       operationId: Allocator_Release
@@ -558,8 +560,8 @@ paths:
         contiguous request, the ports of that request move together. The allocation is then RESERVED again, and needs
         another Confirm.
 
-        There is no replacement in three cases. The allocation is then reclaimed (`reclaimed`), unless the request sets
-        `or_keep`:
+        There is no replacement in three cases. The allocation then ends or lingers as after a Release (`reclaimed`), unless
+        the request sets `or_keep`:
         - The claim requested this port by its number.
         - The range has no other free port, or not enough contiguous ones. Ports that a waiting request
           has reserved do not count.
@@ -4875,7 +4877,7 @@ components:
           type: string
         lingering:
           type: boolean
-          description: The allocation still exists, because its instance may still use its GPUs or host memory.
+          description: The allocation still exists, because its instance may still run.
     RemoveMemberRequest:
       type: object
       additionalProperties: false

@@ -52,9 +52,11 @@ impl Plan {
     /// worker already tells the leader that their processes are gone.
     pub fn of(view: &WorkerView, boot_id: &str) -> Self {
         let handle = |a: &v1::Allocation| {
+            let has_grace = a.stop.as_ref().is_some_and(|stop| stop.grace_ms > 0);
+            let may_be_reclaimed = a.phase() == v1::Phase::Lingering || has_grace;
             let liveness = match &a.liveness {
                 Some(liveness) => liveness.clone(),
-                None if a.phase() == v1::Phase::Lingering => runner_handle(a)?,
+                None if may_be_reclaimed => runner_handle(a)?,
                 None => return None,
             };
             if liveness.boot_id != boot_id {
@@ -70,14 +72,20 @@ impl Plan {
     /// The allocations of which the sample shows that their handles or their jobs have ended.
     pub fn ended_tokens(&self, view: &WorkerView, seen: &Seen) -> BTreeSet<u64> {
         let gone = self.names.iter().zip(&seen.alive).filter(|(_, alive)| **alive == Some(false));
-        let gone = gone.filter_map(|(name, _)| Some(view.allocations.get(name)?.token));
+        let gone = gone.filter_map(|(name, _)| view.allocations.get(name));
+        let gone = gone.filter(|held| !has_unknown_container(held)).map(|held| held.token);
         gone.chain(self.ended_jobs.iter().map(|(token, _)| *token)).collect()
     }
 }
 
-/// The `run` from which all processes of an unconfirmed instance descend.
+/// Whether a container may outlive the runner, which has not confirmed with its id yet.
+fn has_unknown_container(held: &v1::Allocation) -> bool {
+    held.liveness.is_none() && held.runner.as_ref().is_some_and(|runner| runner.has_container)
+}
+
+/// The `run` of an unconfirmed instance.
 fn runner_handle(held: &v1::Allocation) -> Option<v1::Liveness> {
-    let runner = held.runner.as_ref().filter(|runner| !runner.has_container)?;
+    let runner = held.runner.as_ref()?;
     let handle = runner.process.map(v1::liveness::Handle::Process);
     Some(v1::Liveness { boot_id: runner.boot_id.clone(), handle })
 }
@@ -218,6 +226,10 @@ fn unknown(plan: &Plan, seen: &Seen) -> Option<String> {
 /// Whether processes that the process of a handle may have started are still running. `None` if
 /// that is unknown.
 fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<bool> {
+    if has_unknown_container(held) {
+        return None;
+    }
+
     // While the worker is unverified after a restore, a process on the allocation's GPUs may belong
     // to a later allocation that the backup lacks. So it does not count as an orphan.
     let is_verified =

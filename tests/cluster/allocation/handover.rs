@@ -3,12 +3,14 @@
 use std::fs;
 
 use itertools::Itertools as _;
-use portwarden_runner::cluster::Cluster;
+use portwarden_runner::cluster::{Cluster, connect_client};
 use portwarden_runner::json::port;
 use portwarden_runner::spawned::{Spawned, foreign_listener, free_ports, is_listened_on, server};
 use portwarden_runner::tls::{Certificates, call, certify};
 use portwarden_runner::wait::wait_for;
-use portwarden_runner::worker::{get, wait_until_bound, worker_here};
+use portwarden_runner::worker::{
+    get, node_with_gpu_agent, wait_for_reports, wait_until_bound, worker_here,
+};
 use serde_json::Value;
 
 /// The beginning of the command line that runs a program in a grant.
@@ -66,6 +68,36 @@ fn run_changes_nothing_if_it_cannot_use_the_grant() {
 
     assert_eq!(run(&grant, "{port:http}").stdout(), format!("{}\n", port(&grant)));
     run(&grant, "again").refused(4, "there is no allocation web");
+}
+
+#[test]
+fn released_grant_is_held_until_its_loading_server_has_ended() {
+    let (cluster, _agent, _) = node_with_gpu_agent();
+    let (runtime, client) = connect_client(&cluster);
+    let loading = cluster.dir().join("loading");
+    fs::write(&loading, "").expect("a file");
+    let script = r#"trap '' TERM; echo started >&2; while [ -e "$0" ]; do sleep 0.1; done"#;
+
+    let mut runs = Vec::new();
+    for (name, resources) in [("llm", "--ports 1 --gpus 1"), ("web", "--ports 1")] {
+        let grant = cluster.line(&format!("allocate {name} {resources} --handover -o json")).ok();
+        let line = format!("{} --ready /health --stop-timeout 10m -- sh -c", run_in(&grant));
+        let words = line.split(' ').chain([script, loading.to_str().expect("UTF-8")]);
+        let run = Spawned::cli(&cluster, &words.collect_vec());
+        run.wait_for_stderr("started\n");
+        runs.push(run);
+
+        let token = grant["token"].as_u64().expect("a token");
+        let released = runtime.block_on(client.release(name, token)).expect("a release");
+        assert!(released.lingering, "{name}");
+    }
+
+    wait_for_reports(&cluster, 6.0);
+    assert_eq!(cluster.line("allocate next --gpus 1").code(), 5);
+    assert_eq!(cluster.line("allocate next --ports 1").code(), 5);
+
+    fs::remove_file(&loading).expect("the file");
+    wait_for("the end of both allocations", || cluster.list().is_empty().then_some(()));
 }
 
 /// The scheduler has a certificate, and the worker a scoped token. The backup has the uncollected

@@ -77,7 +77,7 @@ pub enum Outcome {
         allocation: Arc<Allocation>,
         reason: String,
     },
-    /// The reported port could not be replaced, so the whole allocation was freed.
+    /// The reported port could not be replaced, so the whole allocation was freed, or lingers.
     Reclaimed {
         allocation: Arc<Allocation>,
         reason: String,

@@ -7,6 +7,7 @@ use itertools::Itertools as _;
 
 use super::change::{Change, PORTS_PER_UNIT};
 use super::confirm::{check_version, repeats};
+use crate::command::arguments::{InstanceReport, ReleaseFacts};
 use crate::command::outcome::{Event, Outcome};
 use crate::command::refusal::Refusal;
 use crate::command::shortage::Lack;
@@ -19,14 +20,15 @@ use crate::values::allocation::{
     ReleaseReason, Replacement,
 };
 use crate::values::claim::{PortRequest, Ports};
+use crate::values::holder::Holder;
 use crate::values::lifecycle::Lifecycle;
 use crate::values::names::{InstanceName, Port, Revision, Token};
 
 impl Change<'_> {
     /// Quarantines a port that is in use by a process outside the table, and gives the allocation
     /// another port of the same range. The allocation becomes `Reserved` again, because the
-    /// instance has to start on the new port. If no port is left, the allocation is freed, or with
-    /// `or_keep` nothing changes.
+    /// instance has to start on the new port. If no port is left, the allocation ends as with a
+    /// release, or with `or_keep` nothing changes.
     ///
     /// The ports in `also_in_use` are avoided, but not quarantined ([`replace_avoiding`]). If too
     /// few other ports are free, a holder that cannot keep its port gets a listed one, because the
@@ -82,6 +84,14 @@ impl Change<'_> {
             Err(reason) if or_keep => return Ok(Outcome::NotSwapped { allocation: held, reason }),
             Err(_) => replace_ports(&mut worker, &held, number, &BTreeSet::new(), closing),
         };
+        if let Err(reason) = &moved
+            && self.outlasts_release(&held, implied_report(&held))?
+        {
+            // The allocation keeps the reported port, so the changes of the worker are dropped.
+            self.release(name, &ReleaseFacts::by_holder(token))?;
+            let allocation = self.allocation_with_token(name, token)?;
+            return Ok(Outcome::Reclaimed { allocation, reason: reason.clone() });
+        }
         for reserved in withheld {
             worker.free_port(name, reserved, None);
         }
@@ -141,6 +151,15 @@ impl Change<'_> {
             .dedup_by(|(_, a), (_, b)| a.request == b.request && is_block(a))
             .map(|(position, old)| Replacement { position, number: old.number, at: self.at });
         held.conflicts.replaced.iter().copied().chain(latest).collect()
+    }
+}
+
+/// `run` reports a conflict only while no program runs. A scheduler can do so at any time, also for
+/// a handover.
+fn implied_report(held: &Allocation) -> InstanceReport {
+    match held.claim.holder {
+        Holder::Run(_) | Holder::Job(_) => InstanceReport::Ended { exit_code: None },
+        Holder::Scheduler | Holder::Handover | Holder::Hold => InstanceReport::Unstated,
     }
 }
 

@@ -21,6 +21,27 @@ use crate::values::names::{InstanceName, Millis, Revision, Token};
 use crate::values::request::Departure;
 use crate::values::worker_spec::WorkerIdentity;
 
+/// Whether a program may use the allocation, now or later, given the caller's report about it.
+///
+/// Closed ports and vacant GPUs prove nothing. A server that loads its model has not opened them
+/// yet, and one that shuts down closes its ports before it frees its GPUs.
+fn program_may_exist(held: &Allocation, report: InstanceReport) -> bool {
+    if held.is_uncollected() && !planted::is(Bug::UncollectedGrantLingers) {
+        return false;
+    }
+
+    match report {
+        InstanceReport::Ended { .. } => false,
+        InstanceReport::MayRun => true,
+        // A holder that starts its program itself, and has given no handle, is the only one that
+        // can check. A backup may lack the runner, so the kind of holder counts instead.
+        InstanceReport::Unstated => {
+            let has_handle = held.liveness().is_some() && !planted::is(Bug::ReleaseIgnoresHandle);
+            has_handle || held.claim.holder.collects()
+        }
+    }
+}
+
 impl ReleaseFacts {
     /// A holder needs the allocation's token, and an operator needs none. Returns the reason to
     /// record.
@@ -32,18 +53,6 @@ impl ReleaseFacts {
                 Ok(ReleaseReason::ByHolder)
             }
             Releaser::Operator { reason } => Ok(ReleaseReason::Forced { reason: reason.into() }),
-        }
-    }
-
-    /// Whether the instance may still run after the release. Closed ports prove nothing: a server
-    /// closes them before it frees its GPUs.
-    fn may_still_run(&self, held: &Allocation) -> bool {
-        match self.instance {
-            InstanceReport::Ended { .. } => false,
-            InstanceReport::MayRun => true,
-            InstanceReport::Unstated => {
-                held.liveness().is_some() && !planted::is(Bug::ReleaseIgnoresHandle)
-            }
         }
     }
 
@@ -91,7 +100,9 @@ impl Change<'_> {
 
         // A waiting `run` must see the mark. The scheduler of a job may be down, and its next claim
         // is refused anyway. The `run` of a handover never makes a claim.
-        if held.is_uncollected() && matches!(held.claim.holder, Holder::Job(_) | Holder::Handover) {
+        if !program_may_exist(&held, InstanceReport::MayRun)
+            && matches!(held.claim.holder, Holder::Job(_) | Holder::Handover)
+        {
             self.free(&marked, ReleaseReason::ByHolder, false);
             return Ok(Outcome::Stopping(None));
         }
@@ -184,8 +195,7 @@ impl Change<'_> {
         };
         let why = facts.authorize(&held)?;
 
-        let must_linger = facts.may_still_run(&held) && self.needs_evidence(&held)?;
-        if !must_linger {
+        if !self.outlasts_release(&held, facts.instance)? {
             self.free(&held, why, facts.ports_closed);
             return Ok(Outcome::Released(Some(held)));
         }
@@ -198,13 +208,26 @@ impl Change<'_> {
         self.linger_or_free(&Arc::new(marked), Cause::Released, reason)
     }
 
-    /// Whether the allocation must outlast its release if the instance may still run. Ports do not
-    /// need that, because they are closing until the agent has seen them closed.
-    fn needs_evidence(&self, held: &Allocation) -> Result<bool, Refusal> {
-        Ok((!held.gpus.is_empty() || held.claim.counted().next().is_some())
-            && !held.is_uncollected()
-            && self.worker(&held.worker)?.has_agent()
-            && !planted::is(Bug::ReleaseFreesBusyGpu))
+    /// Whether the allocation may end only once the worker's agent has seen its program end.
+    /// Without an agent, there will be no such evidence.
+    fn needs_evidence(&self, held: &Allocation, report: InstanceReport) -> Result<bool, Refusal> {
+        Ok(program_may_exist(held, report) && self.worker(&held.worker)?.has_agent())
+    }
+
+    /// Whether the allocation lingers after a release with this report.
+    ///
+    /// Freed ports are closing until the agent has seen them closed. That is enough if the holder
+    /// has started the program itself, whereas a runner's program may still be about to open them.
+    pub(super) fn outlasts_release(
+        &self,
+        held: &Allocation,
+        report: InstanceReport,
+    ) -> Result<bool, Refusal> {
+        let has_only_ports = held.gpus.is_empty() && held.claim.counted().next().is_none();
+        if has_only_ports && !held.claim.holder.collects() {
+            return Ok(false);
+        }
+        Ok(self.needs_evidence(held, report)? && !planted::is(Bug::ReleaseFreesBusyGpu))
     }
 
     /// Records that the worker's agent has seen a port of this version of the allocation in use.
@@ -322,10 +345,7 @@ impl Change<'_> {
         cause: Cause,
         reason: String,
     ) -> Result<Outcome, Refusal> {
-        let watched = self.worker(&held.worker)?.has_agent();
-        let watched = watched && !planted::is(Bug::LeaseLossFrees);
-        let is_unused = held.is_uncollected() && !planted::is(Bug::UncollectedGrantLingers);
-        if !watched || is_unused {
+        if !self.needs_evidence(held, InstanceReport::MayRun)? || planted::is(Bug::LeaseLossFrees) {
             self.free(held, ReleaseReason::Reclaimed { cause, reason }, false);
             return Ok(Outcome::Released(Some(held.clone())));
         }

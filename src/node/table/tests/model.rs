@@ -258,7 +258,7 @@ impl Model {
                     self.release_running(name, StopCause::Released, "released")
                 }
                 (Releaser::Holder(token), InstanceReport::Unstated)
-                    if self.held[name].liveness.is_some() && self.waits_for_agent(name) =>
+                    if self.outlasts_plain_release(name) =>
                 {
                     self.owned(name, token.0)?;
                     self.release_running(name, StopCause::Released, "released")
@@ -307,10 +307,17 @@ impl Model {
                     *self = before.clone();
                     short = self.report(name, token.0, version.0, port.get(), &BTreeSet::new())?;
                 }
+                let holder = &before.held[name].claim.holder;
+                let is_of_run = matches!(holder, Holder::Run(_) | Holder::Job(_));
                 match short {
                     "reclaimed" if *or_keep => {
                         *self = before;
                         Ok("kept")
+                    }
+                    "reclaimed" if !is_of_run && before.outlasts_plain_release(name) => {
+                        *self = before;
+                        self.release_running(name, StopCause::Released, "released")?;
+                        Ok("reclaimed")
                     }
                     short => Ok(short),
                 }
@@ -534,11 +541,18 @@ impl Model {
         self.linger_or_free(name, "released")
     }
 
-    /// True if the allocation has GPUs or host memory, on a worker with an agent.
+    fn outlasts_plain_release(&self, name: &InstanceName) -> bool {
+        let held = &self.held[name];
+        (held.liveness.is_some() || held.claim.holder.collects()) && self.waits_for_agent(name)
+    }
+
+    /// True if the allocation has GPUs, host memory or a runner, on a worker with an agent.
     fn waits_for_agent(&self, name: &InstanceName) -> bool {
         let held = &self.held[name];
         let only_ports = held.gpus.is_empty() && held.claim.memory_bytes == 0;
-        !only_ports && !held.uncollected && self.workers[&held.worker].spec.identity.is_some()
+        (!only_ports || held.claim.holder.collects())
+            && !held.uncollected
+            && self.workers[&held.worker].spec.identity.is_some()
     }
 
     /// Grants the named ports and GPUs to a running instance, unless an allocation or an operator

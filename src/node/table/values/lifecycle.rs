@@ -16,9 +16,9 @@
 //! - The holder is lost if it does not confirm in time, or if its lease ends. On a worker without
 //!   an agent, the allocation is then freed instead. So is an uncollected grant.
 //! - A release frees the allocation in any state. If the instance may still use its GPUs, CPUs or
-//!   host memory, it lingers instead, and cannot be revived.
+//!   host memory, or if a runner's program may exist, it lingers instead, and cannot be revived.
 //! - The leader also frees a `Bound` allocation once the agent has seen its instance end.
-//! - A port conflict frees the allocation if there is no port to replace it.
+//! - A port conflict acts like a release if there is no port to replace it.
 //!
 //! [`Collection`] records whether a runner has taken the grant, and so whether a program may exist.
 //! Two marks are independent of the state, and are never removed: [`Draining`] and [`Stop`].

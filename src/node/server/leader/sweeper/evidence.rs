@@ -34,6 +34,7 @@
 //! | the ports are closed, the GPUs are vacant, and no handle is alive | a preemptible allocation, or a plain one of a Unix user with a time limit, in any phase, after the grace of its stop | reclaimed | [`GONE_SAMPLES`] |
 //! | its cgroup is empty, and the GPUs are vacant | an allocation of `run` on an enforced worker | reclaimed | one sample |
 //! | the process or container has ended | an allocation with a liveness handle | reclaimed | [`GONE_SAMPLES`] |
+//! | its `run` or a process of that is alive | an unconfirmed allocation | kept | |
 //! | the ports are closed, and the GPUs are vacant | a released allocation without a handle that the agent can see | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, the GPUs are vacant, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
 //! | the same, but a GPU that it shares is not vacant | the same | reclaimed | `zombie_after` |
@@ -330,6 +331,11 @@ fn end_evidence(held: &Allocation, context: SampleContext<'_>, was_open: bool) -
     }
     if let Some(handle) = facts.decisive_handle() {
         return facts.process_has_ended(handle);
+    }
+    // Until the confirmation, the agent checks the runner. Its program may open the ports and GPUs
+    // at any time.
+    if !held.is_confirmed() && facts.handle_state == HandleState::MayBeAlive {
+        return None;
     }
 
     if let Some(evidence) = facts.released_and_unused() {

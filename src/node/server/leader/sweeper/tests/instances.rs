@@ -225,6 +225,26 @@ async fn unconfirmed_start_is_reclaimed_once_its_run_has_ended() {
     assert!(!s.is_held("a"));
 }
 
+/// A server that loads has opened neither its port nor its GPU.
+#[tokio::test(start_paused = true)]
+async fn living_run_keeps_its_allocation_after_the_deadline_and_after_a_release() {
+    let mut s = Scene::new();
+    s.ok(make::allocate(&[make::claim("a", "w").count(1).gpus_alone(1)]));
+    let held = s.held("a").clone();
+    s.sample.handles.insert(held.name().clone(), (held.token, true));
+    s.sample.gpus.insert(0, gpu_use(0));
+
+    s.miss_deadline("a");
+    s.report(10).await;
+    s.ok(make::release_may_run("a", held.token));
+    s.report(10).await;
+    assert!(s.is_held("a"));
+
+    s.sample.handles.insert(held.name().clone(), (held.token, false));
+    s.report(3).await;
+    assert!(!s.is_held("a"));
+}
+
 /// The agent of a draining worker has closed the driver, and reports its GPUs as pending.
 #[tokio::test(start_paused = true)]
 async fn ended_run_without_gpus_does_not_wait_for_the_driver() {
