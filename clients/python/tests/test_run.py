@@ -92,6 +92,8 @@ def test_command_gets_the_same_grant_as_allocate(pw: Client, claim: Claim) -> No
     "claim",
     [
         replace(JOB, uid="start-7"),
+        replace(JOB, handover=True),
+        replace(JOB, ports=[Ports(number=20100, count=3)]),
         replace(JOB, gpus=Gpus(memory={0: "1GiB"})),
         replace(JOB, ports=[Ports("http", 2)]),
         replace(JOB, ports=[Ports("rpc", 2, band=True), Ports("http")]),

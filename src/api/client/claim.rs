@@ -122,7 +122,8 @@ impl Claim {
 
     /// Replaces the cluster's default for the time from the grant to the confirmation.
     pub fn confirm_within(mut self, time: Duration) -> Self {
-        self.0.confirm_within_ms = ms(time);
+        // The cluster must refuse a time of 0, which in the message means the default.
+        self.0.confirm_within_ms = ms(time).max(1);
         self
     }
 

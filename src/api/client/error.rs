@@ -99,6 +99,12 @@ impl ClientError {
         }
     }
 
+    /// Refuses an argument before it is sent, as a node would.
+    pub(crate) fn invalid(why: String) -> Self {
+        let status = Status::invalid_argument(why);
+        ClientError::Refused(Box::new(Refused { status, details: ErrorDetails::new() }))
+    }
+
     /// The gRPC code of a refusal; `None` for other errors.
     pub fn code(&self) -> Option<Code> {
         match self {

@@ -41,10 +41,17 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The errors of [`Client::lease_grant`] and [`Client::allocate`].
+    /// The errors of [`Client::lease_grant`] and [`Client::allocate`]. A claim that has a lease is
+    /// refused.
     pub async fn hold(&self, claim: impl Into<v1::Claim>, ttl: Duration) -> Result<Held> {
+        let mut claim = claim.into();
+        if claim.lease != 0 {
+            let why = format!("lease: {} must be 0, because `hold` has its own", claim.lease);
+            return Err(ClientError::invalid(why));
+        }
+
         let lease = Keeper::start(self.clone()).grant(ttl).await?;
-        let mut claim = v1::Claim { lease: lease.id(), ..claim.into() };
+        claim.lease = lease.id();
         if claim.confirm_within_ms == 0 {
             claim.confirm_within_ms = ms(CONFIRM_TIMEOUT);
         }

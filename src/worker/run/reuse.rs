@@ -108,7 +108,14 @@ pub fn warn_of_ignored(spec: &GrantSpec, held: &v1::Allocation) {
     let gpus = spec.claim.gpus.clone().unwrap_or_default();
     let lacks_label =
         spec.claim.labels.iter().any(|(key, value)| held.labels.get(key) != Some(value));
+    let selection = match &spec.claim.placement {
+        Some(v1::claim::Placement::Select(selection)) => selection.clone(),
+        Some(v1::claim::Placement::Worker(_)) | None => v1::Selection::default(),
+    };
+
     for (flag, is_ignored) in [
+        ("--selector", !selection.selector.is_empty()),
+        ("--policy", [selection.policy(), gpus.policy()].contains(&v1::Policy::Spread)),
         ("--time", ![0, held.time_ms].contains(&spec.time_ms)),
         ("--priority", ![0, held.priority].contains(&spec.priority)),
         ("--preemptible", spec.preemptible && !held.preemptible),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import dataclasses
 import os
 import shutil
 import signal
@@ -20,6 +21,18 @@ from .types import Claim, Gpus, Ports, memory_bytes
 POLL_INTERVAL = 0.05
 PR_SET_PDEATHSIG = 1
 IDENTITY_VARIABLES = {"PORTWARDEN_CERT", "PORTWARDEN_KEY", "PORTWARDEN_TOKEN_FILE"}
+FIELDS_WITH_FLAGS = {
+    "name",
+    "worker",
+    "selector",
+    "spread",
+    "ports",
+    "gpus",
+    "cpus",
+    "memory",
+    "confirm_within",
+    "labels",
+}
 
 
 def find_binary() -> str:
@@ -42,19 +55,12 @@ def flags(**values: object) -> list[str]:
 
 def claim_flags(claim: Claim) -> list[str]:
     """Describes a claim with flags. Raises `ValueError` if the command has none for a field."""
-    unsupported = (
-        "lease",
-        "bound",
-        "uid",
-        "program",
-        "adopt",
-        "slot",
-        "distinct_worker",
-        "exclude",
-    )
-    for field in unsupported:
-        if getattr(claim, field):
-            raise _unsupported(f"Claim.{field}")
+    claim._message(0)  # refuses fields that contradict each other
+    for field in dataclasses.fields(claim):
+        if field.name not in FIELDS_WITH_FLAGS and getattr(claim, field.name):
+            raise _unsupported(f"Claim.{field.name}")
+    if claim.selector and claim.gpus and claim.gpus.spread and not claim.spread:
+        raise _unsupported("Gpus.spread with a selector, but without Claim.spread")
 
     return [
         *flags(

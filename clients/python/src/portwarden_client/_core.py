@@ -739,9 +739,13 @@ class Core(Generic[E]):
 
         `wait`, `priority`, `preemptible`, `time` and the errors are those of `allocate`.
         """
+        if claim.lease:
+            raise ValueError(f"Claim.lease {claim.lease} must be 0: `hold` has a lease of its own")
+
         claim = _on_own_worker(claim)
-        # The lease protects the allocation, so an instance can take long to start.
-        claim = replace(claim, confirm_within=claim.confirm_within or CONFIRM_WITHIN_MAX)
+        if claim.confirm_within is None:
+            # The lease protects the allocation, so an instance can take long to start.
+            claim = replace(claim, confirm_within=CONFIRM_WITHIN_MAX)
         options = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
 
         def gang(lease: int) -> list[Claim]:

@@ -45,12 +45,15 @@ class Ports:
     band: bool = False
     """The ports must be adjacent."""
     number: int | None = None
-    """Requests exactly this port. With `band`: the first of the ports."""
+    """Requests exactly this port. With `count`: the first of that many adjacent ports."""
     range: str = ""
     """The name of the range. Empty: the worker's first range."""
 
     def _message(self) -> dict[str, Any]:
-        if self.number is not None and self.band:
+        if self.number == 0:
+            raise ValueError("Ports.number 0 must be 1 to 65535, or None for any port")
+
+        if self.number is not None and (self.band or self.count != 1):
             ports = {"contiguous": self.count, "first": self.number}
         elif self.number is not None:
             ports = {"specific": self.number}
@@ -71,7 +74,7 @@ class Gpus:
     replaces `count` and `indexes`.
     """
     indexes: Sequence[int] = ()
-    """Requests exactly these GPUs, and ignores `count`."""
+    """Requests exactly these GPUs. It replaces `count`."""
     spread: bool = False
     """Prefers the GPUs with the most free memory, instead of those with the least."""
     models: str | Sequence[str] = ()
@@ -82,6 +85,12 @@ class Gpus:
     """Accepts only GPUs that NVLink connects."""
 
     def _message(self) -> dict[str, Any]:
+        named = list(self.memory if isinstance(self.memory, Mapping) else self.indexes)
+        if self.indexes and sorted(self.indexes) != sorted(named):
+            raise ValueError(f"Gpus.indexes {self.indexes} must be the keys of memory, {named}")
+        if named and self.count not in (1, len(named)):
+            raise ValueError(f"Gpus.count {self.count} must be the number of the GPUs {named}")
+
         message: dict[str, Any] = {"policy": "SPREAD"} if self.spread else {}
         if self.models:
             models = self.models
@@ -148,6 +157,10 @@ class Claim:
         """`revision` is one that the client received before it chose the uid, or 0."""
         if self.worker and (self.selector or self.spread):
             raise ValueError(f"claim {self.name!r} has both a worker and a selector or spread")
+        if self.confirm_within is not None and self.confirm_within < 1:
+            raise ValueError(f"Claim.confirm_within {self.confirm_within} must be at least 1 s")
+        if self.adopt == 0:
+            raise ValueError("Claim.adopt 0 must be the pid of a process")
 
         select = {"selector": self.selector, "policy": "SPREAD" if self.spread else "BINPACK"}
         exclude = [{"worker": name, "gpus": list(gpus)} for name, gpus in self.exclude.items()]

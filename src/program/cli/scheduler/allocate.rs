@@ -352,6 +352,7 @@ impl Source {
         };
         for claim in claims.iter_mut().filter(|claim| claim.uid.is_empty()) {
             claim.uid = uid.clone();
+            claim.known_revision = self.known_revision.unwrap_or(0);
         }
         Ok(claims)
     }
