@@ -28,7 +28,7 @@ use crate::{account, output, parse};
 /// Number of release requests in flight at the same time.
 const RELEASES_AT_ONCE_MAX: usize = 32;
 const LINGERS: &str =
-    "GPUs and host memory stay allocated until the worker's agent has seen the instance end";
+    "the resources stay allocated until the worker's agent has seen the instance end";
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -44,8 +44,9 @@ The command also succeeds if the allocation does not exist. --force releases it
 without its token, and the cluster records the reason.
 
 The instance may still run. So on a worker with an agent, an allocation with
-GPUs or host memory is LINGERING until the agent has seen the instance end. Use
---now if you know that it has ended, for example because its machine is dead.
+GPUs or host memory is LINGERING until the agent has seen the instance end. So is
+each grant of `portwarden run`. Use --now if you know that the instance has
+ended, for example because its machine is dead.
 To end a program of `portwarden run`, use `portwarden stop`.
 
 Without a name, the command releases every allocation that matches the other
@@ -139,7 +140,7 @@ fn request(name: &str, authority: Authority, now: bool) -> v1::ReleaseRequest {
 #[derive(Default, Serialize)]
 struct ReleasedMany {
     released: Vec<String>,
-    /// These are among the released ones, and still have their GPUs and host memory.
+    /// These are among the released ones, and still have their resources.
     lingering: Vec<String>,
     /// These have a new token: they were granted again after the list was read.
     kept: Vec<String>,
