@@ -41,8 +41,8 @@ const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Why the certificates of a machine cannot be created or replaced.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    #[error("cannot use {}: {error}", .file.display())]
-    File { file: PathBuf, error: io::Error },
+    #[error("cannot use {}: {source}", .file.display())]
+    File { file: PathBuf, source: io::Error },
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error(transparent)]
@@ -64,7 +64,7 @@ fn now() -> Duration {
 }
 
 fn failed(file: &Path) -> impl FnOnce(io::Error) -> CredentialsError {
-    move |error| CredentialsError::File { file: file.into(), error }
+    move |source| CredentialsError::File { file: file.into(), source }
 }
 
 fn write(file: &Path, text: &str, mode: u32) -> Result<()> {

@@ -17,13 +17,13 @@
 //! code and the reason in its details ([`Reason`]). All other errors that need a specific exit code
 //! are a [`Failure`], a [`JobError`] or a [`MachineError`].
 
-use std::io::Write as _;
+use std::io::{self, ErrorKind, Write as _};
 use std::process::ExitCode;
 
 use itertools::Itertools as _;
 use portwarden_client::{ClientError, Refused};
-use portwarden_daemon::MachineError;
 use portwarden_daemon::terminal::Escaping;
+use portwarden_daemon::{FATAL_EXIT, MachineError};
 pub use portwarden_daemon::{conflict, not_found, timed_out, usage};
 use portwarden_grpc::error_json;
 use portwarden_jobs::JobError;
@@ -68,6 +68,19 @@ pub fn failure(code: u8, text: String) -> anyhow::Error {
 
 pub fn with_hint(code: u8, text: String, hint: &'static str) -> anyhow::Error {
     anyhow::Error::new(Hint(hint)).context(Failure { code, text })
+}
+
+/// Converts the error of a process with a node. A full disk gets the same exit code at the start as
+/// in a running node.
+pub fn of_node(error: anyhow::Error) -> anyhow::Error {
+    let is_full = error
+        .chain()
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| matches!(cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded));
+    if !is_full {
+        return error;
+    }
+    with_hint(FATAL_EXIT as u8, error.to_string(), "the disk is full: free space, and start again")
 }
 
 /// The error for a request that has left the queue at the end of `--wait`.
@@ -131,7 +144,7 @@ pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode 
     let text =
         if format == Format::Json { to_json(error).to_string() } else { describe(error, verbose) };
     // If stderr is closed, the exit code still reports the failure.
-    let _ = writeln!(Escaping(std::io::stderr()), "{text}");
+    let _ = writeln!(Escaping(io::stderr()), "{text}");
     ExitCode::from(exit_code(error))
 }
 

@@ -35,5 +35,7 @@ pub mod terminal;
 pub mod up;
 mod up_toml;
 
+pub use portwarden_storage::FATAL_EXIT;
+
 pub use self::error::{MachineError, conflict, not_found, timed_out, usage};
 pub use self::settings::{LOOPBACK, Settings};

@@ -142,7 +142,7 @@ pub async fn until_stopped(
     let entering = try_join_all(servers.iter().map(Server::enter_cluster));
     let entered = async {
         if let Err(error) = entering.await {
-            return error.to_string();
+            return error;
         }
         if let Some(hash) = bootstrap_token {
             join_all(servers.iter().map(|server| server.bootstrap_token(hash))).await;
@@ -153,7 +153,7 @@ pub async fn until_stopped(
     let removed = select_all(servers.iter().map(|s| Box::pin(s.node.removed())));
 
     tokio::select! {
-        why = entered => anyhow::bail!(why),
+        error = entered => return Err(error.into()),
         (why, _, _) = failed => anyhow::bail!(why),
         (why, at, _) = removed => {
             // The node refuses requests in this time, so that its clients fail over to another

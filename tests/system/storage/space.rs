@@ -102,6 +102,15 @@ fn cluster_tolerates_one_full_disk_under_load() {
 }
 
 #[test]
+fn start_on_a_full_disk_has_the_exit_code_of_a_full_disk() {
+    let mut cluster = Cluster::prepare(1);
+    let disk = Tmpfs::mount(&cluster.data_dir(0), "size=1m,mode=700");
+    disk.fill_up();
+    cluster.spawn(0);
+    assert_eq!(cluster.ended(0), Some(74), "{}", cluster.log(0));
+}
+
+#[test]
 fn full_disks_refuse_allocations_but_not_releases() {
     let (mut cluster, disks) = start();
     let token = |name| allocate(&cluster, name).ok()["token"].to_string();

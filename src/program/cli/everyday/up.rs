@@ -4,6 +4,7 @@ use portwarden_daemon::Settings;
 use portwarden_daemon::up::{self, Event, Installed, Ready};
 use serde_json::json;
 
+use crate::error::of_node;
 use crate::globals::Globals;
 use crate::operator::snapshot::note_old_cluster;
 use crate::output::{self, Format};
@@ -57,7 +58,9 @@ pub struct Args {
 
 pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     args.options.client_config = globals.client_config;
-    up::run(&args.settings, &args.options, &|event| print(event, globals.output)).await
+    up::run(&args.settings, &args.options, &|event| print(event, globals.output))
+        .await
+        .map_err(of_node)
 }
 
 fn print(event: Event<'_>, format: Format) -> anyhow::Result<()> {

@@ -3,7 +3,7 @@
 use portwarden_daemon::{Settings, serve};
 use portwarden_listener::tls::TlsFiles;
 
-use crate::error::usage;
+use crate::error::{of_node, usage};
 use crate::globals::Globals;
 use crate::settings::with_variable;
 
@@ -51,5 +51,5 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
         (Some(ca), Some(cert), Some(key)) => Some(TlsFiles { ca, cert, key }),
         _ => return Err(usage("--ca, --cert and --key: a node needs all three, or none of them")),
     };
-    serve::run(args.settings, args.options).await
+    serve::run(args.settings, args.options).await.map_err(of_node)
 }

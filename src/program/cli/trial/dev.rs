@@ -6,6 +6,7 @@ use portwarden_daemon::sample::{self, Sample};
 use portwarden_daemon::service::stop_signals;
 use portwarden_daemon::{Settings, paths};
 
+use crate::error::of_node;
 use crate::globals::Globals;
 use crate::settings::{refused_by, with_variable};
 use crate::user::ui::bind_console;
@@ -54,14 +55,14 @@ pub async fn run(Args { nodes, sample, mut settings }: Args, _: Globals) -> anyh
     settings.logging.start("warn,openraft=off")?;
     let cluster = if sample {
         sample::prepare(&mut settings);
-        let cluster = Cluster::start_temporary(settings, nodes).await?;
+        let cluster = Cluster::start_temporary(settings, nodes).await.map_err(of_node)?;
         tokio::select! {
             played = play_sample(&cluster) => played?,
             () = stop_signals(1)? => {}
         }
         cluster
     } else {
-        let cluster = Cluster::start(settings, nodes).await?;
+        let cluster = Cluster::start(settings, nodes).await.map_err(of_node)?;
         announce(&cluster).await?;
         cluster
     };
