@@ -163,11 +163,7 @@ impl Globals {
     /// The options of all clients: the timeout, the certificates, the access token and the replaced
     /// clusters.
     pub fn client_options(&self) -> anyhow::Result<Options> {
-        self.check_tls_flags()?;
-
-        let own = self.cert.clone().zip(self.key.clone());
-        let tls = self.ca.clone().map(|ca| ClientTls::load(ca, own)).transpose();
-        let tls = tls.map_err(|error| usage(error.to_string()))?;
+        let tls = self.tls()?;
         let token = self.token_file.clone().map(TokenFile::load).transpose();
         let token = token.map_err(|error| usage(error.to_string()))?;
 
@@ -183,6 +179,15 @@ impl Globals {
             return Ok(Options { refresh_members_every: Duration::MAX, ..options });
         }
         Ok(options)
+    }
+
+    /// Loads the certificates in `--ca`, `--cert` and `--key`.
+    pub fn tls(&self) -> anyhow::Result<Option<ClientTls>> {
+        self.check_tls_flags()?;
+
+        let own = self.cert.clone().zip(self.key.clone());
+        let tls = self.ca.clone().map(|ca| ClientTls::load(ca, own)).transpose();
+        tls.map_err(|error| usage(error.to_string()))
     }
 
     /// Checks which flags need each other. clap cannot check this, because some may stand before

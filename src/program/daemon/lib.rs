@@ -24,6 +24,7 @@ mod error;
 pub mod join;
 pub mod logging;
 mod node;
+mod old_members;
 pub mod parse;
 pub mod paths;
 pub mod restore;

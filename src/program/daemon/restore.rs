@@ -7,29 +7,27 @@
 //! - Unless a restore is a rehearsal, the new cluster records the old one as its predecessor
 //!   (decision 35).
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Context as _;
-use futures::future::join_all;
-use portwarden_client::replaced_clusters_dir;
+use itertools::Itertools as _;
+use portwarden_client::{ClientTls, replaced_clusters_dir};
+use portwarden_listener::tls::TlsFiles;
 use portwarden_raft::{Backup, NodeId, RestoreError, Table, predecessor, restore, salvage};
 use portwarden_server::history::{recover_history, restore_history};
-use portwarden_server::wall_clock;
+use portwarden_server::{Credentials, wall_clock};
 use portwarden_storage::{DataDir, replaced_dir, successor_dir};
 use portwarden_table::{Predecessor, State, Worker, WorkerPhase};
 use serde::Serialize;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use crate::error::{conflict, usage};
+use crate::old_members::{OldMember, Presence, describe_alive, probe_all};
 use crate::parse::InitialCluster;
 use crate::up_toml::UpToml;
 
-/// Timeout of a connection to another member.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const HISTORY_MISSING: &str = "the new data directory has the table, but not all of the history";
 
 // The flags that describe the new cluster.
@@ -126,33 +124,20 @@ fn read(file: &Path) -> anyhow::Result<Backup> {
     Backup::read(file).map_err(|error| usage(error.to_string()))
 }
 
-/// Fails if a majority of the voters in a backup accept connections, because their cluster then
-/// needs no successor. A timeout is no answer: it is normal for a machine that was lost.
-pub async fn check_cluster_is_down(file: &Path) -> anyhow::Result<()> {
+/// Fails while a member in a backup may still run. Silence does not count, because it is normal for
+/// a machine that was lost.
+pub async fn check_cluster_is_down(file: &Path, tls: Option<ClientTls>) -> anyhow::Result<()> {
     let backup = read(file)?;
-    let membership = &backup.file.head().membership;
-    let is_voter = |id: &NodeId| membership.configs.iter().any(|voters| voters.contains(id));
-    let voters = membership.nodes.iter().filter(|(id, _)| is_voter(id));
-    let probes = voters.map(|(id, member)| async move {
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(&member.peer)).await;
-        matches!(connected, Ok(Ok(_))).then(|| format!("node {id} at {}", member.peer))
-    });
+    let members = probe_all(backup.file.head().membership.nodes.iter(), tls.as_ref()).await;
+    let Some(alive) = describe_alive(&members) else { return Ok(()) };
 
-    let answers = join_all(probes).await;
-    let voters = answers.len();
-    let alive: Vec<_> = answers.into_iter().flatten().collect();
-    if alive.len() * 2 > voters {
-        return Err(conflict(format!(
-            "--replace: the cluster of this backup may still serve, because {} of its {voters} \
-             voters answer: {}. A single lost node needs no backup: remove it with `portwarden \
-             member remove ID`, and start a new one with --join and an empty data directory. To \
-             replace the whole cluster, stop all its nodes first. If something else listens at \
-             these addresses, pass --force",
-            alive.len(),
-            alive.join(", ")
-        )));
-    }
-    Ok(())
+    Err(conflict(format!(
+        "--replace: first check whether a node has a newer log than this backup, because its \
+         cluster may still run: {alive}. If `portwarden status` shows a leader, replace only the \
+         lost node: `portwarden member remove ID`, then start a new one with --join. Otherwise \
+         stop all nodes, and run `portwarden recover --inspect` on each. If something else \
+         listens at these addresses, pass --force"
+    )))
 }
 
 /// Fails if the agent of this machine has reached a successor of the cluster in its data directory.
@@ -238,41 +223,76 @@ impl Survivor {
         predecessor(self.table.membership.nodes().map(|(_, member)| member))
     }
 
-    /// Fails if a majority of the old voters could still be alive, because starting them would lose
-    /// nothing.
-    pub async fn check_quorum_is_lost(&self) -> anyhow::Result<()> {
-        let others = voters_maybe_alive(self.id, &self.table).await;
-        let voters = self.table.membership.voter_ids().count();
-        if !others.is_empty() && (others.len() + 1) * 2 > voters {
-            return Err(conflict(format!(
-                "a majority of the {voters} voters may be alive: {}. Start them and node {} with \
-                 their own directories: then nothing is lost. If they are gone permanently, use \
-                 --force",
-                others.join(", "),
-                self.id
-            )));
+    pub fn log_end(&self) -> LogEnd {
+        let last = self.table.applied;
+        LogEnd {
+            cluster_id: self.cluster().cluster_id,
+            node: self.id,
+            term: last.map_or(0, |last| last.leader_id.term),
+            leader: last.map_or(0, |last| last.leader_id.node_id),
+            index: last.map_or(0, |last| last.index),
+            revision: self.table.state.revision.0,
         }
-        Ok(())
+    }
+
+    /// Fails while another member may have a newer log: it accepts connections, or it is one of
+    /// enough silent voters to form a quorum with this node.
+    pub async fn check_others_are_down(&self, tls: Option<ClientTls>) -> anyhow::Result<()> {
+        let tls = self.tls_of_up().or(tls);
+        let membership = self.table.membership.membership();
+        let others = membership.nodes().filter(|(id, _)| **id != self.id);
+        let others = probe_all(others, tls.as_ref()).await;
+
+        let (found, force_if) = if let Some(alive) = describe_alive(&others) {
+            (alive, "something else listens at these addresses")
+        } else if let Some(silent) = describe_silent_quorum(&others, membership.get_joint_config())
+        {
+            (silent, "you are sure that these machines are off")
+        } else {
+            return Ok(());
+        };
+        Err(conflict(format!(
+            "first find the survivor with the newest log: stop each one, run `portwarden recover \
+             --inspect` there, and recover only from the newest. The log of node {} ends at {}, \
+             and other members may still run: {found}. If a majority of the voters has its data, \
+             start them instead: then nothing is lost. If {force_if}, pass --force",
+            self.id,
+            self.log_end()
+        )))
+    }
+
+    /// The certificate of the node, if `portwarden up` has stored one in its directory.
+    fn tls_of_up(&self) -> Option<ClientTls> {
+        let TlsFiles { ca, cert, key } = Credentials::new(self.data.path()).of_node();
+        ClientTls::load(ca, Some((cert, key))).ok()
     }
 }
 
-/// Connects to the other voters, and returns a description of each that may be alive.
-///
-/// Only a refused connection proves that a node is down. A timeout may also mean that its host is
-/// unreachable from here.
-async fn voters_maybe_alive(survivor: NodeId, table: &Table) -> Vec<String> {
-    let membership = table.membership.membership();
-    let mut alive = Vec::new();
-    for id in membership.voter_ids().filter(|id| *id != survivor) {
-        let Some(member) = membership.get_node(&id) else { continue };
-        let state = match timeout(CONNECT_TIMEOUT, TcpStream::connect(&member.peer)).await {
-            Ok(Ok(_)) => "answers",
-            Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => continue,
-            Ok(Err(_)) | Err(_) => "does not refuse connections",
-        };
-        alive.push(format!("node {id} {state} at {}", member.peer));
-    }
-    alive
+/// Describes the silent voters, if they could form a quorum with the survivor. There are two sets
+/// of voters during a change of the membership, and either may be in effect.
+fn describe_silent_quorum(others: &[OldMember], configs: &[BTreeSet<NodeId>]) -> Option<String> {
+    configs.iter().find_map(|voters| {
+        let silent = others
+            .iter()
+            .filter(|member| member.presence == Presence::Silent && voters.contains(&member.id))
+            .map(|member| format!("node {} at {} is silent", member.id, member.peer))
+            .collect_vec();
+        let is_quorum = !silent.is_empty() && (silent.len() + 1) * 2 > voters.len();
+        is_quorum.then(|| silent.join(", "))
+    })
+}
+
+/// The last log entry of a node, and the JSON of `recover --inspect`. The newest log has the
+/// highest term, then leader, then index.
+#[derive(Serialize, derive_more::Display)]
+#[display("term {term}, leader {leader}, index {index}")]
+pub struct LogEnd {
+    pub cluster_id: String,
+    pub node: NodeId,
+    pub term: u64,
+    pub leader: NodeId,
+    pub index: u64,
+    pub revision: u64,
 }
 
 /// The JSON of `snapshot inspect` and `snapshot save`.
@@ -321,5 +341,26 @@ impl Summary {
             bytes: backup.file.length_bytes(),
             history_bytes: backup.file.history_bytes(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_silent_voters_count_for_a_quorum_with_the_survivor() {
+        let is_quorum = |silent: &[NodeId], configs: &[BTreeSet<NodeId>]| {
+            let member = |id| OldMember { id, peer: String::new(), presence: Presence::Silent };
+            let others = silent.iter().copied().map(member).collect_vec();
+            describe_silent_quorum(&others, configs).is_some()
+        };
+        let voters = |count| BTreeSet::from_iter(1..=count);
+
+        assert!(is_quorum(&[2], &[voters(3)]));
+        assert!(is_quorum(&[2, 3], &[voters(5)]));
+        assert!(is_quorum(&[2], &[voters(4), voters(3)]));
+        assert!(!is_quorum(&[2, 6], &[voters(5)]), "node 6 is a spare");
+        assert!(!is_quorum(&[], &[voters(1)]));
     }
 }

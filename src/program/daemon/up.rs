@@ -194,7 +194,7 @@ async fn restore(backup: &Path, options: &Options, machine: &Machine) -> anyhow:
     // If the command is repeated, the members of the restored cluster answer. The error below fits
     // that case.
     if options.replace && !options.force && !DataDir::has_cluster(&machine.data_dir) {
-        check_cluster_is_down(backup).await?;
+        check_cluster_is_down(backup, None).await?;
     }
 
     let [_, peer, _] = machine.addresses();

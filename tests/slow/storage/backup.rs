@@ -202,7 +202,7 @@ fn cluster_is_recovered_from_one_surviving_node() {
         ["recover", "--from", &from, "--data-dir", &dir, "--id", "1", "--initial-cluster", &list];
     cluster.cli(&args).refused(1, "is in use by process");
     cluster.kill(survivor);
-    cluster.cli(&args).refused(4, "a majority of the 3 voters may be alive");
+    cluster.cli(&args).refused(4, "other members may still run");
     cluster.kill_all();
     let ran = cluster.cli(&args);
     ran.ok();

@@ -2,12 +2,15 @@
 //! reports them.
 
 use std::fs;
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
 use portwarden_runner::cli::{CliOutput, binary};
 use portwarden_runner::cluster::{Cluster, connect_client};
+use portwarden_runner::members::start_joining;
 use portwarden_runner::spawned::Spawned;
+use portwarden_runner::tls::{self, Certificates};
 use portwarden_runner::wait::wait_for;
 
 /// A command of a user who saves the replaced clusters in `cache`.
@@ -121,7 +124,7 @@ fn restore_of_one_node_locks_no_client_out_of_the_others() {
     let mut new = Cluster::prepare(3);
     let (old_nodes, restored) = (cluster.endpoints(), new.nodes[0].client());
     let restore = format!("snapshot restore {backup} {} --replace", flags_of(&new));
-    cli(&cache, &old_nodes, &restore).refused(4, "2 of its 3 voters answer");
+    cli(&cache, &old_nodes, &restore).refused(4, "may still run");
     assert!(!new.data_dir(0).exists());
 
     cli(&cache, &old_nodes, &format!("{restore} --force")).ok();
@@ -130,9 +133,86 @@ fn restore_of_one_node_locks_no_client_out_of_the_others() {
     assert!(!status["problems"].to_string().contains("replaced"), "{status}");
     cli(&cache, &old_nodes, "list --timeout 60s").ok();
 
-    // A minority does not prevent a restore.
+    // One member is enough, because it may serve with nodes that have joined after the backup.
     cluster.kill(1);
     new.kill(0);
     fs::remove_dir_all(new.data_dir(0)).expect("the restored directory");
+    cli(&cache, &old_nodes, &restore).refused(4, &cluster.nodes[2].peer());
+    cluster.pause(2);
+    cli(&cache, &old_nodes, &restore).refused(4, "of node 3 accepts connections");
+    cluster.kill(2);
     cli(&cache, &old_nodes, &restore).ok();
+}
+
+#[test]
+fn empty_nodes_at_the_old_addresses_do_not_prevent_a_restore() {
+    let certificates = Certificates::new();
+    let mut cluster = tls::cluster(&certificates);
+    let admin = certificates.flags("admin");
+    let backup = cluster.dir().join("backup").display().to_string();
+    tls::call(&cluster, &admin, &format!("snapshot save {backup}")).ok();
+
+    cluster.kill_all();
+    for at in 0..3 {
+        fs::remove_dir_all(cluster.data_dir(at)).expect("the data directory");
+    }
+    for at in [1, 2] {
+        cluster.spawn(at);
+        wait_for("the empty node", || TcpStream::connect(cluster.nodes[at].peer()).ok());
+    }
+
+    let restore = format!("snapshot restore {backup} {} --replace", flags_of(&cluster));
+    cluster.line(&restore).refused(4, "accepts connections");
+    let node = certificates.flags(&tls::certificate_name(&cluster.nodes[0]));
+    wait_for("both nodes to report that they are empty", || {
+        (tls::call(&cluster, &node, &restore).code() == 0).then_some(())
+    });
+    cluster.spawn(0);
+    tls::call(&cluster, &admin, "list --timeout 60s").ok();
+}
+
+/// The survivors are two spares, so no count of voters can protect the newer one.
+#[test]
+fn recovery_leads_to_the_survivor_with_the_newest_log() {
+    let mut cluster = Cluster::start(1);
+    let [current, stale] = [2, 3].map(|id| start_joining(&mut cluster, id));
+    let grant_until_replicated = |cluster: &Cluster, name: &str, at: usize| {
+        cluster.line(&format!("allocate {name} --worker w --ports 1")).ok();
+        let list = ["list", "--stale", "--only-endpoints"];
+        wait_for("the grant on the spare", || {
+            cluster.cli_at(&cluster.nodes[at].client(), &list).stdout().contains(name).then_some(())
+        });
+    };
+    cluster.worker("w", 40_063);
+    grant_until_replicated(&cluster, "first", stale);
+    cluster.kill(stale);
+    grant_until_replicated(&cluster, "second", current);
+    cluster.kill(0);
+
+    let recover = |cluster: &Cluster, at: usize, flags: &str| {
+        cluster.line(&format!("recover --data-dir {} {flags}", cluster.data_dir(at).display()))
+    };
+    let refused = recover(&cluster, stale, "-o table");
+    refused.refused(4, "error: first find the survivor with the newest log");
+    refused.refused(4, &cluster.nodes[current].peer());
+
+    cluster.kill(current);
+    let log_end = |at| {
+        let end = recover(&cluster, at, "--inspect -o json").ok();
+        ["term", "leader", "index"].map(|field| end[field].as_u64().expect("a number"))
+    };
+    assert!(log_end(current) > log_end(stale));
+
+    // A node of another cluster is no survivor.
+    fs::remove_dir_all(cluster.data_dir(0)).expect("the data directory");
+    cluster.spawn(0);
+    cluster.leader();
+    let recovered = wait_for("the recovery", || recover(&cluster, current, "-o json").json());
+    assert_eq!(recovered["allocations"], 2);
+
+    // The successor prevents a second recovery.
+    cluster.spawn(current);
+    let successor = cluster.nodes[current].client();
+    cluster.cli_at(&successor, &["list", "--timeout", "60s"]).ok();
+    recover(&cluster, stale, "-o table").refused(4, &cluster.nodes[current].peer());
 }

@@ -13,7 +13,7 @@ fn replaced_node_with_another_ca_is_reported() {
     let backup = hosts[0].files.dir().join("backup").display().to_string();
     hosts[0].cli(&["snapshot", "save", &backup]).ok();
     let restore = format!("up --address 10.65.0.2 --worker w2 --restore {backup} --replace");
-    hosts[1].cli(&restore.split(' ').collect::<Vec<_>>()).refused(4, "may still serve");
+    hosts[1].cli(&restore.split(' ').collect::<Vec<_>>()).refused(4, "may still run");
     let _new = hosts[1].up_with(&format!("{restore} --force"));
     wait_for("the old node in the status", || {
         let status = hosts[1].cli(&["status", "-o", "json"]).stdout();

@@ -4,16 +4,12 @@
 //! The command reads the state from the data directory of the survivor, and then does the same as
 //! `snapshot restore --replace`, by default in the same directory. Changes that only the lost nodes
 //! had on their disks are gone.
-//!
-//! If a majority of the old voters could still be alive, starting them loses nothing. So the
-//! command first tries to connect to each of them, and refuses in this case unless `--force` is
-//! given.
 
 use std::path::PathBuf;
 
 use portwarden_daemon::parse::InitialCluster;
 use portwarden_daemon::paths;
-use portwarden_daemon::restore::{Created, NewCluster, Survivor};
+use portwarden_daemon::restore::{Created, LogEnd, NewCluster, Survivor};
 
 use crate::globals::Globals;
 use crate::operator::snapshot::{note_old_cluster, print_created};
@@ -22,7 +18,10 @@ use crate::output;
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
-  # In place, after `portwarden down`; then start the machine as usual
+  # On each survivor, after `portwarden down`: which has the newest log?
+  portwarden recover --inspect
+
+  # On that one, in place; then start the machine as usual
   portwarden recover
 
   # Into a new directory, with other ids or addresses
@@ -43,8 +42,10 @@ The other nodes must stay off until you have moved their data away. Then let
 them join again. Clients that have used the new cluster refuse the old one, but
 nothing can keep it from granting the same ports and GPUs to other clients.
 
-The command fails with exit code 4 if enough other members may be alive to form
-a majority with the survivor. Start them instead: then nothing is lost. Use
+The command fails with exit code 4 while the address of another member accepts
+connections, unless the node there is empty or of an unrelated cluster. With
+TLS, that check needs --ca, --cert and --key of a node, except under `up`. It
+also fails while silent voters could form a majority with the survivor. Use
 --force if you know that they are gone.")]
 pub struct Args {
     /// Data directory of the stopped node; with --from, the new directory [default: that of
@@ -64,6 +65,9 @@ pub struct Args {
     /// Continue even if other members may be alive
     #[arg(long)]
     force: bool,
+    /// Only show the last log entry; recover from the survivor with the newest one
+    #[arg(long, conflicts_with = "force")]
+    inspect: bool,
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
@@ -72,16 +76,18 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         Some(from) => Survivor::read(from)?,
         None => Survivor::read_own(&data_dir)?,
     };
+    let end = survivor.log_end();
+    if args.inspect {
+        return output::print(globals.output, &end, || describe_log(&end));
+    }
     if !args.force {
-        survivor.check_quorum_is_lost().await?;
+        survivor.check_others_are_down(globals.tls()?).await?;
     }
 
-    let Survivor { id, table, .. } = &survivor;
     output::note(&format!(
-        "recovering the state of node {id}: revision {}, log entry {}; later changes are lost, \
-         even if they were acknowledged",
-        table.state.revision,
-        table.applied.map_or(0, |at| at.index),
+        "recovering the state of node {}: revision {}, at {end}; later changes are lost, even if \
+         they were acknowledged",
+        end.node, end.revision,
     ));
 
     let (Some(from), Some(id), Some(initial_cluster)) = (args.from, args.id, args.initial_cluster)
@@ -98,6 +104,15 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         from.display()
     ));
     print_created(&cluster, &created, globals)
+}
+
+fn describe_log(end: &LogEnd) -> String {
+    let LogEnd { cluster_id, node, .. } = end;
+    format!(
+        "node {node} of cluster {cluster_id}\n\
+         last log entry: {end}\n\
+         The newest log has the highest term, then leader, then index."
+    )
 }
 
 /// Describes the result of a recovery in place.

@@ -61,7 +61,7 @@ complete and checked.")]
         /// rehearsal
         #[arg(long)]
         replace: bool,
-        /// Replace it even if most of its voters answer
+        /// Replace it even if one of its members may still run
         #[arg(long, requires = "replace")]
         force: bool,
     },
@@ -92,7 +92,11 @@ an instance retries its allocate request with the same uid. Access tokens are no
 restored either: begin with `portwarden token bootstrap`.
 
 If the new cluster takes over, stop the old one permanently, and pass --replace.
-Without it, the restore is a rehearsal, and clients accept both clusters.
+Without it, the restore is a rehearsal, and clients keep using the old cluster.
+
+--replace is refused while the address of an old member accepts connections,
+unless the node there is empty or of an unrelated cluster. With TLS, that
+check needs --ca, --cert and --key of a node.
 
 For a cluster of `portwarden up`, use `portwarden up --restore FILE` instead.";
 
@@ -105,7 +109,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         }
         Args::Restore { file, cluster, replace, force } => {
             if replace && !force {
-                check_cluster_is_down(&file).await?;
+                check_cluster_is_down(&file, globals.tls()?).await?;
             }
             print_created(&cluster, &cluster.restore(&file, replace)?, globals)
         }

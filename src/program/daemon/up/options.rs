@@ -34,7 +34,7 @@ pub struct Options {
     /// the old one; omit it for a rehearsal
     #[arg(long, requires = "restore", help_heading = "Backups")]
     pub replace: bool,
-    /// With --replace: restore even if a majority of the old voters answer
+    /// With --replace: restore even if an old member may still run
     #[arg(long, requires = "replace", help_heading = "Backups")]
     pub force: bool,
     #[command(flatten)]
