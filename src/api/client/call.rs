@@ -251,7 +251,7 @@ impl Client {
         let time_limit = self.shared.attempt_timeout.min(self.timeout);
         let path = PathAndQuery::from_static(method.info.path);
         let mut request = Request::new(request);
-        add_headers(endpoint, &mut request);
+        endpoint.add_headers(request.metadata_mut());
         call_endpoint(endpoint, time_limit, async |grpc| {
             grpc.server_streaming(request, path, ProstCodec::default()).await
         })
@@ -273,7 +273,7 @@ impl Client {
 
         let path = PathAndQuery::from_static(MEMBERS.info.path);
         let mut request = Request::new(v1::ListMembersRequest { endpoints_only: true });
-        add_headers(&endpoint, &mut request);
+        endpoint.add_headers(request.metadata_mut());
         let called = call_endpoint(&endpoint, self.timeout, async |grpc| {
             let response: Response<v1::ListMembersResponse> =
                 grpc.unary(request, path, ProstCodec::default()).await?;
@@ -318,7 +318,7 @@ pub(super) async fn send_unary(
 ) -> Result<Bytes, AttemptError> {
     let mut request = Request::new(request);
     request.set_timeout(time_limit);
-    add_headers(endpoint, &mut request);
+    endpoint.add_headers(request.metadata_mut());
     let path = PathAndQuery::from_static(path);
     call_endpoint(endpoint, time_limit, async |grpc| grpc.unary(request, path, BytesCodec).await)
         .await
@@ -332,14 +332,6 @@ fn decode<Res: Message + Default>(method: MethodInfo, response: Bytes) -> Result
             _ => ClientError::OutcomeUnknown { why },
         }
     })
-}
-
-/// Adds the client's access token and its replaced clusters to a request.
-fn add_headers<T>(endpoint: &NamedChannel, request: &mut Request<T>) {
-    endpoint.replaced.add_header(request.metadata_mut());
-    if let Some(token) = &endpoint.token {
-        request.metadata_mut().insert("authorization", token.header());
-    }
 }
 
 /// Runs `call` on the connection of an endpoint and classifies its error. A timeout leaves the
@@ -358,13 +350,12 @@ async fn call_endpoint<T>(
             .await
             .map_err(|e| AttemptError::NotDone { why: e.to_string(), pause: None })?;
         let response = call(&mut grpc).await;
-        endpoint
-            .replaced
-            .read_header(response.as_ref().map_or_else(Status::metadata, Response::metadata));
+        let headers = response.as_ref().map_or_else(Status::metadata, Response::metadata);
+        endpoint.affinity.replaced.read_header(headers);
 
-        // A replaced node counts as unreachable, so that the client never prefers it.
+        // A node of the wrong cluster counts as unreachable, so that the client never prefers it.
         if let Err(status) = &response
-            && let Some(why) = endpoint.replaced.describe_refusal(status)
+            && let Some(why) = endpoint.affinity.record_refusal(status)
         {
             return Err(AttemptError::NotDone { why, pause: None });
         }

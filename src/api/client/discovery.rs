@@ -22,6 +22,7 @@ use portwarden_proto::v1::ListMembersRequest;
 use tokio::time::{Instant, timeout};
 
 use super::Client;
+use super::affinity::OTHER_CLUSTER;
 use super::endpoints::NamedChannel;
 use super::error::AttemptError;
 
@@ -33,7 +34,6 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for saved members and for the addresses of a name. They may not exist any more, and
 /// should not delay the error of a command whose endpoints all refuse the connection.
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(500);
-const OTHER_CLUSTER: &str = "the node belongs to another cluster";
 
 /// An endpoint that has answered, or the name of one that has not, with the reason.
 type Asked = Result<Arc<NamedChannel>, (String, String)>;
@@ -73,7 +73,7 @@ impl Client {
     }
 
     /// Asks one endpoint for the members of the cluster, and uses them from then on. With a
-    /// `cluster_id`, only a member of this cluster counts.
+    /// `cluster_id`, only a member of this cluster or of its successor counts.
     async fn ask(
         &self,
         endpoint: Arc<NamedChannel>,
@@ -82,12 +82,12 @@ impl Client {
     ) -> Asked {
         let request = ListMembersRequest { endpoints_only: true };
         let time_limit = deadline.saturating_duration_since(Instant::now());
+        let counts =
+            |found: &str| cluster_id.is_none_or(|id| endpoint.affinity.continues(found, id));
 
         let why = match self.call_once(methods::MEMBERS, &endpoint, &request, time_limit).await {
-            Ok(response) if cluster_id.is_none_or(|id| id == response.cluster_id) => {
-                let list = self.endpoint_list();
-                if !list.is_foreign(&endpoint, &response) {
-                    list.set_members(&endpoint, response);
+            Ok(response) if counts(&response.cluster_id) => {
+                if self.endpoint_list().set_members(&endpoint, response) {
                     return Ok(endpoint);
                 }
                 OTHER_CLUSTER.into()

@@ -18,10 +18,11 @@ use portwarden_proto::v1::ListMembersResponse;
 use portwarden_util::{guard, spawn_blocking};
 use smallvec::SmallVec;
 use tokio::time::Instant;
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
+use super::affinity::Affinity;
 use super::batch_state::Batches;
-use super::replaced::ReplacedClusters;
 use super::saved_members::{Members, SavedMembers};
 use super::{Result, TokenFile, UNIX_SCHEME};
 
@@ -36,7 +37,7 @@ pub(super) struct NamedChannel {
     pub channel: Channel,
     /// The access token for this connection. Without TLS there is none.
     pub token: Option<TokenFile>,
-    pub replaced: Arc<ReplacedClusters>,
+    pub affinity: Arc<Affinity>,
     pub batches: Batches,
     /// The time of the last response. `None` before the first one, and after a failure.
     answered: Mutex<Option<Instant>>,
@@ -47,10 +48,18 @@ impl NamedChannel {
         name: String,
         channel: Channel,
         token: Option<TokenFile>,
-        replaced: Arc<ReplacedClusters>,
+        affinity: Arc<Affinity>,
     ) -> Arc<NamedChannel> {
         let (batches, answered) = Default::default();
-        Arc::new(NamedChannel { name, channel, token, replaced, batches, answered })
+        Arc::new(NamedChannel { name, channel, token, affinity, batches, answered })
+    }
+
+    /// Adds the client's access token and the ids of its clusters to a request.
+    pub fn add_headers(&self, request: &mut MetadataMap) {
+        self.affinity.add_headers(request);
+        if let Some(token) = &self.token {
+            request.insert("authorization", token.header());
+        }
     }
 
     /// Records whether a request to this endpoint got a response.
@@ -79,7 +88,7 @@ pub(super) struct Endpoints {
     refresh_members_every: Duration,
     saved: Option<SavedMembers>,
     token: Option<TokenFile>,
-    pub replaced: Arc<ReplacedClusters>,
+    pub affinity: Arc<Affinity>,
     current: Mutex<Current>,
 }
 
@@ -102,12 +111,12 @@ impl Endpoints {
         refresh_members_every: Duration,
         saved: Option<SavedMembers>,
         token: Option<TokenFile>,
-        replaced: Arc<ReplacedClusters>,
+        affinity: Arc<Affinity>,
     ) -> Endpoints {
         let configured: Vec<_> = configured
             .into_iter()
             .map(|(name, channel)| {
-                NamedChannel::new(name, channel, token.clone(), replaced.clone())
+                NamedChannel::new(name, channel, token.clone(), affinity.clone())
             })
             .collect();
         let current = Mutex::new(Current {
@@ -116,7 +125,7 @@ impl Endpoints {
             refreshed: Instant::now(),
             members: Members::default(),
         });
-        Endpoints { configured, connect, refresh_members_every, saved, token, replaced, current }
+        Endpoints { configured, connect, refresh_members_every, saved, token, affinity, current }
     }
 
     /// Creates an endpoint that was not configured. With an address, this is one of those to which
@@ -124,7 +133,23 @@ impl Endpoints {
     fn connect(&self, name: &str, address: Option<SocketAddr>) -> Option<Arc<NamedChannel>> {
         let channel = self.connect.as_ref()?(name, address).ok()?;
         let name = address.map_or(name.into(), |address| address.to_string());
-        Some(NamedChannel::new(name, channel, self.token.clone(), self.replaced.clone()))
+        Some(NamedChannel::new(name, channel, self.token.clone(), self.affinity.clone()))
+    }
+
+    pub fn configured(&self) -> &[Arc<NamedChannel>] {
+        &self.configured
+    }
+
+    /// Creates a new connection to each member, unless the client uses only its configured
+    /// endpoints. This includes the members that other processes have saved since.
+    pub fn connect_members(&self, own: &Members) -> Vec<Arc<NamedChannel>> {
+        let mut names = own.endpoints.clone();
+        if let Some(saved) = self.saved.as_ref().and_then(SavedMembers::load)
+            && saved.cluster_id == own.cluster_id
+        {
+            names.extend(saved.endpoints.into_iter().filter(|name| !own.endpoints.contains(name)));
+        }
+        names.iter().filter_map(|name| self.connect(name, None)).collect()
     }
 
     /// All endpoints, starting with the one that last answered.
@@ -170,19 +195,29 @@ impl Endpoints {
         due
     }
 
-    /// Uses the members in a response from now on, and saves them. Endpoints that remain keep their
-    /// connections.
+    /// Uses the members in a response from now on. Returns false if they belong to an unrelated
+    /// cluster.
     ///
     /// A node that has not joined its cluster yet can lack the members or the id. Its response is
-    /// ignored, because [`Endpoints::is_foreign`] and the saved members depend on the id.
-    pub fn set_members(&self, from: &Arc<NamedChannel>, response: ListMembersResponse) {
-        if self.connect.is_none() || response.cluster_id.is_empty() {
-            return;
+    /// ignored, and so is that of a socket, which selects the cluster itself.
+    pub fn set_members(&self, from: &Arc<NamedChannel>, response: ListMembersResponse) -> bool {
+        if response.cluster_id.is_empty() || response.members.is_empty() || self.is_socket() {
+            return true;
         }
 
         let names = response.members.into_iter().map(|member| member.endpoint);
         let names: Vec<_> = names.filter(|name| !name.is_empty()).collect();
         let members = Members { cluster_id: response.cluster_id, endpoints: names };
+        let is_accepted = self.affinity.accept(&members);
+        if is_accepted && self.connect.is_some() {
+            self.update_list(from, members);
+        }
+        is_accepted
+    }
+
+    /// Puts the members into the list, and saves them. Endpoints that remain keep their
+    /// connections.
+    fn update_list(&self, from: &Arc<NamedChannel>, members: Members) {
         let mut current = guard(&self.current);
         if members.endpoints.is_empty() || members == current.members {
             return;
@@ -206,14 +241,6 @@ impl Endpoints {
         if let Some(saved) = self.saved.clone() {
             spawn_blocking(move || saved.save(&members));
         }
-    }
-
-    /// Whether the response shows that the address of a former member belongs to another cluster
-    /// now.
-    pub fn is_foreign(&self, from: &NamedChannel, response: &ListMembersResponse) -> bool {
-        let is_configured = self.configured.iter().any(|endpoint| endpoint.name == from.name);
-        let (known, found) = (&guard(&self.current).members.cluster_id, &response.cluster_id);
-        !is_configured && known != found && !known.is_empty()
     }
 
     /// Returns the members that an earlier run of this client has saved, without those in the list,
@@ -320,23 +347,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_learned_endpoints_must_stay_in_the_cluster() {
+    async fn members_of_another_cluster_are_ignored() {
         let endpoints = endpoints(&["a:1"], true);
         let a = endpoints.endpoints()[0].clone();
-        endpoints.set_members(&a, response(&["a:1", "b:1"]));
-        let b = endpoints.endpoints()[1].clone();
-        let of =
-            |cluster: &str| ListMembersResponse { cluster_id: cluster.into(), ..response(&[]) };
-        assert!(endpoints.is_foreign(&b, &of("other")));
-        assert!(!endpoints.is_foreign(&b, &of("c")));
-        assert!(!endpoints.is_foreign(&a, &of("other")), "the caller has named this endpoint");
+        let set = |cluster: &str, members: &[&str]| {
+            let response = ListMembersResponse { cluster_id: cluster.into(), ..response(members) };
+            endpoints.set_members(&a, response)
+        };
 
-        endpoints.set_members(
-            &a,
-            ListMembersResponse { cluster_id: String::new(), ..response(&["x:1"]) },
-        );
-        assert_eq!(names(&endpoints), ["a:1", "b:1"], "a response without an id is ignored");
-        assert!(endpoints.is_foreign(&b, &of("other")) && endpoints.is_foreign(&b, &of("")));
+        assert!(set("not-bootstrapped", &[]) && set("c", &["a:1", "b:1"]));
+        assert!(!set("other", &["x:1"]));
+        set("", &["x:1"]);
+        assert_eq!(names(&endpoints), ["a:1", "b:1"]);
     }
 
     #[tokio::test(start_paused = true)]

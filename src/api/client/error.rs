@@ -9,6 +9,7 @@ use portwarden_proto::{DOMAIN, Precondition, Reason};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+use super::affinity::OTHER_CLUSTER;
 use super::replaced::is_replaced;
 
 /// The result of a call.
@@ -153,6 +154,11 @@ impl ClientError {
     /// successor this client has used.
     pub fn is_replaced(&self) -> bool {
         matches!(self, ClientError::Unavailable { why, .. } if is_replaced(why))
+    }
+
+    /// Returns true if no endpoint has served the call, and one belongs to an unrelated cluster.
+    pub fn is_other_cluster(&self) -> bool {
+        matches!(self, ClientError::Unavailable { why, .. } if why.contains(OTHER_CLUSTER))
     }
 
     /// Returns true if every endpoint refused the connection, or has a name that cannot be

@@ -40,8 +40,9 @@
 //! answers. If only another one does, the client retries the request there, if that is safe. A call
 //! that is not idempotent has a single attempt, which gets all the remaining time.
 //!
-//! After a response from a cluster that has replaced another one, the client treats the nodes of
-//! the old cluster as unavailable ([`ClientError::is_replaced`]).
+//! The client stays with the first cluster that responds. It moves only to a cluster that has
+//! replaced this one, or that has taken the addresses of all its members. The nodes of other
+//! clusters count as unavailable ([`ClientError::is_other_cluster`], [`ClientError::is_replaced`]).
 //!
 //! # Outcomes
 //!
@@ -87,6 +88,7 @@
 
 #![warn(clippy::missing_errors_doc)]
 
+mod affinity;
 mod backup;
 mod batch;
 mod batch_state;
@@ -108,6 +110,7 @@ mod replicas;
 mod rotation;
 mod saved_members;
 mod stop;
+mod switch;
 #[cfg(test)]
 mod test_proxy;
 #[cfg(test)]
@@ -137,6 +140,7 @@ use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
+use self::affinity::Affinity;
 pub use self::backup::{BackupError, BackupSummary};
 use self::batch::Command;
 pub use self::claim::{Claim, Gpus, Ports};
@@ -179,9 +183,9 @@ pub struct Options {
     /// nodes. With [`Duration::MAX`], the client uses only the given endpoints.
     pub refresh_members_every: Duration,
     /// Directory in which the client saves the members of the cluster. The next client with the
-    /// same endpoints uses them if its endpoints do not answer. The client also saves the ids of
-    /// replaced clusters there, so that it still refuses them after a restart. `None` saves
-    /// nothing.
+    /// same endpoints stays with that cluster, and uses them if its endpoints do not answer. The
+    /// client also saves the ids of replaced clusters there, so that it still refuses them after a
+    /// restart. `None` saves nothing.
     pub members_dir: Option<PathBuf>,
     /// If false, `members_dir` only has the replaced clusters. That suits an endpoint such as
     /// 127.0.0.1, at which another cluster may run next time.
@@ -275,7 +279,7 @@ impl Client {
     /// Whether this client has used the successor of a cluster, and so refuses the nodes of that
     /// one.
     pub fn refuses_replaced_clusters(&self) -> bool {
-        !self.endpoint_list().replaced.ids().is_empty()
+        !self.endpoint_list().affinity.replaced.ids().is_empty()
     }
 
     /// Creates a client for endpoints of the form `host:port`, `http://host:port` or `unix:PATH`.
@@ -341,11 +345,15 @@ impl Client {
         }
 
         let names = endpoints.iter().map(|(name, _)| name.as_str());
-        let replaced = Arc::new(ReplacedClusters::load(options.members_dir.as_deref()));
+        let replaced = ReplacedClusters::load(options.members_dir.as_deref());
         let saved = match options.members_dir {
-            Some(dir) if options.saves_members => Some(SavedMembers::new(dir, names)),
+            Some(dir) if options.saves_members && connect.is_some() => {
+                Some(SavedMembers::new(dir, names))
+            }
             _ => None,
         };
+        let affinity = Arc::new(Affinity::new(replaced, saved.as_ref()));
+
         let rng = options.seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64);
         let refresh_members_every = options.refresh_members_every;
         let endpoints = Endpoints::new(
@@ -354,7 +362,7 @@ impl Client {
             refresh_members_every,
             saved,
             options.token,
-            replaced,
+            affinity,
         );
 
         let shared = Shared {
@@ -375,8 +383,14 @@ impl Client {
     /// From now on, this client and its clones use the endpoints and the credentials of `other`.
     /// Both must belong to the same cluster.
     pub fn switch_to(&self, other: &Client) {
-        other.endpoint_list().replaced.extend(self.endpoint_list().replaced.ids());
-        *guard(&self.shared.endpoints) = other.endpoint_list();
+        let (old, new) = (self.endpoint_list(), other.endpoint_list());
+        new.affinity.replaced.extend(old.affinity.replaced.ids());
+        if let Some(own) = old.affinity.own()
+            && !new.is_socket()
+        {
+            new.affinity.set_own(own);
+        }
+        *guard(&self.shared.endpoints) = new;
     }
 
     /// Parses `host:port`, `http://host:port` or `unix:PATH` and sets the timeouts of the

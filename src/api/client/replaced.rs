@@ -52,6 +52,10 @@ impl ReplacedClusters {
         guard(&self.ids).clone()
     }
 
+    pub fn contains(&self, id: &str) -> bool {
+        id.parse().is_ok_and(|id| guard(&self.ids).contains(&id))
+    }
+
     /// Adds clusters, of which the newest comes first. It blocks until a new one is on disk,
     /// because the caller may use a grant of the successor and then crash.
     pub fn extend(&self, replaced: Vec<Uuid>) {

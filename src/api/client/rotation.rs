@@ -16,6 +16,7 @@ use super::discovery::{HEDGE_DELAY, refresh_members};
 use super::endpoints::{EndpointOrder, Endpoints, NamedChannel};
 use super::error::AttemptError;
 use super::replaced::is_replaced;
+use super::switch::switch_if_gone;
 
 /// Backoff after the first round over all endpoints. It doubles after each further round, up to
 /// [`LONGEST_RETRY_DELAY`].
@@ -100,6 +101,11 @@ impl EndpointRotation {
         if !Arc::ptr_eq(&self.list, &self.client.endpoint_list()) {
             self.reload();
         }
+        let has_round_failed = self.rounds > 0 && self.in_round == 0;
+        if has_round_failed && self.list.affinity.take_refusal() {
+            Box::pin(switch_if_gone(&self.list, deadline)).await;
+        }
+
         if self.needs_no_check(effect) || !self.list.has_choice() {
             return Ok(());
         }

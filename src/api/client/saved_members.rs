@@ -1,4 +1,5 @@
-//! Saves the members of the cluster in a file, so that a client finds them after a restart.
+//! Saves the members of the cluster in a file, so that a restarted client finds them, and stays
+//! with their cluster.
 //!
 //! Each list of configured endpoints has its own file in the directory of
 //! [`Options::members_dir`](super::Options::members_dir). The lines of the file are the configured
@@ -38,7 +39,7 @@ impl SavedMembers {
         SavedMembers { dir, configured: configured.sorted().join(",") }
     }
 
-    fn path(&self) -> PathBuf {
+    pub fn path(&self) -> PathBuf {
         let allowed = |c: char| c.is_ascii_alphanumeric() || ".,:-[]".contains(c);
         let name = self.configured.chars().map(|c| if allowed(c) { c } else { '_' });
         let name: String = name.take(NAME_MAX_BYTES).collect();
@@ -50,7 +51,8 @@ impl SavedMembers {
         let text = fs::read_to_string(self.path()).ok()?;
         let mut lines = text.lines().map(String::from);
         let is_own = lines.next()? == self.configured;
-        let cluster_id = lines.next().filter(|id| is_own && !id.is_empty())?;
+        let is_valid = |id: &str| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_graphic());
+        let cluster_id = lines.next().filter(|id| is_own && is_valid(id))?;
         Some(Members { cluster_id, endpoints: lines.collect() })
     }
 

@@ -284,6 +284,30 @@ async fn outdated_members_change_no_outcome() {
     assert!(error.is_unreachable(), "{error}");
 }
 
+/// A new cluster responds at the configured endpoint. The saved cluster had a second member.
+#[tokio::test]
+async fn client_switches_only_if_its_saved_members_are_gone() {
+    let dir = tempfile::tempdir().unwrap();
+    let (new, configured) = node().await;
+    let file = dir.path().join(format!("{configured}.members"));
+    let connect = |second: String| {
+        fs::write(&file, format!("{configured}\nours\n{configured}\n{second}\n")).unwrap();
+        let members_dir = Some(dir.path().into());
+        let options = Options { attempt_timeout: PATIENT, members_dir, ..options() };
+        Client::connect(vec![configured.clone()], options).unwrap()
+    };
+
+    // Another process saves a further member after the start of this client.
+    let idle = connect(unused_address().await);
+    connect(silent_address().await);
+    let error = idle.force_release("a", "").await.unwrap_err();
+    assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
+
+    for second in [unused_address().await, new.listen().await] {
+        connect(second).with_timeout(PATIENT).failing_fast().get("a", None).await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn without_any_node_the_call_is_unavailable() {
     let client = client(&[&unused_address().await, &unused_address().await]);

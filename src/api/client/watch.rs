@@ -209,7 +209,7 @@ impl Watch {
                 let from_revision = self.seen.map_or(0, |seen| seen + 1);
                 let request = v1::WatchRequest { from_revision, ..self.request.clone() };
                 let endpoint = self.rotation.endpoint();
-                self.replaced = endpoint.replaced.ids();
+                self.replaced = endpoint.affinity.replaced.ids();
                 let stream = self.client.open(methods::WATCH, endpoint, request).await?;
                 self.stream.insert(stream)
             }
@@ -217,7 +217,7 @@ impl Watch {
 
         let message = timeout(IDLE_TIMEOUT, stream.message()).await;
         let ended = |why: String| AttemptError::Uncertain { why };
-        if self.replaced != self.client.endpoint_list().replaced.ids() {
+        if self.replaced != self.client.endpoint_list().affinity.replaced.ids() {
             return Err(ended("the stream may come from a replaced cluster".into()));
         }
 

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_proto::{DOMAIN, Precondition, REPLACED_FACT, Reason};
+use portwarden_proto::{CLUSTER_FACT, DOMAIN, Precondition, REPLACED_FACT, Reason};
 use portwarden_server::leader::membership::NotChanged;
 use portwarden_server::{CallError, Node, RETRY_AFTER};
 use portwarden_table::{
@@ -456,6 +456,25 @@ pub(super) fn cluster_replaced(cluster_id: &str) -> Status {
         Reason::NotReady,
         metadata([(REPLACED_FACT, cluster_id.into())]),
     )
+}
+
+/// Like [`not_ready`], because the next endpoint of the client may belong to the expected cluster.
+pub(super) fn other_cluster(own: &str, endpoint: &str) -> Status {
+    let text = format!(
+        "this node belongs to cluster {own}, but the request expects another one; nothing was \
+         changed"
+    );
+    let facts = metadata([(CLUSTER_FACT, own.into()), ("endpoint", endpoint.into())]);
+    with_facts(Code::Unavailable, text, Reason::NotReady, facts)
+}
+
+/// Like [`other_cluster`], with an empty id: the node may still turn out to belong to the expected
+/// cluster, or to its successor.
+pub(super) fn unknown_cluster() -> Status {
+    let text = "this node waits for the first quorum of its cluster, or has not joined one yet; \
+                nothing was changed";
+    let facts = metadata([(CLUSTER_FACT, String::new())]);
+    with_facts(Code::Unavailable, text.to_string(), Reason::NotReady, facts)
 }
 
 /// `UNKNOWN` with reason `OUTCOME_UNKNOWN`.

@@ -20,6 +20,7 @@
 
 mod account;
 mod address;
+mod affinity;
 mod api;
 mod authentication;
 mod bodies;
@@ -33,7 +34,6 @@ mod handler;
 mod json;
 mod large_responses;
 mod limits;
-mod replaced;
 mod request;
 mod revision;
 mod server;

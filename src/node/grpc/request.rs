@@ -34,13 +34,13 @@ use tonic_prost::ProstCodec;
 use tower::{ServiceExt as _, service_fn};
 
 use super::account::Account;
+use super::affinity;
 use super::bodies::{CallBudget, EndingBody, count_error};
 use super::call::Call;
 use super::deadline::timeout_of;
 use super::handler::Handler;
 use super::json::{self, WebAccess};
 use super::limits::{BATCH_RESPONSE_MAX_BYTES, RESPONSE_MAX_BYTES};
-use super::replaced;
 use super::services::{self, Services, cluster, queue, watch};
 use super::telemetry::record_denial;
 
@@ -147,7 +147,7 @@ impl Router {
             let serve = |request| self.serve(protocol, client, request);
             Box::pin(json::respond(&self.web, client.connection.as_ref(), request, serve)).await
         };
-        replaced::announce(self.services.api.node(), response.headers_mut());
+        affinity::announce(self.services.api.node(), response.headers_mut());
         response
     }
 
@@ -165,13 +165,14 @@ impl Router {
         let arrived = Instant::now();
         let deadline = arrived + timeout_of(headers);
 
-        // This check comes first, because a replaced cluster would refuse the credentials of its
-        // successor as invalid.
+        // These checks come first, because the wrong cluster would refuse the credentials as
+        // invalid.
         let node = self.services.api.node();
-        if let Err(status) = replaced::check(node, headers) {
-            if client.may_raise_alerts() {
-                node.report_replacement();
-            }
+        let not_replaced = affinity::check_not_replaced(node, headers);
+        if not_replaced.is_err() && client.may_raise_alerts() {
+            node.report_replacement();
+        }
+        if let Err(status) = not_replaced.and_then(|()| affinity::check_expected(node, headers)) {
             if protocol == Protocol::Json {
                 Box::pin(json::discard(request)).await;
             }

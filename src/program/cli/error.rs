@@ -228,6 +228,10 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
             "stop the nodes of the replaced cluster, and check that its successor is running and \
              is in --endpoints",
         ),
+        (ClientError::Unavailable { .. }, _) if error.is_other_cluster() => unchanged(
+            "if that node has lost its data and bootstrapped a second cluster, stop it, and let it \
+             join the first one with --join, a new id and an empty data directory",
+        ),
         (ClientError::Unavailable { .. }, _) if error.is_tls_mismatch() => unchanged(
             "the flags for TLS can also come from PORTWARDEN_CA, PORTWARDEN_CERT and \
              PORTWARDEN_KEY, or from client.toml (see --client-config)",

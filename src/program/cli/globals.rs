@@ -258,8 +258,8 @@ impl Globals {
         let globals = self.clone().or(config);
         // Saved addresses of the other members are not used for an endpoint such as 127.0.0.1.
         // Tomorrow another cluster may run there, and a command must not fall back to the members
-        // of today's.
-        let saves_members = !globals.has_local_endpoint();
+        // of today's. A list of several endpoints always means one specific cluster.
+        let saves_members = !globals.has_local_endpoint() || globals.named_endpoints().len() > 1;
         globals.connect(saves_members)
     }
 

@@ -4,4 +4,5 @@ mod bootstrap;
 mod identity;
 mod members;
 mod moves;
+mod second_cluster;
 mod sizing;

@@ -18,13 +18,14 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from . import errors
+from ._affinity import OTHER_CLUSTER, Finding, Found, choose, is_closed_on_loopback
 from ._batch import Batcher, Message
 from ._credentials import Credentials
 from ._endpoints import Endpoints, Rotation
 from ._http import Broken, NotSent, Reply, Server
 from ._pool import Body
 from ._saved_members import Members
-from ._status import NotDone, Replaced, Uncertain, read_reply
+from ._status import NotDone, OtherCluster, Replaced, Uncertain, read_reply
 from ._transport import AsyncTransport, Transport, Work
 from .types import (
     Allocation,
@@ -53,6 +54,8 @@ NEXT_AFTER = 0.2
 """The client asks the next endpoint if one has not answered after this time."""
 OTHERS_TIMEOUT = 0.5
 """Time limit for saved members and the addresses of a name, which may not exist any more."""
+PROBE_TIMEOUT = 1.0
+"""Time limit for the probes that decide whether the cluster of the client is gone."""
 
 
 class Effect(enum.Enum):
@@ -262,7 +265,9 @@ class Caller(Generic[E]):
                 raise
             except (NotDone, Uncertain) as error:
                 failure = f"{rotation.endpoint}: {error}"
-                failures[rotation.endpoint] = failure
+                # An attempt that the deadline has cut short must not hide an earlier error.
+                if time.monotonic() < deadline or rotation.endpoint not in failures:
+                    failures[rotation.endpoint] = failure
                 if isinstance(error, NotDone):
                     requested_pause = error.pause
                 elif method.effect is not Effect.READ:
@@ -338,6 +343,12 @@ class Caller(Generic[E]):
             # A replaced node counts as unreachable, so that the client never prefers it.
             self.endpoints.record(endpoint, False)
             raise NotDone(self.endpoints.replaced.describe_refusal(error.cluster_id)) from error
+        except OtherCluster as error:
+            self.endpoints.record(endpoint, False)
+            if not error.cluster_id:
+                raise NotDone(str(error)) from error
+            why = self.endpoints.affinity.record_refusal(error.cluster_id)
+            raise OtherCluster(why, error.cluster_id, error.advertised) from error
 
     def server(self, endpoint: str) -> Server:
         if self.endpoints.socket:
@@ -346,7 +357,7 @@ class Caller(Generic[E]):
         return Server(endpoint, tls, self.endpoints.server_names.get(endpoint))
 
     def headers(self) -> dict[str, str]:
-        return {**self._credentials.headers(), **self.endpoints.replaced.headers()}
+        return {**self._credentials.headers(), **self.endpoints.affinity.headers()}
 
     async def find(
         self, rotation: Rotation, deadline: float, failures: dict[str, str] | None = None
@@ -359,6 +370,8 @@ class Caller(Generic[E]):
 
         Raises `NotDone` if no endpoint answers, and adds the reasons to `failures`.
         """
+        if rotation.has_round_failed and self.endpoints.affinity.has_met_other:
+            await self._switch_if_gone(deadline)
         if self.endpoints.has_answered(rotation.endpoint):
             return
 
@@ -390,7 +403,7 @@ class Caller(Generic[E]):
     ) -> str | None:
         """Asks an endpoint for the members. Returns the endpoint if it answers.
 
-        `cluster_id`: the endpoint counts only if it belongs to this cluster.
+        `cluster_id`: the endpoint counts only if it belongs to this cluster or its successor.
         """
         try:
             response = await self.attempt(endpoint, MEMBERS, {"endpointsOnly": True}, limit)
@@ -400,11 +413,41 @@ class Caller(Generic[E]):
             # If the node refuses this request, the one of the caller will show the reason.
             is_known = not cluster_id and self.endpoints.has_answered(endpoint)
             return endpoint if is_known else None
-        if cluster_id and response.cluster_id != cluster_id:
+        if not self.endpoints.affinity.continues(response.cluster_id, cluster_id):
             return None
         members = [member.endpoint for member in response.members if member.endpoint]
-        self.endpoints.set_members(Members(response.cluster_id, members))
+        if not self.endpoints.set_members(Members(response.cluster_id, members)):
+            why[endpoint] = OTHER_CLUSTER
+            return None
         return endpoint
+
+    async def _switch_if_gone(self, deadline: float) -> None:
+        """Probes the configured endpoints and the members, and switches if the results allow it."""
+        own, configured = self.endpoints.affinity.known_members(), self.endpoints.configured
+        limit = min((deadline - time.monotonic()) / 2, PROBE_TIMEOUT)
+        found: dict[str, Finding] = dict.fromkeys([*configured, *own.endpoints], Found.UNKNOWN)
+
+        async def probe(endpoint: str) -> None:
+            try:
+                await self.attempt(endpoint, MEMBERS, {"endpointsOnly": True}, limit)
+                found[endpoint] = Found.OWN_CLUSTER
+            except OtherCluster as other:
+                found[endpoint] = other.cluster_id
+                # A member may be reachable only through a forwarded port.
+                if found.get(other.advertised) is Found.UNKNOWN:
+                    found[other.advertised] = other.cluster_id
+            except (NotDone, Uncertain, errors.Refused, RuntimeError) as error:
+                if is_closed_on_loopback(endpoint, error):
+                    found[endpoint] = Found.CLOSED_ON_LOOPBACK
+
+        # No probe has a result, so this waits for all of them.
+        await self.transport.first([functools.partial(probe, name) for name in found], 0.01)
+        self.endpoints.affinity.has_met_other = False
+
+        new = choose([found[name] for name in configured], [found[name] for name in own.endpoints])
+        if new:
+            log.info("cluster %s is gone; switching to cluster %s", own.cluster_id, new)
+            self.endpoints.switch_cluster(new)
 
     async def _ask_saved_members(self) -> str | None:
         saved = self.endpoints.saved_members()

@@ -13,6 +13,7 @@ import time
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
+from ._affinity import Affinity
 from ._replaced import ReplacedClusters
 from ._saved_members import Members, SavedMembers
 
@@ -66,7 +67,8 @@ class Endpoints:
         replaced: ReplacedClusters | None = None,
     ) -> None:
         self.replaced = replaced or ReplacedClusters()
-        self._configured = configured
+        self.affinity = Affinity(self.replaced, saved)
+        self.configured = configured
         self._saved = saved
         self.socket = configured[0][len(UNIX) :] if configured[0].startswith(UNIX) else None
         """The path of the Unix socket. It finds a node itself, so the client uses no others."""
@@ -108,14 +110,24 @@ class Endpoints:
             self._refreshed_at = now
         return is_due
 
-    def set_members(self, members: Members) -> None:
-        """Replaces the members. The configured endpoints stay at the end of the list."""
-        if members.endpoints and members.cluster_id and not self.socket:
-            self.has_members = True
-            others = [name for name in self._configured if name not in members.endpoints]
-            self._all = members.endpoints + others
-            if self._saved is not None:
-                self._saved.save(members)
+    def set_members(self, members: Members) -> bool:
+        """Replaces the members. Returns false if they belong to an unrelated cluster."""
+        if not (members.endpoints and members.cluster_id) or self.socket:
+            return True
+        if not self.affinity.accept(members):
+            return False
+
+        self.has_members = True
+        others = [name for name in self.configured if name not in members.endpoints]
+        self._all = members.endpoints + others
+        if self._saved is not None:
+            self._saved.save(members)
+        return True
+
+    def switch_cluster(self, cluster_id: str) -> None:
+        """Expects another cluster from now on. The next attempt first asks for its members."""
+        self.affinity.own = Members(cluster_id, self.affinity.own.endpoints)
+        self.has_members = False
 
     def saved_members(self) -> Members:
         """Returns the members that an earlier client has saved, without those in the list."""
@@ -125,7 +137,7 @@ class Endpoints:
 
     def names(self) -> list[tuple[str, int]]:
         """Returns the configured DNS names with their ports."""
-        urls = [urlsplit(f"//{endpoint}") for endpoint in self._configured if not self.socket]
+        urls = [urlsplit(f"//{endpoint}") for endpoint in self.configured if not self.socket]
         return [
             (url.hostname, url.port)
             for url in urls
@@ -164,6 +176,11 @@ class Rotation:
     def untried(self) -> list[str]:
         """The endpoints that were not tried in this round, beginning with the current one."""
         return (self._round[self._at :] + self._round[: self._at])[: self.size - self._tried]
+
+    @property
+    def has_round_failed(self) -> bool:
+        """Whether the last attempt has ended a round in which no endpoint served the request."""
+        return self._rounds > 0 and self._tried == 0
 
     def _reload(self) -> None:
         self._round, self._at = self._endpoints.all(), 0

@@ -35,6 +35,9 @@ class ReplacedClusters:
             except OSError as error:
                 log.warning("cannot read the list of replaced clusters: %s", error)
 
+    def __contains__(self, cluster_id: str) -> bool:
+        return cluster_id in self._ids
+
     def headers(self) -> dict[str, str]:
         return {HEADER: ",".join(self._ids[-REPLACED_MAX:])} if self._ids else {}
 

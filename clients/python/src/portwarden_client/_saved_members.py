@@ -33,15 +33,15 @@ class SavedMembers:
     def __init__(self, directory: str | os.PathLike[str], configured: Sequence[str]) -> None:
         self._configured = ",".join(sorted(configured))
         name = re.sub(r"[^A-Za-z0-9.,:\[\]-]", "_", self._configured)[:NAME_MAX]
-        self._file = Path(directory, f"{name}.members")
+        self.file = Path(directory, f"{name}.members")
 
     def load(self) -> Members:
         """Returns no members if there is no usable file."""
         try:
-            configured, cluster_id, *endpoints = self._file.read_text().splitlines()
+            configured, cluster_id, *endpoints = self.file.read_text().splitlines()
         except (OSError, ValueError):
             return Members()
-        is_usable = configured == self._configured and cluster_id
+        is_usable = configured == self._configured and re.fullmatch("[!-~]+", cluster_id)
         return Members(cluster_id, endpoints) if is_usable else Members()
 
     def save(self, members: Members) -> None:
@@ -49,13 +49,13 @@ class SavedMembers:
         if not members.cluster_id or members == self.load():
             return
         text = "\n".join([self._configured, members.cluster_id, *members.endpoints, ""])
-        new = self._file.with_name(f"{uuid.uuid4()}.members")
+        new = self.file.with_name(f"{uuid.uuid4()}.members")
         try:
             new.parent.mkdir(parents=True, exist_ok=True)
-            if not self._file.exists():
+            if not self.file.exists():
                 self._remove_oldest()
             new.write_text(text)
-            new.replace(self._file)
+            new.replace(self.file)
         except OSError as error:
             log.debug("cannot save the members of the cluster: %s", error)
             with contextlib.suppress(OSError):
@@ -63,7 +63,7 @@ class SavedMembers:
 
     def _remove_oldest(self) -> None:
         """Makes room for one more file."""
-        files = sorted(self._file.parent.glob("*.members"), key=written_at, reverse=True)
+        files = sorted(self.file.parent.glob("*.members"), key=written_at, reverse=True)
         for oldest in files[FILES_MAX - 1 :]:
             oldest.unlink()
 

@@ -33,12 +33,24 @@ class NotDone(Exception):
         self.pause = pause
 
 
-class Replaced(NotDone):
-    """The request has listed the cluster of the node as replaced."""
+class WrongCluster(NotDone):
+    """The request is not meant for the cluster of the node, which has the id `cluster_id`."""
 
     def __init__(self, why: str, cluster_id: str) -> None:
         super().__init__(why)
         self.cluster_id = cluster_id
+
+
+class Replaced(WrongCluster):
+    """The request has listed that cluster as replaced."""
+
+
+class OtherCluster(WrongCluster):
+    """The request expects another cluster. The id is empty if the node cannot tell yet."""
+
+    def __init__(self, why: str, cluster_id: str, advertised: str) -> None:
+        super().__init__(why, cluster_id)
+        self.advertised = advertised
 
 
 class Uncertain(Exception):
@@ -75,6 +87,9 @@ def classify(problem: dict[str, Any], has_token: bool) -> NotDone | Uncertain | 
 
     if reason == "NOT_READY" and "replaced_cluster" in info.get("metadata", {}):
         return Replaced(text, info["metadata"]["replaced_cluster"])
+    if reason == "NOT_READY" and "other_cluster" in info.get("metadata", {}):
+        facts = info["metadata"]
+        return OtherCluster(text, facts["other_cluster"], facts.get("endpoint", ""))
     if reason in ("NOT_READY", "NOT_EXECUTED", "NOT_LEADER"):
         return NotDone(text)
     if reason == "OVERLOADED":
