@@ -224,7 +224,7 @@ groups:
           summary: Requests wait for {{ $value }} GPUs that are held but idle
           description: "`portwarden status` names a holder, and `portwarden gpus --all` marks the idle GPUs."
       - alert: PortwardenDrift
-        expr: sum by (cluster, kind) (portwarden_drift) > 0
+        expr: sum by (cluster, kind) (portwarden_drift{kind!="bound_but_closed"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -175,12 +175,15 @@ impl Sim {
     /// and the remaining nodes serve.
     fn check_lost_voter_stays(&mut self, lost: NodeId) -> Result<(), Failure> {
         let before = self.invariants.members.voters();
-        let expected = format!("voters that are gone ({lost}): there is no spare");
+        let is_expected = |problem: &String| {
+            problem.starts_with(&format!("member {lost} at"))
+                && problem.contains("there is no spare")
+        };
         self.run_until_empty("the status reports the lost voter", FREED_WITHIN, |sim| {
             let client = sim.operator();
             let status = sim.run_as_operator(async move { client.status().await })?;
             Ok(match status.map(|status| status.problems) {
-                Ok(problems) if problems.iter().any(|found| found.contains(&expected)) => vec![],
+                Ok(problems) if problems.iter().any(is_expected) => vec![],
                 other => vec![format!("{other:?}")],
             })
         })?;

@@ -377,14 +377,10 @@ fn leader_with_hanging_disk_transfers_leadership() {
         assert!(test.cluster.log(leader).contains("the disk accepts no log entries"));
         // The node still responds to every request, so only `status` shows that the cluster has
         // lost a replica.
-        let member = format!("member {} at", test.cluster.nodes[leader].id);
+        let problem = format!("the disk of member {} hangs", test.cluster.nodes[leader].id);
         wait_for("status to name the node that accepts no entries", || {
             let status = test.cluster.cli(&["status", "-o", "json"]).ok();
-            let mut problems = status["problems"].as_array()?.iter().filter_map(|p| p.as_str());
-            let is_named = |problem: &str| {
-                problem.starts_with(&member) && problem.contains("has accepted no log entries")
-            };
-            problems.any(is_named).then_some(())
+            status["problems"].to_string().contains(&problem).then_some(())
         });
         test.disks[leader].resume();
         let waits = |at: usize| test.cluster.metric(at, "portwarden_log_waits_seconds");

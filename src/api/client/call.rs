@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use portwarden_dialer::error::causes;
-use portwarden_proto::methods::{Effect, MEMBERS, Method, MethodInfo};
+use portwarden_proto::methods::{Effect, MEMBERS, Method, MethodInfo, STATUS};
 use portwarden_proto::{BytesCodec, Precondition, v1};
 use portwarden_util::guard;
 use prost::Message;
@@ -212,8 +212,10 @@ impl Client {
                 .await;
         }
         // An idempotent call divides its time among the endpoints of a round, since one of them may
-        // be cut off from the others.
-        let time_limit = (left / rotation.untried()).min(self.shared.attempt_timeout);
+        // be cut off from the others. Such a node still returns its status, whose checks need the
+        // time.
+        let shares = if path == STATUS.info.path { 1 } else { rotation.untried() };
+        let time_limit = (left / shares).min(self.shared.attempt_timeout);
         let attempt = pin!(batch::send(path, rotation.endpoint(), request, time_limit));
         rotation.abort_if_silent(attempt).await
     }

@@ -31,6 +31,7 @@ type Check<T> = dyn Fn(&T, &T) -> Result<(), String> + Send + Sync;
 
 struct Built<T> {
     value: T,
+    /// The versions at the last attempt to build the value.
     versions: Vec<Option<FileVersion>>,
     checked_at: Instant,
     /// The reason why the changed files cannot be used. It is logged once, although each check
@@ -73,10 +74,14 @@ impl<T: Clone> Reloaded<T> {
         let _ = self.check.set(Box::new(check));
     }
 
-    /// Returns why the current files cannot be used, or `None` if they are in use.
+    /// Returns why the current files cannot be used, or `None` if they are in use. This always
+    /// looks for changes, so that a check directly after a change sees the new files.
     pub fn failure(&self) -> Option<String> {
-        self.current();
-        guard(&self.built).failure.clone()
+        let mut built = guard(&self.built);
+        if built.checked_at.elapsed() >= CHECK_INTERVAL || versions(&self.files) != built.versions {
+            self.refresh(&mut built);
+        }
+        built.failure.clone()
     }
 
     /// Returns the value for the current files, or the previous one if they cannot be used.
@@ -85,17 +90,22 @@ impl<T: Clone> Reloaded<T> {
     pub fn current(&self) -> T {
         let mut built = guard(&self.built);
         if built.checked_at.elapsed() >= CHECK_INTERVAL {
-            built.checked_at = Instant::now();
-            let versions = versions(&self.files);
-            // After a failure, the previous files may have been moved back.
-            if versions != built.versions || built.failure.is_some() {
-                self.rebuild(&mut built, versions);
-            }
+            self.refresh(&mut built);
         }
         built.value.clone()
     }
 
-    fn rebuild(&self, built: &mut Built<T>, versions: Vec<Option<FileVersion>>) {
+    fn refresh(&self, built: &mut Built<T>) {
+        built.checked_at = Instant::now();
+        let versions = versions(&self.files);
+        // A failure can end without a new version, for example through `chmod`.
+        if versions != built.versions || built.failure.is_some() {
+            built.versions = versions;
+            self.rebuild(built);
+        }
+    }
+
+    fn rebuild(&self, built: &mut Built<T>) {
         let checked = (self.build)().and_then(|new| match self.check.get() {
             Some(check) => check(&built.value, &new).map(|()| new),
             None => Ok(new),
@@ -105,7 +115,6 @@ impl<T: Clone> Reloaded<T> {
             Ok(value) => {
                 info!(files = ?self.files, "read the changed files");
                 built.value = value;
-                built.versions = versions;
                 built.failure = None;
             }
             Err(error) => {

@@ -21,6 +21,7 @@
 //!   [`calls`].
 
 mod calls;
+mod connection_check;
 mod links;
 mod messages;
 mod snapshot;
@@ -47,6 +48,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 pub use self::calls::{ForwardError, JoinError};
+use self::connection_check::Attempts;
 pub use self::links::Links;
 pub use self::messages::PeerClient;
 use super::config::PEER_MESSAGE_MAX_BYTES;
@@ -71,6 +73,8 @@ const REASONS_MAX: usize = 8;
 /// `status` reports a member that has accepted no entries for this time. With a shorter time it
 /// would report every restart and every change of the leader.
 const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(3);
+/// How long `status` reports a call from another cluster. A running cluster calls every second.
+const FOREIGN_CALL_TTL: Duration = Duration::from_secs(3);
 /// How long a node can take to show its certificate.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout and interval of the probes that check a shutdown request.
@@ -141,6 +145,9 @@ pub struct PeerNetwork {
     /// The highest log entry that each member has acknowledged to this node.
     acknowledged: Arc<Mutex<BTreeMap<NodeId, LogId>>>,
     links: Arc<Links>,
+    attempts: Arc<Attempts>,
+    /// The last other cluster that has called this node as one of its members, and when.
+    foreign_call: Arc<Mutex<Option<(String, Instant)>>>,
     /// The term in which this leader sends no heartbeats, entries or snapshots for now.
     suspended_term: Arc<Mutex<Option<u64>>>,
 }
@@ -164,12 +171,25 @@ impl PeerNetwork {
             relocated: Arc::default(),
             acknowledged: Arc::default(),
             links: Arc::default(),
+            attempts: Arc::default(),
+            foreign_call: Arc::default(),
             suspended_term: Arc::default(),
         }
     }
 
     pub fn links(&self) -> &Links {
         &self.links
+    }
+
+    pub(super) fn note_foreign_call(&self, cluster: &str) {
+        *guard(&self.foreign_call) = Some((cluster.into(), Instant::now()));
+    }
+
+    /// The id of another running cluster that has a member with the id and the address of this
+    /// node.
+    pub fn foreign_caller(&self) -> Option<String> {
+        let (cluster, at) = guard(&self.foreign_call).clone()?;
+        (at.elapsed() < FOREIGN_CALL_TTL).then_some(cluster)
     }
 
     /// Suspends the heartbeats, entries and snapshots of this term, so that the followers can elect

@@ -24,6 +24,7 @@ use std::future::ready;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
+use std::time::Duration;
 
 use fail::fail_point;
 use futures::stream::{self, BoxStream};
@@ -375,8 +376,12 @@ impl Peer for PeerService {
             let why = "this node was removed from the cluster";
             network.note_shutdown_request(ShutdownRequest::Removed, header.from, why);
         }
-        if is_sender {
-            network.links().record_call_from(sender(header));
+        // A member that calls from a new address does not run at its recorded one.
+        if is_sender
+            && let Some(proto::Header { from, peer, .. }) = header
+            && (peer.is_empty() || network.identities.address(*from).as_ref() == Some(peer))
+        {
+            network.links().record_call_from(*from);
         }
 
         let session = network.identities.local.session.clone();
@@ -386,7 +391,12 @@ impl Peer for PeerService {
         let last_acknowledged = network.acknowledged(sender(message.header.as_ref()));
         let last_acknowledged = last_acknowledged.as_ref().map(wire_log_id);
 
-        let state = self.hooks.probe(message).await;
+        let state = if is_sender && let Some(limit_ms) = message.check_connections_ms {
+            let connections = network.check_connections(Duration::from_millis(limit_ms)).await;
+            proto::ProbeResponse { connections: Some(connections), ..Default::default() }
+        } else {
+            self.hooks.probe(message).await
+        };
         let answer = proto::ProbeResponse {
             session,
             voter_certificate,

@@ -42,6 +42,7 @@ mod health;
 pub mod history;
 mod last_change;
 pub mod leader;
+mod lost_workers;
 pub mod messages;
 mod moves;
 mod node;

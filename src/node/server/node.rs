@@ -39,6 +39,7 @@ use crate::leader::membership_view::MembershipView;
 use crate::leader::replacements::Replacements;
 use crate::leader::sweeper::samples::Sweeper;
 use crate::leader::timer_queue::Timers;
+use crate::lost_workers::LostWorkers;
 use crate::outcome::{CallError, RETRY_AFTER};
 use crate::proposer::{self, Written};
 use crate::start_error::StartError;
@@ -99,6 +100,7 @@ pub(crate) struct Inner {
     pub hub: watch::Hub,
     pub departures: Departures,
     pub avoided: Arc<AvoidedPlaces>,
+    pub lost_workers: Arc<LostWorkers>,
     pub last_change: Arc<LastChange>,
     pub history: Arc<History>,
     pub throttle: Arc<Throttle>,

@@ -1,16 +1,17 @@
 //! Probes: the state that this node reports to its peers, and its requests for theirs.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use fail::fail_point;
 use futures::future::join_all;
 use openraft::ServerState;
-use portwarden_proto::peer;
+use portwarden_proto::{ms, peer};
 use portwarden_raft::{Member, NodeId};
 use portwarden_table::FEATURE_LEVEL;
 
 use super::Node;
-use super::health::{disk_stall, link_check};
+use super::health::disk_stall;
 use super::wall_clock::wall_clock;
 
 /// Timeout of a probe to a member.
@@ -35,6 +36,25 @@ impl Node {
         self.inner.network.probe(id, &member.peer, request, timeout).await.ok()
     }
 
+    /// Makes a member try new connections to all others. Returns `None` if there is no result.
+    pub(super) async fn ask_for_connections(
+        &self,
+        id: NodeId,
+        member: &Member,
+        timeout: Duration,
+    ) -> Option<peer::ConnectionCheck> {
+        let network = &self.inner.network;
+        // The rest of the time is for the request and the response.
+        let limit = timeout * 3 / 4;
+        if id == self.id() {
+            return Some(network.check_connections(limit).await);
+        }
+
+        let request =
+            peer::ProbeRequest { check_connections_ms: Some(ms(limit)), ..Default::default() };
+        network.probe(id, &member.peer, request, timeout).await.ok()?.connections
+    }
+
     /// Requests the state of all other members at the same time.
     pub(super) async fn probe_others(&self, timeout: Duration) -> Probed {
         fail_point!("probes-lost", |_| Probed::new());
@@ -47,22 +67,42 @@ impl Node {
 
     /// Describes the members that accept no log entries from this leader. They may respond to all
     /// other requests, so only this shows that the cluster has lost a replica.
-    fn replication_problems(&self) -> Vec<String> {
+    fn replication_problems(&self) -> BTreeMap<NodeId, String> {
         let membership = self.inner.metrics().membership_config;
         let failing = self.inner.network.failing().into_iter();
         let problems = failing.filter_map(|(id, since, why)| {
             let address = &membership.membership().get_node(&id)?.peer;
             let seconds = since.as_secs();
-            Some(format!(
+            let problem = format!(
                 "member {id} at {address} has accepted no log entries for {seconds} s: {why}"
-            ))
+            );
+            Some((id, problem))
         });
         problems.collect()
     }
 
+    /// Describes a single voter that another cluster calls as its member. The founder of a grown
+    /// cluster becomes one if it loses its disk, and starts with its usual command.
+    fn second_cluster_problem(&self) -> Option<String> {
+        let other = self.inner.network.foreign_caller()?;
+        let is_replaced = self.predecessors()?.iter().any(|old| old.cluster_id == other);
+        if is_replaced || !self.membership_view().is_only_voter() {
+            return None;
+        }
+
+        let id = self.id();
+        Some(format!(
+            "node {id} is a member of two clusters, which may grant the same ports and GPUs: it \
+             serves cluster {}, and cluster {other} still calls it. If it has lost its data and \
+             founded a new cluster, stop it, and run `portwarden member remove {id}` against the \
+             other nodes. Then start it with an empty data directory, --join and a new --id",
+            self.inner.cluster.get()?
+        ))
+    }
+
     /// Describes the problems that no other member can detect.
     fn local_problems(&self) -> Vec<String> {
-        let mut problems = link_check::problems(self);
+        let mut problems = Vec::from_iter(self.second_cluster_problem());
         problems.extend(disk_stall::problem(self));
         problems.extend(self.inner.health.predecessors.problems(self.id()));
         if let Some(why) = self.inner.tls.get().and_then(|tls| tls.reload_failure()) {
@@ -81,6 +121,7 @@ impl Node {
         let refused = self.refuses_growth();
         let view = self.membership_view();
         let metrics = &view.metrics;
+        let findings = self.inner.leader.sweeper.findings();
 
         peer::ProbeResponse {
             pristine: self.inner.recovery.pristine && !self.inner.is_bootstrapped(),
@@ -111,13 +152,12 @@ impl Node {
             },
             version: env!("CARGO_PKG_VERSION").into(),
             feature_level_max: FEATURE_LEVEL,
-            problems: [
-                self.replication_problems(),
-                self.inner.leader.replacements.problems(),
-                self.inner.leader.sweeper.problems(),
-                self.inner.throttle.problems(),
-            ]
-            .concat(),
+            problems: [findings.problems, self.inner.throttle.problems()].concat(),
+            notes: findings.notes,
+            unsampled_workers: findings.unsampled_workers,
+            not_replicating: self.replication_problems(),
+            not_replaced: self.inner.leader.replacements.blocked(),
+            connections: None,
             cannot_call: self.inner.network.links().broken(),
             local_problems: self.local_problems(),
             replaced_in_ms: self.inner.leader.replacements.replaced_in_ms(),

@@ -38,6 +38,7 @@ use super::last_change::LastChange;
 use super::leader::{
     clock, dispatcher, membership, replacements, sizing, sweeper, timer_queue, timers,
 };
+use super::lost_workers::LostWorkers;
 use super::node::{
     Health, Inner, LeaderState, LocalCalls, Node, PeerListener, ReaderLimits, Recovery,
     STALE_READERS_MAX,
@@ -254,6 +255,7 @@ struct TableObservers {
     certificates: CertificateCache,
     departures: Departures,
     avoided: Arc<AvoidedPlaces>,
+    lost_workers: Arc<LostWorkers>,
     backlog: Arc<dispatcher::Backlog>,
     last_change: Arc<LastChange>,
     history: Arc<History>,
@@ -273,6 +275,7 @@ impl TableObservers {
             ),
             departures: Departures::default(),
             avoided: Arc::default(),
+            lost_workers: Arc::default(),
             backlog: Arc::default(),
             last_change: Arc::default(),
             history: new_history(config, pristine),
@@ -293,6 +296,7 @@ impl TableObservers {
             Arc::new(self.certificates.clone()),
             Arc::new(self.departures.clone()),
             self.avoided.clone(),
+            self.lost_workers.clone(),
             self.backlog.clone(),
             self.last_change.clone(),
             self.throttle.clone(),
@@ -418,6 +422,7 @@ impl Parts {
             hub: observers.hub.clone(),
             departures: observers.departures.clone(),
             avoided: observers.avoided.clone(),
+            lost_workers: observers.lost_workers.clone(),
             last_change: observers.last_change.clone(),
             history: observers.history.clone(),
             throttle: observers.throttle.clone(),

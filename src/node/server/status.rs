@@ -1,4 +1,14 @@
 //! The cluster status, as any node can report it, even without a leader or a quorum.
+//!
+//! - **A healthy status rests on fresh evidence.** Each member has responded during the request,
+//!   has contact with the leader, and has opened a new connection to each other member. Missing
+//!   evidence is a problem.
+//! - **One cause is one problem.** A dead machine is not reported again for its worker, its
+//!   allocations or its replication.
+
+mod connections;
+mod machines;
+mod members;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,16 +16,21 @@ use std::time::Duration;
 use futures::future::join_all;
 use itertools::Itertools as _;
 use portwarden_proto::{peer, v1};
-use portwarden_raft::{Member, NodeId};
-use portwarden_table::{FEATURE_LEVEL, Phase, Request, Sizing, State};
+use portwarden_raft::{Member, Membership, NodeId};
+use portwarden_table::{FEATURE_LEVEL, Request, Sizing, State};
 use tokio::time::Instant;
 
-use super::health::lag::LAG_PROBLEM_ENTRIES;
+use self::connections::Connections;
+use self::machines::{LostWorker, Machines};
+use self::members::Survey;
+use super::health::table_stats::TableStats;
 use super::leader::machines::name_of;
 use super::probe::PROBE_TIMEOUT;
 use super::wall_clock::wall_clock;
 use super::{Deadline, Node};
 
+/// Time limit for the new connections. It is generous, so that a busy cluster counts as healthy.
+const CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long before its expiry the status mentions a certificate.
 const EXPIRY_NOTICE_DAYS: u64 = 30;
 /// The status mentions clocks that differ by more than this.
@@ -31,22 +46,43 @@ const TWO_VOTERS: &str =
     "two voters tolerate no failure, because a majority needs both; add a third one";
 
 impl Node {
-    /// Probes every member and reports the result. Takes at most half of the time until the
-    /// deadline. The fields about the caller stay empty.
+    /// Probes every member and reports the result. The fields about the caller stay empty.
     pub async fn status(&self, deadline: Deadline) -> v1::StatusResponse {
-        let timeout = PROBE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
-        let table = self.inner.view.table();
         let membership = self.inner.metrics().membership_config;
         let voters: Vec<NodeId> = membership.membership().voter_ids().collect();
-        let asked = membership
-            .nodes()
-            .map(|(id, member)| async move { (*id, member, self.ask(*id, member, timeout).await) });
-        let answers = join_all(asked).await;
+        let configs = membership.membership().get_joint_config();
+        let (answers, connections) = self.survey(membership.membership(), deadline).await;
+        let stats = self.table_stats().await;
+        let table = self.inner.view.table();
 
         let term = answers.iter().flat_map(|a| &a.2).map(|a| a.term).max().unwrap_or(0);
-        let configs = membership.membership().get_joint_config();
         let (leader, of_leadership) = leadership(self.id(), &answers, configs);
-        let own = own_problems(find_leader(&answers), &answers);
+        let of_leader = answer_of(&answers, find_leader(&answers));
+        let members = member_messages(&table.state, &answers, leader, &voters);
+
+        let survey = Survey {
+            members: members.iter().zip(answers.iter().map(|a| a.2.as_ref())).collect(),
+            of_leader,
+            connections: &connections,
+        };
+        let machines =
+            Machines { state: &table.state, members: &members, has_leader: leader.is_some() };
+        let mut lost = self.silent_workers(&table.state, &stats, of_leader);
+
+        let mut problems = Vec::new();
+        if !survey.is_split_by_certificates() {
+            problems.extend(of_leadership);
+        }
+        problems.extend(survey.problems(&machines, &mut lost));
+        if configs.len() > 1 {
+            problems.push("the membership is being changed (joint configuration)".into());
+        }
+        if problems.is_empty() {
+            problems.extend(survey.missing_evidence());
+        }
+
+        let mut of_table = lost.iter().map(|lost| machines.worker_problem(lost)).collect_vec();
+        of_table.extend(self.table_problems(&table.state, &stats, of_leader));
 
         let mut notes = notes(self.inner.tls.get().is_some(), &answers);
         if voters.len() == 2 {
@@ -54,23 +90,11 @@ impl Node {
         }
         notes.extend(self.inner.avoided.notes(&table.state, wall_clock()));
 
-        let members = member_messages(&table.state, &answers, leader, &voters);
-        let stats = self.table_stats().await;
-        let of_table = self.table_problems(stats.problems());
-        let problems = [
-            Vec::from_iter(of_leadership),
-            member_problems(&members),
-            self.membership_problems(&members),
-            own,
-            self.inner.throttle.problems(),
-            of_table.clone(),
-        ];
-
         v1::StatusResponse {
             cluster_id: self.inner.cluster.get().unwrap_or_default().to_string(),
             leader: leader.unwrap_or(0),
             revision: table.state.revision.0,
-            problems: problems.into_iter().flatten().unique().collect(),
+            problems: problems.into_iter().chain(of_table.clone()).unique().collect(),
             table_problems: of_table,
             notes,
             members,
@@ -85,6 +109,62 @@ impl Node {
             caller: String::new(),
             caller_role: String::new(),
         }
+    }
+
+    async fn survey<'a>(
+        &self,
+        members: &'a Membership,
+        deadline: Deadline,
+    ) -> (Vec<Answer<'a>>, Connections) {
+        let mut answers = self.ask_all(members, deadline).await;
+        let mut connections = self.check_connections(&answers, deadline).await;
+
+        // A member that accepts all new connections was only slow, and gets a second chance.
+        if answers.iter().any(|(.., answer)| answer.is_none()) && connections.have_all_succeeded() {
+            answers = self.ask_all(members, deadline).await;
+            connections = self.check_connections(&answers, deadline).await;
+        }
+        (answers, connections)
+    }
+
+    async fn ask_all<'a>(&self, members: &'a Membership, deadline: Deadline) -> Vec<Answer<'a>> {
+        let timeout = PROBE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let asked = members
+            .nodes()
+            .map(|(id, member)| async move { (*id, member, self.ask(*id, member, timeout).await) });
+        join_all(asked).await
+    }
+
+    /// Lets the members that have responded try new connections. The probe has made them reload
+    /// their certificate files.
+    async fn check_connections(&self, answers: &Answers<'_>, deadline: Deadline) -> Connections {
+        // A silent member is a problem in any case, and must not delay the status for long.
+        let left = deadline.saturating_duration_since(Instant::now());
+        let timeout = if answers.iter().all(|(.., answer)| answer.is_some()) {
+            CONNECTIONS_TIMEOUT.min(left * 7 / 8)
+        } else {
+            PROBE_TIMEOUT.min(left / 2)
+        };
+
+        let mut checks = Vec::new();
+        for &(id, member, _) in answers.iter().filter(|(.., answer)| answer.is_some()) {
+            checks.push(
+                async move { Some((id, self.ask_for_connections(id, member, timeout).await?)) },
+            );
+        }
+        Connections(join_all(checks).await.into_iter().flatten().collect())
+    }
+
+    /// Returns the members with their states, as in the status.
+    pub async fn probe_members(&self, deadline: Deadline) -> v1::ListMembersResponse {
+        let membership = self.inner.metrics().membership_config;
+        let membership = membership.membership();
+        let answers = self.ask_all(membership, deadline).await;
+
+        let voters: Vec<NodeId> = membership.voter_ids().collect();
+        let (leader, _) = leadership(self.id(), &answers, membership.get_joint_config());
+        let members = member_messages(&self.table().state, &answers, leader, &voters);
+        v1::ListMembersResponse { members, ..self.membership() }
     }
 
     /// Returns the members as the membership lists them, without contacting them.
@@ -105,23 +185,32 @@ impl Node {
         })
     }
 
-    fn membership_problems(&self, members: &[v1::Member]) -> Vec<String> {
-        let membership = self.inner.metrics().membership_config;
-        let mut problems: Vec<_> = members
-            .iter()
-            .filter(|member| member.pending)
-            .map(|member| format!("member {} was added and has not joined yet", member.id))
-            .collect();
-        if membership.membership().get_joint_config().len() > 1 {
-            problems.push("the membership is being changed (joint configuration)".into());
-        }
-        problems
+    /// Returns the first lost workers. It omits those whose agents report why they cannot sample.
+    fn silent_workers<'a>(
+        &self,
+        state: &'a State,
+        stats: &TableStats,
+        of_leader: Option<&peer::ProbeResponse>,
+    ) -> Vec<LostWorker<'a>> {
+        let unsampled = of_leader.map_or(&[][..], |leader| &leader.unsampled_workers);
+        let silent = stats.lost.iter().filter(|name| !unsampled.contains(&name.to_string()));
+        let workers = silent.filter_map(|name| {
+            let lost_for = self.inner.lost_workers.lost_for(name);
+            Some(LostWorker { worker: state.worker(name)?, lost_for })
+        });
+        workers.collect()
     }
 
-    /// Adds the other problems in this node's own copy of the table to those of its workers.
-    fn table_problems(&self, mut problems: Vec<String>) -> Vec<String> {
-        let table = self.table();
-        let level = table.state.feature_level;
+    /// Describes the problems of ports, GPUs, allocations and accounts. None of them makes the
+    /// restart of a node unsafe.
+    fn table_problems(
+        &self,
+        state: &State,
+        stats: &TableStats,
+        of_leader: Option<&peer::ProbeResponse>,
+    ) -> Vec<String> {
+        let mut problems = stats.problems();
+        let level = state.feature_level;
         if level < FEATURE_LEVEL && self.inner.is_bootstrapped() {
             problems.push(format!(
                 "the cluster has feature level {level}, and this version supports {FEATURE_LEVEL}: \
@@ -130,22 +219,13 @@ impl Node {
             ));
         }
 
-        if let Some(example) = table.state.lingering().next() {
-            let name = example.name();
-            let worker = &example.worker;
-            let reason = example.lingering_reason().unwrap_or_default();
-            problems.push(match table.state.phase_count(Phase::Lingering) {
-                1 => format!("{name} on worker {worker} is LINGERING ({reason})"),
-                all => format!(
-                    "{all} allocations are LINGERING, for example {name} on worker {worker} \
-                     ({reason})"
-                ),
-            });
+        problems.extend(queue_problem(state));
+        problems.extend(state.full_accounts().take(ACCOUNTS_NAMED_MAX));
+        problems.extend(self.inner.throttle.problems());
+        if let Some(leader) = of_leader {
+            problems.extend_from_slice(&leader.problems);
         }
-
-        problems.extend(queue_problems(&table.state));
-        problems.extend(table.state.full_accounts().take(ACCOUNTS_NAMED_MAX));
-        problems
+        problems.into_iter().unique().collect()
     }
 }
 
@@ -155,23 +235,12 @@ pub(crate) fn oldest_request(state: &State) -> Option<(&Request, Duration)> {
     Some((oldest, Duration::from_millis(wall_clock().0.saturating_sub(oldest.requested_at.0))))
 }
 
-/// Describes a request that has waited for too long, and a holder that does not end.
-fn queue_problems(state: &State) -> impl Iterator<Item = String> {
-    let waits = oldest_request(state).filter(|(_, age)| *age > LONG_WAIT).map(|(request, age)| {
-        let name = request.name();
-        let hours = age.as_secs() / 3600;
-        format!("{name} has waited in the queue for {hours} h; `portwarden queue` shows why")
-    });
-    let stays = state.overdue().next().map(|held| {
-        let name = held.name();
-        let worker = &held.worker;
-        let owner = held.owner.short();
-        format!(
-            "{name} of {owner} on worker {worker} was asked to end, and has not ended in time; end \
-             its processes there"
-        )
-    });
-    waits.into_iter().chain(stays)
+/// Describes a request that has waited for too long.
+fn queue_problem(state: &State) -> Option<String> {
+    let (request, age) = oldest_request(state).filter(|(_, age)| *age > LONG_WAIT)?;
+    let name = request.name();
+    let hours = age.as_secs() / 3600;
+    Some(format!("{name} has waited in the queue for {hours} h; `portwarden queue` shows why"))
 }
 
 /// Returns what is known about a member without contacting it.
@@ -195,16 +264,23 @@ fn sizing_message(state: &State) -> Option<v1::Sizing> {
     Some(v1::Sizing { voters, replace_after_ms: replace_after.0 })
 }
 
-/// The response of each member, if there is one.
-type Answers<'a> = [(NodeId, &'a Member, Option<peer::ProbeResponse>)];
+/// A member with its response, if there is one.
+type Answer<'a> = (NodeId, &'a Member, Option<peer::ProbeResponse>);
+type Answers<'a> = [Answer<'a>];
 
-/// Returns the leader with the highest term. A deposed leader may still consider itself the leader.
+fn answer_of<'a>(answers: &'a Answers<'_>, id: Option<NodeId>) -> Option<&'a peer::ProbeResponse> {
+    let (.., answer) = answers.iter().find(|(member, ..)| id == Some(*member))?;
+    answer.as_ref()
+}
+
+/// Returns the latest leader, because a deposed one may still consider itself the leader. Within
+/// one term, a node with a higher id can depose another one.
 fn find_leader(answers: &Answers<'_>) -> Option<NodeId> {
     answers
         .iter()
         .filter_map(|(id, _, answer)| answer.as_ref().map(|a| (a, *id)))
         .filter(|(answer, _)| answer.state == "leader")
-        .max_by_key(|(answer, _)| answer.term)
+        .max_by_key(|(answer, id)| (answer.term, *id))
         .map(|(_, id)| id)
 }
 
@@ -216,8 +292,7 @@ fn member_messages(
     voters: &[NodeId],
 ) -> Vec<v1::Member> {
     let furthest = answers.iter().flat_map(|a| &a.2).map(|a| a.last_log).max().unwrap_or(0);
-    let of_leader = answers.iter().find(|(id, ..)| leader == Some(*id));
-    let of_leader = of_leader.and_then(|(.., answer)| answer.as_ref());
+    let of_leader = answer_of(answers, leader);
 
     let mut members = Vec::new();
     for &(id, member, ref answer) in answers {
@@ -249,7 +324,7 @@ fn member_messages(
 }
 
 /// Describes missing TLS, certificates that expire soon, an upgrade that is not complete, clocks
-/// that differ, and histories that are incomplete.
+/// that differ, histories that are incomplete, and harmless drift.
 fn notes(has_tls: bool, answers: &Answers<'_>) -> Vec<String> {
     let now_ms = wall_clock().0;
     let answered = || answers.iter().filter_map(|(id, _, answer)| Some((*id, answer.as_ref()?)));
@@ -271,6 +346,7 @@ fn notes(has_tls: bool, answers: &Answers<'_>) -> Vec<String> {
 
     notes.extend(clock_note(answers));
     notes.extend(answered().filter_map(|(id, answer)| history_note(id, answer)));
+    notes.extend(answered().flat_map(|(_, answer)| answer.notes.iter().cloned()));
     notes
 }
 
@@ -308,37 +384,6 @@ fn expiry_note(id: NodeId, expires_at_ms: u64, now_ms: u64) -> Option<String> {
         _ => return None,
     };
     Some(format!("the certificate of member {id} {when}; replace its files, without a restart"))
-}
-
-/// Describes the problems that the members report about themselves.
-fn own_problems(leader: Option<NodeId>, answers: &Answers<'_>) -> Vec<String> {
-    let answered = || answers.iter().filter_map(|(id, m, answer)| Some((*id, m, answer.as_ref()?)));
-    let recovering = answered().filter(|(.., answer)| answer.recovering);
-    let mut problems: Vec<_> = recovering
-        .map(|(id, ..)| format!("member {id} is still recovering its table after a restart"))
-        .collect();
-
-    let low = answered().filter(|(.., answer)| answer.low_space).map(|(id, member, answer)| {
-        let peer = &member.peer;
-        let free = answer.free_bytes;
-        format!(
-            "member {id} at {peer} is low on disk space: {free} bytes free for its data directory"
-        )
-    });
-    problems.extend(low);
-    problems.extend(answered().flat_map(|(.., answer)| answer.local_problems.iter().cloned()));
-
-    if let Some((.., answer)) = answered().find(|(id, ..)| leader == Some(*id)) {
-        let why = &answer.growth_refused;
-        if !why.is_empty() {
-            problems.push(format!(
-                "disk nearly full: new allocations are refused; releases, confirmations and \
-                 renewals still work ({why})"
-            ));
-        }
-        problems.extend_from_slice(&answer.problems);
-    }
-    problems
 }
 
 /// Describes a sign that the cluster has a leader with a majority. The response of that leader
@@ -413,26 +458,6 @@ fn leadership(
         None => "no leader: no reachable member reports one; an election may be in progress".into(),
     };
     (None, Some(problem))
-}
-
-/// Describes unreachable and slow members.
-fn member_problems(members: &[v1::Member]) -> Vec<String> {
-    let mut problems = Vec::new();
-    for member in members {
-        let id = member.id;
-        let endpoint = &member.peer_endpoint;
-        if member.state == "unreachable" {
-            let hint = if member.spare {
-                format!("; if it is permanently gone, remove it (portwarden member remove {id})")
-            } else {
-                String::new()
-            };
-            problems.push(format!("member {id} at {endpoint} is unreachable{hint}"));
-        } else if member.lag > LAG_PROBLEM_ENTRIES {
-            problems.push(format!("member {id} is {} log entries behind", member.lag));
-        }
-    }
-    problems
 }
 
 #[cfg(test)]
@@ -532,7 +557,7 @@ mod tests {
             for command in first.iter().chain(last) {
                 apply(&mut state, &Origin { at, ..ORIGIN }, command).0.outcome.unwrap();
             }
-            queue_problems(&state).join("\n")
+            queue_problem(&state).into_iter().chain(TableStats::of(&state).problems()).join("\n")
         };
         assert_eq!(problems(LONG_WAIT / 2, &[]), "");
         assert!(problems(LONG_WAIT * 2, &[]).starts_with("b has waited in the queue for "));

@@ -2,3 +2,4 @@
 
 mod bootstrap;
 mod members;
+mod status;

@@ -1,6 +1,12 @@
-//! The role in a certificate decides which calls its owner can make.
+//! The role in a certificate decides which calls its owner can make, and `status` finds
+//! certificates that other nodes refuse.
 
-use portwarden_runner::tls::{Certificates, call, cluster};
+use std::fs;
+use std::path::PathBuf;
+
+use portwarden_runner::cluster::Cluster;
+use portwarden_runner::tls::{Certificates, call, call_at, certificate_name, cluster};
+use portwarden_runner::wait::wait_for;
 
 const WORKER: &str = "worker register w --address 10.0.0.1 --range service=40000-40063";
 
@@ -43,4 +49,67 @@ fn callers_need_a_certificate_whose_role_allows_the_call() {
     for flags in [vec![], foreign.clone(), [only_ca, &foreign[2..]].concat()] {
         call(&cluster, &flags, "list --timeout 1s").refused(6, "");
     }
+}
+
+/// Replaces a file with the concatenation of others.
+fn install(target: PathBuf, sources: &[PathBuf]) {
+    let pem: Vec<u8> = sources.iter().flat_map(|file| fs::read(file).expect("a file")).collect();
+    let temporary = target.with_extension("new");
+    fs::write(&temporary, pem).expect("a file");
+    fs::rename(temporary, target).expect("a file");
+}
+
+/// The open connections between the nodes keep working with both mistakes.
+#[test]
+fn status_names_certificates_that_would_fail_after_a_restart() {
+    let (old, new) = (Certificates::new(), Certificates::new());
+    let mut cluster = Cluster::prepare(3);
+    // Only the third node lacks the new CA.
+    install(old.path("only-old.crt"), &[old.path("ca.crt")]);
+    install(old.path("both.crt"), &[old.path("ca.crt"), new.path("ca.crt")]);
+    let flags_of = |name: &str, ca: &str| {
+        let mut flags = old.flags(name);
+        flags[1] = old.path(ca).display().to_string();
+        flags
+    };
+    for (at, ca) in ["both.crt", "both.crt", "only-old.crt"].into_iter().enumerate() {
+        let name = certificate_name(&cluster.nodes[at]);
+        old.create(&format!("node {name} {}", cluster.nodes[at].address));
+        cluster.node_flags.insert(at, flags_of(&name, ca));
+        cluster.spawn(at);
+    }
+
+    let admin = flags_of("admin", "both.crt");
+    let first = cluster.nodes[0].client();
+    let check = || call_at(&first, &admin, "status --check --members -o json");
+    let wait_until_healthy =
+        || wait_for("a healthy cluster", || (check().code() == 0).then_some(()));
+    let wait_for_only_problem = |text: &str| {
+        wait_for(text, || {
+            let status = check().json()?;
+            let [problem] = &status["problems"].as_array()?[..] else { return None };
+            problem.as_str()?.contains(text).then_some(())
+        });
+    };
+    let address = cluster.nodes[1].address;
+    let renew_second = |issuer: &Certificates, name: &str| {
+        issuer.create(&format!("node {name} {address} --force"));
+        for end in ["crt", "key"] {
+            install(old.path(&format!("node2.{end}")), &[issuer.path(&format!("{name}.{end}"))]);
+        }
+    };
+    wait_until_healthy();
+
+    renew_second(&old, "renamed");
+    assert_ne!(check().code(), 0, "the first check after the change fails");
+    wait_for_only_problem("members 1, 3 refuse the certificate renamed of member 2");
+    renew_second(&old, "node2");
+    wait_until_healthy();
+
+    renew_second(&new, "node2");
+    assert_ne!(check().code(), 0, "the first check after the change fails");
+    let refusal = "member 3 refuses the certificate node2 of member 2 (no CA in the --ca file";
+    wait_for_only_problem(refusal);
+    install(old.path("only-old.crt"), &[old.path("both.crt")]);
+    wait_until_healthy();
 }

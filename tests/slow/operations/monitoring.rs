@@ -43,8 +43,8 @@ fn selectors(text: &str) -> BTreeSet<(String, String)> {
         };
         let labels = rest.split_once('}').expect("a selector ends").0;
         for label in labels.split(',').map(str::trim) {
-            let (name, value) = label.split_once('=').expect("a label");
-            assert!(value.starts_with('"'), "{family}{{{label}}}: this test supports only `=`");
+            let (name, value) = label.split_once("!=").or(label.split_once('=')).expect("a label");
+            assert!(value.starts_with('"'), "{family}{{{label}}}: this test supports no patterns");
             found.insert((family.to_string(), format!("{name}={value}")));
         }
     }

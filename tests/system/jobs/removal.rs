@@ -56,6 +56,13 @@ fn forced_removal_of_a_lost_worker_interrupts_its_jobs() {
         let is_lost = || detail(&first, job, "next_step").contains("member remove").then_some(());
         wait_within(Duration::from_secs(180), "the lost worker", is_lost);
     }
+    // Each machine is one problem, although its allocations linger.
+    wait_within(Duration::from_secs(180), "one problem for each machine", || {
+        let status = root("status -o json").json()?;
+        let [second, _third] = &status["problems"].as_array()?[..] else { return None };
+        let advice = "is off and will not return, run `portwarden member remove w2 --force`";
+        second.as_str()?.ends_with(advice).then_some(())
+    });
     root("release alice/forced --force --now --reason 'its machine was removed'").ok();
     assert_in_first_attempt(&first, "train dropped forced again once");
 

@@ -167,14 +167,16 @@ fn agent_hides_the_loopback_port_of_any_client_and_accepts_a_private_one() {
         cluster.line(&format!("worker apply w --address {address}")).ok();
         wait_for(address, || (cluster.line("resolve a").code() == code).then_some(()));
     }
-    let problems = || cluster.line("status -o json").ok()["problems"].to_string();
-    assert!(problems().contains("1 managed ports"), "{}", problems());
+    let notes = || cluster.line("status -o json").ok()["notes"].to_string();
+    assert!(notes().contains("1 managed ports"), "{}", notes());
+    let problems = cluster.line("status -o json").ok()["problems"].to_string();
+    assert!(!problems.contains("drift"), "{problems}");
 
     drop(listener);
     let _listener = wait_for("the port", || TcpListener::bind(("0.0.0.0", number)).ok());
     let mut resolve = Spawned::cli(&cluster, &["resolve", "a", "--wait"]);
     assert_eq!((resolve.ended(), resolve.stdout()), (0, format!("10.0.0.2:{number}\n")));
-    wait_for("the end of the drift", || (!problems().contains("drift")).then_some(()));
+    wait_for("the end of the drift", || (!notes().contains("drift")).then_some(()));
 }
 
 #[test]

@@ -77,7 +77,7 @@ impl Method for ListMembers {
         // The read confirms that this node still leads. A node that was removed or partitioned
         // would return outdated members.
         services.node().read(context.deadline).await?;
-        Ok(members(services.node().status(context.deadline).await))
+        Ok(Encoded::new(&services.node().probe_members(context.deadline).await))
     }
 }
 
@@ -106,7 +106,7 @@ macro_rules! member_change {
                 context: &Context,
             ) -> Reply<Self> {
                 services.node().change_members(change.clone(), context.deadline).await?;
-                Ok(members(services.node().status(context.deadline).await))
+                Ok(Encoded::new(&services.node().probe_members(context.deadline).await))
             }
         }
     };
@@ -166,7 +166,7 @@ impl Method for RemoveMember {
             Removed::Member(id) => node.remove_member(*id, *force, caller, deadline).await?,
             Removed::Machine(name) => node.remove_machine(name, *force, caller, deadline).await?,
         }
-        Ok(members(node.status(deadline).await))
+        Ok(Encoded::new(&node.probe_members(deadline).await))
     }
 }
 
@@ -214,11 +214,6 @@ impl Method for SetSizing {
 fn address(field: &str, text: &str) -> Result<String, tonic::Status> {
     check_host_port(field, text).map_err(errors::invalid)?;
     Ok(text.into())
-}
-
-fn members(status: v1::StatusResponse) -> Encoded<v1::ListMembersResponse> {
-    let v1::StatusResponse { members, sizing, cluster_id, .. } = status;
-    Encoded::new(&v1::ListMembersResponse { members, sizing, cluster_id, caller: String::new() })
 }
 
 /// The messages of a backup.

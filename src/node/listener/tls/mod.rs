@@ -29,4 +29,4 @@ pub use self::authority::{
 };
 pub use self::pinned::{find_authority, fingerprint, unverified_chain};
 pub use self::principal::{PrincipalError, id_of, organization, principal_of, scope_uris};
-pub use self::server::{NodeTls, ServerTls, TlsFiles};
+pub use self::server::{NodeTls, RefusedCertificate, ServerTls, TlsFiles};

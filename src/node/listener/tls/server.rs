@@ -12,16 +12,16 @@ use portwarden_dialer::tls::{
     ClientTls, TUNNEL_PROTOCOL, TlsError, connector, invalid, provider, read_own, read_roots, tls13,
 };
 use portwarden_identity::{CertificateId, Principal, Role};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
+use tokio_rustls::rustls::{self, AlertDescription, CertificateError, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, server};
 use tracing::warn;
 use x509_parser::parse_x509_certificate;
@@ -69,6 +69,39 @@ impl NodeTls {
         };
         timeout(limit, handshake).await?
     }
+
+    /// Returns the certificate because of which a handshake with the node at `address` fails.
+    /// `None` if the handshake shows no such refusal. The caller must set a timeout.
+    pub async fn refused_certificate(&self, address: &str) -> Option<RefusedCertificate> {
+        const OTHER_CA: &str = "no CA in the --ca file of the refusing node has signed it";
+        let handshake = async {
+            let tcp = TcpStream::connect(address).await?;
+            // The server's alert arrives after the client's part of the handshake.
+            self.client.connect(host_of(address), tcp).await?.read_u8().await
+        };
+        let error = handshake.await.err()?;
+
+        Some(match error.get_ref()?.downcast_ref()? {
+            rustls::Error::InvalidCertificate(
+                CertificateError::UnknownIssuer | CertificateError::BadSignature,
+            ) => RefusedCertificate::OfPeer(OTHER_CA.into()),
+            rustls::Error::InvalidCertificate(why) => RefusedCertificate::OfPeer(why.to_string()),
+            rustls::Error::AlertReceived(
+                AlertDescription::UnknownCA | AlertDescription::DecryptError,
+            ) => RefusedCertificate::Own(OTHER_CA.into()),
+            rustls::Error::AlertReceived(alert) => {
+                RefusedCertificate::Own(format!("TLS alert {alert:?}"))
+            }
+            _ => return None,
+        })
+    }
+}
+
+/// The certificate that the other side of a handshake refuses, with the reason.
+#[derive(Debug)]
+pub enum RefusedCertificate {
+    Own(String),
+    OfPeer(String),
 }
 
 /// The server side of TLS, for all listeners of a node.
@@ -138,7 +171,8 @@ impl ServerTls {
         });
     }
 
-    /// Returns why the changed files are not in use. A restart would read them.
+    /// Reloads changed files at once, and returns why they are not in use. A restart would read
+    /// them.
     pub fn reload_failure(&self) -> Option<String> {
         self.loaded.failure()
     }

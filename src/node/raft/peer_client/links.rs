@@ -6,34 +6,31 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
+use std::time::Duration;
 
 use portwarden_util::guard;
+use tokio::time::Instant;
 
 use crate::types::NodeId;
 
 /// A link is broken after this many consecutive checks without a response.
 const CHECKS_UNTIL_BROKEN: u32 = 3;
-/// A broken link is reported after this many consecutive checks during which its target was alive.
-/// With fewer, every node that stops or starts would be reported for a moment.
-const CHECKS_UNTIL_REPORTED: u32 = 3;
+/// A running node calls each voter once a second, so a call is a sign of life for this long.
+const CALL_TTL: Duration = Duration::from_secs(3);
 
 /// The links whose last check has failed, by their target.
 #[derive(Debug, Default)]
 pub struct Links(Mutex<BTreeMap<NodeId, FailingLink>>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct FailingLink {
+    since: Instant,
     failed_checks: u32,
-    /// The consecutive checks during which the link was broken and its target was alive.
-    checks_while_alive: u32,
-    /// The target has called this node since the last check.
-    has_called: bool,
-}
-
-impl FailingLink {
-    fn is_broken(&self) -> bool {
-        self.failed_checks >= CHECKS_UNTIL_BROKEN
-    }
+    /// The value of `failed_checks` at the first call from the target to this node.
+    first_call: Option<u32>,
+    /// The last call, once a whole check has failed since the first one. Before that, the target
+    /// may just have started.
+    called_at: Option<Instant>,
 }
 
 impl Links {
@@ -45,44 +42,43 @@ impl Links {
 
     pub(crate) fn record_call_from(&self, sender: NodeId) {
         if let Some(link) = guard(&self.0).get_mut(&sender) {
-            link.has_called = true;
+            let first_call = *link.first_call.get_or_insert(link.failed_checks);
+            if link.failed_checks > first_call + 1 {
+                link.called_at = Some(Instant::now());
+            }
         }
     }
 
-    /// Records the targets that have not responded in one round of checks. `is_reached_by_others`
-    /// tells whether another voter can call such a target.
-    pub fn record_round(
-        &self,
-        silent: &BTreeSet<NodeId>,
-        is_reached_by_others: impl Fn(NodeId) -> bool,
-    ) {
+    /// Records the targets that have not responded in one round of checks.
+    pub fn record_round(&self, silent: &BTreeSet<NodeId>) {
         let mut links = guard(&self.0);
         links.retain(|target, _| silent.contains(target));
         for target in silent {
-            let link = links.entry(*target).or_default();
-            link.failed_checks += 1;
-            let is_alive = std::mem::take(&mut link.has_called) || is_reached_by_others(*target);
-            if is_alive && link.is_broken() {
-                link.checks_while_alive += 1;
-            } else {
-                link.checks_while_alive = 0;
-            }
+            let new = FailingLink {
+                since: Instant::now(),
+                failed_checks: 0,
+                first_call: None,
+                called_at: None,
+            };
+            links.entry(*target).or_insert(new).failed_checks += 1;
         }
     }
 
     /// The voters that this node cannot call, including those that are down.
     pub fn broken(&self) -> Vec<NodeId> {
-        self.targets(FailingLink::is_broken)
-    }
-
-    /// The voters that this node cannot call although they are running.
-    pub fn blocked(&self) -> Vec<NodeId> {
-        self.targets(|link| link.checks_while_alive >= CHECKS_UNTIL_REPORTED)
-    }
-
-    fn targets(&self, matches: fn(&FailingLink) -> bool) -> Vec<NodeId> {
         let links = guard(&self.0);
-        links.iter().filter(|(_, link)| matches(link)).map(|(target, _)| *target).collect()
+        let broken = links.iter().filter(|(_, link)| link.failed_checks >= CHECKS_UNTIL_BROKEN);
+        broken.map(|(target, _)| *target).collect()
+    }
+
+    pub(super) fn silent_for(&self, target: NodeId) -> Option<Duration> {
+        guard(&self.0).get(&target).map(|link| link.since.elapsed())
+    }
+
+    /// Whether a voter that does not respond still calls this node.
+    pub(super) fn is_calling(&self, target: NodeId) -> bool {
+        let called_at = guard(&self.0).get(&target).and_then(|link| link.called_at);
+        called_at.is_some_and(|at| at.elapsed() < CALL_TTL)
     }
 }
 
@@ -90,19 +86,25 @@ impl Links {
 mod tests {
     use super::*;
 
-    #[test]
-    fn link_is_blocked_only_if_its_target_is_alive() {
-        let (down, calling, reached, overloaded) = (1, 2, 3, 4);
+    #[tokio::test(start_paused = true)]
+    async fn link_is_broken_after_consecutive_checks_without_a_response() {
+        let (down, calling, overloaded) = (1, 2, 3);
         let links = Links::default();
-        for _ in 1..CHECKS_UNTIL_BROKEN + CHECKS_UNTIL_REPORTED {
-            assert!(links.blocked().is_empty());
+        for _ in 0..CHECKS_UNTIL_BROKEN {
+            assert!(links.broken().is_empty());
             links.record_call_from(calling);
             links.record_response(overloaded);
-            links.record_round(&[down, calling, reached, overloaded].into(), |id| id == reached);
+            links.record_round(&[down, calling, overloaded].into());
         }
-        assert_eq!(links.broken(), [down, calling, reached]);
-        assert_eq!(links.blocked(), [calling, reached]);
-        links.record_round(&[down].into(), |_| false);
+        assert_eq!(links.broken(), [down, calling]);
+        assert!(!links.is_calling(calling), "it may just have started");
+        links.record_call_from(calling);
+        assert!(links.is_calling(calling) && !links.is_calling(down));
+
+        tokio::time::advance(CALL_TTL).await;
+        assert!(!links.is_calling(calling));
+        links.record_round(&[down].into());
         assert_eq!(links.broken(), [down]);
+        assert_eq!(links.silent_for(down), Some(CALL_TTL));
     }
 }

@@ -73,6 +73,11 @@ pub(super) fn check_header(
                 network.note_shutdown_request(ShutdownRequest::Replaced, by, &why);
             });
         }
+        if let (RefusalKind::Cluster, Some(header)) = (refusal.kind, header)
+            && header.to == identities.local.node_id
+        {
+            network.note_foreign_call(&header.cluster);
+        }
         return Err(refused(refusal));
     }
     is_sender.map_err(refused)

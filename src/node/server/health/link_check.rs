@@ -75,8 +75,7 @@ async fn probe_voters(node: &Node) -> Reports {
     });
     let mut reports = Reports(join_all(probes).await.into_iter().flatten().collect());
     silent.retain(|id| !reports.0.contains_key(id));
-    let is_reached = |target| reports.0.keys().any(|from| reports.can_call(*from, target));
-    network.links().record_round(&silent, is_reached);
+    network.links().record_round(&silent);
     reports.0.insert(node.id(), network.links().broken());
     reports
 }
@@ -99,18 +98,4 @@ fn better_connected_successor(view: &MembershipView, reports: &Reports) -> Optio
         return None;
     }
     view.successors().map(|(_, id)| id).find(has_majority)
-}
-
-/// Describes the links from this node to running voters that do not work.
-pub(crate) fn problems(node: &Node) -> Vec<String> {
-    let own = node.id();
-    let describe = |id| {
-        let view = node.membership_view();
-        let address = &view.member(id).ok()?.peer;
-        Some(format!(
-            "member {own} cannot call member {id} at {address}, although member {id} is running; \
-             check the firewalls and routes between them"
-        ))
-    };
-    node.inner.network.links().blocked().into_iter().filter_map(describe).collect()
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use metrics::gauge;
 use portwarden_proto::v1;
 use portwarden_table::{
-    Gpu, Pool, Quarantine, Revision, Source, State, Usage, WorkerName, WorkerPhase,
+    Allocation, Gpu, Pool, Quarantine, Revision, Source, State, Usage, WorkerName, WorkerPhase,
 };
 use portwarden_util::spawn_blocking;
 use tokio::sync::Mutex;
@@ -21,6 +21,8 @@ const SMALL_WORKERS: usize = 1000;
 const LARGE_TABLE_TTL: Duration = Duration::from_secs(1);
 /// A range is nearly full if less than this part of it is free: a tenth.
 const NEARLY_FULL_DIVISOR: u32 = 10;
+/// Maximum number of lost workers that are a problem of their own. The others are only counted.
+const LOST_NAMED_MAX: usize = 8;
 
 /// Statistics over all workers at one revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -48,8 +50,12 @@ pub(crate) struct TableStats {
     idle_held_gpus: u64,
     /// An example of such a GPU, with its holder and the way out.
     idle_held_gpu: Option<String>,
-    /// For each phase, the first worker by name.
-    examples: [Option<WorkerName>; WorkerPhase::ALL.len()],
+    /// The first lost workers by name.
+    pub lost: Vec<WorkerName>,
+    /// An example of an unverified worker.
+    unverified: Option<WorkerName>,
+    /// The problems of the allocations that should have ended.
+    overdue: Vec<String>,
 }
 
 /// A number of port ranges, with the description of one as an example.
@@ -75,21 +81,30 @@ impl Ranges {
 }
 
 impl TableStats {
-    fn of(state: &State) -> TableStats {
+    pub fn of(state: &State) -> TableStats {
         let revision = state.revision;
         let idle = state.idle_reserved();
         let mut stats = TableStats { revision, idle, ..TableStats::default() };
+        stats.overdue = overdue_problems(state);
         stats.load.waiting = state.queue_len() as u64;
 
         for worker in state.workers_after(None) {
             stats.workers[worker.phase as usize] += 1;
-            stats.examples[worker.phase as usize].get_or_insert_with(|| worker.name.clone());
+            let is_lost = worker.phase == WorkerPhase::Lost;
+            if is_lost && stats.lost.len() < LOST_NAMED_MAX {
+                stats.lost.push(worker.name.clone());
+            } else if worker.phase == WorkerPhase::Unverified {
+                stats.unverified.get_or_insert_with(|| worker.name.clone());
+            }
 
             for pool in &worker.pools {
                 stats.free += u64::from(pool.free_count());
                 stats.held += u64::from(pool.held_count());
                 stats.quarantined += u64::from(pool.quarantined_count());
                 stats.reserved += u64::from(pool.reserved_count());
+                if is_lost {
+                    continue;
+                }
                 if pool.free_count() == 0 && pool.reserved_count() < pool.managed_count() {
                     stats.full.add(&worker.name, pool);
                 } else if pool.free_count() < pool.managed_count() / NEARLY_FULL_DIVISOR {
@@ -101,7 +116,7 @@ impl TableStats {
                 stats.load.gpus += 1;
                 stats.gpu_bytes += gpu.capacity_bytes;
                 stats.gpu_held_bytes += gpu.held_bytes();
-                if stats.load.waiting > 0 {
+                if stats.load.waiting > 0 && !is_lost {
                     stats.count_if_idle(state, gpu);
                 }
 
@@ -140,25 +155,26 @@ impl TableStats {
         });
     }
 
-    /// Describes everything that an operator should check.
+    /// Describes everything that an operator should check, except for the workers in `lost`.
     pub fn problems(&self) -> Vec<String> {
-        let of_phase = |phase: WorkerPhase, what: &str| {
-            let example = self.examples[phase as usize].as_ref()?;
-            Some(match self.workers[phase as usize] {
-                1 => format!("worker {example} is {}: {what}", phase.name()),
-                count => {
-                    format!("{count} workers are {}, for example {example}: {what}", phase.name())
-                }
-            })
-        };
+        let lost = self.workers[WorkerPhase::Lost as usize];
+        let lost = (lost > self.lost.len() as u64).then(|| {
+            format!("{lost} workers are LOST in total; `portwarden worker list` shows them")
+        });
+        let unverified = self.unverified.as_ref().map(|example| {
+            let subject = match self.workers[WorkerPhase::Unverified as usize] {
+                1 => format!("worker {example} is UNVERIFIED"),
+                count => format!("{count} workers are UNVERIFIED, for example {example}"),
+            };
+            format!(
+                "{subject}: it grants nothing until an agent has checked its ports and GPUs; if \
+                 none can, run `portwarden worker verify {example}`"
+            )
+        });
 
         [
-            of_phase(WorkerPhase::Lost, "its agent does not report, so it gets no new allocations"),
-            of_phase(
-                WorkerPhase::Unverified,
-                "it grants nothing until an agent has checked its ports and GPUs; if none can, run \
-                 `worker verify`",
-            ),
+            lost,
+            unverified,
             self.full.problem("full"),
             self.nearly_full.problem("nearly full"),
             self.quarantined_gpu.as_ref().map(|example| match self.quarantined_gpus {
@@ -172,6 +188,7 @@ impl TableStats {
         ]
         .into_iter()
         .flatten()
+        .chain(self.overdue.iter().cloned())
         .collect()
     }
 
@@ -208,6 +225,34 @@ impl TableStats {
         set("portwarden_gpu_bytes", ("state", "held"), self.gpu_held_bytes);
         set("portwarden_gpu_bytes", ("state", "free"), self.gpu_bytes - self.gpu_held_bytes);
     }
+}
+
+/// Describes the allocations that have not ended in time. Every program with a GPU lingers while it
+/// shuts down, which is no problem. On a lost worker, the worker is the problem.
+fn overdue_problems(state: &State) -> Vec<String> {
+    let counts = |held: &Allocation| held.overdue && !held.observed.worker_lost;
+    let mut problems = Vec::new();
+
+    let mut lingering = state.lingering().filter(|held| counts(held));
+    if let Some(example) = lingering.next() {
+        let (name, worker) = (example.name(), &example.worker);
+        let subject = match 1 + lingering.count() {
+            1 => format!("{name} on worker {worker} is LINGERING"),
+            all => {
+                format!("{all} allocations are LINGERING, for example {name} on worker {worker}")
+            }
+        };
+        problems.push(format!("{subject} ({})", example.lingering_reason().unwrap_or_default()));
+    }
+
+    if let Some(held) = state.overdue().find(|held| counts(held)) {
+        let (name, worker, owner) = (held.name(), &held.worker, held.owner.short());
+        problems.push(format!(
+            "{name} of {owner} on worker {worker} was asked to end, and has not ended in time; end \
+             its processes there"
+        ));
+    }
+    problems
 }
 
 /// The newest statistics, and when they were counted.

@@ -16,7 +16,8 @@ pub(crate) struct Replacements(Mutex<Reported>);
 pub(crate) struct Reported {
     /// The time from which a spare can replace the voter.
     pub due_at: BTreeMap<NodeId, Instant>,
-    pub problem: Option<String>,
+    /// The voters that are due and cannot be replaced, each with the reason.
+    pub blocked: BTreeMap<NodeId, String>,
 }
 
 impl Replacements {
@@ -27,16 +28,18 @@ impl Replacements {
         due_at.iter().map(|(id, at)| (*id, left(at).try_into().unwrap_or(u64::MAX))).collect()
     }
 
-    pub fn problems(&self) -> Vec<String> {
-        guard(&self.0).problem.iter().cloned().collect()
+    pub fn blocked(&self) -> BTreeMap<NodeId, String> {
+        guard(&self.0).blocked.clone()
     }
 
-    /// Reports a new state. Logs a problem when it appears.
+    /// Reports a new state. Logs each blocked replacement when it appears.
     pub fn report(&self, new: Reported) {
-        let before = std::mem::replace(&mut *guard(&self.0), new);
-        let now = guard(&self.0).problem.clone();
-        if let Some(problem) = now.filter(|now| before.problem.as_ref() != Some(now)) {
-            warn!("{problem}");
+        let mut reported = guard(&self.0);
+        for (member, why) in &new.blocked {
+            if reported.blocked.get(member) != Some(why) {
+                warn!(member, why, "no spare can replace a voter that is gone");
+            }
         }
+        *reported = new;
     }
 }

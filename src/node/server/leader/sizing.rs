@@ -192,14 +192,11 @@ impl Reported {
         let limit = Duration::from_millis(sizing.replace_after.0);
         let voters = view.voters();
         let gone = absences.since.iter().filter(|(id, _)| !limit.is_zero() && voters.contains(id));
-        let problem = match step {
-            Step::Blocked { gone, why } => {
-                let gone = gone.iter().join(", ");
-                Some(format!("no spare can replace the voters that are gone ({gone}): {why}"))
-            }
-            _ => None,
+        let blocked = match step {
+            Step::Blocked { gone, why } => gone.iter().map(|id| (*id, why.to_string())).collect(),
+            _ => BTreeMap::new(),
         };
-        Reported { due_at: gone.map(|(id, since)| (*id, *since + limit)).collect(), problem }
+        Reported { due_at: gone.map(|(id, since)| (*id, *since + limit)).collect(), blocked }
     }
 }
 

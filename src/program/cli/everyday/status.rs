@@ -1,13 +1,23 @@
 //! `portwarden status`: shows the free GPUs, the length of the queue, the nodes, and a list of
 //! problems.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use itertools::Itertools as _;
+use portwarden_client::{Client, Options};
 use portwarden_proto::v1;
+use tonic::Code;
 
 use crate::error::exit_with;
 use crate::globals::Globals;
 use crate::layout::Kind::{Fixed, Wide};
 use crate::layout::Table;
 use crate::output::{self, Format};
+
+/// How long an endpoint can take to name its cluster.
+const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -21,7 +31,9 @@ use crate::output::{self, Format};
 
 Notes are not problems: --check ignores them.
 
-The status comes from the first node in --endpoints that responds.")]
+The status comes from the first node in --endpoints that responds. All
+members try new connections to each other, and all endpoints must belong to the
+same cluster.")]
 pub struct Args {
     /// Exit with code 1 if there are problems
     #[arg(long)]
@@ -33,11 +45,77 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let mut status = globals.client()?.status().await?;
+    let of_endpoints = two_clusters(&status, clusters_of_endpoints(&globals, &status).await?);
+    status.problems.splice(..0, of_endpoints);
     status.notes.extend(portwarden_enforce::notices());
+
     output::print(globals.output, &output::Status(&status), || text(&status, globals.output))?;
     let counts = |problem: &String| !args.members || !status.table_problems.contains(problem);
     let failed = args.check && status.problems.iter().any(counts);
     exit_with(failed.into())
+}
+
+/// The endpoints that have responded, by the id of their cluster or else its description.
+type Clusters = BTreeMap<String, Vec<String>>;
+
+/// Asks the endpoints that are not among the members, which the nodes have checked themselves.
+async fn clusters_of_endpoints(
+    globals: &Globals,
+    status: &v1::StatusResponse,
+) -> anyhow::Result<Clusters> {
+    let globals = globals.clone().with_config()?;
+    let is_member =
+        |endpoint: &String| status.members.iter().any(|member| member.endpoint == *endpoint);
+    let (members, others): (Vec<_>, Vec<_>) =
+        globals.named_endpoints().into_iter().partition(is_member);
+
+    // Each endpoint gets a client of its own, which neither discovers nor remembers other nodes.
+    let options = Options {
+        timeout: ENDPOINT_TIMEOUT.min(globals.timeout()),
+        refresh_members_every: Duration::MAX,
+        members_dir: None,
+        ..globals.client_options()?
+    };
+    let asked = others.into_iter().map(async |endpoint| {
+        let client = Client::connect(vec![endpoint.clone()], options.clone()).ok()?;
+        match client.failing_fast().lineage().await {
+            Ok((cluster_id, _)) => Some((cluster_id, endpoint)),
+            Err(error)
+                if error.is_tls_mismatch() || error.code() == Some(Code::Unauthenticated) =>
+            {
+                Some(("one with other credentials".to_string(), endpoint))
+            }
+            Err(_) => None,
+        }
+    });
+
+    let mut clusters = Clusters::new();
+    if !status.cluster_id.is_empty() {
+        clusters.insert(status.cluster_id.clone(), members);
+    }
+    for (cluster_id, endpoint) in join_all(asked).await.into_iter().flatten() {
+        clusters.entry(cluster_id).or_default().push(endpoint);
+    }
+    Ok(clusters)
+}
+
+/// Describes endpoints of different clusters, unless the nodes have reported the other clusters.
+fn two_clusters(status: &v1::StatusResponse, clusters: Clusters) -> Option<String> {
+    let is_known = |id: &String| {
+        *id == status.cluster_id || status.problems.iter().any(|problem| problem.contains(id))
+    };
+    if clusters.len() < 2 || clusters.keys().all(is_known) {
+        return None;
+    }
+
+    let mut clusters = clusters.iter().map(|(id, at)| format!("{id} [{}]", at.join(", ")));
+    Some(format!(
+        "the endpoints belong to two clusters, which may grant the same ports and GPUs: {}. \
+         If a node has lost its data and founded a new cluster, stop it, and remove its id with \
+         `portwarden member remove`. Then start it with an empty data directory, --join and a new \
+         --id. Otherwise correct --endpoints",
+        clusters.join("; ")
+    ))
 }
 
 fn text(status: &v1::StatusResponse, format: Format) -> String {

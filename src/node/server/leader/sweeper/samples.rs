@@ -1,6 +1,6 @@
 //! The samples that the leader has counted for each worker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use metrics::gauge;
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{Applied, Command, Event, InstanceName, Leader, Origin, WorkerName};
 use portwarden_util::guard;
+use tokio::time::Instant;
 
 use super::evidence::{Drift, SampleContext, WorkerEvidence, attributed_gpus};
 use super::usage::{Measurement, Measurements};
@@ -29,6 +30,8 @@ pub(crate) struct Sweeps {
     /// again.
     pub(super) leader: Leader,
     workers: BTreeMap<WorkerName, WorkerSamples>,
+    /// The workers whose last samples have something for the status. Probes visit only these.
+    with_findings: BTreeSet<WorkerName>,
     /// The sum over all workers.
     pub(super) drift: Drift,
     /// The sum over all workers.
@@ -39,6 +42,10 @@ pub(crate) struct Sweeps {
 #[derive(Default)]
 struct WorkerSamples {
     evidence: WorkerEvidence,
+    /// The status ignores the last sample from this time on, because the worker is then lost.
+    outdated_at: Option<Instant>,
+    /// The agent could not take its last sample.
+    has_failed: bool,
     /// The differences that the last sample reported.
     drift: Drift,
     missing_gpus: u32,
@@ -55,6 +62,14 @@ struct WorkerSamples {
     measurement: Option<Arc<Measurement>>,
 }
 
+/// The part of the status that follows from the recent samples.
+pub(crate) struct Findings {
+    pub problems: Vec<String>,
+    pub notes: Vec<String>,
+    /// The first workers whose agents report, but cannot sample their hosts.
+    pub unsampled_workers: Vec<String>,
+}
+
 impl Sweeper {
     pub(super) fn sweeps(&self) -> MutexGuard<'_, Sweeps> {
         guard(&self.0)
@@ -68,46 +83,58 @@ impl Sweeper {
         sweeps.change_missing_gpus(0, 0);
     }
 
-    /// Describes the differences between the hosts and the table, for `status`.
-    pub fn problems(&self) -> Vec<String> {
-        self.sweeps().problems()
+    pub fn findings(&self) -> Findings {
+        let sweeps = self.sweeps();
+        let unsampled = sweeps.recent().filter(|(_, samples)| samples.has_failed).take(NAMED_MAX);
+        let unsampled_workers = unsampled.map(|(name, _)| name.to_string()).collect();
+        Findings { problems: sweeps.problems(), notes: sweeps.notes(), unsampled_workers }
     }
 }
 
 impl Sweeps {
+    fn recent(&self) -> impl Iterator<Item = (&WorkerName, &WorkerSamples)> {
+        let now = Instant::now();
+        let workers = self.with_findings.iter().filter_map(|name| self.workers.get_key_value(name));
+        workers.filter(move |(_, samples)| samples.outdated_at > Some(now))
+    }
+
+    fn describe_drift(&self, kind: fn(Drift) -> u64, what: &str) -> Option<String> {
+        let count: u64 = self.recent().map(|(_, samples)| kind(samples.drift)).sum();
+        (count > 0).then(|| format!("drift: agents report {count} managed ports that are {what}"))
+    }
+
     pub(super) fn problems(&self) -> Vec<String> {
-        let Drift { bound_but_closed, open_but_unknown, held_by_another } = self.drift;
-        let workers = || self.workers.values();
-        let closed = listed(workers().flat_map(|worker| &worker.closed), NAMED_MAX);
+        let taken = "held, but in use by a process other than the holder's";
+        let mut problems =
+            Vec::from_iter(self.describe_drift(|drift| drift.held_by_another, taken));
+
+        let mut unprovable = self.recent().flat_map(|(_, samples)| &samples.unprovable).peekable();
+        if let Some(&first) = unprovable.peek() {
+            problems.push(format!(
+                "these allocations show no sign of life, but their agents cannot prove that they \
+                 have ended{}; only if the program of {first} has ended or its machine is off, run \
+                 `portwarden release {first} --force --now`",
+                listed(unprovable, UNPROVABLE_NAMED_MAX)
+            ));
+        }
+
+        let reported = self.recent().flat_map(|(_, samples)| &samples.reported);
+        problems.extend(reported.take(NAMED_MAX).cloned());
+        problems
+    }
+
+    /// Describes the drift that healthy programs cause, and that harms no other holder. For
+    /// example, Ray's dashboard listens only on loopback, and vLLM uses two of its ten ports.
+    pub(super) fn notes(&self) -> Vec<String> {
         let closed = format!(
             "held and BOUND, but no process listens on them at the worker's address{}",
-            closed.unwrap_or_default()
+            listed(self.recent().flat_map(|(_, samples)| &samples.closed), NAMED_MAX)
         );
+        let unknown = "in use, but not held by any allocation";
 
-        let unprovable = workers().flat_map(|worker| &worker.unprovable);
-        let unprovable = listed(unprovable, UNPROVABLE_NAMED_MAX).map(|names| {
-            format!(
-                "these allocations show no sign of life, but their agents cannot prove that they \
-                 have ended{names}; if an instance has ended, run `portwarden release NAME --force \
-                 --now`"
-            )
-        });
-
-        let drift = [
-            (bound_but_closed, closed.as_str()),
-            (open_but_unknown, "in use, but not held by any allocation"),
-            (held_by_another, "held, but in use by a process other than the holder's"),
-        ];
-        let mut problems = Vec::new();
-        for (count, what) in drift {
-            if count > 0 {
-                problems
-                    .push(format!("drift: agents report {count} managed ports that are {what}"));
-            }
-        }
-        problems.extend(unprovable);
-        problems.extend(workers().flat_map(|worker| &worker.reported).take(NAMED_MAX).cloned());
-        problems
+        let closed = self.describe_drift(|drift| drift.bound_but_closed, &closed);
+        let unknown = self.describe_drift(|drift| drift.open_but_unknown, unknown);
+        closed.into_iter().chain(unknown).collect()
     }
 
     /// Counts a sample. Returns the commands to propose, or the reason why the sample does not
@@ -137,8 +164,17 @@ impl Sweeps {
             }));
         }
 
+        samples.outdated_at = Some(now + context.lifecycle.worker_lost_after);
+        samples.has_failed = sample.has_failed();
         samples.closed = sample.not_listening.iter().take(NAMED_MAX + 1).cloned().collect();
         samples.reported = reported_problems(context);
+        let has_drift = sample.drift != Drift::default();
+        if has_drift || !samples.reported.is_empty() || !samples.unprovable.is_empty() {
+            self.with_findings.insert(worker.name.clone());
+        } else {
+            self.with_findings.remove(&worker.name);
+        }
+
         samples.why_gpus_are_missing = why_gpus_are_missing(context);
         let before = std::mem::replace(&mut samples.drift, sample.drift);
         let proposing = samples.proposing;
@@ -196,6 +232,7 @@ impl Sweeps {
     }
 
     fn remove_worker(&mut self, worker: &WorkerName) {
+        self.with_findings.remove(worker);
         if let Some(samples) = self.workers.remove(worker) {
             self.change_drift(samples.drift, Drift::default());
             self.change_missing_gpus(samples.missing_gpus, 0);
@@ -203,12 +240,12 @@ impl Sweeps {
     }
 }
 
-/// Lists the first `max` names for the end of a sentence, as in `: a, b and more`. `None` if there
+/// Lists the first `max` names for the end of a sentence, as in `: a, b and more`. Empty if there
 /// are no names.
-fn listed<'a>(mut names: impl Iterator<Item = &'a InstanceName>, max: usize) -> Option<String> {
+fn listed<'a>(mut names: impl Iterator<Item = &'a InstanceName>, max: usize) -> String {
     let first = names.by_ref().take(max).join(", ");
     let more = if names.next().is_some() { " and more" } else { "" };
-    (!first.is_empty()).then(|| format!(": {first}{more}"))
+    if first.is_empty() { first } else { format!(": {first}{more}") }
 }
 
 /// Describes the problems of a worker that its sample shows: a lasting unknown, foreign processes

@@ -13,7 +13,7 @@ mod reporting;
 mod restores;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use portwarden_proto::v1;
 use portwarden_table::make::{self, Ask as _};
@@ -24,7 +24,7 @@ use portwarden_table::{
 };
 
 use super::evidence::{COMMANDS_MAX, InUse, RECLAIMS_MAX};
-use super::samples::{Sweeper, Sweeps};
+use super::samples::Sweeps;
 use super::usage::IDLE_MARK_DELAY;
 use super::*;
 use crate::Lifecycle;

@@ -10,13 +10,12 @@ const PROBLEM_WORKERS = href("fleet", { show: "problems" });
 
 /** The first pattern that matches the text of a problem selects its advice, and a link. */
 const ADVICE = [
+  [/ (is|are) LOST/, "Its allocations stay, because their programs may still run.", PROBLEM_WORKERS],
+  [/ is unreachable/, "The cluster serves while a majority of the voters runs."],
+  [/^new connections fail/, "Open connections keep working, but a node that restarts cannot reconnect."],
   [/^foreign process /, "It competes with the holder for the GPU. portwarden ends neither of them.", PROBLEM_WORKERS],
   [/^the agent of worker /, "Nothing that depends on this is freed meanwhile. The log of the agent has the details."],
-  [
-    / (is|are) LINGERING/,
-    "Check on the worker whether the program still runs. If it does not, run `portwarden release NAME --force --now`.",
-    href("search"),
-  ],
+  [/ (is|are) LINGERING/, "Check on the worker whether the program still runs, and end it there.", href("search")],
   [
     /^(GPU \d+ of worker|\d+ GPUs are quarantined)/,
     "Repair the GPU, or end the processes that hold no grant. The agent lifts its own quarantine once the GPU works.",
@@ -24,21 +23,8 @@ const ADVICE = [
   ],
   [/^no quorum/, "Programs continue, but nothing can change until a majority of the voters runs."],
   [/^no leader/, "An election takes a few seconds. If it lasts longer, check the network between the nodes."],
-  [
-    / is unreachable/,
-    "Start the node, or check the network. If it is gone permanently, run `portwarden member remove ID` and add a new one.",
-  ],
   [/ entries behind/, "The member catches up automatically. If the lag grows, check its disk and its network."],
-  [
-    / (is|are) LOST/,
-    "Check the machine, and start its agent. If it is gone permanently, run `portwarden worker remove NAME --force`.",
-    PROBLEM_WORKERS,
-  ],
-  [
-    / (is|are) UNVERIFIED/,
-    "Compare the programs on the worker with its allocations. Then run `portwarden worker verify NAME`.",
-    PROBLEM_WORKERS,
-  ],
+  [/ (is|are) UNVERIFIED/, "First compare the programs on the worker with its allocations.", PROBLEM_WORKERS],
   [/disk/, "Free some space on the file system of the data directory."],
   [
     /^(range |\d+ ranges)/,

@@ -20,7 +20,7 @@ async fn status_names_the_allocations_that_no_evidence_can_end() {
     s.report(1).await;
     let [problem] = &s.sweeps.problems()[..] else { panic!("not one problem") };
     assert!(
-        problem.contains(": never-open, no-driver; if an instance has ended, run"),
+        problem.contains(": never-open, no-driver; only if the program of never-open has ended"),
         "{problem}"
     );
 
@@ -31,15 +31,27 @@ async fn status_names_the_allocations_that_no_evidence_can_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn status_names_an_allocation_that_listens_only_on_loopback() {
+async fn allocation_that_listens_only_on_loopback_is_a_note() {
     let mut s = Scene::new();
     s.allocate_port("a", true);
     s.open(40_000, true);
     s.sample.drift.bound_but_closed = 1;
     s.sample.not_listening.insert("a".parse().unwrap());
     s.report(1).await;
-    let [problem] = &s.sweeps.problems()[..] else { panic!("not one problem") };
-    assert!(problem.ends_with("at the worker's address: a"), "{problem}");
+    assert_eq!(s.sweeps.problems(), [""; 0]);
+    let [note] = &s.sweeps.notes()[..] else { panic!("not one note") };
+    assert!(note.ends_with("at the worker's address: a"), "{note}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_sample_of_a_lost_worker_is_no_problem() {
+    let mut s = Scene::new();
+    s.sample.drift.held_by_another = 1;
+    s.sample.gpu_problems.push("GPU 0 needs a reset".into());
+    s.report(1).await;
+    assert_eq!(s.sweeps.problems().len(), 2);
+    tokio::time::advance(lifecycle().worker_lost_after).await;
+    assert_eq!(s.sweeps.problems(), [""; 0]);
 }
 
 /// An agent that cannot sample its host reports revision 0, and no ports.
@@ -95,9 +107,6 @@ fn drift_is_summed_over_workers() {
     sweeps.change_drift(of(0), of(2));
     sweeps.change_drift(of(3), of(1));
     assert_eq!(sweeps.drift, of(3));
-    let sweeper = Sweeper(Arc::new(Mutex::new(sweeps)));
-    let problems = sweeper.problems();
-    assert!(problems[0].contains("3 managed ports") && problems.len() == 1, "{problems:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,150 @@
+//! Explains the outcomes of the new connections that the members have tried to each other.
+//!
+//! One cause fails many attempts. If member 3 lacks the new CA, four of the six attempts among
+//! three members fail. So all refused certificates are one problem, and so are all blocked links.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_proto::peer::connection_attempt::Outcome;
+use portwarden_proto::peer::{ConnectionAttempt, ConnectionCheck};
+use portwarden_raft::NodeId;
+
+/// Maximum number of refusals or links that one problem lists.
+const LISTED_MAX: usize = 6;
+
+/// The check of each member that has completed one.
+pub(super) struct Connections(pub BTreeMap<NodeId, ConnectionCheck>);
+
+/// The member `by` refuses the certificate of the member `holder`.
+struct Refusal<'a> {
+    by: NodeId,
+    holder: NodeId,
+    why: &'a str,
+}
+
+impl Connections {
+    /// All attempts, each with its caller.
+    fn attempts(&self) -> impl Iterator<Item = (NodeId, &ConnectionAttempt)> {
+        self.0.iter().flat_map(|(caller, check)| {
+            check.attempts.iter().map(move |attempt| (*caller, attempt))
+        })
+    }
+
+    fn attempts_to(&self, target: NodeId) -> impl Iterator<Item = &ConnectionAttempt> {
+        self.attempts().map(|(_, attempt)| attempt).filter(move |attempt| attempt.target == target)
+    }
+
+    pub fn have_all_succeeded(&self) -> bool {
+        self.attempts().all(|(_, attempt)| attempt.outcome() == Outcome::Connected)
+    }
+
+    /// Whether any member has a sign that this one runs.
+    pub fn is_running(&self, id: NodeId) -> bool {
+        let shows_life = |attempt: &ConnectionAttempt| {
+            attempt.is_calling || attempt.outcome() == Outcome::Connected
+        };
+        self.0.contains_key(&id) || self.attempts_to(id).any(shows_life)
+    }
+
+    /// The reason of an attempt to this member that had this outcome.
+    pub fn reason(&self, id: NodeId, outcome: Outcome) -> Option<&str> {
+        let attempt = self.attempts_to(id).find(|attempt| attempt.outcome() == outcome)?;
+        Some(&attempt.why)
+    }
+
+    /// Members that have restarted meanwhile have measured less, so the longest time counts.
+    pub fn silent_for(&self, id: NodeId) -> Duration {
+        let longest_ms = self.attempts_to(id).map(|attempt| attempt.silent_for_ms).max();
+        Duration::from_millis(longest_ms.unwrap_or(0))
+    }
+
+    /// Both sides may report a refusal. The refusing side has the more precise reason.
+    fn refusals(&self) -> impl Iterator<Item = Refusal<'_>> {
+        let with = |outcome| self.attempts().filter(move |(_, tried)| tried.outcome() == outcome);
+        let made = with(Outcome::TargetCertificateRefused).map(|(by, attempt)| Refusal {
+            by,
+            holder: attempt.target,
+            why: &attempt.why,
+        });
+        let received = with(Outcome::CallerCertificateRefused).map(|(holder, attempt)| Refusal {
+            by: attempt.target,
+            holder,
+            why: &attempt.why,
+        });
+        made.chain(received).unique_by(|refusal| (refusal.by, refusal.holder))
+    }
+
+    /// Whether this member refuses a certificate, or has one that is refused.
+    pub fn has_certificate_conflict(&self, id: NodeId) -> bool {
+        self.refusals().any(|refusal| refusal.by == id || refusal.holder == id)
+    }
+
+    pub fn certificate_problem(&self) -> Option<String> {
+        let mut refusers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for Refusal { by, holder, why } in self.refusals() {
+            refusers.entry((holder, why)).or_default().insert(by);
+        }
+
+        let refusals = refusers.into_iter().map(|((holder, why), by)| {
+            let ids = by.iter().join(", ");
+            let subject = match by.len() {
+                1 => format!("member {ids} refuses"),
+                _ => format!("members {ids} refuse"),
+            };
+            let name = self.0.get(&holder).map(|check| format!(" {}", check.certificate));
+            let name = name.unwrap_or_default();
+            format!("{subject} the certificate{name} of member {holder} ({why})")
+        });
+        let mut problem = format!(
+            "new connections fail: {}. Repair the files of --cert and --ca before any restart; the \
+             nodes reload them",
+            listed(refusals)?
+        );
+
+        // `portwarden up` creates a new CA on an empty disk, which hides the id of the new cluster.
+        let holders = self.refusals().map(|refusal| refusal.holder).unique();
+        if let Ok(id) = holders.filter(|id| !self.0.contains_key(id)).exactly_one() {
+            problem += &format!(
+                ". If member {id} has instead lost its data and founded a second cluster, stop it, \
+                 run `portwarden member remove {id}`, and let it join with an empty data directory"
+            );
+        }
+        Some(problem)
+    }
+
+    /// Describes the failed attempts to running members that no certificate explains.
+    ///
+    /// While a member is down, the attempts have little time. A failure then counts only if the
+    /// open connection fails too.
+    pub fn link_problem(&self, is_any_down: bool) -> Option<String> {
+        let refused = self.refusals().map(|refusal| BTreeSet::from([refusal.by, refusal.holder]));
+        let refused: BTreeSet<_> = refused.collect();
+        let blocked = self.attempts().filter(|(caller, attempt)| {
+            attempt.outcome() == Outcome::Unreachable
+                && (!is_any_down || attempt.silent_for_ms > 0)
+                && self.is_running(attempt.target)
+                && !refused.contains(&BTreeSet::from([*caller, attempt.target]))
+        });
+
+        let links = blocked.map(|(caller, ConnectionAttempt { target, peer, why, .. })| {
+            format!("member {caller} cannot call member {target} at {peer} ({why})")
+        });
+        Some(format!(
+            "{}. These members are running, so check their load, and the firewalls and routes \
+             between them",
+            listed(links)?
+        ))
+    }
+}
+
+/// Joins the first items, and counts the others. `None` if there are no items.
+fn listed(mut items: impl Iterator<Item = String>) -> Option<String> {
+    let first = items.by_ref().take(LISTED_MAX).join("; ");
+    match items.count() {
+        0 if first.is_empty() => None,
+        0 => Some(first),
+        more => Some(format!("{first}; and {more} more")),
+    }
+}
