@@ -88,8 +88,16 @@ pub fn progress_bar(template: &'static str, length: u64) -> ProgressBar {
 /// Formats sentences from the cluster as a list with a title, after an empty line. An empty list
 /// has no text.
 pub fn section(title: &str, items: &[String], format: Format) -> String {
-    let mut items = items.iter().map(|item| wrap(&format!("- {item}"), format.width()));
+    let mut items = items.iter().map(|item| wrap_around_commands(&format!("- {item}"), format));
     if items.len() == 0 { String::new() } else { format!("\n\n{title}:\n{}", items.join("\n")) }
+}
+
+/// Keeps each command in backticks on one line, so that it can be copied.
+fn wrap_around_commands(text: &str, format: Format) -> String {
+    const NO_BREAK_SPACE: &str = "\u{a0}";
+    let spaces = [" ", NO_BREAK_SPACE].into_iter().cycle();
+    let text = text.split('`').zip(spaces).map(|(part, space)| part.replace(' ', space)).join("`");
+    wrap(&text, format.width()).replace(NO_BREAK_SPACE, " ")
 }
 
 /// Defines the JSON of protobuf messages. `Name(m: Message) { fields }` defines a type that borrows

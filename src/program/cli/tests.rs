@@ -924,6 +924,14 @@ fn table_has_no_borders_and_no_trailing_spaces() {
 }
 
 #[test]
+fn commands_in_problems_are_not_wrapped() {
+    let command = "`portwarden member remove gpu3 --force`";
+    let problem = format!("run {command} ").repeat(20);
+    let text = crate::output::section("problems", &[problem], crate::output::Format::Table);
+    assert_eq!(text.matches(command).count(), 20, "{text}");
+}
+
+#[test]
 fn durations_have_their_two_largest_units() {
     let shown =
         [59, 60, 90, 3_599, 3_660, 86_399, 86_400, 183_600].map(|s| output::duration(s * 1000));
