@@ -80,7 +80,8 @@ async fn record(dir: &Path, history: &Path) {
         wait_for("the watch to deliver the changes", async || is_delivered().then_some(())).await;
     };
 
-    let schedulers = (1..).zip(WORKLOADS).map(|(me, workload)| {
+    let workloads = WORKLOADS.iter().chain(workload::schedulers::CLIENTS);
+    let schedulers = (1..).zip(workloads).map(|(me, workload)| {
         let rng = StdRng::seed_from_u64(seed ^ u64::from(me));
         let endpoints = anonymous.connect(&addresses);
         workload.run(Actor::new(recorder.clone(), me, endpoints, rng, &anonymous), PACE)

@@ -61,7 +61,7 @@ struct Args {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=7))]
     nodes: u64,
-    /// Number of clients, apart from those of the queue
+    /// Number of clients, apart from those that every run has
     #[arg(long, default_value_t = 20)]
     clients: u32,
     /// Use workers with real agents, and instances that listen on their ports

@@ -10,10 +10,12 @@ use portwarden_client::{self as client, Client};
 use portwarden_grpc::replay::{Request, Response};
 use portwarden_harness::caller::{Caller, Credentials};
 use portwarden_harness::checker;
-use portwarden_harness::checker::inspect::{ADMIN, SCHEDULER};
+use portwarden_harness::checker::inspect::{ADMIN, SCHEDULER, SMALL_WORKER};
 use portwarden_harness::history::{Header, Record, Recorder};
 use portwarden_harness::watcher::Watcher;
-use portwarden_harness::workload::{self, Actor, REAL_WORKLOADS, WORKLOADS, Workload, queue};
+use portwarden_harness::workload::{
+    self, Actor, REAL_WORKLOADS, WORKLOADS, Workload, queue, schedulers,
+};
 use portwarden_planted::CHOSEN;
 use portwarden_proto::v1;
 use portwarden_runner::network::Host;
@@ -290,7 +292,7 @@ impl Run {
     /// The names of all workers of this run.
     fn workers(&self) -> Vec<String> {
         if self.plan.real {
-            real::names()
+            real::names().into_iter().chain([SMALL_WORKER.into()]).collect()
         } else {
             workload::workers().into_iter().map(|worker| worker.name).collect()
         }
@@ -309,15 +311,20 @@ impl Run {
         Err(format!("no agent registered worker {name} within {AVAILABLE_WITHIN:?}"))
     }
 
-    /// Starts one client on each host, with the workloads in turn. The clients of the queue share
+    /// Starts one client on each host, with the workloads in turn. The additional clients share
     /// these hosts.
     fn clients(&self, stopped: &watch::Receiver<bool>) -> Result<Vec<HostThread>, String> {
-        let workloads = if self.plan.real { REAL_WORKLOADS } else { WORKLOADS };
-        let clients = workloads.iter().cycle().take(self.clients.len());
+        let (in_turn, additional) = if self.plan.real {
+            (REAL_WORKLOADS, schedulers::REAL_CLIENTS)
+        } else {
+            (WORKLOADS, schedulers::CLIENTS)
+        };
+        let clients = in_turn.iter().cycle().take(self.clients.len());
         let mut clients: Vec<_> = clients.map(|workload| (None, workload)).collect();
         if !self.plan.real {
             clients.extend(queue::clients());
         }
+        clients.extend(additional.iter().map(|workload| (None, workload)));
 
         let mut threads = Vec::new();
         for ((me, (owner, workload)), host) in (1..).zip(clients).zip(self.clients.iter().cycle()) {
@@ -660,5 +667,6 @@ pub fn command_line(plan: &Plan) -> String {
 /// liveness handle may persist, because a closed port proves nothing if the agent has never seen it
 /// open.
 fn is_reclaimed_automatically(held: &v1::Allocation) -> bool {
-    held.lease != 0 || held.liveness.is_some() || held.phase() == v1::Phase::Reserved
+    let has_process = held.liveness.is_some() || held.runner.is_some();
+    held.lease != 0 || has_process || held.phase() == v1::Phase::Reserved
 }

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use portwarden_client::{self as client, Client, ClientError, ClientTls, TokenFile, read_token};
 use portwarden_dialer::coalesce::channel;
 use portwarden_grpc::replay::{Request, Response};
@@ -19,12 +20,17 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 use v1::allocator_client::AllocatorClient;
+use v1::batch_command::Command;
+use v1::batch_result::Answer;
 use v1::leases_client::LeasesClient;
 use v1::queue_client::QueueClient;
 use v1::workers_client::WorkersClient;
 
 use crate::checker::inspect::revision;
 use crate::history::{Record, Recorder};
+
+/// A node gives up at the timeout of a request. The client waits this much longer for its error.
+const ERROR_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The outcome of a request for the workload.
 #[derive(Debug, Clone)]
@@ -127,25 +133,54 @@ impl Caller {
     /// Sends a request once and records it. After an unknown outcome the client moves to the next
     /// node.
     pub async fn call(&mut self, request: Request) -> Ended {
-        // The node gives up at the timeout; this client waits 500 ms longer for its error.
-        self.call_or_cancel(request, self.timeout + Duration::from_millis(500)).await
+        self.call_or_cancel(request, self.timeout + ERROR_TIMEOUT).await
     }
 
     /// Like [`Caller::call`], but cancels the call if it has no response after `patience`.
     pub async fn call_or_cancel(&mut self, mut request: Request, patience: Duration) -> Ended {
-        if let Request::Allocate(allocate) = &mut request {
-            allocate.claims.iter_mut().for_each(|claim| claim.known_revision = self.known);
-        }
-        let op = self.recorder.invoke(self.process, &self.name, false, request.clone());
+        let op = self.record_start(&mut request);
         let sent = send_all(self.channel(), self.authorization.clone(), request, self.timeout);
         let answer = tokio::time::timeout(patience, sent).await;
-        let (ended, record) =
-            classify(op, answer.unwrap_or_else(|_| Err(Status::cancelled("late"))));
+        let ended = self.record_end(op, answer.unwrap_or_else(|_| Err(Status::cancelled("late"))));
+        if let Ended::Lost = ended {
+            self.use_next_endpoint();
+        }
+        ended
+    }
+
+    /// Sends one `Batch`. It is not atomic and has no order, so the history has its commands as
+    /// concurrent requests.
+    pub async fn batch(&mut self, mut requests: Vec<Request>) -> Vec<Ended> {
+        let ops: Vec<_> = requests.iter_mut().map(|request| self.record_start(request)).collect();
+        let batch = v1::BatchRequest { commands: requests.into_iter().map(command).collect() };
+        let request = with_headers(batch, self.authorization.clone(), self.timeout);
+
+        let mut client = AllocatorClient::new(self.channel());
+        let sent = tokio::time::timeout(self.timeout + ERROR_TIMEOUT, client.batch(request)).await;
+        let answers = match sent.unwrap_or_else(|_| Err(Status::cancelled("late"))) {
+            Ok(response) => response.into_inner().results.into_iter().map(unary_answer).collect(),
+            Err(status) => {
+                self.use_next_endpoint();
+                vec![Err(status); ops.len()]
+            }
+        };
+        ops.into_iter().zip_eq(answers).map(|(op, answer)| self.record_end(op, answer)).collect()
+    }
+
+    fn record_start(&self, request: &mut Request) -> u64 {
+        if let Request::Allocate(allocate) | Request::Ensure(allocate) = request {
+            allocate.claims.iter_mut().for_each(|claim| claim.known_revision = self.known);
+        }
+        self.recorder.invoke(self.process, &self.name, false, request.clone())
+    }
+
+    fn record_end(&mut self, op: u64, answer: Result<Response, Status>) -> Ended {
+        let (ended, record) = classify(op, answer);
         self.recorder.put(record);
         match &ended {
             Ended::Ok(response) => self.known = self.known.max(revision(response).unwrap_or(0)),
             Ended::Refused(status) => self.known = self.known.max(expired_at(status).unwrap_or(0)),
-            Ended::Lost => self.use_next_endpoint(),
+            Ended::Lost => {}
         }
         ended
     }
@@ -276,17 +311,15 @@ async fn send(
     /// Sends a message with the given method of the given client.
     macro_rules! over {
         ($client:ident, $method:ident, $message:expr, $kind:ident) => {{
-            let mut request = tonic::Request::new($message);
-            request.set_timeout(within);
-            if let Some(value) = authorization {
-                request.metadata_mut().insert("authorization", value);
-            }
+            let request = with_headers($message, authorization, within);
             let mut client = $client::new(channel).max_decoding_message_size(16 << 20);
             Ok(Response::$kind(client.$method(request).await?.into_inner()))
         }};
     }
     match request {
         Request::Allocate(m) => over!(AllocatorClient, allocate, m, Allocate),
+        Request::Ensure(m) => over!(AllocatorClient, ensure, m, Ensure),
+        Request::Collect(m) => over!(AllocatorClient, collect, m, Collect),
         Request::Confirm(m) => over!(AllocatorClient, confirm, m, Confirm),
         Request::TakeOver(m) => over!(AllocatorClient, take_over, m, TakeOver),
         Request::Attach(m) => over!(AllocatorClient, attach, m, Attach),
@@ -312,6 +345,44 @@ async fn send(
         Request::GetWorker(m) => over!(WorkersClient, get, m, GetWorker),
         Request::GetLease(m) => over!(LeasesClient, get, m, GetLease),
         Request::KeepAlive(m) => over!(LeasesClient, keep_alive, m, KeepAlive),
+    }
+}
+
+fn with_headers<T>(
+    message: T,
+    authorization: Option<AsciiMetadataValue>,
+    within: Duration,
+) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(within);
+    if let Some(value) = authorization {
+        request.metadata_mut().insert("authorization", value);
+    }
+    request
+}
+
+fn command(request: Request) -> v1::BatchCommand {
+    let command = match request {
+        Request::Allocate(m) => Command::Allocate(m),
+        Request::Confirm(m) => Command::Confirm(m),
+        Request::Release(m) => Command::Release(m),
+        Request::Get(m) => Command::Get(m),
+        other => unreachable!("no workload sends {other:?} in a batch"),
+    };
+    v1::BatchCommand { command: Some(command) }
+}
+
+fn unary_answer(result: v1::BatchResult) -> Result<Response, Status> {
+    match result.answer.expect("each command has a result") {
+        Answer::Allocate(r) => Ok(Response::Allocate(r)),
+        Answer::Confirm(r) => Ok(Response::Confirm(r)),
+        Answer::Attach(r) => Ok(Response::Attach(r)),
+        Answer::Release(r) => Ok(Response::Release(r)),
+        Answer::ReportConflict(r) => Ok(Response::ReportConflict(r)),
+        Answer::Get(r) => Ok(Response::Get(r)),
+        Answer::Error(v1::BatchError { code, message, details }) => {
+            Err(Status::with_details(code.into(), message, details.into()))
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use futures::future::{LocalBoxFuture, join_all};
 use portwarden_harness::caller::{Caller, Credentials, Endpoints};
 use portwarden_harness::checker::inspect;
 use portwarden_harness::watcher::Watcher;
-use portwarden_harness::workload::{Actor, HOT, WORKLOADS, queue};
+use portwarden_harness::workload::{Actor, HOT, WORKLOADS, queue, schedulers};
 use portwarden_listener::connections;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -41,7 +41,8 @@ fn start_together(sim: &mut Sim, host: HostId, work: Vec<Work>) {
 /// identity.
 pub fn start_clients(sim: &mut Sim) {
     let in_turn = WORKLOADS.iter().cycle().take(sim.plan.clients as usize);
-    let clients = in_turn.map(|workload| (None, workload)).chain(queue::clients());
+    let anonymous = in_turn.chain(schedulers::CLIENTS);
+    let clients = anonymous.map(|workload| (None, workload)).chain(queue::clients());
     let mut hosts: BTreeMap<(Option<&str>, u32), Vec<Work>> = BTreeMap::new();
     for (number, (owner, workload)) in (0..).zip(clients) {
         let me = sim.fresh_process();

@@ -27,7 +27,7 @@ pub struct Plan {
     pub nodes: u64,
     pub settings: Settings,
     pub network: Quality,
-    /// Number of clients, apart from those of the queue.
+    /// Number of clients, apart from those that every run has.
     pub clients: u32,
     /// Factor by which clients pause longer than in runs with real processes.
     pub pace: u32,

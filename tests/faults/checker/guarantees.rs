@@ -182,6 +182,35 @@ fn rejects_release_that_frees_the_gpu_of_a_running_instance() {
 }
 
 #[test]
+fn rejects_release_that_frees_the_ports_of_a_runner() {
+    let allocation = Some(v1::Allocation {
+        worker: inspect::REAL_WORKERS[0].into(),
+        runner: Some(Default::default()),
+        ..Default::default()
+    });
+    let response = v1::ReleaseResponse { released: true, allocation, ..Default::default() };
+
+    let mut s = Script::without_start();
+    s.record_call(Request::Release(Default::default()), Response::Release(response));
+    s.assert_breaks(Rule::NoEarlyReclaim);
+}
+
+#[test]
+fn rejects_grant_with_two_runners() {
+    let with = |boots: [&str; 2]| {
+        let mut s = Script::without_start();
+        for boot in boots {
+            let runner = Some(v1::Runner { boot_id: boot.into(), ..Default::default() });
+            let request = v1::CollectRequest { runner, ..Default::default() };
+            s.record_call(Request::Collect(request), Response::Collect(Default::default()));
+        }
+        s
+    };
+    with(["a", "a"]).assert_valid();
+    assert!(with(["a", "b"]).assert_breaks(Rule::NoDoubleGrant).contains("second runner"));
+}
+
+#[test]
 fn rejects_reclaim_of_an_instance_that_listens() {
     let with = |listens_ms: u64| {
         let mut s = Script::without_start();

@@ -1,6 +1,7 @@
 //! Rule `NoEarlyReclaim`: on a worker with an agent, an allocation outlasts its instance.
 //!
-//! - If a release leaves open whether the instance has ended, an allocation with a GPU lingers.
+//! - If a release leaves open whether the instance has ended, an allocation with a GPU or a
+//!   runner lingers.
 //! - The cluster reclaims no allocation whose confirmed process still listens on its port.
 //!
 //! Both are violations even if nobody gets the resources afterwards.
@@ -12,13 +13,14 @@ use super::inspect;
 use crate::history::{End, History};
 
 pub fn check(history: &History) -> Vec<String> {
-    let mut broken = freed_gpus(history);
+    let mut broken = early_releases(history);
     broken.extend(reclaimed_listeners(history));
     broken
 }
 
-/// Finds releases that have freed a GPU although its instance may still run.
-fn freed_gpus(history: &History) -> Vec<String> {
+/// Finds releases that have freed a GPU, or the ports of a runner, although the instance may still
+/// run.
+fn early_releases(history: &History) -> Vec<String> {
     let with_agents = inspect::workers_with_agents(history);
 
     let mut broken = Vec::new();
@@ -34,10 +36,12 @@ fn freed_gpus(history: &History) -> Vec<String> {
         let Some(held) = &response.allocation else { continue };
 
         let has_ended = request.now || request.exit_code.is_some();
-        let may_run = request.may_run || (held.liveness.is_some() && !has_ended);
-        if may_run && !held.gpus.is_empty() && with_agents.contains(&held.worker) {
-            broken
-                .push(format!("op {} freed the GPU of {}, which may still run", op.id, held.name));
+        let has_program = held.liveness.is_some() || held.runner.is_some();
+        let may_run = request.may_run || (has_program && !has_ended);
+        let must_linger = may_run && (!held.gpus.is_empty() || held.runner.is_some());
+        if must_linger && with_agents.contains(&held.worker) {
+            let name = &held.name;
+            broken.push(format!("op {} freed the ports and GPUs of {name}, which may run", op.id));
         }
     }
     broken

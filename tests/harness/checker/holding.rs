@@ -1,5 +1,5 @@
 //! Rule `NoDoubleGrant`: two allocations never hold the same port, GPU memory, name or slot at the
-//! same time, and a retry creates no second allocation.
+//! same time, a retry creates no second allocation, and a grant has one runner.
 //!
 //! The rule needs neither revisions nor a model. For each grant it computes the time span in which
 //! the grant *certainly* held its resources, and then looks for spans that contradict each other:
@@ -73,6 +73,21 @@ pub fn check(history: &History) -> Vec<String> {
     }
     broken.extend(sockets(history, &spans));
     broken.extend(granted_again(history));
+    broken.extend(collected_again(history));
+    broken
+}
+
+/// Finds grants that two runners have collected. Each of them would start a program.
+fn collected_again(history: &History) -> Vec<String> {
+    let mut runners = BTreeMap::new();
+    let mut broken = Vec::new();
+    for op in &history.ops {
+        let (Request::Collect(request), End::Ok(_)) = (&op.request, &op.end) else { continue };
+        let v1::CollectRequest { name, token, runner, .. } = request;
+        if *runners.entry((name, token)).or_insert(runner) != runner {
+            broken.push(format!("op {} gave {name} (token {token}) to a second runner", op.id));
+        }
+    }
     broken
 }
 

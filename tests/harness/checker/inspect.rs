@@ -19,6 +19,9 @@ pub const ADMIN: &str = "admin";
 pub const SCHEDULER: &str = "scheduler";
 /// Workers with a real agent, in runs that have them.
 pub const REAL_WORKERS: [&str; 2] = ["real0", "real1"];
+/// A worker that only the workload `replicas` uses. It has no agent, no quarantines and no waiting
+/// requests, so its allocations alone decide whether a claim fits.
+pub const SMALL_WORKER: &str = "small";
 
 /// The caller with this name, or `None` for an empty name.
 pub fn principal(caller: &str) -> Option<Arc<Principal>> {
@@ -53,7 +56,8 @@ pub fn allocations(response: &Response) -> &[v1::Allocation] {
     match response {
         Response::Allocate(r) => &r.allocations,
         Response::Confirm(r) => r.allocation.as_slice(),
-        Response::Attach(r) => r.allocation.as_slice(),
+        Response::Ensure(r) => r.allocation.as_slice(),
+        Response::Attach(r) | Response::Collect(r) => r.allocation.as_slice(),
         Response::TakeOver(r) => r.allocation.as_slice(),
         Response::Stop(r) | Response::Unlist(r) => r.allocation.as_slice(),
         Response::ReportConflict(r) if !r.reclaimed => r.allocation.as_slice(),
@@ -74,12 +78,18 @@ pub fn current_or_ended(response: &Response) -> &[v1::Allocation] {
     }
 }
 
+pub fn claims(request: &Request) -> &[v1::Claim] {
+    match request {
+        Request::Allocate(r) | Request::Ensure(r) => &r.claims,
+        _ => &[],
+    }
+}
+
 /// The first request with each claim, by the name and the uid of the claim.
 pub fn first_requests(history: &History) -> BTreeMap<(&str, &str), &Op> {
     let mut first = BTreeMap::new();
     for op in &history.ops {
-        let Request::Allocate(request) = &op.request else { continue };
-        for claim in &request.claims {
+        for claim in claims(&op.request) {
             first.entry((claim.name.as_str(), claim.uid.as_str())).or_insert(op);
         }
     }
@@ -103,7 +113,8 @@ pub fn revision(response: &Response) -> Option<u64> {
     Some(match response {
         Response::Allocate(r) => r.revision,
         Response::Confirm(r) => r.revision,
-        Response::Attach(r) => r.revision,
+        Response::Ensure(r) => r.revision,
+        Response::Attach(r) | Response::Collect(r) => r.revision,
         Response::TakeOver(r) => r.revision,
         Response::Release(r) => r.revision,
         Response::Stop(r) | Response::Unlist(r) => r.revision,
@@ -204,7 +215,8 @@ pub fn response_without_times(response: &Response) -> Response {
             }
         }
         Response::Confirm(r) => r.allocation.iter_mut().for_each(clear_times),
-        Response::Attach(r) => r.allocation.iter_mut().for_each(clear_times),
+        Response::Ensure(r) => r.allocation.iter_mut().for_each(clear_times),
+        Response::Attach(r) | Response::Collect(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::TakeOver(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Release(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Stop(r) | Response::Unlist(r) => r.allocation.iter_mut().for_each(clear_times),

@@ -2,9 +2,10 @@
 //!
 //! A [`Workload`] is a name and a function for one round, for example "allocate, wait, release". A
 //! client repeats the round until the run ends. To add a workload, write its function and add a
-//! line to [`WORKLOADS`]. The clients of [`queue`] run in addition.
+//! line to [`WORKLOADS`]. The clients of [`queue`] and [`schedulers`] run in addition.
 
 pub mod queue;
+pub mod schedulers;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::caller::{Caller, Credentials, Ended, Endpoints, LibraryCaller};
-use crate::checker::inspect::REAL_WORKERS;
+use crate::checker::inspect::{REAL_WORKERS, SMALL_WORKER};
 use crate::history::Recorder;
 
 /// A worker with few ports, so that clients compete for them.
@@ -214,7 +215,11 @@ pub fn hot_claim(name: String, uid: String) -> v1::Claim {
 /// A claim for random ports and GPUs on any worker that a selector matches.
 fn random_claim(name: String, uid: String, rng: &mut StdRng) -> v1::Claim {
     let policy = if rng.random() { v1::Policy::Binpack } else { v1::Policy::Spread };
-    let selector = if rng.random() { "kind=many" } else { "" }.into();
+    let (selector, exclude) = if rng.random() {
+        ("kind=many".into(), Vec::new())
+    } else {
+        (String::new(), vec![v1::Exclusion { worker: SMALL_WORKER.into(), ..Default::default() }])
+    };
     let select = v1::Selection { selector, policy: policy.into() };
     let ports = match rng.random_range(0..4) {
         0 => v1::port_request::Ports::Contiguous(rng.random_range(2..5)),
@@ -235,6 +240,7 @@ fn random_claim(name: String, uid: String, rng: &mut StdRng) -> v1::Claim {
         uid,
         placement: Some(v1::claim::Placement::Select(select)),
         ports: vec![ports],
+        exclude,
         gpus: rng.random_bool(0.6).then_some(gpus),
         bound: rng.random_bool(0.7),
         labels: [("round".to_string(), "x".to_string())].into(),
@@ -266,6 +272,7 @@ pub fn workers() -> Vec<v1::RegisterRequest> {
     std::iter::once(hot)
         .chain(many)
         .chain(queue::workers())
+        .chain([schedulers::worker()])
         .map(|(name, spec)| v1::RegisterRequest { name, spec: Some(spec) })
         .collect()
 }
@@ -604,10 +611,9 @@ async fn unused_allocations(a: &mut Actor) {
 /// Releases a share of a real worker's GPU, without stating that its instance has ended. The handle
 /// names no process, so the agent soon ends the allocation.
 async fn busy_gpus(a: &mut Actor) {
-    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("a boot id");
     let process = v1::Process { pid: std::process::id(), start_ticks: 1 };
     let handle = Some(v1::liveness::Handle::Process(process));
-    let liveness = Some(v1::Liveness { boot_id: boot_id.trim().into(), handle });
+    let liveness = Some(v1::Liveness { boot_id: boot_id(), handle });
 
     let worker = REAL_WORKERS[a.rng.random_range(0..REAL_WORKERS.len())].to_string();
     let share = Some(v1::gpu_request::Share::MemoryBytes(1 << 30));
@@ -624,6 +630,11 @@ async fn busy_gpus(a: &mut Actor) {
     let confirm = v1::ConfirmRequest { name, token, liveness, ..Default::default() };
     a.call(Request::Confirm(confirm)).await;
     a.release(&held).await;
+}
+
+fn boot_id() -> String {
+    let line = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("a boot id");
+    line.trim().into()
 }
 
 /// Cordons real workers, lifts their quarantines, and reads them.

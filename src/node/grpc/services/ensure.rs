@@ -37,11 +37,8 @@ impl Method for Ensure {
         let node = services.node();
         let written = commit(node, parsed.command(node.confirm_within()), context).await?;
 
-        // With the caller's own uid, the refusal stands. After a takeover, for example, the former
-        // holder must not start the instance.
         if let Err(refusal) = &written.applied.outcome
-            && let Some(found) = existing(refusal)
-            && found.claim.uid != parsed.claims[0].uid
+            && let Some(found) = existing(parsed, refusal)
         {
             let lookup = NodeLookup { specs: &written.specs, node };
             let allocation = Some(convert::allocation_for(&context.caller, found, &lookup));
@@ -70,15 +67,23 @@ fn check(request: &v1::AllocateRequest) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn existing(refusal: &Refusal) -> Option<&Allocation> {
-    match refusal {
-        Refusal::NameTaken { holder, difference: "uid", .. } => Some(holder),
-        Refusal::SlotFilled { occupant, .. } => Some(occupant),
-        _ => None,
-    }
+/// The allocation to return in place of a refusal.
+pub(crate) fn existing<'a>(parsed: &Claims, refusal: &'a Refusal) -> Option<&'a Allocation> {
+    let found: &Allocation = match refusal {
+        Refusal::NameTaken { holder, difference: "uid", .. } => holder,
+        Refusal::SlotFilled { occupant, .. } => occupant,
+        _ => return None,
+    };
+    // With the caller's own uid, the refusal stands. After a takeover, for example, the former
+    // holder must not start the instance.
+    (found.claim.uid != parsed.claims[0].uid).then_some(found)
 }
 
-fn created(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::EnsureResponse> {
+pub(crate) fn created(
+    revision: u64,
+    outcome: Outcome,
+    lookup: &dyn Lookup,
+) -> Option<v1::EnsureResponse> {
     let allocation = Allocate::answer(revision, outcome, lookup)?.allocations.pop()?;
     Some(v1::EnsureResponse { allocation: Some(allocation), created: true, revision })
 }

@@ -15,7 +15,7 @@ mod batch;
 mod certificates;
 pub mod cluster;
 pub mod convert;
-mod ensure;
+pub(crate) mod ensure;
 mod filter;
 mod freshness;
 mod history;

@@ -14,7 +14,7 @@ use crate::api::Context;
 use crate::errors;
 use crate::services::method::{Listing as _, Method as _, Read as _, Write as _, validated};
 use crate::services::queue_order::Order;
-use crate::services::{allocator, leases, queue, quotas, watch, workers};
+use crate::services::{allocator, convert, ensure, leases, queue, quotas, watch, workers};
 
 /// Defines [`Request`] and [`Response`]. The methods in `writes` name their
 /// [`Write`](crate::services::method::Write).
@@ -63,6 +63,7 @@ calls! {
         Confirm: ConfirmRequest => ConfirmResponse, allocator::Confirm;
         Attach: AttachRequest => AttachResponse, allocator::Attach;
         TakeOver: TakeOverRequest => TakeOverResponse, allocator::TakeOver;
+        Collect: CollectRequest => AttachResponse, allocator::Collect;
         Release: ReleaseRequest => ReleaseResponse, allocator::Release;
         Stop: StopRequest => StopResponse, allocator::Stop;
         UpdateAllocation: UpdateAllocationRequest => UpdateAllocationResponse, allocator::Update;
@@ -80,6 +81,7 @@ calls! {
     }
     others {
         Allocate: AllocateRequest => AllocateResponse;
+        Ensure: AllocateRequest => EnsureResponse;
         SetQuota: SetQuotaRequest => SetQuotaResponse;
         Await: AwaitRequest => AwaitResponse;
         ListQueue: ListQueueRequest => ListQueueResponse;
@@ -97,6 +99,7 @@ impl Request {
     pub fn command(&self, confirm_within: Millis) -> Result<Option<Command>, Status> {
         let command = match self {
             Request::Allocate(r) => Some(allocator::Allocate::parse(r)?.command(confirm_within)),
+            Request::Ensure(r) => Some(ensure::Ensure::parse(r)?.command(confirm_within)),
             // An empty table has no tokens, so an owner without a prefix always resolves to a Unix
             // user.
             Request::SetQuota(r) => {
@@ -111,11 +114,20 @@ impl Request {
     /// it.
     pub fn answer(&self, applied: Applied, view: &State) -> Result<Response, Status> {
         let at = applied.revision.0;
+        if let (Request::Ensure(request), Err(refusal)) = (self, &applied.outcome)
+            && let Some(found) = ensure::existing(&ensure::Ensure::parse(request)?, refusal)
+        {
+            let allocation = Some(convert::allocation(found, view));
+            let response = v1::EnsureResponse { allocation, created: false, revision: at };
+            return Ok(Response::Ensure(response));
+        }
+
         let outcome = applied.outcome.map_err(errors::refusal)?;
         let answer = match self {
             Request::Allocate(_) => {
                 allocator::Allocate::answer(at, outcome, view).map(Response::Allocate)
             }
+            Request::Ensure(_) => ensure::created(at, outcome, view).map(Response::Ensure),
             Request::SetQuota(_) => quotas::answer(at, outcome, view).map(Response::SetQuota),
             _ => self.write_answer(at, outcome, view),
         };

@@ -130,7 +130,9 @@ impl<'a> Facts<'a> {
     /// shows that allocation, or it must have had a way to end unseen.
     pub fn may_have_caused(&self, at: usize, revision: u64) -> bool {
         let op = self.op(at);
-        let Request::Allocate(request) = &op.request else { return true };
+        let (Request::Allocate(request) | Request::Ensure(request)) = &op.request else {
+            return true;
+        };
         // A waiting request can leave the queue unseen.
         request.wait_lease != 0
             || request.claims.iter().all(|claim| {
@@ -279,10 +281,11 @@ pub fn subjects(request: &Request) -> Vec<String> {
     let instance = |name: &str| vec![format!("instance {name}")];
     let worker = |name: &str| vec![format!("worker {name}")];
     match request {
-        Request::Allocate(r) => {
+        Request::Allocate(r) | Request::Ensure(r) => {
             r.claims.iter().map(|claim| format!("instance {}", claim.name)).collect()
         }
         Request::Confirm(r) => instance(&r.name),
+        Request::Collect(r) => instance(&r.name),
         Request::Attach(r) => instance(&r.name),
         Request::TakeOver(r) => instance(&r.name),
         Request::Release(r) => instance(&r.name),
