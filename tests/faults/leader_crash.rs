@@ -15,6 +15,7 @@ use portwarden_client::{Client, Options};
 use portwarden_grpc::replay::Request;
 use portwarden_harness::caller::{Caller, Credentials};
 use portwarden_harness::history::{Record, Recorder};
+use portwarden_harness::linearizability::Verdict;
 use portwarden_harness::watcher::Watcher;
 use portwarden_harness::workload::{self, Actor, WORKLOADS};
 use portwarden_runner::node::{Node, PEER_PORT, loopback_addresses};
@@ -23,7 +24,6 @@ use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
 use crate::leaders;
-use crate::linearizability::Verdict;
 use crate::run::{AVAILABLE_WITHIN, header};
 
 /// The number of changes before the crash, while the former leader is down, and after its restart.

@@ -12,8 +12,8 @@
 //! 4. All faults end. The cluster must recover in time, and the run releases everything that is
 //!    still allocated.
 //! 5. Two independent checkers read the history ([`portwarden_harness::checker`],
-//!    [`linearizability`]). Their verdicts and the charts of the run go into one HTML file
-//!    ([`report`]).
+//!    [`portwarden_harness::linearizability`]). Their verdicts and the charts of the run go into
+//!    one HTML file ([`report`]).
 //!
 //! `scripts/faults` starts a run with arguments, and `cargo test` has two short ones:
 //! [`runs_have_no_violations`] and [`leader_crash`]. docs/internals/testing.md explains the faults
@@ -22,7 +22,6 @@
 mod checker;
 mod leader_crash;
 mod leaders;
-mod linearizability;
 mod nemesis;
 mod real;
 mod recovery;
@@ -36,8 +35,8 @@ use std::path::{Path, PathBuf};
 use clap::Parser as _;
 use itertools::Itertools as _;
 use portwarden_harness::history::History;
+use portwarden_harness::linearizability::Verdict;
 
-use self::linearizability::Verdict;
 use self::nemesis::{Kind, Needs};
 use self::run::{Plan, command_line};
 use self::verdicts::Verdicts;

@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 use futures::future::try_join_all;
 use portwarden_client::{Client, Options};
 use portwarden_grpc::replay::{Request, Response};
-use portwarden_harness::caller::{Credentials, LibraryCaller};
+use portwarden_harness::caller::{Credentials, Ended, LibraryCaller};
 use portwarden_harness::history::Record;
 use portwarden_harness::workload::{HOT, hot_claim, release};
 use portwarden_proto::v1;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::rig::Rig;
 use crate::run::{AVAILABLE_WITHIN, Plan};
@@ -122,6 +122,8 @@ struct Scheduler {
     process: u32,
     grants: u32,
     held: VecDeque<v1::Claim>,
+    /// An allocation whose release has no definite outcome yet.
+    releasing: Option<v1::Allocation>,
 }
 
 impl Scheduler {
@@ -130,7 +132,7 @@ impl Scheduler {
         endpoints.rotate_left(process as usize % rig.nodes.len());
         let (recorder, seed) = (rig.recorder.clone(), process.into());
         let library = LibraryCaller::new(recorder, process, endpoints, seed, credentials);
-        Scheduler { library, process, grants: 0, held: VecDeque::new() }
+        Scheduler { library, process, grants: 0, held: VecDeque::new(), releasing: None }
     }
 
     async fn work(&mut self, phase: Duration, service: Service) -> Result<(), String> {
@@ -154,8 +156,13 @@ impl Scheduler {
         while self.grants < MISSED_GRANTS {
             self.work(Duration::ZERO, Service::Required).await?;
         }
-        while !self.held.is_empty() && self.release_oldest().await.is_some() {}
-        Ok(())
+        let release_all = async {
+            while !self.held.is_empty() {
+                self.release_oldest().await;
+            }
+        };
+        let released = timeout(AVAILABLE_WITHIN, release_all).await;
+        released.map_err(|_| format!("the releases took more than {AVAILABLE_WITHIN:?}"))
     }
 
     /// Allocates a port, and releases the oldest one. The next round retries a request that fails.
@@ -176,10 +183,16 @@ impl Scheduler {
     }
 
     async fn release_oldest(&mut self) -> Option<()> {
-        // A retry of the claim returns its current token.
-        let oldest = self.allocate(&self.held[0]).await?;
+        let oldest = match self.releasing.take() {
+            Some(oldest) => oldest,
+            // A retry of the claim returns its current token.
+            None => self.allocate(&self.held[0]).await?,
+        };
+        if let Ended::Lost = self.library.call(release(&oldest)).await {
+            self.releasing = Some(oldest);
+            return None;
+        }
         self.held.pop_front();
-        self.library.call(release(&oldest)).await;
         Some(())
     }
 

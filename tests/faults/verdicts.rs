@@ -3,8 +3,8 @@
 use itertools::Itertools as _;
 use portwarden_harness::checker::{self, Report};
 use portwarden_harness::history::{History, Record};
-
-use crate::linearizability::{self, Anomaly, Partition, SEARCH_TIMEOUT, Verdict};
+use portwarden_harness::linearizability::model::Action;
+use portwarden_harness::linearizability::{self, Anomaly, Partition, SEARCH_TIMEOUT, Verdict};
 
 /// The number of successful requests that a history with this many faults needs for a verdict. A
 /// cluster that responds to nothing breaks no safety rule.
@@ -73,11 +73,12 @@ impl<'a> Verdicts<'a> {
         for violation in &rules.violations {
             println!("VIOLATION {violation}");
         }
-        for (Partition { worker, .. }, Anomaly { operation, contradiction }) in &anomalies {
-            println!(
-                "VIOLATION Linearizability: worker {worker}: {operation}, but {contradiction}"
-            );
+        for problem in anomalies.iter().filter_map(|(partition, _)| partition.problem()) {
+            println!("VIOLATION {problem}");
         }
+        let modelled = || self.partitions.iter().flat_map(|partition| &partition.operations);
+        let refusals = modelled().filter(|op| matches!(op.action, Action::Refuse(_))).count();
+        println!("model: {} operations, of which {refusals} are refusals", modelled().count());
         println!("linearizability: {}", self.linearizability().name());
         println!("ops: {} ok, {} unknown", rules.ok, rules.unknown);
         println!("violations: {}", rules.violations.len() + anomalies.len());

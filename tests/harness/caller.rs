@@ -229,9 +229,7 @@ fn classify(
     let why = format!("{:?}: {}", status.code(), status.message());
     match verdict(&status) {
         Verdict::Refused => {
-            let (code, message) = (status.code() as i32, status.message().to_string());
-            let record = move |at| Record::Refused { at, op, code, message };
-            (Ended::Refused(status), Box::new(record))
+            (Ended::Refused(status.clone()), Box::new(move |at| Record::refused(at, op, &status)))
         }
         Verdict::NotDone => (Ended::Lost, Box::new(move |at| Record::Fail { at, op, why })),
         Verdict::Unknown => (Ended::Lost, Box::new(move |at| Record::Unknown { at, op, why })),

@@ -22,6 +22,8 @@ use std::time::Instant;
 use portwarden_grpc::replay::{Request, Response};
 use portwarden_proto::v1;
 use serde::{Deserialize, Serialize};
+use tonic::Status;
+use tonic_types::StatusExt as _;
 
 pub type Nanos = u64;
 
@@ -53,6 +55,9 @@ pub enum Record {
         at: Nanos,
         op: u64,
         code: i32,
+        /// The type of the failed precondition, or else that of the resource, or else the reason.
+        #[serde(default)]
+        detail: String,
         message: String,
     },
     Fail {
@@ -137,6 +142,10 @@ pub enum Record {
         endpoint: String,
         leader: Option<u64>,
     },
+    /// An operator starts `recover`, which replaces all tokens.
+    Recovers {
+        at: Nanos,
+    },
     /// The run has ended early, because the cluster failed one of its steps.
     Aborted {
         at: Nanos,
@@ -154,6 +163,24 @@ pub enum Record {
     Emptied {
         at: Nanos,
     },
+}
+
+impl Record {
+    pub fn refused(at: Nanos, op: u64, status: &Status) -> Record {
+        let details = status.get_error_details();
+        let violation = details.precondition_failure().and_then(|all| all.violations.first());
+        let detail = violation
+            .map(|violation| &violation.r#type)
+            .or(details.resource_info().map(|info| &info.resource_type))
+            .or(details.error_info().map(|info| &info.reason));
+        Record::Refused {
+            at,
+            op,
+            code: status.code() as i32,
+            detail: detail.cloned().unwrap_or_default(),
+            message: status.message().into(),
+        }
+    }
 }
 
 /// The parameters of a run that the checker needs.
@@ -186,7 +213,7 @@ pub struct ClusterSize {
 #[expect(clippy::large_enum_variant, reason = "almost all are Ok")]
 pub enum End {
     Ok(Response),
-    Refused { code: i32, message: String },
+    Refused { code: i32, detail: String, message: String },
     Fail,
     Unknown,
 }
@@ -264,8 +291,8 @@ impl History {
                 Record::Ok { at, op, response } => {
                     finish(&mut ops, &places, op, at, End::Ok(response))?;
                 }
-                Record::Refused { at, op, code, message } => {
-                    finish(&mut ops, &places, op, at, End::Refused { code, message })?;
+                Record::Refused { at, op, code, detail, message } => {
+                    finish(&mut ops, &places, op, at, End::Refused { code, detail, message })?;
                 }
                 Record::Fail { at, op, .. } => finish(&mut ops, &places, op, at, End::Fail)?,
                 Record::WatchBegins { watcher, endpoint, from, worker, .. } => {

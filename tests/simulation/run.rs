@@ -11,6 +11,7 @@ use portwarden_grpc::replay::{Request, Response};
 use portwarden_harness::caller::{Caller, Ended};
 use portwarden_harness::checker::{self, Report};
 use portwarden_harness::history::{ClusterSize, Header, History, Record, Recorder};
+use portwarden_harness::linearizability::{self, Partition, SEARCH_TIMEOUT};
 use portwarden_harness::workload;
 use portwarden_proto::v1;
 use portwarden_table as table;
@@ -43,6 +44,8 @@ pub struct Outcome {
     pub report: Report,
     /// A violation that ended the run early: of an invariant, or of a time limit.
     pub failure: Option<Failure>,
+    /// The workers whose operations the independent model does not accept, with the reasons.
+    pub anomalies: Vec<String>,
     /// The simulated duration.
     pub simulated: Duration,
     /// The last revision of the table.
@@ -54,7 +57,7 @@ pub struct Outcome {
 impl Outcome {
     pub fn violations(&self) -> Vec<String> {
         let found = self.report.violations.iter().map(ToString::to_string);
-        self.failure.iter().cloned().chain(found).collect()
+        self.failure.iter().chain(&self.anomalies).cloned().chain(found).collect()
     }
 }
 
@@ -82,11 +85,14 @@ pub fn run(plan: Plan, dir: &Path, command: String) -> Result<Outcome, String> {
     let trace = std::mem::take(&mut sim.trace).finish(&history).map_err(|e| e.to_string())?;
     // After an early end, the history has requests without an end and no recovery. The rules accept
     // both.
-    let report = checker::check(&History::read(&history)?);
+    let history = History::read(&history)?;
+    let report = checker::check(&history);
+    let partitions = linearizability::check(&history, SEARCH_TIMEOUT);
     Ok(Outcome {
         trace,
         report,
         failure,
+        anomalies: partitions.iter().filter_map(Partition::problem).collect(),
         simulated,
         revisions,
         reached: std::mem::take(&mut sim.reached),

@@ -88,7 +88,7 @@ fn rejects_change_with_a_wrong_token() {
         let (mut s, a) = with_occupant(true);
         let response = s.execute(&change(&a)).expect("the token is right");
         s.record_call(change(&v1::Allocation { token: 2, ..a }), response);
-        assert!(s.assert_breaks(Rule::NoStaleToken).contains("token 2, but s.a had token 3"));
+        assert!(s.anomaly().expect("an anomaly").contains("has token 3"));
     }
 }
 
@@ -98,7 +98,7 @@ fn rejects_takeover_that_keeps_its_token() {
     let request = take_over(&a, s.lease());
     let response = v1::TakeOverResponse { allocation: Some(a), revision: 5 };
     s.record_call(request, Response::TakeOver(response));
-    assert!(s.assert_breaks(Rule::NoStaleToken).contains("from token 3, and got 3"));
+    assert!(s.anomaly().expect("an anomaly").contains("from token 3 to 3"));
 }
 
 #[test]
@@ -107,11 +107,99 @@ fn rejects_second_takeover_with_the_same_token() {
     let request = take_over(&a, s.lease());
     s.call(request.clone()).expect("taken over");
     let retried = s.call(request).expect("a retry");
-    s.assert_valid();
+    assert_eq!(s.anomaly(), None);
 
     let response = s.execute(&take_over(&inspect::allocations(&retried)[0], a.lease));
     s.record_call(take_over(&a, a.lease), response.expect("the token is right"));
-    assert!(s.assert_breaks(Rule::NoStaleToken).contains("with token 3, but it had token 5"));
+    assert!(s.anomaly().expect("an anomaly").contains("has token 5"));
+}
+
+/// Each refusal is one that the table has really returned, but in another state.
+#[test]
+fn rejects_refusal_without_a_reason() {
+    let claim = |name: &str, uid: &str, gpu_bytes: Option<u64>| {
+        let mut request = claim_port(name, true);
+        let claim = &mut request.claims[0];
+        claim.uid = uid.into();
+        claim.placement = Some(v1::claim::Placement::Worker(inspect::SMALL_WORKER.into()));
+        let share = gpu_bytes.map(v1::gpu_request::Share::MemoryBytes);
+        claim.gpus = share.map(|_| v1::GpuRequest { count: 1, share, ..Default::default() });
+        Request::Allocate(request)
+    };
+    let wrong_token = v1::Allocation { name: "a".into(), token: 1, ..Default::default() };
+
+    for (last_port, request, refusal) in [
+        (40_009, claim("a", "v", None), "NameTaken"),
+        (40_000, claim("b", "v", None), "NoRoom"),
+        (40_009, claim("b", "v", Some(41)), "NoRoom"),
+        (40_009, confirm(&wrong_token), "WrongToken"),
+    ] {
+        let mut s = Script::without_start();
+        s.worker(inspect::SMALL_WORKER, last_port);
+        let first = claim("a", "u", Some(60));
+        s.invoke(&first);
+        let a = granted(s.execute(&first));
+        let refused = s.call(request.clone());
+        s.call(get("a")).expect("found");
+        s.call(request.clone()).expect_err("refused");
+
+        s.invoke(&release(&a));
+        s.call(request.clone()).expect_err("the release is still in flight");
+        s.execute(&release(&a)).expect("released");
+        s.call(get("a")).expect_err("not found");
+        assert_eq!(s.anomaly(), None);
+
+        let op = s.invoke(&request);
+        s.end(op, refused);
+        assert!(s.anomaly().expect(refusal).contains(refusal));
+    }
+}
+
+#[test]
+fn rejects_effect_of_a_write_that_was_not_done() {
+    let writes: [fn(&mut Script, &v1::Allocation) -> Request; 5] = [
+        |_, _| allocate("b"),
+        |_, _| Request::Ensure(claim_port("b", true)),
+        |_, a| release(a),
+        |_, a| conflict(a),
+        |s, a| take_over(a, s.lease()),
+    ];
+    for write in writes {
+        let (mut s, a) = with_occupant(false);
+        let request = write(&mut s, &a);
+        let op = s.invoke(&request);
+        s.execute(&request).expect("executed");
+        s.call(list()).expect("a listing");
+        assert_eq!(s.anomaly(), None, "the outcome is unknown so far");
+
+        s.records.push(Record::Fail { at: s.now, op, why: String::new() });
+        assert!(s.anomaly().is_some(), "{request:?}");
+    }
+}
+
+#[test]
+fn rejects_change_that_misses_its_allocation() {
+    let (mut s, a) = with_occupant(false);
+    s.execute(&release(&a)).expect("the grant is lost");
+    s.call(confirm(&a)).expect_err("not found");
+    assert!(s.anomaly().expect("an anomaly").contains("does not find s.a"));
+}
+
+#[test]
+fn rejects_gpu_with_too_many_shares() {
+    let with = |shares: &[(u64, bool)]| {
+        let (mut s, _) = with_occupant(false);
+        for (port, &(memory_bytes, exclusive)) in (1..).zip(shares) {
+            record_grant(&mut s, &format!("g{port}"), |held| {
+                held.ports[0].number = port;
+                held.gpus = vec![v1::Gpu { memory_bytes, exclusive, ..Default::default() }];
+            });
+        }
+        s.anomaly()
+    };
+    assert_eq!(with(&[(40, false), (40, false), (20, false)]), None);
+    assert!(with(&[(40, false), (40, false), (21, false)]).expect("too much").contains("GPU 0"));
+    assert!(with(&[(1, true), (1, false)]).expect("not exclusive").contains("GPU 0"));
 }
 
 #[test]

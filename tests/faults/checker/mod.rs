@@ -2,6 +2,7 @@
 //! each rule there are invalid histories that this rule alone rejects.
 
 mod guarantees;
+mod linearizability;
 mod queue;
 mod valid;
 
@@ -9,6 +10,7 @@ use portwarden_grpc::replay::{Request, Response};
 use portwarden_harness::checker::inspect::{self, ADMIN, SCHEDULER};
 use portwarden_harness::checker::{Report, Rule, check};
 use portwarden_harness::history::{ClusterSize, Header, History, Nanos, Record};
+use portwarden_harness::linearizability::{Partition, SEARCH_TIMEOUT};
 use portwarden_proto::v1;
 use portwarden_table::{Command, Leader, LeaseId, Millis, Sizing, State, apply};
 
@@ -111,10 +113,7 @@ impl Script {
         let at = self.tick();
         self.records.push(match answer {
             Ok(response) => Record::Ok { at, op, response },
-            Err(status) => {
-                let (code, message) = (status.code() as i32, status.message().to_string());
-                Record::Refused { at, op, code, message }
-            }
+            Err(status) => Record::refused(at, op, &status),
         });
     }
 
@@ -176,6 +175,13 @@ impl Script {
 
     fn report(&self) -> Report {
         check(&History::new(self.records.clone()).expect("a history"))
+    }
+
+    /// The first operation that the independent model rejects.
+    fn anomaly(&self) -> Option<String> {
+        let history = History::new(self.records.clone()).expect("a history");
+        let partitions = portwarden_harness::linearizability::check(&history, SEARCH_TIMEOUT);
+        partitions.iter().find_map(Partition::problem)
     }
 
     /// Asserts that the history breaks no rule.
@@ -589,54 +595,6 @@ fn rejects_token_used_twice() {
     r.repeated_request = true;
     s.record_call(allocate("a"), Response::Allocate(r));
     assert!(s.assert_breaks(Rule::RevisionsGrow).contains("under token 9"));
-}
-
-#[test]
-fn rejects_lost_grant() {
-    let with = |request: Request, answer: Result<Response, tonic::Status>| {
-        let mut s = Script::without_start();
-        s.record_call(allocate("a"), fake_response("a", "u", 5, 40_000));
-        let op = s.invoke(&request);
-        s.end(op, answer);
-        s
-    };
-    let not_found = || Err(tonic::Status::not_found("no allocation a"));
-    assert!(with(get("a"), not_found()).assert_breaks(Rule::NoLostWrite).contains("acknowledged"));
-    let empty = v1::ListResponse { revision: 7, ..Default::default() };
-    with(list(), Ok(Response::List(empty))).assert_breaks(Rule::NoLostWrite);
-    let held = v1::Allocation { name: "a".into(), token: 5, ..Default::default() };
-    let gone = v1::ReleaseResponse { revision: 8, ..Default::default() };
-    let mut s = with(release(&held), Ok(Response::Release(gone)));
-    s.assert_valid(); // an earlier attempt of the same request may have released it
-    s.records.truncate(3);
-    let op = s.invoke(&confirm(&held));
-    s.end(op, not_found());
-    s.assert_breaks(Rule::NoLostWrite);
-}
-
-#[test]
-fn rejects_released_grant_that_reappears() {
-    let mut s = Script::without_start();
-    let a = match fake_response("a", "u", 5, 40_000) {
-        Response::Allocate(r) => r.allocations[0].clone(),
-        other => panic!("{other:?}"),
-    };
-    let response = v1::ReleaseResponse {
-        lingering: false,
-        released: true,
-        allocation: Some(a.clone()),
-        revision: 6,
-    };
-    s.record_call(release(&a), Response::Release(response));
-    let again = |token| {
-        let allocation = Some(v1::Allocation { token, version: token, ..a.clone() });
-        Response::Get(v1::GetResponse { allocation, revision: 7 })
-    };
-    s.record_call(get("a"), again(7));
-    s.assert_valid();
-    s.records.truncate(s.records.len() - 2);
-    s.record_call(get("a"), again(5));
-    assert!(s.assert_breaks(Rule::NoLostWrite).contains("was released"));
 }
 
 #[test]

@@ -14,11 +14,11 @@ use minijinja::value::Serde;
 use plotters::style::RGBColor;
 use portwarden_harness::checker::Rule;
 use portwarden_harness::history::{History, Nanos, Record};
+use portwarden_harness::linearizability::model::Action;
+use portwarden_harness::linearizability::{Anomaly, Operation, Partition, Verdict};
 use serde_json::{Value, json};
 
 use self::charts::{Bar, Series, Timeline, VIOLATION, css};
-use crate::linearizability::model::Action;
-use crate::linearizability::{Anomaly, Operation, Partition, Verdict};
 use crate::verdicts::Verdicts;
 
 /// The ways in which a request ends. The colors follow Jepsen's `:ok`, `:fail` and `:info`.
@@ -196,8 +196,10 @@ fn holders(partition: &Partition) -> Vec<Bar> {
             bars.push(Bar { lane: port.to_string(), time: time.clone(), color, text });
         }
     }
-    if let Some(Anomaly { operation, contradiction }) = &partition.anomaly {
-        for port in &contradiction.holding().ports {
+    if let Some(Anomaly { operation, contradiction }) = &partition.anomaly
+        && let Some(holding) = contradiction.holding()
+    {
+        for port in &holding.ports {
             let bar = operation_bar(port.to_string(), operation, VIOLATION);
             ports.entry(*port).or_default().push(bar);
         }
@@ -214,11 +216,12 @@ fn operation_bar(lane: String, operation: &Operation, color: RGBColor) -> Bar {
 /// it.
 fn explain(partition: &Partition, anomaly: &Anomaly) -> anyhow::Result<Value> {
     let Anomaly { operation: rejected, contradiction } = anomaly;
-    let contains = |op: &&Operation| op.action.holdings().contains(&contradiction.holding());
+    let holding = contradiction.holding();
+    let contains = |op: &&Operation| holding.is_some_and(|holding| op.action.contains(holding));
     let mut others =
         partition.operations.iter().filter(contains).filter(|op| op.invoked != rejected.invoked);
     let first = others.next();
-    let last = others.find_or_last(|op| matches!(op.action, Action::Free(_)));
+    let last = others.find_or_last(|op| matches!(op.action, Action::Free(..)));
     let shown = first.into_iter().chain(last).map(|other| (other, HOLDERS[0]));
     let shown = shown.chain([(rejected, VIOLATION)]);
     let (mut bars, mut steps) = (Vec::new(), Vec::new());
@@ -229,14 +232,15 @@ fn explain(partition: &Partition, anomaly: &Anomaly) -> anyhow::Result<Value> {
         bars.push(bar);
     }
     let time = bars[0].time.start..bars.iter().map(|bar| bar.time.end).fold(0.0, f64::max);
-    let holding = contradiction.holding();
-    let certain = &partition.lifetimes[holding].certain;
-    bars.push(Bar {
-        lane: "allocated".into(),
-        time: span(certain.start, certain.end),
-        color: HOLDERS[1],
-        text: holding.to_string(),
-    });
+    if let Some(holding) = holding {
+        let certain = &partition.lifetimes[holding].certain;
+        bars.push(Bar {
+            lane: "allocated".into(),
+            time: span(certain.start, certain.end),
+            color: HOLDERS[1],
+            text: holding.to_string(),
+        });
+    }
     let closeup = Timeline { time, faults: Vec::new(), violations: Vec::new() };
     Ok(json!({
         "text": format!("Worker {}: {rejected}, but {contradiction}", partition.worker),

@@ -186,6 +186,7 @@ impl Rig {
     /// Starts a new cluster from the data of one dead node, at the same address, and verifies a
     /// worker.
     pub fn recover(&mut self, at: usize, worker: &str) -> Result<(), String> {
+        self.recorder.put(|at| Record::Recovers { at });
         let server = &mut self.nodes[at].server;
         let old = std::mem::replace(&mut server.data_dir, self.dir.join("recovered"));
         server.entry = ["--initial-cluster".into(), format!("{}={}", server.id, server.peer())];

@@ -18,7 +18,7 @@ use super::inspect;
 use crate::history::{End, History, Nanos, Record};
 
 /// How early a timer may end because the clocks of the leader and of this process differ: 50 ms.
-const SLACK: Nanos = 50_000_000;
+pub const SLACK: Nanos = 50_000_000;
 
 pub fn check(history: &History) -> Vec<String> {
     let mut broken = leases(history);

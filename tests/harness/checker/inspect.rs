@@ -11,6 +11,7 @@ use portwarden_grpc::replay::{self, Request, Response};
 use portwarden_identity::{Principal, Role, Scope};
 use portwarden_proto::v1;
 use portwarden_table::{Command, Event, Origin, State};
+use v1::port_request::Ports;
 
 use crate::history::{End, History, Nanos, Op};
 
@@ -83,6 +84,16 @@ pub fn claims(request: &Request) -> &[v1::Claim] {
         Request::Allocate(r) | Request::Ensure(r) => &r.claims,
         _ => &[],
     }
+}
+
+/// The number of ports that a claim asks for.
+pub fn port_count(claim: &v1::Claim) -> usize {
+    let of = |request: &v1::PortRequest| match &request.ports {
+        Some(Ports::Count(count) | Ports::Contiguous(count)) => *count as usize,
+        Some(Ports::Specific(_)) => 1,
+        None => 0, // the cluster refuses such a request
+    };
+    claim.ports.iter().map(of).sum()
 }
 
 /// The first request with each claim, by the name and the uid of the claim.
@@ -326,12 +337,6 @@ pub fn may_free(op: &Op, allocation: &v1::Allocation) -> bool {
         Request::Remove(r) => r.name == allocation.worker && r.force.is_some(),
         _ => false,
     }
-}
-
-/// True if only a request of a client or an operator can end the allocation. It is bound, has no
-/// lease, and its worker has no agent, so neither a timer nor evidence can reclaim it.
-pub fn is_permanent(allocation: &v1::Allocation, with_agent: bool) -> bool {
-    allocation.phase == i32::from(v1::Phase::Bound) && allocation.lease == 0 && !with_agent
 }
 
 /// Workers that have a real agent, or were registered with the identity of one. The leader can

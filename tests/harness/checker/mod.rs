@@ -12,8 +12,7 @@
 //! each one checks.
 
 mod evidence;
-mod expiry;
-mod fencing;
+pub(crate) mod expiry;
 mod growth;
 mod healing;
 mod holding;
@@ -22,7 +21,6 @@ mod queue;
 mod replay;
 mod replicas;
 mod serving;
-mod survival;
 mod watches;
 mod whole;
 
@@ -34,10 +32,8 @@ use crate::history::{End, History, Record};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
     NoDoubleGrant,
-    NoStaleToken,
     NoEarlyExpiry,
     NoEarlyReclaim,
-    NoLostWrite,
     NoPartialGrant,
     NoLostRequest,
     NoLostEvent,
@@ -50,17 +46,12 @@ pub enum Rule {
 
 impl Rule {
     /// Each rule with its name in reports, and its requirement.
-    pub const ALL: [(Rule, &str, &str); 13] = [
+    pub const ALL: [(Rule, &str, &str); 11] = [
         (
             Rule::NoDoubleGrant,
             "No double grant",
             "two allocations never hold the same port, GPU memory, name or slot at once, and a \
              retry creates no second allocation",
-        ),
-        (
-            Rule::NoStaleToken,
-            "No stale token",
-            "only the current fencing token changes an allocation, and a takeover raises it",
         ),
         (
             Rule::NoEarlyExpiry,
@@ -71,11 +62,6 @@ impl Rule {
             Rule::NoEarlyReclaim,
             "No early reclaim",
             "on a worker with an agent, an allocation outlasts its instance",
-        ),
-        (
-            Rule::NoLostWrite,
-            "No lost write",
-            "acknowledged grants persist, and released grants stay released",
         ),
         (
             Rule::NoPartialGrant,
@@ -132,10 +118,8 @@ impl Rule {
             Rule::NoEarlyReclaim => records.any(|record| matches!(record, Record::Listens { .. })),
             Rule::NoEarlyExpiry => expiry::applies_to(history),
             Rule::NoDoubleGrant
-            | Rule::NoStaleToken
             | Rule::RevisionsGrow
             | Rule::NoPartialGrant
-            | Rule::NoLostWrite
             | Rule::ClusterRecovers => true,
         }
     }
@@ -196,12 +180,10 @@ pub fn check(history: &History) -> Report {
     }
     for (rule, broken) in [
         (Rule::NoDoubleGrant, holding::check(history)),
-        (Rule::NoStaleToken, fencing::check(history)),
         (Rule::NoEarlyExpiry, expiry::check(history)),
         (Rule::NoEarlyReclaim, evidence::check(history)),
         (Rule::RevisionsGrow, growth::check(history)),
         (Rule::NoPartialGrant, whole::check(history)),
-        (Rule::NoLostWrite, survival::check(history)),
         (Rule::NoLostRequest, queue::check(history)),
         (Rule::NoLostEvent, watches::check(history)),
         (Rule::NodesAgree, replicas::check(history)),

@@ -3,8 +3,8 @@
 
 use portwarden_grpc::replay::{Request, Response};
 use portwarden_proto::v1;
-use v1::port_request::Ports;
 
+use super::inspect::port_count;
 use crate::history::{End, History};
 
 pub fn check(history: &History) -> Vec<String> {
@@ -19,18 +19,8 @@ pub fn check(history: &History) -> Vec<String> {
 
 /// Describes the difference if a response does not contain each claim with its number of ports.
 fn missing(op: u64, asked: &v1::AllocateRequest, got: &v1::AllocateResponse) -> Option<String> {
-    let asked: Vec<_> = asked.claims.iter().map(|c| (c.name.as_str(), ports(c))).collect();
+    let asked: Vec<_> = asked.claims.iter().map(|c| (c.name.as_str(), port_count(c))).collect();
     let got = got.allocations.iter().map(|a| (a.name.as_str(), a.ports.len()));
     let got: Vec<_> = got.collect();
     (asked != got).then(|| format!("op {op} asked for {asked:?} and got {got:?}"))
-}
-
-/// The number of ports that a claim asks for.
-fn ports(claim: &v1::Claim) -> usize {
-    let of = |request: &v1::PortRequest| match &request.ports {
-        Some(Ports::Count(count) | Ports::Contiguous(count)) => *count as usize,
-        Some(Ports::Specific(_)) => 1,
-        None => 0, // the cluster refuses such a request
-    };
-    claim.ports.iter().map(of).sum()
 }

@@ -238,7 +238,7 @@ impl<'a> Facts<'a> {
             (End::Ok(recorded), Ok(answer)) => {
                 inspect::response_without_times(recorded) == inspect::response_without_times(answer)
             }
-            (End::Refused { code, message }, Err(status)) => {
+            (End::Refused { code, message, .. }, Err(status)) => {
                 *code == status.code() as i32 && message == status.message()
             }
             _ => false,

@@ -1,13 +1,13 @@
-//! Handmade histories. All their revisions are 0, and all their tokens are equal.
+//! Handmade histories for the model. All their revisions are 0, and all their tokens are equal.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use portwarden_grpc::replay::{Request, Response};
-use portwarden_harness::history::{End, Nanos, Op};
+use portwarden_harness::history::{End, History, Nanos, Op};
+use portwarden_harness::linearizability::Verdict::{self, Invalid, Unknown, Valid};
+use portwarden_harness::linearizability::{SEARCH_TIMEOUT, check, verdict};
 use portwarden_proto::v1;
-
-use super::Verdict::{Invalid, Unknown, Valid};
-use super::*;
 
 type Call = (Request, End);
 
@@ -42,7 +42,8 @@ fn list(all: &[&v1::Allocation]) -> Call {
 
 fn not_found(name: &str, stale: bool) -> Call {
     let read = Some(v1::ReadOptions { stale, min_revision: 0 });
-    let end = End::Refused { code: tonic::Code::NotFound as i32, message: String::new() };
+    let code = tonic::Code::NotFound as i32;
+    let end = End::Refused { code, detail: "allocation".into(), message: String::new() };
     (Request::Get(v1::GetRequest { name: name.into(), read }), end)
 }
 

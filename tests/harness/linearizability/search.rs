@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use todc_utils::{Action as Event, Specification, WGLChecker};
 
-use super::model::{Action, Contradiction, Holding, Ports};
+use super::model::{Action, Capacity, Contradiction, Holding, Worker};
 use super::operations::{Lifetimes, Operation};
 use super::{Anomaly, Verdict};
 
@@ -25,6 +25,7 @@ const STATE_BYTES: usize = 2048;
 pub fn check_worker<'a>(
     operations: &[Operation<'a>],
     lifetimes: &Lifetimes<'a>,
+    capacity: &Capacity,
     deadline: Instant,
 ) -> (Verdict, Option<Anomaly<'a>>) {
     let mut busy_until = 0;
@@ -34,7 +35,7 @@ pub fn check_worker<'a>(
     });
     let mut order = Order::default();
     for segment in segments {
-        let new_search = || Search::new(order.clone(), segment, lifetimes, deadline);
+        let new_search = || Search::new(order.clone(), segment, lifetimes, capacity, deadline);
         let mut search = Search { predecessors: predecessors(segment, lifetimes), ..new_search() };
         if !search.finds_order() {
             // The predecessors are only a shortcut. The verdict `Invalid` does not rely on them.
@@ -60,10 +61,14 @@ fn predecessors<'a>(
     lifetimes: &Lifetimes<'a>,
 ) -> BTreeMap<usize, Vec<usize>> {
     let precedes = |other: &Operation<'a>, write: &Operation<'a>| match &write.action {
-        Action::Grant(new) => {
-            other.action.excludes(new) && other.returned < lifetimes[new].certain.end
+        Action::Grant(new, token) => {
+            let is_older = matches!(&other.action, Action::Grant(_, older) if older < token);
+            is_older || (other.action.excludes(new) && other.returned < lifetimes[new].certain.end)
         }
-        Action::Free(old) => other.action.holdings().contains(&old),
+        Action::Free(old, _) => other.action.contains(old),
+        Action::TakeOver { holding, from, .. } => {
+            other.action.holdings().contains(&(holding, *from))
+        }
         _ => false,
     };
     let mut predecessors: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -87,6 +92,7 @@ struct Search<'s, 'a> {
     operations: &'s [Operation<'a>],
     predecessors: BTreeMap<usize, Vec<usize>>,
     lifetimes: &'s Lifetimes<'a>,
+    capacity: &'s Capacity,
     deadline: Instant,
     states_left: Cell<usize>,
     /// The order up to the last accepted operation.
@@ -106,6 +112,7 @@ impl<'s, 'a> Search<'s, 'a> {
         initial: Order<'a>,
         operations: &'s [Operation<'a>],
         lifetimes: &'s Lifetimes<'a>,
+        capacity: &'s Capacity,
         deadline: Instant,
     ) -> Self {
         // With each state, the library stores one byte for each call and each response.
@@ -116,6 +123,7 @@ impl<'s, 'a> Search<'s, 'a> {
             operations,
             predecessors,
             lifetimes,
+            capacity,
             deadline,
             states_left,
             latest,
@@ -147,7 +155,8 @@ impl<'s, 'a> Search<'s, 'a> {
             return None;
         }
         let order = if order.next == 0 { &self.initial } else { order };
-        match order.followed_by(index, &self.operations[index].action, self.lifetimes) {
+        let action = &self.operations[index].action;
+        match order.followed_by(index, action, self.lifetimes, self.capacity) {
             Ok(longer) => {
                 self.states_left.update(|left| left - 1);
                 self.latest.replace(longer.clone());
@@ -184,7 +193,7 @@ struct Order<'a> {
     /// The order has all operations with an index below `next`, except those in `skipped`.
     next: usize,
     skipped: BTreeSet<usize>,
-    ports: Ports<'a>,
+    worker: Worker<'a>,
     /// For each holding that has begun, the number of its operations that are not in the order yet.
     remaining: BTreeMap<Rc<Holding<'a>>, usize>,
 }
@@ -198,33 +207,41 @@ impl<'a> Order<'a> {
         index < self.next && !self.skipped.contains(&index)
     }
 
-    /// Applies an action, with the inferred grants before it and the inferred ends after it.
+    /// Applies an action, with inferred grants and takeovers before it, and inferred ends after it.
     fn followed_by(
         &self,
         index: usize,
         action: &Action<'a>,
         lifetimes: &Lifetimes<'a>,
+        capacity: &Capacity,
     ) -> Result<Order<'a>, Vec<Contradiction<'a>>> {
-        let Order { next, mut skipped, mut ports, mut remaining } = self.clone();
+        let Order { next, mut skipped, mut worker, mut remaining } = self.clone();
         let mut ends = Vec::new();
-        for holding in action.holdings() {
+        for (holding, token) in action.holdings() {
             let lifetime = &lifetimes[holding];
             let left = remaining.remove(holding);
-            if left.is_none() && lifetime.infers_grant {
-                ports.apply(&Action::Grant(holding.clone()))?;
+            if left.is_none()
+                && let Some(first) = lifetime.inferred_grant
+            {
+                worker.apply(&Action::Grant(holding.clone(), first), capacity)?;
             }
+            if lifetime.inferred_tokens.contains(&token) {
+                worker.raise_token(holding, token);
+            }
+
             let left = left.unwrap_or(lifetime.operations) - 1;
             if left > 0 {
                 remaining.insert(holding.clone(), left);
             } else if lifetime.infers_end {
-                ends.push(Action::Free(holding.clone()));
+                ends.push(holding);
             }
         }
-        ports.apply(action)?;
-        ends.iter().try_for_each(|end| ports.apply(end))?;
+
+        worker.apply(action, capacity)?;
+        ends.into_iter().for_each(|holding| worker.end(holding));
         skipped.remove(&index);
         skipped.extend(next..index);
-        Ok(Order { next: next.max(index + 1), skipped, ports, remaining })
+        Ok(Order { next: next.max(index + 1), skipped, worker, remaining })
     }
 }
 
