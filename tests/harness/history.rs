@@ -142,6 +142,18 @@ pub enum Record {
         endpoint: String,
         leader: Option<u64>,
     },
+    /// At some moment since `from`, a node led in this term, and reached a quorum.
+    Leads {
+        from: Nanos,
+        at: Nanos,
+        node: u64,
+        term: u64,
+    },
+    /// The process of a node starts.
+    Starts {
+        at: Nanos,
+        node: u64,
+    },
     /// An operator starts `recover`, which replaces all tokens.
     Recovers {
         at: Nanos,

@@ -225,6 +225,37 @@ fn rejects_confirm_deadline_that_ends_early() {
 }
 
 #[test]
+fn rejects_lease_that_ends_late_under_one_leader() {
+    fn leads(s: &mut Script, term: u64) {
+        s.records.push(Record::Leads { from: s.now, at: s.now, node: 1, term });
+    }
+    // The lease has 1 s. The leader acknowledges 50 writes before `between`, and 50 after it.
+    let with = |gap_ms: u64, between: fn(&mut Script, u64)| {
+        let mut s = Script::new();
+        let lease = s.lease();
+        for write in 0..100 {
+            if write == 50 {
+                between(&mut s, lease);
+            }
+            s.now += gap_ms * MS;
+            s.worker("w", 40_000 + write);
+            leads(&mut s, 1);
+        }
+        s.watch(1, 1);
+        s
+    };
+    assert!(with(100, |_, _| ()).assert_breaks(Rule::NoLateExpiry).contains("outlived"));
+    with(100, |s, _| s.now += 9_000 * MS).assert_breaks(Rule::NoLateExpiry);
+
+    with(1_000, |_, _| ()).assert_valid();
+    with(100, |s, _| leads(s, 2)).assert_valid();
+    with(100, |s, _| s.records.push(Record::Starts { at: s.now, node: 1 })).assert_valid();
+    with(100, |s, id| _ = s.call(Request::RevokeLease(v1::RevokeRequest { id }))).assert_valid();
+    with(100, |s, id| _ = s.call(Request::KeepAlive(v1::KeepAliveRequest { ids: vec![id] })))
+        .assert_valid();
+}
+
+#[test]
 fn rejects_time_limit_that_ends_early() {
     let after = |ms: u64| {
         let mut s = Script::new();

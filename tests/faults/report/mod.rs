@@ -136,15 +136,15 @@ fn faults(history: &History) -> Vec<Bar> {
     bars.sorted_by(|a, b| a.time.start.total_cmp(&b.time.start)).collect()
 }
 
-/// One bar for each series of samples in which a node names the same leader.
+/// One bar for each series of samples that name the same leader.
 fn leaders(history: &History) -> Vec<Bar> {
-    let mut by_endpoint: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut samples: Vec<(Nanos, Option<u64>)> = Vec::new();
     for record in &history.records {
-        if let Record::Follows { at, endpoint, leader } = record {
-            by_endpoint.entry(endpoint).or_default().push((*at, *leader));
+        if let Record::Follows { at, leader, .. } = record {
+            samples.push((*at, *leader));
         }
     }
-    let series = by_endpoint.values().flat_map(|samples| samples.chunk_by(|a, b| a.1 == b.1));
+    let series = samples.chunk_by(|a, b| a.1 == b.1);
     let bars = series.filter_map(|samples| {
         let (&(from, leader), &(until, _)) = samples.first().zip(samples.last())?;
         let lane = format!("node {}", leader?);

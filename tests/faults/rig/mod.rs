@@ -143,6 +143,7 @@ impl Rig {
     /// Starts the process of a node.
     pub fn start(&mut self, at: usize) {
         let node = &self.nodes[at];
+        self.recorder.put(|at| Record::Starts { at, node: node.server.id });
         let mut command = Command::new(&self.binary);
         command
             .args(node.server.serve_args())

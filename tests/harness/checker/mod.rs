@@ -17,6 +17,7 @@ mod growth;
 mod healing;
 mod holding;
 pub mod inspect;
+mod lateness;
 mod queue;
 mod replay;
 mod replicas;
@@ -33,6 +34,7 @@ use crate::history::{End, History, Record};
 pub enum Rule {
     NoDoubleGrant,
     NoEarlyExpiry,
+    NoLateExpiry,
     NoEarlyReclaim,
     NoPartialGrant,
     NoLostRequest,
@@ -46,7 +48,7 @@ pub enum Rule {
 
 impl Rule {
     /// Each rule with its name in reports, and its requirement.
-    pub const ALL: [(Rule, &str, &str); 11] = [
+    pub const ALL: [(Rule, &str, &str); 12] = [
         (
             Rule::NoDoubleGrant,
             "No double grant",
@@ -57,6 +59,11 @@ impl Rule {
             Rule::NoEarlyExpiry,
             "No early expiry",
             "leases, confirm deadlines and time limits never end early",
+        ),
+        (
+            Rule::NoLateExpiry,
+            "No late expiry",
+            "under one leader, a lease ends at most 5 s of service after its TTL",
         ),
         (
             Rule::NoEarlyReclaim,
@@ -117,6 +124,7 @@ impl Rule {
             }
             Rule::NoEarlyReclaim => records.any(|record| matches!(record, Record::Listens { .. })),
             Rule::NoEarlyExpiry => expiry::applies_to(history),
+            Rule::NoLateExpiry => lateness::applies_to(history),
             Rule::NoDoubleGrant
             | Rule::RevisionsGrow
             | Rule::NoPartialGrant
@@ -181,6 +189,7 @@ pub fn check(history: &History) -> Report {
     for (rule, broken) in [
         (Rule::NoDoubleGrant, holding::check(history)),
         (Rule::NoEarlyExpiry, expiry::check(history)),
+        (Rule::NoLateExpiry, lateness::check(history)),
         (Rule::NoEarlyReclaim, evidence::check(history)),
         (Rule::RevisionsGrow, growth::check(history)),
         (Rule::NoPartialGrant, whole::check(history)),
