@@ -22,12 +22,14 @@
 mod checker;
 mod leader_crash;
 mod leaders;
+mod mistakes;
 mod nemesis;
 mod real;
 mod recovery;
 mod report;
 mod rig;
 mod run;
+mod scheduler;
 mod verdicts;
 
 use std::path::{Path, PathBuf};
@@ -38,7 +40,7 @@ use portwarden_harness::history::History;
 use portwarden_harness::linearizability::Verdict;
 
 use self::nemesis::{Kind, Needs};
-use self::run::{Plan, command_line};
+use self::run::{Plan, Scenario, command_line};
 use self::verdicts::Verdicts;
 
 /// The name of the report, beside its history.
@@ -83,9 +85,11 @@ struct Args {
 impl Args {
     fn plan(&self) -> Result<Plan, String> {
         let seed = self.seed.unwrap_or_else(|| rand::random_range(0..1 << 32));
-        let recover = self.nemesis == [recovery::NAME];
-        if recover && (self.real || self.nodes < 3) {
-            return Err("--nemesis recover needs at least 3 nodes, and excludes --real".into());
+        let scenario = Scenario::ALL.into_iter().find(|scenario| self.nemesis == [scenario.name()]);
+        if let Some(name) = scenario.map(Scenario::name)
+            && (self.real || self.nodes < 3)
+        {
+            return Err(format!("--nemesis {name} needs at least 3 nodes, and excludes --real"));
         }
         if self.real && !rig::has_root() {
             return Err("--real needs root".into());
@@ -99,12 +103,12 @@ impl Args {
             clients: self.clients,
             real: self.real,
             plain: self.plain,
-            kinds: if recover { Vec::new() } else { self.kinds()? },
-            recover,
+            kinds: if scenario.is_some() { Vec::new() } else { self.kinds()? },
+            scenario,
             binary,
             dir: self.keep.join(format!("seed-{seed}-{}", std::process::id())),
         };
-        if !recover && plan.faults().is_empty() {
+        if scenario.is_none() && plan.faults().is_empty() {
             let (seconds, long) = (self.seconds, nemesis::LONG);
             return Err(format!(
                 "no fault fits into --seconds {seconds}: the first begins after up to 3s, and a \

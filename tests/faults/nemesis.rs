@@ -109,7 +109,7 @@ pub fn by_name(name: &str) -> Result<&'static Kind, String> {
     let known = all().map(|kind| kind.name).join(", ");
     let found = all().find(|kind| kind.name == name);
     found.ok_or_else(|| {
-        format!("unknown nemesis {name:?}; available: {known}; and `recover`, but only alone")
+        format!("unknown nemesis {name:?}; available: {known}; or `recover` or `mistakes` alone")
     })
 }
 

@@ -30,7 +30,7 @@ use crate::rig::certificates::TOKEN;
 use crate::rig::disk::Disk;
 use crate::rig::{NodeState, Options, Rig};
 use crate::verdicts::successes_needed;
-use crate::{leaders, recovery};
+use crate::{leaders, mistakes, recovery};
 
 /// How long the cluster may take to serve again after the last fault. Elections and the replay of
 /// the log take a few seconds; the rest is reserve for busy machines.
@@ -60,11 +60,28 @@ pub struct Plan {
     /// Run nodes and clients without TLS.
     pub plain: bool,
     pub kinds: Vec<&'static Kind>,
-    /// Execute [`recovery`] instead of the usual workloads and faults.
-    pub recover: bool,
+    pub scenario: Option<Scenario>,
     pub binary: PathBuf,
     /// Directory for the history, the logs and the report.
     pub dir: PathBuf,
+}
+
+/// A nemesis that replaces the usual workloads and faults.
+#[derive(Clone, Copy)]
+pub enum Scenario {
+    Recover,
+    Mistakes,
+}
+
+impl Scenario {
+    pub const ALL: [Scenario; 2] = [Scenario::Recover, Scenario::Mistakes];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Scenario::Recover => recovery::NAME,
+            Scenario::Mistakes => "mistakes",
+        }
+    }
 }
 
 impl Plan {
@@ -91,10 +108,10 @@ pub fn header(command: String, seed: u64, complete: bool) -> Header {
 
 /// A client or a watcher: a thread in the network namespace of its own host. It runs until `stop`
 /// becomes true.
-struct HostThread(std::thread::JoinHandle<()>);
+pub struct HostThread(std::thread::JoinHandle<()>);
 
 impl HostThread {
-    fn start<F: Future<Output = ()>>(
+    pub fn start<F: Future<Output = ()>>(
         host: Host,
         mut stop: watch::Receiver<bool>,
         work: impl FnOnce() -> F + Send + 'static,
@@ -159,9 +176,10 @@ impl Run {
     /// Creates the hosts, the disks and the recorder. The seed decides which node gets which kind
     /// of disk, and some flags of the servers.
     fn prepare(plan: Plan, history: &Path) -> Result<Run, String> {
-        // The checker cannot replay the unrecorded changes of agents, of supervisors and of
-        // `recover`.
-        let header = header(command_line(&plan), plan.seed, !plan.real && !plan.recover);
+        // The checker cannot replay the unrecorded changes of agents, of supervisors and of the
+        // command line.
+        let is_complete = !plan.real && plan.scenario.is_none();
+        let header = header(command_line(&plan), plan.seed, is_complete);
         let recorder = Recorder::create(history, header).map_err(|e| e.to_string())?;
         let recorder = Arc::new(recorder);
         let has = |name: &str| plan.kinds.iter().any(|kind| kind.name == name);
@@ -221,10 +239,10 @@ impl Run {
         let endpoints = self.rig.endpoints();
         let sample = move || leaders::record(recorder, admin.connect(&endpoints));
         let sampler = HostThread::start(self.rig.net.add_host(), stopped, sample);
-        let finished = if self.plan.recover {
-            recovery::run(&mut self.rig, &self.plan, &self.admin).await
-        } else {
-            self.run_workloads().await
+        let finished = match self.plan.scenario {
+            Some(Scenario::Recover) => recovery::run(&mut self.rig, &self.plan, &self.admin).await,
+            Some(Scenario::Mistakes) => mistakes::run(&mut self.rig, &self.plan, &self.admin).await,
+            None => self.run_workloads().await,
         };
         stop.send_replace(true);
         join(vec![sampler]).await;
@@ -630,7 +648,7 @@ fn flags(plan: &Plan, rng: &mut StdRng) -> Vec<String> {
 }
 
 /// Waits for threads, and panics if one of them panicked.
-async fn join(threads: Vec<HostThread>) {
+pub async fn join(threads: Vec<HostThread>) {
     let joined = tokio::task::spawn_blocking(move || {
         threads.into_iter().all(|thread| thread.0.join().is_ok())
     });
@@ -649,7 +667,7 @@ async fn terminated() {
 /// The command that repeats this run.
 pub fn command_line(plan: &Plan) -> String {
     let kinds = plan.kinds.iter().map(|kind| kind.name);
-    let kinds: Vec<_> = kinds.chain(plan.recover.then_some(recovery::NAME)).collect();
+    let kinds: Vec<_> = kinds.chain(plan.scenario.map(Scenario::name)).collect();
     let planted = std::env::var(CHOSEN).map(|bug| format!("{CHOSEN}={bug} ")).unwrap_or_default();
     format!(
         "{planted}scripts/faults --seconds {} --seed {} --nodes {} --clients {} --nemesis {}{}{}",

@@ -154,6 +154,13 @@ pub enum Record {
         at: Nanos,
         node: u64,
     },
+    /// A node was restarted after `status --check --members` had passed.
+    Restarted {
+        at: Nanos,
+        node: u64,
+        /// Describes the service that did not return in time, if any.
+        outage: Option<String>,
+    },
     /// An operator starts `recover`, which replaces all tokens.
     Recovers {
         at: Nanos,

@@ -725,3 +725,13 @@ fn rejects_leaked_resources() {
     with(true).assert_valid();
     assert!(with(false).assert_breaks(Rule::ClusterRecovers).contains("a is still held"));
 }
+
+#[test]
+fn rejects_outage_after_a_passed_check() {
+    let mut s = Script::new();
+    s.records.push(Record::Restarted { at: 1, node: 2, outage: None });
+    s.assert_valid();
+
+    s.records.push(Record::Restarted { at: 2, node: 3, outage: Some("no grant".into()) });
+    assert!(s.assert_breaks(Rule::RestartIsSafe).contains("node 3"));
+}

@@ -259,6 +259,7 @@ fn events(history: &History) -> Vec<String> {
         Record::Ended { at, node, code } => {
             Some((at, format!("node {node} exited on its own with status {code}")))
         }
+        Record::Restarted { at, node, .. } => Some((at, format!("node {node} was restarted"))),
         Record::Healed { at } => Some((at, "all faults have ended".into())),
         Record::Available { at } => Some((at, "all nodes serve".into())),
         Record::Emptied { at } => Some((at, "all allocations are released".into())),

@@ -12,6 +12,7 @@ use portwarden_client::ClientTls;
 use portwarden_harness::caller::Credentials;
 use portwarden_harness::checker::inspect::{ADMIN, SCHEDULER};
 use portwarden_harness::workload::queue::OWNERS;
+use portwarden_runner::node::Node;
 
 use super::LIBFAKETIME;
 
@@ -55,7 +56,46 @@ impl Certificates {
     }
 
     pub fn add_node(&mut self, id: u64, address: Ipv4Addr) -> Result<(), String> {
-        self.add(format!("node node{id} {address}"))
+        self.add(format!("node node{id} {address}"))?;
+        self.trust(id, self)
+    }
+
+    /// Lets a node trust the CA of `other`, beside the original one.
+    pub fn trust(&self, id: u64, other: &Certificates) -> Result<(), String> {
+        if self.plain {
+            return Ok(());
+        }
+        let mut authorities = vec![self.file("ca.crt"), other.file("ca.crt")];
+        authorities.dedup();
+        self.install(&format!("node{id}-ca.crt"), &authorities)
+    }
+
+    /// Creates a CA that nobody trusts yet.
+    pub fn other_authority(&self) -> Result<Certificates, String> {
+        let (binary, dir) = (self.binary.clone(), self.file("other"));
+        let other = Certificates { binary, dir, created: Vec::new(), ..*self };
+        other.run("init")?;
+        Ok(other)
+    }
+
+    /// Gives a node a new certificate with this name, from the CA of `issuer`.
+    pub fn renew(&self, node: &Node, name: &str, issuer: &Certificates) -> Result<(), String> {
+        issuer.run(&format!("node {name} {}", node.address))?;
+        for end in ["crt", "key"] {
+            let new = issuer.file(&format!("{name}.{end}"));
+            self.install(&format!("node{}.{end}", node.id), &[new])?;
+        }
+        Ok(())
+    }
+
+    /// Atomically replaces a file with the concatenation of others.
+    fn install(&self, name: &str, sources: &[PathBuf]) -> Result<(), String> {
+        let temporary = self.file("installing");
+        let parts: std::io::Result<Vec<_>> = sources.iter().map(std::fs::read).collect();
+        parts
+            .and_then(|parts| std::fs::write(&temporary, parts.concat()))
+            .and_then(|()| std::fs::rename(&temporary, self.file(name)))
+            .map_err(|error| format!("cannot install {name}: {error}"))
     }
 
     fn add(&mut self, arguments: String) -> Result<(), String> {
@@ -99,18 +139,23 @@ impl Certificates {
 
     /// The flags of a client with this certificate.
     pub fn flags(&self, name: &str) -> Vec<String> {
-        if self.plain {
-            return Vec::new();
-        }
+        if self.plain { Vec::new() } else { self.tls_flags("ca.crt", name) }
+    }
+
+    fn tls_flags(&self, ca: &str, name: &str) -> Vec<String> {
         let (cert, key) = (format!("{name}.crt"), format!("{name}.key"));
         let file = |name: &str| self.file(name).display().to_string();
-        let flags = [("--ca", file("ca.crt")), ("--cert", file(&cert)), ("--key", file(&key))];
+        let flags = [("--ca", file(ca)), ("--cert", file(&cert)), ("--key", file(&key))];
         flags.into_iter().flat_map(|(flag, file)| [flag.to_string(), file]).collect()
     }
 
     /// The flags of `serve` for the certificate of a node.
     pub fn node_flags(&self, id: u64) -> Vec<String> {
-        if self.plain { vec!["--insecure".into()] } else { self.flags(&format!("node{id}")) }
+        if self.plain {
+            vec!["--insecure".into()]
+        } else {
+            self.tls_flags(&format!("node{id}-ca.crt"), &format!("node{id}"))
+        }
     }
 
     /// The credentials of a client in this process. Load them once: while a fault replaces the

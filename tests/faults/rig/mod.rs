@@ -201,9 +201,14 @@ impl Rig {
     /// Prepares a command line call of an admin with the addresses of all nodes. The calling thread
     /// must be in the network of the run.
     pub fn cli(&self, args: &[&str]) -> Command {
+        self.cli_as(ADMIN, &self.endpoints(), args)
+    }
+
+    /// Like [`Rig::cli`], with another certificate or other endpoints.
+    pub fn cli_as(&self, name: &str, endpoints: &[String], args: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
-        command.args(["--endpoints", &self.endpoints().join(",")]);
-        command.args(self.certificates.flags(ADMIN)).args(args);
+        command.args(["--endpoints", &endpoints.join(",")]);
+        command.args(self.certificates.flags(name)).args(args);
         // The command saves facts about its cluster, which do not belong in the cache of the user.
         let cache = std::path::absolute(self.dir.join("cache")).expect("a path");
         command.env("XDG_CACHE_HOME", cache);
@@ -222,10 +227,14 @@ impl Rig {
         members.as_array()?.iter().map(role).collect()
     }
 
+    pub fn status(&self) -> Option<serde_json::Value> {
+        let status = self.cli(&["status", "-o", "json", "--timeout", "4s"]).output().ok()?;
+        serde_json::from_slice(&status.stdout).ok()
+    }
+
     /// The index of the leader; `None` if the status names none, or one that does not run.
     pub fn leader(&self) -> Option<usize> {
-        let status = self.cli(&["status", "-o", "json", "--timeout", "4s"]).output().ok()?;
-        let status: serde_json::Value = serde_json::from_slice(&status.stdout).ok()?;
+        let status = self.status()?;
         self.running().into_iter().find(|at| status["leader"] == self.nodes[*at].server.id)
     }
 
@@ -272,7 +281,7 @@ impl Rig {
                 (true, _) => self.recorder.fault(format!("node {id} exited: its disk is full")),
                 (_, true) => self
                     .recorder
-                    .fault(format!("node {id} exited after its removal, with status {code}")),
+                    .fault(format!("node {id} exited before its replacement, with status {code}")),
                 _ => self.recorder.put(|at| Record::Ended { at, node: id, code }),
             }
         }
@@ -289,7 +298,7 @@ impl Rig {
     }
 }
 
-fn succeed(command: &mut Command) -> Result<(), String> {
+pub fn succeed(command: &mut Command) -> Result<(), String> {
     match command.stderr(Stdio::piped()).output() {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr))),

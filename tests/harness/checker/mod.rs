@@ -21,6 +21,7 @@ mod lateness;
 mod queue;
 mod replay;
 mod replicas;
+mod restarts;
 mod serving;
 mod watches;
 mod whole;
@@ -43,12 +44,13 @@ pub enum Rule {
     NodesAgree,
     ReplayMatches,
     MajorityServes,
+    RestartIsSafe,
     ClusterRecovers,
 }
 
 impl Rule {
     /// Each rule with its name in reports, and its requirement.
-    pub const ALL: [(Rule, &str, &str); 12] = [
+    pub const ALL: [(Rule, &str, &str); 13] = [
         (
             Rule::NoDoubleGrant,
             "No double grant",
@@ -103,6 +105,11 @@ impl Rule {
             "a healthy majority acknowledges writes while the leader is paused or cut off",
         ),
         (
+            Rule::RestartIsSafe,
+            "Restart is safe",
+            "after `status --check --members` has passed, a restart causes no lasting outage",
+        ),
+        (
             Rule::ClusterRecovers,
             "Cluster recovers",
             "after the last fault the cluster recovers in time, and released resources are free",
@@ -125,6 +132,7 @@ impl Rule {
             Rule::NoEarlyReclaim => records.any(|record| matches!(record, Record::Listens { .. })),
             Rule::NoEarlyExpiry => expiry::applies_to(history),
             Rule::NoLateExpiry => lateness::applies_to(history),
+            Rule::RestartIsSafe => records.any(|record| matches!(record, Record::Restarted { .. })),
             Rule::NoDoubleGrant
             | Rule::RevisionsGrow
             | Rule::NoPartialGrant
@@ -197,6 +205,7 @@ pub fn check(history: &History) -> Report {
         (Rule::NoLostEvent, watches::check(history)),
         (Rule::NodesAgree, replicas::check(history)),
         (Rule::MajorityServes, serving::check(history)),
+        (Rule::RestartIsSafe, restarts::check(history)),
         (Rule::ClusterRecovers, healing::check(history)),
     ] {
         report.add(rule, broken);
