@@ -33,6 +33,8 @@ CONNECT_TIMEOUT = 1.0
 READ_MAX_BYTES = 1 << 16
 TLS_ALERT = b"\x15\x03"
 """A TLS server begins its response to a request in plain text with these bytes."""
+NOT_A_BROWSER = {"Sec-Portwarden-Client": "1"}
+"""Lets a node without TLS accept any `Host`, such as the name of a load balancer."""
 NEEDS_TLS = (
     "the node needs TLS: pass ca= and a credential to the client; it reads PORTWARDEN_CA and "
     "client.toml only if you pass no endpoints"
@@ -92,7 +94,7 @@ class Connection(abc.ABC):
         self.replaced = ""
         self._parts: list[bytes] = []
         self._is_framed = self._is_complete = self._keeps_alive = False
-        fields = {"Host": self._host, "Content-Length": len(body), **headers}
+        fields = {"Host": self._host, "Content-Length": len(body), **NOT_A_BROWSER, **headers}
         lines = "".join([f"{name}: {value}\r\n" for name, value in fields.items()])
         await self._advance(f"{method} {path} HTTP/1.1\r\n{lines}\r\n".encode() + body)
         while self.status < 200:

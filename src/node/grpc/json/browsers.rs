@@ -9,6 +9,9 @@
 //!   then sees no foreign request, but the header still has the name of the page. Over TLS this is
 //!   impossible, because the certificate of the node does not have that name. All plaintext
 //!   listeners share [`check_host`].
+//!
+//! A client behind a load balancer also uses a name that is unknown to the node. It skips the
+//! second check with the header `Sec-Portwarden-Client`.
 
 use std::net::IpAddr;
 
@@ -26,6 +29,9 @@ use tonic::body::Body;
 /// The headers that a page may send.
 const ALLOWED_HEADERS: &str = "authorization, content-type, connect-protocol-version, \
                                connect-timeout-ms, last-event-id, x-request-id";
+
+/// No page can send this header, because the Fetch standard forbids names that begin with `Sec-`.
+const NOT_A_BROWSER: &str = "sec-portwarden-client";
 
 /// The web pages that may use a node, and the names of the node.
 #[derive(Debug, Clone, Default)]
@@ -45,8 +51,13 @@ impl WebAccess {
         connection: Option<&ConnectInfo>,
     ) -> Result<Option<HeaderValue>, Status> {
         let has_tls = connection.is_some_and(|connection| connection.has_tls);
-        if !has_tls {
-            check_host(request, connection, &self.hosts)?;
+        if !has_tls && !request.headers().contains_key(NOT_A_BROWSER) {
+            check_host(request, connection, &self.hosts).map_err(|refusal| {
+                Status::permission_denied(format!(
+                    "{}. Behind a load balancer, send the header `{NOT_A_BROWSER}: 1`",
+                    refusal.message()
+                ))
+            })?;
         }
 
         let Some(origin) = request.headers().get(ORIGIN) else { return Ok(None) };

@@ -242,6 +242,8 @@ async fn unknown_web_pages_and_hosts_are_refused() {
         ("Origin: null\r\n", 403),
         ("Host: evil.example.com:7601\r\n", 403),
         ("Host: 10.9.9.9\r\n", 403),
+        ("Host: balancer.example.com\r\nSec-Portwarden-Client: 1\r\n", 200),
+        ("Origin: https://evil.example.com\r\nSec-Portwarden-Client: 1\r\n", 403),
         ("Host: NODE1:7601\r\n", 200),
         ("Host: localhost:7601\r\n", 200),
         ("Host: [::1]:7601\r\n", 200),
