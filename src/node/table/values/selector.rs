@@ -226,8 +226,9 @@ impl RawTerm<'_> {
     }
 }
 
+/// Takes everything up to the next operator. [`LabelKey`] and [`LabelValue`] check the characters.
 fn word<'a>(input: &mut &'a str) -> ModalResult<&'a str> {
-    take_while(1.., |c: char| c.is_ascii_alphanumeric() || "-._/".contains(c)).parse_next(input)
+    take_while(1.., |c: char| !c.is_whitespace() && !",=!()".contains(c)).parse_next(input)
 }
 
 fn value<'a>(input: &mut &'a str) -> ModalResult<&'a str> {
@@ -261,7 +262,7 @@ fn term<'a>(input: &mut &'a str) -> ModalResult<RawTerm<'a>> {
     if let Some(key) = opt(preceded(("!", multispace0), word)).parse_next(input)? {
         return Ok(RawTerm { key, operator: Operator::Absent, values: vec![] });
     }
-    let key = alt((WORKER_KEY, word)).parse_next(input)?;
+    let key = word.parse_next(input)?;
     let condition = opt(preceded(multispace0, condition)).parse_next(input)?;
     let (operator, values) = condition.unwrap_or((Operator::Exists, vec![]));
     Ok(RawTerm { key, operator, values })
@@ -307,6 +308,20 @@ mod tests {
             assert_eq!(selector.matches(&worker), matches, "{text}");
             assert_eq!(selector.to_string(), printed);
             assert_eq!(Selector::parse(&selector.to_string()).unwrap(), selector);
+        }
+    }
+
+    /// Field failure llm-d-72: the name of a model, such as `qwen2.5:32b`, could not be selected.
+    #[test]
+    fn every_valid_label_can_be_selected() {
+        let texts = ('\0'..='~').map(|inner| format!("a{inner}1"));
+        let texts = texts.chain(["in", "notin", ""].map(String::from));
+        let keys = texts.clone().filter(|text| LabelKey::parse(text).is_ok());
+        let values = texts.filter(|text| LabelValue::parse(text).is_ok());
+
+        for (key, value) in keys.cartesian_product(values) {
+            let selector = Selector::parse(&format!("{key},{key}={value},{key} in (x,{value})"));
+            assert!(selector.unwrap().matches(&labels(&[(&key, &value)])), "{key}={value}");
         }
     }
 
