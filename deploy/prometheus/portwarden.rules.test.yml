@@ -528,6 +528,21 @@ tests:
             exp_annotations:
               summary: A request has waited in the queue for more than 6 hours
               description: "`portwarden queue` shows the reason, and names the holders."
+  - name: servers stay unhealthy
+    interval: 1m
+    input_series:
+      # In cluster b, a scheduler replaces each broken server within 3 minutes.
+      - {series: 'portwarden_unhealthy_allocations{cluster="a", node="1"}', values: '2x6'}
+      - {series: 'portwarden_unhealthy_allocations{cluster="a", node="2"}', values: '2x6'}
+      - {series: 'portwarden_unhealthy_allocations{cluster="b", node="1"}', values: '1 1 1 0 1 1 1'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: PortwardenServersUnhealthy
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a}
+            exp_annotations:
+              summary: 2 servers fail their health checks
+              description: "`portwarden list` shows since when and why. They keep their ports and GPUs until they are stopped."
   - name: a request waits for idle GPUs
     interval: 1m
     input_series:

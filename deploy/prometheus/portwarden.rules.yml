@@ -209,6 +209,13 @@ groups:
         annotations:
           summary: "{{ $value }} allocations linger"
           description: Their holders do not respond, and there is no proof that their instances have ended. Check the workers.
+      - alert: PortwardenServersUnhealthy
+        expr: max by (cluster) (portwarden_unhealthy_allocations) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} servers fail their health checks"
+          description: "`portwarden list` shows since when and why. They keep their ports and GPUs until they are stopped."
       - alert: PortwardenRequestWaits
         expr: max by (cluster) (portwarden_queue_oldest_seconds) > 6 * 3600
         for: 5m

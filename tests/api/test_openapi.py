@@ -128,6 +128,8 @@ def test_responses_are_as_described(http: httpx.Client) -> None:
     call(http, "Allocator/Batch", {"commands": [{"get": {"name": "a"}}, {"get": {"name": "c"}}]})
     updated = call(http, "Allocator/Update", {**own, "timeMs": "3600000"})["allocation"]
     assert 0 < int(updated["remainingMs"]) <= 3600000
+    marked = call(http, "Allocator/SetHealth", {**own, "unhealthy": True, "reason": "503"})
+    assert marked["allocation"]["unhealthy"]["reason"] == "503"
     call(http, "Allocator/Unlist", own)
     call(http, "Allocator/Stop", own)
     for path in UNARY:

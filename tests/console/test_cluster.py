@@ -117,6 +117,25 @@ def test_unlisted_instance_can_be_stopped(page: Page, link: str, cluster: Cluste
     assert cluster.run("get", "draining")["stop"]["cause"] == "REQUESTED"
 
 
+def test_unhealthy_server_shows_its_age(page: Page, link: str, cluster: Cluster) -> None:
+    register(cluster, "health")
+    allocate(cluster, "broken", "health", "--ports=1")
+    visit(page, link, "worker?name=health")
+
+    request = {"name": "broken", "token": cluster.run("get", "broken")["token"]}
+    response = page.request.post(
+        f"https://{cluster.endpoints[0]}/portwarden.v1.Allocator/SetHealth",
+        data={**request, "unhealthy": True, "reason": HOSTILE},
+        headers={"Authorization": f"Bearer {cluster.token_file.read_text()}"},
+        ignore_https_errors=True,
+    )
+    expect(response).to_be_ok()
+
+    expect(page.get_by_role("row", name="broken")).to_contain_text("unhealthy for ")
+    visit(page, link, "allocation?name=broken")
+    expect(page.locator(".notice", has_text="Unhealthy for ")).to_contain_text(HOSTILE)
+
+
 def test_array_is_stopped_with_the_jobs_outside_the_queue(
     page: Page, link: str, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,7 +60,7 @@ pub fn allocation() -> Value {
         "changed_at_ms": "number", "changed_by": "string?",
         "program": "string?", "stop": "object?", "preemptible": "bool",
         "priority": "number", "time_ms": "number?", "remaining_ms": "number?", "notice": "string?",
-        "slot": "string?", "worker_lost": "bool", "uncollected": "bool",
+        "slot": "string?", "worker_lost": "bool", "uncollected": "bool", "unhealthy": "object?",
         "confirm_within_ms": "number", "swaps": "number", "cpus": "number",
         "memory_bytes": "number",
     })

@@ -69,6 +69,7 @@ fn other_commands() -> Vec<Command> {
         make::replace("a", Token(7), 8, 9),
         make::mark_seen_open("a", Token(7), 8),
         make::unlist("a", Token(7)),
+        make::set_health("a", Token(7), Some("r")),
         make::set_loopback_ports("a", Token(7), &[9]),
         make::submit(&[], RequestOptions { time, ..options }),
         make::set_quota(None, times),
@@ -191,6 +192,7 @@ fn with_stops() -> State {
     let commands = [
         make::register("w", spec),
         make::allocate(&[Claim { program: Some("vllm".into()), ..adopted }]),
+        make::set_health("a", Token(2), Some("r")),
         make::unlist("a", Token(2)),
         make::stop("a", Token(2), "enough"),
         make::allocate(&[make::claim("b", "w").gpus_alone(1)]),

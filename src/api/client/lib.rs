@@ -767,6 +767,28 @@ impl Client {
         self.call(methods::SET_LOOPBACK_PORTS, request).await
     }
 
+    /// Marks an instance as [unhealthy](v1::Unhealthy) because of a `failure`, or removes the mark
+    /// with `None`. Each call is a write, so report only changes.
+    ///
+    /// # Errors
+    ///
+    /// `NOT_FOUND` if the allocation has ended, `TOKEN` if it has another token, or a [common
+    /// error](Client#common-errors).
+    pub async fn set_health(
+        &self,
+        name: &str,
+        token: u64,
+        failure: Option<&str>,
+    ) -> Result<v1::SetHealthResponse> {
+        let request = v1::SetHealthRequest {
+            name: name.into(),
+            token,
+            unhealthy: failure.is_some(),
+            reason: failure.unwrap_or_default().into(),
+        };
+        self.call(methods::SET_HEALTH, request).await
+    }
+
     /// Reports that another program uses a port of this allocation ("address in use").
     ///
     /// The cluster quarantines the port and replaces it with the next free port of the range. If

@@ -114,6 +114,8 @@ methods! {
     UPDATE: Idempotent, Urgent, Scheduler, "Allocator/Update",
         UpdateAllocationRequest => UpdateAllocationResponse;
     UNLIST: Fenced, Urgent, Scheduler, "Allocator/Unlist", StopRequest => StopResponse;
+    SET_HEALTH: Fenced, Urgent, Scheduler, "Allocator/SetHealth",
+        SetHealthRequest => SetHealthResponse;
     SET_LOOPBACK_PORTS: Fenced, Urgent, Scheduler, "Allocator/SetLoopbackPorts",
         SetLoopbackPortsRequest => SetLoopbackPortsResponse;
     // The first attempt may have reclaimed the allocation, so that the retry finds none.

@@ -131,6 +131,10 @@ fn describe_gauges() {
         ("portwarden_revision", "Revision of the table"),
         ("portwarden_workers", "Workers in the table, by phase"),
         ("portwarden_allocations", "Allocations in the table, by phase"),
+        (
+            "portwarden_unhealthy_allocations",
+            "Servers that fail their health checks, and are not stopping",
+        ),
         ("portwarden_leases", "Leases in the table"),
         ("portwarden_queue_length", "Requests that wait for ports and GPUs"),
         ("portwarden_queue_oldest_seconds", "Age of the oldest waiting request; 0 without one"),
@@ -451,6 +455,7 @@ pub(super) async fn report(node: Node) {
             ("portwarden_log_last_index", raft.last_log_index.unwrap_or(0)),
             ("portwarden_log_applied_index", applied),
             ("portwarden_revision", table.state.revision.0),
+            ("portwarden_unhealthy_allocations", table.state.unhealthy_count() as u64),
             ("portwarden_leases", table.state.lease_count() as u64),
             ("portwarden_queue_length", table.state.queue_len() as u64),
             ("portwarden_queue_oldest_seconds", oldest.map_or(0, |(_, age)| age.as_secs())),

@@ -149,7 +149,7 @@ pub use values::gpu_links::{GpuLinks, Link};
 pub use values::holder::{Holder, Runner, SubmittedJob};
 pub use values::invalid::{Invalid, check_count, check_text};
 pub use values::lifecycle::{
-    Collection, Confirmation, Draining, Lifecycle, Phase, Stop, StopCause,
+    Collection, Confirmation, Draining, Lifecycle, Phase, Stop, StopCause, Unhealthy,
 };
 pub use values::liveness::{Handle, Liveness};
 pub use values::names::{

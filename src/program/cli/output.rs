@@ -154,6 +154,7 @@ json_objects! {
         confirm_within_ms, swaps, cpus, memory_bytes,
         program: non_empty(&a.program),
         stop: a.stop.as_ref().map(Stop),
+        unhealthy,
         preemptible, priority,
         time_ms: NonZero::new(a.time_ms),
         remaining_ms,
@@ -306,7 +307,13 @@ fn allocation_note(a: &v1::Allocation) -> String {
     let notice = non_empty(&a.notice).map(String::from);
     let preemptible = a.preemptible.then(|| "preemptible".into());
     let lost = a.worker_lost.then(|| "its worker is LOST".into());
-    [lost, phase, stop.or(notice), preemptible].into_iter().flatten().join("; ")
+    let unhealthy = a.unhealthy.as_ref().map(unhealthy_text);
+    [lost, unhealthy, phase, stop.or(notice), preemptible].into_iter().flatten().join("; ")
+}
+
+fn unhealthy_text(mark: &v1::Unhealthy) -> String {
+    let colon = if mark.reason.is_empty() { "" } else { ": " };
+    format!("unhealthy for {}{colon}{}", since(mark.at_ms), mark.reason)
 }
 
 pub fn labels_text(labels: &BTreeMap<String, String>) -> String {
@@ -341,7 +348,9 @@ pub fn allocation_line(a: &v1::Allocation) -> String {
         [ports_text(&a.ports), gpus_text(&a.gpus), amounts(0, 0, a.cpus.into(), a.memory_bytes)];
     let held = held.into_iter().filter(|text| !text.is_empty()).join(" ");
     let lost = if a.worker_lost { " (LOST)" } else { "" };
-    format!("{} on {}{lost}: {held}, token {}", a.phase().as_str_name(), a.worker, a.token)
+    let health = if a.unhealthy.is_some() { " (unhealthy)" } else { "" };
+    let phase = a.phase().as_str_name();
+    format!("{phase}{health} on {}{lost}: {held}, token {}", a.worker, a.token)
 }
 
 /// Formats Unix time in milliseconds, as `2026-11-25T06:20:00Z`.

@@ -808,7 +808,7 @@ fn json_of_an_allocation_has_the_documented_fields() {
         "changed_at_ms": 0, "changed_by": null, "confirm_within_ms": 0, "program": null,
         "stop": null, "preemptible": false, "swaps": 1, "cpus": 0, "memory_bytes": 0, "priority": 0,
         "time_ms": null, "remaining_ms": null, "notice": null, "slot": null, "worker_lost": false,
-        "uncollected": false,
+        "uncollected": false, "unhealthy": null,
     });
     assert_eq!(shown, expected);
 }

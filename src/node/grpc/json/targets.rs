@@ -102,6 +102,7 @@ fn target(held: &v1::Allocation, port: Option<&str>) -> Option<Value> {
         ("worker", held.worker.clone()),
         ("gpus", held.gpus.iter().map(|gpu| gpu.index).join(",")),
         ("__meta_portwarden_program", held.program.clone()),
+        ("__meta_portwarden_unhealthy", held.unhealthy.is_some().to_string()),
     ];
     let of_claim = held.labels.iter().map(|(key, value)| {
         let key = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");

@@ -377,18 +377,20 @@ async fn prometheus_gets_the_discoverable_instances_of_all_pages() {
         let request = json!({ "claims": claims }).to_string();
         assert_eq!(post(&address, methods::ALLOCATE.info.path, &request).await.status, 200);
     }
+    let token = node.state().allocation(&make::instance("llm")).unwrap().token;
+    node.apply(make::set_health("llm", token, Some("503"))).await;
     let get = async |query| request(&address, &format!("GET {TARGETS_PATH}?{query}"), "", "").await;
     let all = get("").await;
     assert!(all.headers.contains("content-type: application/json"), "{}", all.headers);
     assert_eq!(all.body.as_array().unwrap().len(), claims.len(), "`a` is RESERVED");
     let labels = json!({"instance": "llm", "owner": "@anonymous", "worker": "x", "gpus": "3",
-        "__meta_portwarden_program": "", "__meta_portwarden_label_k8s_io_app": "llm"});
+        "__meta_portwarden_program": "", "__meta_portwarden_label_k8s_io_app": "llm",
+        "__meta_portwarden_unhealthy": "true"});
     for (query, target) in
         [("port=metrics", "gpu1:9001"), ("selector=k8s.io/app%3Dllm", "gpu1:9000")]
     {
         assert_eq!(get(query).await.body, json!([{"targets": [target], "labels": labels}]));
     }
-    let token = node.state().allocation(&make::instance("llm")).unwrap().token;
     node.apply(make::stop("llm", token, "")).await;
     assert_eq!(get("port=metrics").await.body, json!([]));
     for invalid in ["selector=(", "port=a+b", "ports=metrics"] {

@@ -381,6 +381,27 @@ impl Write for Unlist {
     }
 }
 
+pub(crate) struct SetHealth;
+
+impl Write for SetHealth {
+    type Request = v1::SetHealthRequest;
+    type Response = v1::SetHealthResponse;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::SET_HEALTH;
+
+    fn command(request: &Self::Request) -> Result<Command, Status> {
+        Ok(Command::SetHealth {
+            name: convert::instance(&request.name)?,
+            token: Token(request.token),
+            failure: request.unhealthy.then(|| request.reason.clone()),
+        })
+    }
+
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<Self::Response> {
+        let Outcome::Updated(held) = outcome else { return None };
+        Some(Self::Response { allocation: Some(convert::allocation(&held, lookup)), revision })
+    }
+}
+
 pub(crate) struct SetLoopbackPorts;
 
 impl Write for SetLoopbackPorts {

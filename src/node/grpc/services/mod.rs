@@ -72,6 +72,7 @@ const HANDLERS: &[Handler<Services>] = &[
     write::<allocator::Stop>(),
     write::<allocator::Update>(),
     write::<allocator::Unlist>(),
+    write::<allocator::SetHealth>(),
     write::<allocator::SetLoopbackPorts>(),
     write::<allocator::ReportConflict>(),
     read::<allocator::Get>(),

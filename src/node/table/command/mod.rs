@@ -323,6 +323,12 @@ pub enum Command {
         lease: LeaseId,
         runner: Arc<Runner>,
     },
+    /// Sets the [`Unhealthy`](crate::Unhealthy) mark, or removes it if there is no `failure`.
+    SetHealth {
+        name: InstanceName,
+        token: Token,
+        failure: Option<String>,
+    },
 }
 
 impl Command {

@@ -60,7 +60,7 @@ pub enum Outcome {
     TakenOver(Arc<Allocation>),
     SeenOpen(Arc<Allocation>),
     LoopbackPortsSet,
-    /// The allocation after a change of its time limit, priority or notice.
+    /// The allocation after a change of its time limit, priority, notice or health.
     Updated(Arc<Allocation>),
     /// The cluster clock after the command.
     Clock(Millis),
@@ -201,8 +201,8 @@ pub enum Event {
     Quota(Option<Owner>),
     /// The cluster clock advanced to this value.
     Tick(Millis),
-    /// The time limit, the priority, the notice or `worker_lost` of an allocation changed, or a
-    /// part of its worker's spec that the API shows with it.
+    /// The time limit, the priority, the notice, the health or `worker_lost` of an allocation
+    /// changed, or a part of its worker's spec that the API shows with it.
     Updated(Arc<Allocation>),
 }
 

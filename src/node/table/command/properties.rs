@@ -135,6 +135,7 @@ impl Command {
             Command::Release { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::Stop { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::Unlist { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
+            Command::SetHealth { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::SetLoopbackPorts { name, ports, .. } => {
                 (Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, None, Instance(name, None))
             }

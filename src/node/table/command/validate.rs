@@ -69,6 +69,7 @@ impl Command {
             | Command::Reclaim { ground: ReclaimReason::Gone { reason, .. }, .. }
             | Command::Stop { reason, .. }
             | Command::Unlist { reason, .. }
+            | Command::SetHealth { failure: Some(reason), .. }
             | Command::Release {
                 facts: ReleaseFacts { by: Releaser::Operator { reason }, .. },
                 ..
@@ -92,6 +93,7 @@ impl Command {
             | Command::RevokeLease { .. }
             | Command::ExpireLease { .. }
             | Command::Checkpoint(_)
+            | Command::SetHealth { failure: None, .. }
             | Command::Dispatch
             | Command::MarkOverdue { .. }
             | Command::MarkSeenOpen { .. }

@@ -289,6 +289,7 @@ impl Change<'_> {
             last_change: None,
             observed: Observations { worker_lost, ..Observations::default() },
             notice: None,
+            unhealthy: None,
             draining: None,
             stop: None,
             overdue: false,

@@ -235,6 +235,9 @@ impl Command {
             }
             Command::Stop { name, token, reason, kind } => change.stop(name, *token, reason, *kind),
             Command::Unlist { name, token, reason } => change.unlist(name, *token, reason),
+            Command::SetHealth { name, token, failure } => {
+                change.set_health(name, *token, failure.as_deref())
+            }
             Command::SetLoopbackPorts { name, token, ports } => {
                 change.set_loopback_ports(name, *token, ports)
             }

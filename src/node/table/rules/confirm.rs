@@ -1,5 +1,5 @@
 //! Rules for the changes that a holder makes to its allocation: it collects or confirms it,
-//! attaches it to a lease, or reports loopback ports.
+//! attaches it to a lease, or reports its health and its loopback ports.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::allocation::{Allocation, ChangeKind, LastChange};
 use crate::values::holder::{Holder, Runner};
 use crate::values::invalid::Invalid;
-use crate::values::lifecycle::{Collection, Confirmation, Lifecycle, Phase};
+use crate::values::lifecycle::{Collection, Confirmation, Lifecycle, Phase, Unhealthy};
 use crate::values::liveness::Liveness;
 use crate::values::names::{InstanceName, LeaseId, Port, Revision, Token};
 
@@ -66,10 +66,12 @@ impl Change<'_> {
             check_handle(&*self.worker(&held.worker)?, new)?;
         }
 
+        let lease = lease.or(held.lease());
         let confirmation =
             Confirmation { liveness: liveness.or(held.liveness()).cloned().map(Arc::new) };
         let confirmed = self.put_changed_allocation(Allocation {
-            lifecycle: Lifecycle::Bound { lease: lease.or(held.lease()), confirmation },
+            lifecycle: Lifecycle::Bound { lease, confirmation },
+            unhealthy: health_mark_on(&held, lease),
             overdue: held.overdue && held.stop.is_some(),
             last_change: Some(LastChange { from, kind: ChangeKind::Confirmed }),
             ..Allocation::clone(&held)
@@ -104,6 +106,7 @@ impl Change<'_> {
 
         Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
             lifecycle: held.lifecycle.with_lease(lease),
+            unhealthy: health_mark_on(&held, lease),
             last_change: Some(LastChange { from, kind: ChangeKind::Attached }),
             ..Allocation::clone(&held)
         })))
@@ -140,6 +143,26 @@ impl Change<'_> {
         })))
     }
 
+    /// Sets or removes the unhealthy mark. An existing mark stays, so that its age is that of the
+    /// failure.
+    pub(crate) fn set_health(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        failure: Option<&str>,
+    ) -> Result<Outcome, Refusal> {
+        let held = self.allocation_with_token(name, token)?;
+        if held.unhealthy.is_some() == failure.is_some() {
+            return Ok(Outcome::Updated(held));
+        }
+
+        let unhealthy =
+            failure.map(|reason| Arc::new(Unhealthy { reason: reason.into(), at: self.at }));
+        let held = self.state.put_allocation(Allocation { unhealthy, ..Allocation::clone(&held) });
+        self.events.push(Event::Updated(held.clone()));
+        Ok(Outcome::Updated(held))
+    }
+
     /// Replaces the loopback ports of an allocation. Like a stop mark, this keeps the version, so
     /// that an agent's call invalidates no request of the holder.
     pub(crate) fn set_loopback_ports(
@@ -159,6 +182,15 @@ impl Change<'_> {
         }
         Ok(Outcome::LoopbackPortsSet)
     }
+}
+
+/// The unhealthy mark that an allocation keeps when its holder puts it on `lease`. A hold without a
+/// lease is between two programs, and the next one must not inherit the mark.
+fn health_mark_on(held: &Allocation, lease: Option<LeaseId>) -> Option<Arc<Unhealthy>> {
+    if held.claim.holder == Holder::Hold && lease.is_none() {
+        return None;
+    }
+    held.unhealthy.clone()
 }
 
 /// Refuses a move from one lease to another. The holder of the first lease may be alive, so the

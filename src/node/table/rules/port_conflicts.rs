@@ -134,6 +134,7 @@ impl Change<'_> {
                 loopback_ports: Box::default(),
                 ..held.observed
             },
+            unhealthy: None,
             overdue: held.overdue && held.stop.is_some(),
             last_change: Some(change),
             ..Allocation::clone(held)

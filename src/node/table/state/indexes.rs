@@ -67,6 +67,8 @@ pub(crate) struct Indexes {
     /// The overdue allocations that do not linger: they were asked to end, and their holders have
     /// not released them.
     pub overdue: OrdSet<InstanceName>,
+    /// The allocations with an unhealthy mark, except those that are draining or stopping.
+    pub unhealthy: OrdSet<InstanceName>,
     /// The name of the allocation that occupies each slot.
     pub occupants: OrdMap<InstanceName, InstanceName>,
     /// The preemptible allocations by gang.
@@ -139,6 +141,9 @@ impl Indexes {
         update(&mut self.lingering, |held| held.phase() == Phase::Lingering);
         update(&mut self.leaving, Allocation::is_leaving);
         update(&mut self.overdue, |held| held.overdue && held.phase() != Phase::Lingering);
+        update(&mut self.unhealthy, |held| {
+            held.unhealthy.is_some() && held.draining.is_none() && held.stop.is_none()
+        });
 
         if let Some(end) = old.and_then(Allocation::pending_end) {
             self.ends.remove(&(end, held.name().clone()));

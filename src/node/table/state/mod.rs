@@ -223,6 +223,11 @@ impl State {
         self.leases.len()
     }
 
+    /// The number of instances that should serve, but fail their health checks.
+    pub fn unhealthy_count(&self) -> usize {
+        self.indexes.unhealthy.len()
+    }
+
     /// The leases in the order of their ids. Starts after the id `after`, if there is one.
     pub fn leases_after(&self, after: Option<LeaseId>) -> impl Iterator<Item = &Arc<Lease>> {
         self.leases.range(after_bounds(after.as_ref())).map(|(_, lease)| lease)

@@ -451,6 +451,10 @@ pub fn unlist(name: &str, token: Token) -> Command {
     Command::Unlist { name: instance(name), token, reason: String::new() }
 }
 
+pub fn set_health(name: &str, token: Token, failure: Option<&str>) -> Command {
+    Command::SetHealth { name: instance(name), token, failure: failure.map(String::from) }
+}
+
 pub fn set_loopback_ports(name: &str, token: Token, numbers: &[u16]) -> Command {
     let ports = numbers.iter().copied().map(port).collect();
     Command::SetLoopbackPorts { name: instance(name), token, ports }

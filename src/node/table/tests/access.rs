@@ -139,6 +139,7 @@ fn user_changes_only_its_own_allocations() {
             release_may_run(name, token),
             stop(name, token, ""),
             unlist(name, token),
+            set_health(name, token, Some("")),
             set_loopback_ports(name, token, &[port]),
         ] {
             let text = t.denied(&bob, command);

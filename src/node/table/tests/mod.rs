@@ -265,8 +265,10 @@ fn describe_allocation(a: &Allocation) -> String {
         None if a.draining.is_some() => " stop unlisted".into(),
         None => String::new(),
     };
+    let health =
+        a.unhealthy.as_ref().map_or(String::new(), |mark| format!(" fails: {}", mark.reason));
     format!(
-        "{} on {} ports {ports:?} gpus {gpus:?} token {} version {} {}{lease}{stop}",
+        "{} on {} ports {ports:?} gpus {gpus:?} token {} version {} {}{lease}{stop}{health}",
         a.name(),
         a.worker,
         a.token,

@@ -83,6 +83,7 @@ pub struct Held {
     pub liveness: Option<Liveness>,
     pub last: Option<LastChange>,
     pub swaps: u32,
+    pub unhealthy: Option<String>,
     pub draining: bool,
     pub stop: Option<StopCause>,
     pub seen_open: bool,
@@ -292,6 +293,13 @@ impl Model {
                 let held = self.owned(name, token.0)?;
                 held.draining |= held.stop.is_none();
                 Ok("stopping true")
+            }
+            Command::SetHealth { name, token, failure } => {
+                let held = self.owned(name, token.0)?;
+                if held.unhealthy.is_none() || failure.is_none() {
+                    held.unhealthy.clone_from(failure);
+                }
+                Ok("updated")
             }
             Command::SetLoopbackPorts { name, token, ports } => {
                 let held = self.owned(name, token.0)?;
@@ -1044,6 +1052,7 @@ impl Model {
             first_token: self.revision,
             taken_from: None,
             swaps: 0,
+            unhealthy: None,
             draining: false,
             stop: None,
             seen_open: false,
@@ -1142,6 +1151,7 @@ impl Model {
         (held.version, held.last) = (now, Some(LastChange { from, kind }));
         (held.swaps, held.seen_open) = (held.swaps + 1, false);
         held.loopback.clear();
+        held.unhealthy = None;
         held.uncollected = false;
         self.held.insert(name.clone(), held);
         Ok("swapped")

@@ -29,7 +29,7 @@ const STEPS: usize = 90;
 
 /// Results that must occur at least ten times in a full run. Otherwise the test would not cover
 /// them.
-const RESULTS: [&str; 41] = [
+const RESULTS: [&str; 42] = [
     "worker",
     "removed true",
     "granted",
@@ -44,6 +44,7 @@ const RESULTS: [&str; 41] = [
     "swapped",
     "kept",
     "marked",
+    "updated",
     "reclaimed",
     "lease",
     "ended true",
@@ -142,6 +143,7 @@ enum Op {
     ReleaseRunning(Target, bool),
     Stop(Target),
     Unlist(Target),
+    SetHealth(Target, Option<&'static str>),
     /// Sets the first n ports of an allocation, and a foreign one, as its loopback ports.
     Loopback(Target, usize),
     /// Adopts an instance. `true` if its handle is of the current boot of the worker.
@@ -263,6 +265,10 @@ impl Op {
             Op::Unlist(target) => {
                 let (name, token, _) = target.choose(model);
                 unlist(name.as_str(), token)
+            }
+            Op::SetHealth(target, failure) => {
+                let (name, token, _) = target.choose(model);
+                set_health(name.as_str(), token, *failure)
             }
             Op::Loopback(target, count) => {
                 let (name, token, _) = target.choose(model);
@@ -632,6 +638,8 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
             .prop_map(|(target, forced)| Op::ReleaseRunning(target, forced)),
         2 => any_target().prop_map(Op::Stop),
         2 => any_target().prop_map(Op::Unlist),
+        2 => (any_target(), select(vec![None, Some("503"), Some("no response")]))
+            .prop_map(|(target, failure)| Op::SetHealth(target, failure)),
         2 => (any_target(), 0..3usize).prop_map(|(target, count)| Op::Loopback(target, count)),
         4 => (any_adoption(), proptest::bool::weighted(0.9), lease())
             .prop_map(|(claim, here, on)| Op::Adopt(claim, here, on)),
@@ -689,6 +697,7 @@ fn is_in_table(
         | Command::Release { name, .. }
         | Command::Stop { name, .. }
         | Command::Unlist { name, .. }
+        | Command::SetHealth { name, .. }
         | Command::MarkSeenOpen { name, .. }
         | Command::ReportConflict { name, .. } => vec![name],
         _ => vec![],
@@ -788,6 +797,7 @@ fn held(state: &State, a: &Allocation) -> Held {
         swaps: a.conflicts.swaps,
         draining: a.draining.is_some(),
         stop: a.stop.as_ref().map(|stop| stop.cause),
+        unhealthy: a.unhealthy.as_ref().map(|mark| mark.reason.clone()),
         seen_open: a.observed.seen_open,
         uncollected: a.is_uncollected(),
         runner: a.runner().cloned().map(Arc::new),

@@ -127,6 +127,8 @@ enum Line {
         job: Option<u64>,
         #[arg(key, optional)]
         handover: bool,
+        #[arg(key, optional)]
+        hold: bool,
         /// A worker such as `w`, or one of its GPUs, as in `"w:1"`.
         #[arg(key)]
         exclude: Option<String>,
@@ -229,6 +231,7 @@ enum Line {
     },
     Stop(String, #[arg(key = "token")] Option<u64>),
     Unlist(String),
+    SetHealth(String, #[arg(key = "failure")] Option<String>),
     Quarantine(String, #[arg(key = "port")] u16),
     /// The leader's sample is of the current revision.
     LiftQuarantine(String, #[arg(key = "port")] u16),
@@ -379,6 +382,7 @@ impl goldenscript::Runner for Runner {
                 run,
                 job,
                 handover,
+                hold,
                 exclude,
                 cpus,
                 memory_gib,
@@ -402,7 +406,9 @@ impl goldenscript::Runner for Runner {
                 }
                 let run = run.map(|pid| Holder::Run(runner(pid)));
                 let handover = handover.then_some(Holder::Handover);
-                let holder = run.or(job.map(job_of_sweep)).or(handover).unwrap_or_default();
+                let hold = hold.then_some(Holder::Hold);
+                let holder =
+                    run.or(job.map(job_of_sweep)).or(handover).or(hold).unwrap_or_default();
                 self.gang.push(Claim { lease: lease.map(LeaseId), holder, ..asked });
                 if context.tags.contains("gang") {
                     return Ok(String::new());
@@ -519,6 +525,9 @@ impl goldenscript::Runner for Runner {
             }
             Line::StopArray(name) => stop_as(name, StopKind::Array),
             Line::Evict(name) => stop_as(name, StopKind::Evict),
+            Line::SetHealth(name, failure) => {
+                set_health(name, token_of(name, None), failure.as_deref())
+            }
             Line::Unlist(name) => unlist(name, token_of(name, None)),
             Line::Stop(name, token) => stop(name, token_of(name, *token), ""),
             Line::Quarantine(name, port) if by == Actor::Operator => quarantine(name, &[*port]),

@@ -14,7 +14,7 @@ use super::collections::SmallList;
 use super::extensions::AllocationExtensions;
 use super::formatting::after_colon;
 use super::holder::{Holder, Runner};
-use super::lifecycle::{Collection, Draining, Lifecycle, Phase, Stop, StopCause};
+use super::lifecycle::{Collection, Draining, Lifecycle, Phase, Stop, StopCause, Unhealthy};
 use super::liveness::{Handle, Liveness};
 use super::names::{
     InstanceName, LeaseId, Millis, PortName, RangeName, Revision, Token, WorkerName,
@@ -64,6 +64,7 @@ pub struct Allocation {
     pub observed: Observations,
     /// A warning from the leader to the holder, for example that a request waits for its idle GPUs.
     pub notice: Option<Arc<str>>,
+    pub unhealthy: Option<Arc<Unhealthy>>,
     pub draining: Option<Arc<Draining>>,
     pub stop: Option<Arc<Stop>>,
     /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer

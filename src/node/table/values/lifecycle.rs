@@ -22,6 +22,7 @@
 //!
 //! [`Collection`] records whether a runner has taken the grant, and so whether a program may exist.
 //! Two marks are independent of the state, and are never removed: [`Draining`] and [`Stop`].
+//! The holder sets and removes a third one, [`Unhealthy`].
 
 use std::sync::Arc;
 
@@ -104,6 +105,16 @@ impl Collection {
             other => other,
         }
     }
+}
+
+/// The mark of an instance that fails the health checks of its holder. Only service discovery acts
+/// on it, because a busy server also misses checks.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
+pub struct Unhealthy {
+    /// The reason that the caller gave; it may be empty.
+    pub reason: String,
+    /// The leader's wall clock at that time, for display only.
+    pub at: Millis,
 }
 
 /// The mark of an instance that its holder has taken out of service discovery, so that it can

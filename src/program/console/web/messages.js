@@ -34,6 +34,7 @@ export function toAllocation(json) {
     gpus: each(json.gpus, "index", "memoryBytes"),
     labels: labels(json.labels),
     stop: json.stop && withNumbers(json.stop, "atMs"),
+    unhealthy: json.unhealthy && withNumbers(json.unhealthy, "atMs"),
     endsAtMs: fromNow(json.remainingMs),
   };
 }

@@ -1,7 +1,7 @@
 // Small parts that several pages use.
 
 import { h } from "./dom.js";
-import { number, percent, time } from "./format.js";
+import { age, number, percent, time } from "./format.js";
 import { currentRoute, href, hrefWith, replaceRoute } from "./route.js";
 
 /** A list shows this number of items at first, and as many more after each click. */
@@ -10,7 +10,7 @@ const ITEMS_SHOWN = 100;
 const TONES = {
   good: ["READY", "BOUND", "leader"],
   warning: ["CORDONED", "DRAINING", "UNVERIFIED", "LINGERING", "STOPPING", "candidate"],
-  bad: ["LOST", "WORKER LOST", "unreachable"],
+  bad: ["LOST", "WORKER LOST", "UNHEALTHY", "unreachable"],
 };
 
 /** Shows a phase, or the state of a member. */
@@ -19,10 +19,15 @@ export function badge(state) {
   return h("span.badge", { class: tone }, state.toLowerCase());
 }
 
-export function allocationState({ phase, stop, workerLost }) {
+export function allocationState({ phase, stop, unhealthy, workerLost }) {
   if (workerLost) return "WORKER LOST";
+  if (unhealthy && !stop) return "UNHEALTHY";
   return stop && phase !== "LINGERING" ? "STOPPING" : phase;
 }
+
+/** Completes the badge of an unhealthy allocation with the age of its mark. */
+export const unhealthyAge = (allocation) =>
+  allocationState(allocation) === "UNHEALTHY" && h("small", ` for ${age(allocation.unhealthy.atMs)}`);
 
 export const allocationBadge = (allocation) => badge(allocationState(allocation));
 export const workerLink = (name) => h("a", { href: href("worker", { name }) }, name);
