@@ -2,9 +2,9 @@
 //!
 //! 1. [`Allocation::discoverable_port`] selects the instances that should be serving. Prometheus
 //!    gets all of them, so that it can alert about those that are not.
-//! 2. [`discover`] leaves out those whose machines may be dead. The others get the requests.
+//! 2. [`discover`] leaves out those that may be broken or dead, unless no other is left.
 //!
-//! The Python client has the same rule in `_discovery.py`.
+//! The Python client has the same rule in `_discovery.py`. `discovery_cases.json` tests both.
 
 use crate::v1::{Allocation, Phase, Port};
 
@@ -14,8 +14,8 @@ pub const PRIVATE_LABEL: &str = "portwarden/private";
 /// Selects the servers that should get the requests of a service, each with its
 /// [port](Allocation::discoverable_port). Pass all allocations of that service, and no others.
 ///
-/// Servers that are [out of contact](Allocation::is_out_of_contact) are left out. If no other is
-/// left, those that do not linger stay, because only their agents may be down.
+/// Servers that are unhealthy or [out of contact](Allocation::is_out_of_contact) are left out. If
+/// no other is left, they all stay, because an empty list fails every request for certain.
 pub fn discover<'a>(
     service: impl IntoIterator<Item = &'a Allocation>,
     port_name: Option<&str>,
@@ -23,10 +23,8 @@ pub fn discover<'a>(
     let with_port = |held: &'a Allocation| Some((held, held.discoverable_port(port_name)?));
     let mut servers: Vec<_> = service.into_iter().filter_map(with_port).collect();
 
-    if servers.iter().all(|(held, _)| held.is_out_of_contact()) {
-        servers.retain(|(held, _)| held.phase() == Phase::Bound);
-    } else {
-        servers.retain(|(held, _)| !held.is_out_of_contact());
+    if servers.iter().any(|(held, _)| !held.is_in_doubt()) {
+        servers.retain(|(held, _)| !held.is_in_doubt());
     }
     servers
 }
@@ -47,19 +45,25 @@ impl Allocation {
     /// Returns `None` if the instance is not ready, was asked to stop, is private, has no such
     /// port, or does not listen on it at the worker's address. To route requests, use [`discover`].
     pub fn discoverable_port(&self, name: Option<&str>) -> Option<&Port> {
-        let is_serving = self.is_ready() && self.stop.is_none() && !self.is_private();
+        let is_serving = self.was_ready() && self.stop.is_none() && !self.is_private();
         let port = self.ports.iter().find(|port| name.is_none_or(|name| port.name == name));
         port.filter(|port| is_serving && !self.loopback_ports.contains(&port.number))
     }
 
-    fn is_ready(&self) -> bool {
-        // A hold outlives its programs. `run` attaches a lease while one of them is ready.
+    /// Whether the instance has been ready, and nothing shows that it has ended.
+    fn was_ready(&self) -> bool {
+        // A hold outlives its programs. `run` keeps it on a lease while one of them is ready,
+        // unless the machine is cut off.
         if self.is_hold() && self.lease == 0 {
-            return false;
+            return self.confirmed && self.lease_ended && self.worker_lost;
         }
+        self.phase() == Phase::Bound || (self.confirmed && self.lease_ended)
+    }
 
-        // Only a confirmed allocation has a handle, and by that the agent finds the server's end.
-        self.phase() == Phase::Bound || (self.lease_ended && self.liveness.is_some())
+    /// Whether the instance fails its checks, or could have ended unnoticed.
+    fn is_in_doubt(&self) -> bool {
+        let is_unwatched = self.lease_ended && self.liveness.is_none();
+        self.unhealthy.is_some() || self.is_out_of_contact() || is_unwatched
     }
 
     /// Formats a port of the allocation as `host:port`. An IPv6 address gets brackets.
@@ -103,40 +107,6 @@ mod tests {
             Allocation { labels: private, ..bound.clone() },
         ] {
             assert_eq!(found(&hidden, None), None, "{hidden:?}");
-        }
-    }
-
-    /// A server with a handle, whose name lists its differences from a healthy one.
-    fn server(name: &str) -> Allocation {
-        let lease_ended = name.contains("orphaned");
-        let lingers = lease_ended || name.contains("lingering");
-        Allocation {
-            name: name.into(),
-            ports: vec![Port::default()],
-            phase: if lingers { Phase::Lingering } else { Phase::Bound }.into(),
-            lease_ended,
-            liveness: (!name.contains("unwatched")).then(Default::default),
-            stop: name.contains("stopped").then(Default::default),
-            worker_lost: name.contains("lost"),
-            supervised: name.contains("supervised"),
-            ..Allocation::default()
-        }
-    }
-
-    #[test]
-    fn failure_of_only_holders_or_only_agents_does_not_empty_a_service() {
-        for (service, expected) in [
-            ("healthy orphaned", "healthy orphaned"),
-            ("orphaned-unwatched orphaned-stopped lingering", ""),
-            ("healthy lost lost-supervised lost-orphaned", "healthy lost-supervised"),
-            ("orphaned lost", "orphaned"),
-            ("stopped lost lost-stopped lost-orphaned", "lost"),
-            ("lost-orphaned", ""),
-        ] {
-            let servers: Vec<_> = service.split(' ').map(server).collect();
-            let found = discover(&servers, None);
-            let names: Vec<_> = found.iter().map(|(held, _)| held.name.as_str()).collect();
-            assert_eq!(names.join(" "), expected, "{service}");
         }
     }
 }

@@ -206,11 +206,11 @@ fn list_follows_the_servers_when_their_scheduler_and_their_agent_fail() {
 
     agent.kill();
     wait_for("the loss of the worker", || (listed() == ["a"]).then_some(()));
-    cluster.line("resolve orphaned").refused(3, "its worker w is LOST");
+    assert_eq!(cluster.line("resolve orphaned").code(), 0, "this query has no better server");
 
     run.signal("USR1");
     assert_eq!(run.ended(), 3);
-    assert_eq!(listed(), ["bound"]);
+    assert_eq!(listed(), ["bound", "orphaned"]);
 }
 
 /// `run` may not signal the orphan, which has another user.

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use portwarden_proto::{methods, v1};
+use portwarden_proto::{discover, methods, v1};
 use portwarden_server::RETRY_AFTER;
 use portwarden_server::watch::WatchEnd;
 use portwarden_table::make;
+use prost_reflect::DynamicMessage;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -13,6 +14,7 @@ use tokio::time::timeout;
 
 use super::events::last_complete;
 use super::{TARGETS_PATH, WebAccess, encode_request};
+use crate::descriptors::TYPES;
 use crate::limits::{CALLS_IN_FLIGHT_MAX, JSON_ITEMS_MAX, REQUEST_MAX_BYTES};
 use crate::services;
 use crate::services::pagination::PAGE_SIZE_DEFAULT;
@@ -434,4 +436,31 @@ fn long_list_is_refused_before_it_is_converted() {
     let json = format!(r#"{{"alsoInUse":[{}1]}}"#, "1,".repeat(JSON_ITEMS_MAX + 1));
     let error = encode_request(methods::REPORT_CONFLICT.info.path, json.as_bytes()).unwrap_err();
     assert!(error.message().contains("200001 items, and the limit is 200000"), "{error}");
+}
+
+/// The cases are in the JSON of the API, so that the Python client can run them too.
+#[test]
+fn discovery_follows_the_shared_cases() {
+    let file = include_str!("../../../api/proto/discovery_cases.json");
+    let file: Value = serde_json::from_str(file).unwrap();
+    let kind = TYPES.get_message_by_name("portwarden.v1.Allocation").unwrap();
+
+    // The name of a server lists its differences from a healthy one.
+    let server = |name: &Value| -> v1::Allocation {
+        let mut fields = file["server"].as_object().unwrap().clone();
+        fields.insert("name".into(), name.clone());
+        for word in name.as_str().unwrap().split('-') {
+            fields.extend(file["differences"][word].as_object().unwrap().clone());
+        }
+        let message = DynamicMessage::deserialize(kind.clone(), Value::Object(fields));
+        message.unwrap().transcode_to().unwrap()
+    };
+
+    for case in file["cases"].as_array().unwrap() {
+        let names = ["listed", "unlisted"].map(|key| case[key].as_array().unwrap());
+        let service: Vec<_> = names.into_iter().flatten().map(server).collect();
+        let listed: Value =
+            discover(&service, None).iter().map(|(held, _)| held.name.as_str()).collect();
+        assert_eq!(listed, case["listed"], "{}", case["rule"]);
+    }
 }

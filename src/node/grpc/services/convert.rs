@@ -634,6 +634,7 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         worker_lost: held.observed.worker_lost,
         supervised: held.is_supervised(),
         lease_ended: held.has_lease_ended(),
+        confirmed: held.is_confirmed(),
         version: held.version.0,
         phase: phase(held.phase()).into(),
         lease: held.lease().map_or(0, |id| id.0),

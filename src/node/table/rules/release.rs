@@ -353,7 +353,7 @@ impl Change<'_> {
         let from = held.holder_version();
         let confirmation = held.lifecycle.confirmation().cloned();
         Ok(Outcome::Lingers(self.put_changed_allocation(Allocation {
-            lifecycle: Lifecycle::Lingering { reason: reason.into(), confirmation },
+            lifecycle: Lifecycle::Lingering { cause, reason: reason.into(), confirmation },
             last_change: Some(LastChange { from, kind: ChangeKind::Lingered { cause } }),
             ..Allocation::clone(held)
         })))

@@ -65,8 +65,8 @@ impl Change<'_> {
         }
 
         // The other causes of lingering suggest that the instance does not run. Replicas that take
-        // over everything without a lease would revive such an allocation again and again. A
-        // restore forgets the cause.
+        // over everything without a lease would revive such an allocation again and again. After a
+        // restore, the cause may be outdated.
         let has_other_cause = held.last_change.is_some() && !held.has_lease_ended();
         if held.phase() == Phase::Lingering && has_other_cause {
             return Err(lingers(&held));

@@ -33,6 +33,16 @@ fn restored_table_keeps_its_allocations_and_gets_a_higher_revision() {
     assert_eq!(restored.members().count(), 0, "the new cluster can use all node ids");
 }
 
+/// Service discovery would otherwise drop the servers whose holders were cut off at the backup.
+#[test]
+fn restore_keeps_the_cause_of_lingering() {
+    let mut t = Table::with_agent(40009);
+    let id = t.lease();
+    t.grant(claim("a", "w").count(1).on(id));
+    t.ok(Command::RevokeLease { id });
+    assert!(t.state.restored(Millis(0)).allocation(&instance("a")).unwrap().has_lease_ended());
+}
+
 /// The same backup is restored twice. The first cluster has changed its table in the meantime, so
 /// the revision of the second one must be above the changed one.
 #[test]

@@ -202,10 +202,9 @@ impl Allocation {
         self.lease().is_some() && self.claim.holder != Holder::Scheduler && !self.is_uncollected()
     }
 
-    /// Whether the allocation lingers only because its lease has ended. A restore forgets that.
+    /// Whether the allocation lingers only because its lease has ended.
     pub fn has_lease_ended(&self) -> bool {
-        let lease_ended = ChangeKind::Lingered { cause: Cause::LeaseEnded };
-        self.last_change.as_ref().is_some_and(|last| last.kind == lease_ended)
+        matches!(self.lifecycle, Lifecycle::Lingering { cause: Cause::LeaseEnded, .. })
     }
 
     /// The time for which this version of the allocation may stay `Reserved`.

@@ -29,6 +29,7 @@ use std::sync::Arc;
 use bincode::{BorrowDecode, Encode};
 use strum::IntoStaticStr;
 
+use super::allocation::Cause;
 use super::holder::Runner;
 use super::liveness::Liveness;
 use super::names::{LeaseId, Millis};
@@ -42,7 +43,7 @@ pub enum Lifecycle {
     Bound { lease: Option<LeaseId>, confirmation: Confirmation },
     /// The allocation has no holder, but its instance may still run. It keeps the confirmation if
     /// it was `Bound`.
-    Lingering { reason: Arc<str>, confirmation: Option<Confirmation> },
+    Lingering { cause: Cause, reason: Arc<str>, confirmation: Option<Confirmation> },
 }
 
 /// A holder's statement that its instance runs on the current ports.

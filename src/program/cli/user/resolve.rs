@@ -50,9 +50,8 @@ of a scheduler. That of another user is bob/web. Every user can set any label,
 so use --owner with --selector on a shared cluster.
 
 It leaves out private instances, and ports that do not listen at the address of
-their worker. An instance on a LOST worker stays while its `run` has a lease, or
-if it is BOUND and no other is left. This is no health check: a program that
-hangs is printed too.
+their worker. It also leaves out instances that fail the checks of `run --ready`
+or whose machines are silent, unless no other instance is left.
 
 With --template, it follows the changes until SIGTERM or Ctrl-C. It renders the
 template, replaces the file atomically, and runs CMD: at the start, and whenever
@@ -205,9 +204,6 @@ impl Query {
                      another address",
                     held.address
                 )
-            }
-            Some(held) if held.worker_lost && held.lease_ended => {
-                format!("the lease of {name} has ended, and its worker {} is LOST", held.worker)
             }
             Some(held)
                 if held.phase() == v1::Phase::Bound || held.discoverable_port(None).is_some() =>
