@@ -63,8 +63,8 @@ pub fn wait(text: &str) -> Result<Duration, String> {
     duration_in(Duration::ZERO..=WAIT_MAX, "0s to 365d", text)
 }
 
-/// Parses the time for which a program keeps running after it was asked to stop.
-pub fn stop_delay(text: &str) -> Result<Duration, String> {
+/// Parses a duration of up to a day, which may be zero.
+pub fn duration_or_zero(text: &str) -> Result<Duration, String> {
     duration_in(Duration::ZERO..=DAY, "0s to 24h", text)
 }
 

@@ -84,6 +84,10 @@ pub struct JobSpec {
     /// The HTTP path at the first port that must respond with success before the allocation is
     /// confirmed.
     pub ready_path: Option<String>,
+    /// How long that path may fail later, until the allocation is marked as unhealthy. `None`: the
+    /// checks end once the program is ready.
+    #[serde(default)]
+    pub unhealthy_after: Option<Duration>,
     /// Time between the notice to stop and SIGTERM, in which a training can save, and load
     /// balancers can remove a server.
     pub stop_delay: Duration,

@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use portwarden_client::StartAttempt;
 use portwarden_enforce::client::Call;
 use portwarden_enforce::{Action, JobSettings};
@@ -27,7 +28,7 @@ use super::container::Running;
 use super::deadlines::{KILL_PERCENT, STOP_TIMEOUT, TERM_PERCENT, torchrun_timeout};
 use super::drain::Drain;
 use super::gpu_names::{self, Indexes};
-use super::health::wait_until_healthy;
+use super::health::HealthCheck;
 use super::holder::{Holder, find_again};
 use super::monitor::{own_process, stop_reason};
 use super::notice::{Notice, STOP_FILE_VARIABLE};
@@ -361,11 +362,10 @@ impl<'a> Supervisor<'a> {
         holder: &mut Holder,
     ) -> Result<Option<Outcome>, RunError> {
         let mut listens = readiness.is_needless() && !child.is_contained();
-        let check = self.job.ready_path.as_ref().zip(holder.held.port_numbers().first().copied());
-        let address = holder.held.address.clone();
+        let check = HealthCheck::new(self.job, &holder.held);
         let mut healthy = pin!(async {
-            if let Some((path, port)) = check {
-                wait_until_healthy(&address, port, path).await;
+            if let Some(check) = &check {
+                check.wait_until_ready().await;
             }
         });
 
@@ -432,8 +432,12 @@ impl<'a> Supervisor<'a> {
             .ok();
         holder.held.liveness.clone_from(&liveness);
 
+        let client = holder.client.clone();
+        let check = HealthCheck::new(self.job, &holder.held);
         let lost = loop {
             let lost = holder.wait_until_lost();
+            let checking =
+                OptionFuture::from(check.as_ref().map(|check| check.keep_checking(&client)));
             let event = tokio::select! {
                 // The end of the program is checked first. Otherwise a program that has finished
                 // could count as preempted, and be requeued.
@@ -441,6 +445,7 @@ impl<'a> Supervisor<'a> {
                 event = self.next_event(child) => event,
                 lost = confirm_and_keep(holder, liveness.clone()) => break lost,
                 lost = lost => break lost,
+                Some(never) = checking => match never {},
             };
             match event {
                 ChildEvent::Ended(code) => return Ok(code),

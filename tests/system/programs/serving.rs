@@ -46,6 +46,42 @@ fn allocation_is_confirmed_only_after_the_path_has_responded_with_success() {
     cluster.line("run --ports 1 --ready health -- true").refused(2, "such as /health");
 }
 
+/// Field failure gpustack-3189: a server that was alive but broken kept getting requests.
+#[test]
+fn gpustack_3189() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 4);
+    let health = cluster.dir().join("health");
+    fs::write(&health, "").expect("a directory");
+
+    let dir = cluster.dir().display().to_string();
+    let [mut checked, mut unchecked] = [("a", "1s"), ("b", "0s")].map(|(name, after)| {
+        let flags = format!("{name} --ports 1 --ready /health --unhealthy-after {after}");
+        let run = run_python(&cluster, &flags, &["-m", "http.server", "-d", &dir, "{port}"]);
+        wait_until_bound(&cluster, name);
+        run
+    });
+    let wait_until_listed = |expected: &[&str]| {
+        wait_for(&format!("the list {expected:?}"), || {
+            let instances = cluster.line("resolve --selector !other -o json").ok();
+            let names = instances.as_array()?.iter().map(|instance| &instance["name"]);
+            names.eq(expected).then_some(())
+        });
+    };
+
+    fs::remove_file(&health).expect("the file");
+    checked.wait_for_stderr("File not found");
+    wait_until_listed(&["b"]);
+    wait_for("the note", || cluster.line("get a").stdout().contains("unhealthy for").then_some(()));
+    assert_eq!(cluster.line("resolve a").code(), 0, "this query has no better server");
+
+    fs::write(&health, "").expect("a directory");
+    wait_until_listed(&["a", "b"]);
+    checked.assert_running();
+    assert_eq!((checked.terminate(), unchecked.terminate()), (143, 143));
+    assert_eq!(unchecked.stderr().matches("GET /health").count(), 1);
+}
+
 /// Starts a server that prints each signal, and exits with 3 after SIGUSR1. Returns when it is
 /// discoverable.
 fn run_stubborn_server(cluster: &Cluster, flags: &str) -> Spawned {

@@ -251,7 +251,7 @@ pub struct JobFlags {
     ))]
     listens: Ready,
     /// Confirm the allocation only after an HTTP GET of this path, at the first port, has returned
-    /// a status of 2xx
+    /// a status of 2xx. The check then repeats every 2s
     #[arg(
         long,
         value_name = "PATH",
@@ -259,13 +259,23 @@ pub struct JobFlags {
         requires = "some-ports"
     )]
     ready: Option<PathAndQuery>,
+    /// Take the server out of discovery once --ready has not passed for this long, until it passes
+    /// again. The program is never stopped for that (up to 24h; 0s: no checks after the start)
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "30s",
+        value_parser = parse::duration_or_zero,
+        requires = "ready"
+    )]
+    unhealthy_after: Duration,
     /// Time between the notice to stop ($PORTWARDEN_STOP_FILE appears) and SIGTERM, in which a
     /// training can save, and load balancers can remove a server (0s to 24h)
     #[arg(
         long,
         value_name = "DURATION",
         default_value = "0s",
-        value_parser = parse::stop_delay
+        value_parser = parse::duration_or_zero
     )]
     stop_delay: Duration,
     /// Time between SIGTERM and SIGKILL when `run` stops the program or its remaining processes (1s
@@ -454,6 +464,7 @@ fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec
         start_timeout: args.start_timeout,
         ready: args.listens,
         ready_path: args.ready.map(|path| path.to_string()),
+        unhealthy_after: (!args.unhealthy_after.is_zero()).then_some(args.unhealthy_after),
         stop_delay: args.stop_delay,
         stop_grace: args.stop_timeout,
         all_gpus_visible: args.all_gpus_visible,

@@ -10,7 +10,11 @@ const SECTIONS: [(&str, &str); 8] = [
     ("Queue", "priority preemptible wait after-any max-fails"),
     ("Choice of machines and GPUs", "worker selector gpu gpu-model gpu-min-memory gpu-linked"),
     ("Containers", "container cgroup"),
-    ("Servers", "ports port contiguous range private listens ready start-timeout retries grant"),
+    (
+        "Servers",
+        "ports port contiguous range private listens ready unhealthy-after start-timeout retries \
+         grant",
+    ),
     ("Tuning", "label policy stop-timeout all-gpus-visible confirm-within"),
     ("Lease", "lease-ttl on-lease-lost"),
     ("Logging", "log-level log-format"),
