@@ -64,6 +64,22 @@ fn rejects_slot_filled_twice() {
 }
 
 #[test]
+fn rejects_two_ready_servers_in_a_slot_although_one_can_be_lost() {
+    let (mut s, a) = with_occupant(false);
+    for _ in 0..2 {
+        record_grant(&mut s, "s.b", |b| {
+            b.worker = portwarden_harness::checker::inspect::REAL_WORKERS[0].into();
+            b.slot.clone_from(&a.slot);
+            b.confirmed = true;
+        });
+        s.now += 10 * MS;
+    }
+
+    let report = s.report();
+    assert!(report.violations.iter().any(|violation| violation.what.contains("slot s")));
+}
+
+#[test]
 fn rejects_name_on_two_workers() {
     let (mut s, a) = with_occupant(false);
     record_grant(&mut s, &a.name, |second| second.worker = "v".into());

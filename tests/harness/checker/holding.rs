@@ -12,8 +12,8 @@
 //!   client starts a request that may end it, or until its lease may expire.
 //! - Spans of two grants on the same port, name or slot must not overlap. Spans on the same GPU
 //!   must fit into its memory together.
-//! - A grant leaves its slot when it is asked to end. This includes its replacement on a lost
-//!   worker.
+//! - A grant leaves its slot when it is asked to end. On a worker with an agent it can be lost, and
+//!   then shares the slot with its replacement. The two are never both ready.
 //!
 //! In runs with real instances the history also contains the sockets of their processes. While a
 //! port certainly belongs to one allocation, no process of another allocation may listen on it,
@@ -50,7 +50,10 @@ enum Resource {
     Port(String, u32),
     Gpu(String, u32),
     Name(String),
+    /// A slot, among the grants that cannot be lost because their workers have no agent.
     Slot(String),
+    /// A slot, among the grants that are ready.
+    ServedSlot(String),
 }
 
 /// Returns a description of each resource that was held twice.
@@ -68,7 +71,9 @@ pub fn check(history: &History) -> Vec<String> {
                 broken.extend(overcommitted(&format!("GPU {index} of {worker}"), spans, usable));
             }
             Resource::Name(name) => broken.extend(overlaps(&format!("the name {name}"), spans)),
-            Resource::Slot(slot) => broken.extend(overlaps(&format!("slot {slot}"), spans)),
+            Resource::Slot(slot) | Resource::ServedSlot(slot) => {
+                broken.extend(overlaps(&format!("slot {slot}"), spans));
+            }
         }
     }
     broken.extend(sockets(history, &spans));
@@ -132,7 +137,7 @@ impl<'a> Ends<'a> {
 
     /// The earliest time at which an allocation in this state may lose a resource; 0 for any time.
     fn earliest(&self, held: &v1::Allocation, resource: &Resource) -> Nanos {
-        let is_slot = matches!(resource, Resource::Slot(_));
+        let is_slot = matches!(resource, Resource::Slot(_) | Resource::ServedSlot(_));
         let may_leave_slot = is_slot && (held.preemptible || held.time_ms != 0);
         let has_agent = self.with_agents.contains(&held.worker);
         if held.phase() != v1::Phase::Bound || has_agent || may_leave_slot {
@@ -159,7 +164,8 @@ fn spans(history: &History) -> BTreeMap<Resource, Vec<Span>> {
     let ends = Ends::new(history);
     let mut held: BTreeMap<(Resource, String, u64, u32), Span> = BTreeMap::new();
     for inspect::Observation { op, allocation } in inspect::observations(history) {
-        for (resource, bytes, exclusive) in resources(allocation) {
+        let has_agent = ends.with_agents.contains(&allocation.worker);
+        for (resource, bytes, exclusive) in resources(allocation, has_agent) {
             let until = ends.earliest(allocation, &resource).max(op.invoked);
             let (name, token) = (allocation.name.clone(), allocation.first_token);
             let key = (resource, name.clone(), token, allocation.swaps);
@@ -179,15 +185,21 @@ fn spans(history: &History) -> BTreeMap<Resource, Vec<Span>> {
 
 /// The resources of an allocation, each with its GPU memory in bytes and whether it is
 /// exclusive.
-fn resources(allocation: &v1::Allocation) -> impl Iterator<Item = (Resource, u64, bool)> + '_ {
+fn resources(
+    allocation: &v1::Allocation,
+    has_agent: bool,
+) -> impl Iterator<Item = (Resource, u64, bool)> + '_ {
     let worker = &allocation.worker;
     let is_asked_to_end =
         allocation.stop.as_ref().is_some_and(|stop| stop.cause() != v1::stop::Cause::Unlisted);
 
     let mut whole = vec![Resource::Name(allocation.name.clone())];
     whole.extend(allocation.ports.iter().map(|port| Resource::Port(worker.clone(), port.number)));
-    if !allocation.slot.is_empty() && !is_asked_to_end {
+    if !allocation.slot.is_empty() && !is_asked_to_end && !has_agent {
         whole.push(Resource::Slot(allocation.slot.clone()));
+    }
+    if !allocation.slot.is_empty() && allocation.confirmed && allocation.stop.is_none() {
+        whole.push(Resource::ServedSlot(allocation.slot.clone()));
     }
 
     let whole = whole.into_iter().map(|resource| (resource, 0, true));

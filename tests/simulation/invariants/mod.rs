@@ -17,6 +17,7 @@
 //! | order, reservations, quotas and preemption | [`queue`] | decision 26 |
 //! | a time limit never ends early | [`ends`] | decision 31 |
 //! | only idle holders are stopped as idle, after a warning | [`idleness`] | decision 31 |
+//! | a replaced instance stays until its replacement is ready | [`slots`] | decision 37 |
 //!
 //! "Raft" is Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX
 //! ATC 2014. The leader id of openraft is (term, node), so two leaders of one term differ by their
@@ -32,6 +33,7 @@ mod logs;
 mod members;
 mod monotonic;
 mod queue;
+mod slots;
 mod tables;
 
 use std::collections::BTreeMap;

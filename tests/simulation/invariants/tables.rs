@@ -16,7 +16,7 @@ use portwarden_table::{self as table, Command, State, check_invariants};
 
 use super::commits::Commits;
 use super::ends::Ends;
-use super::{NodeView, idleness, queue};
+use super::{NodeView, idleness, queue, slots};
 use crate::entropy::simulated_now;
 
 /// Number of earlier reference tables. The check skips nodes that are further behind.
@@ -89,6 +89,7 @@ impl Reference {
         idleness::check(command, &events)?;
         self.ends.check(command, &events, simulated_now())?;
         queue::check_step(&before, command, &events, &self.state)?;
+        slots::check(&before, command, &events, &self.state)?;
         if !events.is_empty() {
             let caller = origin.caller.as_ref().map_or("", |caller| &caller.name);
             let events = inspect::watch_events(&events, caller, &self.state);

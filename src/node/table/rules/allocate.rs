@@ -245,7 +245,6 @@ impl Change<'_> {
         to: &Grantee,
     ) -> Arc<Allocation> {
         let Place { worker, ports, gpus } = place;
-        self.vacate_slot(claim);
 
         // Only an adoption is granted on a worker that is not ready.
         let worker_lost = claim.adopt.is_some()
@@ -305,6 +304,7 @@ impl Change<'_> {
         let allocation = self.state.put_allocation(allocation);
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));
+        self.stop_replaced(&allocation);
         self.displace(&allocation, to.order_key);
         allocation
     }

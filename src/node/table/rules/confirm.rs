@@ -77,6 +77,7 @@ impl Change<'_> {
             ..Allocation::clone(&held)
         });
 
+        self.stop_replaced(&confirmed);
         if held.overdue {
             self.state.schedule_worker_scan(&held.worker);
         }

@@ -16,10 +16,13 @@
 //! A: allocate web.a for slot web      granted on worker w1
 //! B: allocate web.b for slot web      refused: web.a fills the slot
 //!    w1 becomes LOST
-//! B: allocate web.c for slot web      granted on w2; web.a is asked to end,
-//!                                     and keeps its ports and GPUs
+//! B: allocate web.c for slot web      granted on w2; web.a keeps serving
 //! A: allocate web.d for slot web      refused: web.c fills the slot
+//! B: confirm web.c                    web.a is asked to end, and keeps its ports and GPUs
 //! ```
+//!
+//! Until that confirmation, both occupy the slot, and each refuses other claims while it is in
+//! contact. So if web.c fails to start, nothing has to be undone.
 //!
 //! `tests/scripts/replicas` runs both cases.
 
@@ -100,24 +103,29 @@ impl Change<'_> {
     /// may ask it to end.
     pub(super) fn check_slots(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
         for slot in claims.iter().filter_map(|claim| claim.slot.as_ref()) {
-            let Some(occupant) = self.state.occupant(slot) else { continue };
-            if !occupant.observed.worker_lost || occupant.is_supervised() {
-                return Err(Refusal::SlotFilled { slot: slot.clone(), occupant: occupant.clone() });
-            }
-            if let Some(caller) = self.caller {
-                check_access(self.state, caller, Target::Instance(occupant.name(), None))?;
+            for occupant in self.state.occupants(slot).into_iter().rev() {
+                if !occupant.observed.worker_lost || occupant.is_supervised() {
+                    return Err(Refusal::SlotFilled { slot: slot.clone(), occupant });
+                }
+                if let Some(caller) = self.caller {
+                    check_access(self.state, caller, Target::Instance(occupant.name(), None))?;
+                }
             }
         }
         Ok(())
     }
 
-    /// Asks the occupant that a granted claim replaces to end. So it does not fill the slot again
-    /// if its worker returns.
-    pub(super) fn vacate_slot(&mut self, claim: &Claim) {
-        if let Some(slot) = &claim.slot
-            && let Some(occupant) = self.state.occupant(slot).cloned()
-        {
-            self.ask_to_stop(&occupant, StopCause::Requested, "replaced while its worker was lost");
+    /// Asks the earlier occupants of a slot to end, after `held` was granted or confirmed. The
+    /// oldest stays until `held` can serve. Any other is a replacement that was lost as it started.
+    pub(super) fn stop_replaced(&mut self, held: &Allocation) {
+        let Some(slot) = held.occupied_slot() else { return };
+        let mut earlier = self.state.occupants(slot);
+        earlier.retain(|occupant| occupant.grant.gang < held.grant.gang);
+
+        let can_serve = held.is_confirmed() && held.draining.is_none();
+        let spared = if can_serve { 0 } else { 1 };
+        for occupant in earlier.iter().skip(spared) {
+            self.ask_to_stop(occupant, StopCause::Requested, "replaced while its worker was lost");
         }
     }
 }

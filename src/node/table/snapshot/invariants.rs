@@ -284,8 +284,8 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if !may_be_silent && held.observed.worker_lost != (worker.phase == WorkerPhase::Lost) {
         return fail("it does not show whether its worker is lost");
     }
-    if held.occupied_slot().is_some_and(|slot| state.indexes.occupants.get(slot) != Some(name)) {
-        return fail("another allocation occupies its slot");
+    if held.occupied_slot().is_some_and(|slot| state.occupants(slot).len() > 2) {
+        return fail("its slot has more than one replacement");
     }
 
     let granted = Revision(held.grant.token.0);

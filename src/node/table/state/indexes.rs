@@ -69,8 +69,8 @@ pub(crate) struct Indexes {
     pub overdue: OrdSet<InstanceName>,
     /// The allocations with an unhealthy mark, except those that are draining or stopping.
     pub unhealthy: OrdSet<InstanceName>,
-    /// The name of the allocation that occupies each slot.
-    pub occupants: OrdMap<InstanceName, InstanceName>,
+    /// The slot, the revision of the grant and the name of each allocation that occupies a slot.
+    pub occupants: OrdSet<(InstanceName, Revision, InstanceName)>,
     /// The preemptible allocations by gang.
     pub preemptible: OrdSet<(Revision, InstanceName)>,
     /// The number of preemptible allocations on each worker that has any.
@@ -118,13 +118,14 @@ impl Indexes {
         old: Option<&Allocation>,
         new: Option<&Allocation>,
     ) {
-        if let Some(slot) = old.and_then(Allocation::occupied_slot) {
-            self.occupants.remove(slot);
+        let occupancy = |held: &Allocation| {
+            Some((held.occupied_slot()?.clone(), held.grant.gang, held.name().clone()))
+        };
+        if let Some(entry) = old.and_then(occupancy) {
+            self.occupants.remove(&entry);
         }
-        if let Some(new) = new
-            && let Some(slot) = new.occupied_slot()
-        {
-            self.occupants.insert(slot.clone(), new.name().clone());
+        if let Some(entry) = new.and_then(occupancy) {
+            self.occupants.insert(entry);
         }
 
         let Some(held) = new.or(old) else { return };

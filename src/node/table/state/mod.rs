@@ -462,9 +462,12 @@ impl State {
         allocation
     }
 
-    /// The allocation that occupies a slot, even if its worker is lost.
-    pub(crate) fn occupant(&self, slot: &InstanceName) -> Option<&Arc<Allocation>> {
-        self.allocation(self.indexes.occupants.get(slot)?)
+    /// The allocations that occupy a slot, even if their workers are lost: at most an instance, and
+    /// then its replacement.
+    pub(crate) fn occupants(&self, slot: &InstanceName) -> Vec<Arc<Allocation>> {
+        let first = (slot.clone(), Revision(0), InstanceName::lowest());
+        let entries = self.indexes.occupants.range(first..).take_while(|(of, ..)| of == slot);
+        entries.filter_map(|(.., name)| self.allocation(name).cloned()).collect()
     }
 
     pub(crate) fn drop_allocation(&mut self, name: &InstanceName) {

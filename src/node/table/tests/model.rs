@@ -75,6 +75,8 @@ pub struct Held {
     pub gpus: BTreeSet<u32>,
     pub token: u64,
     pub first_token: u64,
+    /// The revision of the grant, which a restore keeps.
+    pub granted: u64,
     pub taken_from: Option<u64>,
     pub version: u64,
     pub phase: Phase,
@@ -104,6 +106,7 @@ impl Model {
         let before = self.revision;
         let mut next = Model { revision: before + 1, ..self.clone() };
         let short = next.run(command)?;
+        next.settle_slots();
         next.revision = before;
         if next != *self {
             *self = Model { revision: before + 1, ..next };
@@ -188,14 +191,14 @@ impl Model {
                 match claims.iter().find(|claim| claim.adopt.is_some()) {
                     Some(claim) if ended(claim) => return Err("UidExpired"),
                     Some(claim) if !self.held.contains_key(&claim.name) => {
-                        self.vacate_slot(claim)?;
+                        self.check_slot(claim)?;
                         return self.adopt(claim);
                     }
                     _ => {}
                 }
                 let Some(first) = claims.iter().find_map(|c| self.held.get(&c.name)) else {
                     let is_late = (1..self.oldest).contains(&known.0) || claims.iter().any(ended);
-                    claims.iter().try_for_each(|claim| self.vacate_slot(claim))?;
+                    claims.iter().try_for_each(|claim| self.check_slot(claim))?;
                     if is_late {
                         return Err("UidExpired");
                     }
@@ -513,10 +516,26 @@ impl Model {
         Ok("taken")
     }
 
-    /// Asks the allocation in the slot of a claim to end if its machine may be dead. Otherwise the
-    /// claim is refused.
-    fn vacate_slot(&mut self, claim: &Claim) -> Result<(), &'static str> {
-        for held in self.held.values_mut() {
+    /// Asks each allocation to end whose slot has a newer one that serves, or both an older and a
+    /// newer one.
+    fn settle_slots(&mut self) {
+        let replaced = self.names(|held| {
+            let in_slot =
+                |other: &&Held| other.stop.is_none() && other.claim.slot == held.claim.slot;
+            let others = || self.held.values().filter(in_slot);
+            let has_older = others().any(|other| other.granted < held.granted);
+            let mut newer = others().filter(|other| other.granted > held.granted);
+            held.claim.slot.is_some()
+                && newer.any(|new| has_older || new.confirmed && !new.draining)
+        });
+        for name in replaced {
+            self.held.get_mut(&name).unwrap().stop.get_or_insert(StopCause::Requested);
+        }
+    }
+
+    /// Refuses a claim unless the machines of all allocations in its slot may be dead.
+    fn check_slot(&self, claim: &Claim) -> Result<(), &'static str> {
+        for held in self.held.values() {
             let is_wanted = held.stop.is_none();
             if is_wanted && claim.slot.is_some() && held.claim.slot == claim.slot {
                 let has_run = held.claim.holder != Holder::Scheduler && !held.uncollected;
@@ -524,7 +543,6 @@ impl Model {
                 if !is_lost || (has_run && held.lease.is_some()) {
                     return Err("SlotFilled");
                 }
-                held.stop = Some(StopCause::Requested);
             }
         }
         Ok(())
@@ -916,7 +934,7 @@ impl Model {
     pub fn follow(&mut self, gang: &[Arc<Allocation>]) -> ShortResult {
         self.revision += 1;
         for granted in gang {
-            self.vacate_slot(&granted.claim)?;
+            self.check_slot(&granted.claim)?;
             let mut exact = Claim { ports: Default::default(), ..Claim::clone(&granted.claim) };
             exact = granted.ports.iter().fold(exact, |exact, port| exact.specific(port.number));
             if let Some(gpus) = &mut exact.gpus {
@@ -1050,6 +1068,7 @@ impl Model {
             liveness: None,
             last: None,
             first_token: self.revision,
+            granted: self.revision,
             taken_from: None,
             swaps: 0,
             unhealthy: None,

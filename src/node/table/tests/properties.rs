@@ -787,6 +787,7 @@ fn held(state: &State, a: &Allocation) -> Held {
         gpus: a.gpus.iter().map(|g| g.index).collect(),
         token: a.token.0,
         first_token: a.grant.token.0,
+        granted: a.grant.gang.0,
         taken_from: a.taken_from.map(|token| token.0),
         version: a.version.0,
         phase: a.phase(),
@@ -960,4 +961,33 @@ fn table_agrees_with_model_and_restored_copies() {
         let rare: Vec<_> = RESULTS.iter().chain(&PHASE_CHANGES).filter(missing).collect();
         assert!(rare.is_empty(), "{rare:?} occurred fewer than 10 times");
     }
+}
+
+/// The general sequences rarely lose a worker between two claims for a slot.
+#[test]
+fn replacements_in_a_slot_agree_with_model() {
+    let workers = WORKERS.map(|w| {
+        let identity = Some(identity(w, "b1"));
+        Op::As(register(w, WorkerSpec { identity, ..spec(&[("s", 40000, 40019)], &[]) }))
+    });
+    let start = |(number, w, bound): (u32, &str, bool)| {
+        let claim = Claim { bound, ..claim(&format!("n{number}"), w).count(1) };
+        Op::Allocate(vec![in_slot(claim)], None, None)
+    };
+    let set_phase = |(w, phase): (&str, WorkerPhase)| {
+        Op::As(Command::SetWorkerPhase { name: worker(w), phase, by: Actor::Leader(LEADER) })
+    };
+    let phases = select(vec![WorkerPhase::Lost, WorkerPhase::Ready]);
+    let op = prop_oneof![
+        6 => (0..99u32, select(&WORKERS[..]), proptest::bool::weighted(0.1)).prop_map(start),
+        6 => (select(&WORKERS[..]), phases).prop_map(set_phase),
+        3 => any_target().prop_map(|target| Op::Confirm(target, None, None)),
+        1 => any_target().prop_map(|target| Op::Release(target, true)),
+        1 => any_target().prop_map(Op::Stop),
+        1 => any_target().prop_map(Op::Unlist),
+    ];
+
+    let copy_steps = CopySteps { snapshot: 30, restore: 50 };
+    let run = |ops: Vec<Op>| agree(&[&workers[..], &ops].concat(), copy_steps, &RefCell::default());
+    runner(200).run(&proptest::collection::vec(op, 60), run).unwrap();
 }

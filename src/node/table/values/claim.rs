@@ -28,7 +28,7 @@ use crate::limits::*;
 pub struct Claim {
     pub name: InstanceName,
     pub uid: Uid,
-    /// At most one allocation occupies a slot (see `rules::replicas`). The name begins with it.
+    /// A slot admits one instance and its replacement (`rules::replicas`). The name begins with it.
     pub slot: Option<InstanceName>,
     pub placement: Placement,
     /// The claims of a gang that set this get different workers.

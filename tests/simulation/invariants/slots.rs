@@ -1,0 +1,51 @@
+//! A slot gets a replacement only while its instances are out of contact, and the old instance
+//! stays exactly until the replacement is ready (decision 37).
+
+use portwarden_table::{Allocation, Command, Event, State};
+
+/// Checks the grants and confirmations among the events of one command.
+pub fn check(
+    before: &State,
+    command: &Command,
+    events: &[Event],
+    after: &State,
+) -> Result<(), String> {
+    if !matches!(command, Command::Allocate { .. } | Command::Confirm { .. }) {
+        return Ok(());
+    }
+
+    for event in events {
+        let (Event::Allocated(new) | Event::Changed(new)) = event else { continue };
+        let Some(slot) = &new.claim.slot else { continue };
+        let mut earlier: Vec<_> = before
+            .allocations_after(None)
+            .filter(|old| old.occupied_slot() == Some(slot) && old.grant.gang < new.grant.gang)
+            .collect();
+        earlier.sort_by_key(|old| old.grant.gang);
+
+        if matches!(event, Event::Allocated(_))
+            && let Some(old) = earlier.iter().find(|old| is_in_contact(old))
+        {
+            return Err(format!(
+                "slots: {} replaces {}, which is in contact",
+                new.name(),
+                old.name()
+            ));
+        }
+
+        let Some(old) = earlier.first() else { continue };
+        let stays = after.allocation(old.name()).is_some_and(|old| old.stop.is_none());
+        let serves = new.is_confirmed() && new.draining.is_none() && new.stop.is_none();
+        if stays && serves {
+            return Err(format!("slots: {} stays although {} serves", old.name(), new.name()));
+        }
+        if !stays && !serves {
+            return Err(format!("slots: {} is stopped before {} serves", old.name(), new.name()));
+        }
+    }
+    Ok(())
+}
+
+fn is_in_contact(held: &Allocation) -> bool {
+    !held.observed.worker_lost || held.is_supervised()
+}
