@@ -31,6 +31,10 @@ const DRIFT_MAX: usize = 1024;
 const HANDLES_MAX: usize = 16_384;
 const REPORT_MAX_BYTES: usize = 1_000_000;
 
+/// Stands for the runner that a backup lacks. No process has this pid or started earlier, so the
+/// sample searches all processes for the program, as it does for the orphans of a killed `run`.
+const UNRECORDED_RUNNER: v1::Process = v1::Process { pid: i32::MAX as u32, start_ticks: 0 };
+
 /// The way out if the agent cannot read the host.
 const RESTART_ADVICE: &str = "check the limits and privileges of the agent, and restart it";
 
@@ -56,7 +60,7 @@ impl Plan {
             let may_be_reclaimed = a.phase() == v1::Phase::Lingering || has_grace;
             let liveness = match &a.liveness {
                 Some(liveness) => liveness.clone(),
-                None if may_be_reclaimed => runner_handle(a)?,
+                None if may_be_reclaimed => runner_handle(a, boot_id)?,
                 None => return None,
             };
             if liveness.boot_id != boot_id {
@@ -84,7 +88,12 @@ fn has_unknown_container(held: &v1::Allocation) -> bool {
 }
 
 /// The `run` of an unconfirmed instance.
-fn runner_handle(held: &v1::Allocation) -> Option<v1::Liveness> {
+fn runner_handle(held: &v1::Allocation, boot_id: &str) -> Option<v1::Liveness> {
+    if held.is_handover() && held.runner.is_none() && !held.uncollected {
+        let handle = Some(v1::liveness::Handle::Process(UNRECORDED_RUNNER));
+        return Some(v1::Liveness { boot_id: boot_id.into(), handle });
+    }
+
     let runner = held.runner.as_ref()?;
     let handle = runner.process.map(v1::liveness::Handle::Process);
     Some(v1::Liveness { boot_id: runner.boot_id.clone(), handle })
@@ -499,6 +508,21 @@ mod tests {
             .values_mut()
             .for_each(|held| Arc::make_mut(held).token += portwarden_table::RESTORE_GAP);
         assert!(report_of(&restored, &seen).handles[0].alive, "the process has the old token");
+    }
+
+    #[test]
+    fn program_of_a_restored_handover_is_found_by_its_environment() {
+        let token = portwarden_table::RESTORE_GAP;
+        let view = view(["loading", "unused"].map(|name| {
+            let (name, held) = held(name, v1::Phase::Lingering, &[20001], 0);
+            let holder = Some(v1::Holder::HANDOVER);
+            (name, v1::Allocation { holder, token, first_token: token, ..held })
+        }));
+
+        let instances = [("loading".into(), 7)].into();
+        let seen = Seen { alive: vec![Some(false); 2], instances, ..Seen::default() };
+        let alive: Vec<_> = report_of(&view, &seen).handles.iter().map(|h| h.alive).collect();
+        assert_eq!(alive, [true, false]);
     }
 
     #[test]

@@ -138,9 +138,10 @@ fn servers_with_a_scoped_token_survive_a_restore() {
     let foreign = format!("{} -- true", run_in(&allocate("db.a")));
     call(&cluster, &flags[..2], &foreign).refused(4, "these credentials cannot change it");
 
-    let [early, _] = ["web-0.a", "web-2.a"].map(allocate);
+    let early = allocate("web-0.a");
+    admin(&cluster, "allocate web-2.a --slot web-2 --ports 1").ok();
     admin(&cluster, &format!("snapshot save {dir}/saved.snap")).ok();
-    admin(&cluster, "stop web-2.a").ok();
+    admin(&cluster, "stop web-2.a --wait 0s").ok();
     let grants = [early, allocate("web-1.a"), allocate("web-2.b")];
     let mut runs = grants.each_ref().map(|grant| start_server(&cluster, &flags, grant));
     let wait_until_held = |cluster: &Cluster| {

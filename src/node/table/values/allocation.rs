@@ -178,6 +178,11 @@ impl Allocation {
         }
     }
 
+    /// Whether a handover has no recorded runner. After a restore, its program may still run.
+    pub fn is_handover_without_runner(&self) -> bool {
+        self.claim.holder == Holder::Handover && self.runner().is_none()
+    }
+
     /// The gang with which the allocation would be preempted, if it is preemptible.
     pub fn preemptible_gang(&self) -> Option<Revision> {
         self.grant.preemptible.then_some(self.grant.gang)
@@ -209,7 +214,7 @@ impl Allocation {
 
     /// The time for which this version of the allocation may stay `Reserved`.
     pub fn reserved_for(&self) -> Millis {
-        if self.is_uncollected() {
+        if self.is_uncollected() || self.is_handover_without_runner() {
             self.grant.confirm_within.min(Millis(COLLECT_MAX_MS))
         } else {
             self.grant.confirm_within

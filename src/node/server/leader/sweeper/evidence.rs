@@ -484,7 +484,9 @@ impl<'a> Facts<'a> {
             ports_closed: !has_port_in_use(held, sample) || planted::is(Bug::SweepWithoutEvidence),
             was_open,
             gpus: GpuFacts::new(held, sample),
-            missed_confirm_deadline: lingers_for(Cause::Unconfirmed),
+            // A restored handover lingers after the shorter time for its collection.
+            missed_confirm_deadline: lingers_for(Cause::Unconfirmed)
+                && !held.is_handover_without_runner(),
             of_earlier_namespace: lingers_for(Cause::NamespaceEnded),
             booted_since,
             of_earlier_boot: booted_since || names_other_boot,

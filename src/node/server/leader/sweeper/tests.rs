@@ -285,6 +285,23 @@ fn usage_of(s: &Scene) -> v1::WorkerUsage {
 }
 
 #[tokio::test(start_paused = true)]
+async fn restored_handover_ends_early_only_if_its_program_is_certainly_absent() {
+    let mut s = Scene::new();
+    let holder = portwarden_table::Holder::Handover;
+    s.ok(make::allocate(&[Claim { holder, ..make::claim("web", "w").count(1) }]));
+    s.state = s.state.restored(Millis(0));
+    s.miss_deadline("web");
+
+    s.report(10).await;
+    assert!(s.is_held("web"), "a program that loads its model has closed ports too");
+
+    let held = s.held("web").clone();
+    s.sample.handles.insert(held.name().clone(), (held.token, false));
+    s.report(3).await;
+    assert!(!s.is_held("web"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn example_of_the_module_documentation() {
     let mut s = Scene::new();
     let number = s.allocate_port("job", false);
