@@ -107,6 +107,14 @@ def test_foreign_process_is_named(page: Page, link: str, cluster: Cluster, tmp_p
         expect(page.get_by_text("uses GPU 0 of worker shared")).to_be_visible()
 
 
+def test_narrow_bars_show_how_their_names_differ(page: Page, link: str, cluster: Cluster) -> None:
+    register(cluster, "narrow")
+    for name in ["alice/llm-1", "alice/llm-2", "alice/llm-10", "bob/eval"]:
+        allocate(cluster, name, "narrow", "--gpu=0", "--gpu-memory=4GiB")
+    visit(page, link, "worker?name=narrow")
+    expect(page.locator(".grants .grant")).to_have_text(["1", "2", "10", "eval"])
+
+
 def test_unlisted_instance_can_be_stopped(page: Page, link: str, cluster: Cluster) -> None:
     register(cluster, "unlisted")
     allocate(cluster, "draining", "unlisted", "--ports=1")

@@ -76,6 +76,18 @@ export function portNumbers({ ports }) {
   return ports.flatMap(({ number, count = 1 }) => Array.from({ length: count }, (_, at) => number + at));
 }
 
+/** Maps each name to its end, without its user and the words that begin another name too: "alice/llm-3" becomes "3". */
+export function distinctEnds(names) {
+  const sorted = [...new Set(names)].sort(compare);
+  const words = sorted.map((name) => name.match(/^[^/]*\/|(\d+|[A-Z]?[a-z]+|.)[-._:/]*/g));
+  const end = (own, at) => {
+    const shared = (other = []) => own.findIndex((word, place) => word !== other[place] || place === own.length - 1);
+    const user = own[0].endsWith("/") ? 1 : 0;
+    return own.slice(Math.max(user, shared(words[at - 1]), shared(words[at + 1]))).join("");
+  };
+  return new Map(words.map((own, at) => [sorted[at], end(own, at)]));
+}
+
 /** Returns true if each word of `query` is part of one of the texts, in any case. */
 export function hasWords(query, texts) {
   const all = texts.join("\n").toLowerCase();

@@ -1,9 +1,12 @@
 // The state of each GPU, and the two ways to draw it: a row with bars, and a square on the map.
 
 import { h } from "./dom.js";
-import { age, byName, duration, gib, percent, spans, sum, timeUntil } from "./format.js";
+import { age, byName, distinctEnds, duration, gib, percent, spans, sum, timeUntil } from "./format.js";
 import { ownerName, ownerStyle } from "./owners.js";
 import { href } from "./route.js";
+
+/** The bar of a smaller share of a GPU is too narrow for a whole name. */
+const NARROW_FRACTION = 0.4;
 
 /**
  * Joins the GPUs of a worker with their holders and their usage. `usage` is absent where it is unknown.
@@ -52,6 +55,7 @@ export function models({ gpus }) {
 export function gpuRows(worker, gpus, owner) {
   if (gpus.length === 0) return;
   const groups = linkGroups(worker);
+  const shortNames = distinctEnds(gpus.flatMap(({ holders }) => holders.map(({ allocation }) => allocation.name)));
   const head = h("div.gpu.head", h("span", "GPU"), h("span"), h("span", "used / granted"), h("span", "busy"));
   const row = (gpu) =>
     h(
@@ -61,7 +65,7 @@ export function gpuRows(worker, gpus, owner) {
         gpu,
         groups.find((group) => group.has(gpu.index)),
       ),
-      h("div.bars", grantBar(gpu, owner), usageBar(gpu)),
+      h("div.bars", grantBar(gpu, owner, shortNames), usageBar(gpu)),
       memory(gpu),
       activity(gpu),
       foreignProcesses(gpu),
@@ -76,23 +80,23 @@ function index({ index }, group) {
   return h("span.index.linked", { class: ends, title: `NVLink connects GPUs ${spans([...group])}` }, index);
 }
 
-function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner) {
+function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner, shortNames) {
   const grant = ({ allocation, fraction, grantedBytes, usedBytes }) => {
     const { name, program = "unknown program", grantedAtMs, endsAtMs } = allocation;
     const left = endsAtMs ? `, ${timeUntil(endsAtMs)} left` : "";
     const used = usedBytes === undefined ? "usage unknown" : `${gib(usedBytes)} GiB used`;
+    const isNarrow = fraction < NARROW_FRACTION;
     return h(
-      "a.grant.owned",
+      isNarrow ? "a.grant.owned.narrow" : "a.grant.owned",
       {
         key: name,
         class: owner && owner !== allocation.owner && "faded",
         href: href("allocation", { name }),
+        "aria-label": isNarrow && name,
         title: `${name} of ${ownerName(allocation.owner)}: ${program} for ${age(grantedAtMs)}${left}, ${gib(grantedBytes)} GiB granted, ${used}`,
         style: { ...ownerStyle(allocation.owner), width: percent(fraction, 1) },
       },
-      h("b", name),
-      " ",
-      ownerName(allocation.owner) + left,
+      isNarrow ? h("b", shortNames.get(name)) : [h("b", name), " ", ownerName(allocation.owner) + left],
     );
   };
   const texts = {
