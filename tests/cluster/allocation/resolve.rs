@@ -42,6 +42,7 @@ fn only_discoverable_instances_are_printed() {
     assert_eq!(resolve("ab -o json").ok()[0]["port"], other);
     assert_eq!(resolve("--selector app=llm --port admin --owner @anonymous").stdout(), both);
     resolve("--selector app=llm --owner unix:bob").refused(3, "no BOUND instance of unix:bob");
+    assert_eq!(resolve("--selector app=llm --prefix ab").stdout(), format!("gpu1:{other}\n"));
     resolve("a --owner unix:bob").refused(3, "a belongs to @anonymous");
     resolve("a --port grpc").refused(3, "a lacks a port named grpc");
     resolve("--selector app=web").refused(3, "matches app=web");

@@ -128,6 +128,9 @@ struct Query {
     /// name of an access token
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     owner: Option<String>,
+    /// Only instances whose names have this prefix; no other ordinary user can take alice/
+    #[arg(long, conflicts_with = "name")]
+    prefix: Option<String>,
     /// Name of the port; instances without it are left out [default: the first port]
     #[arg(long, value_name = "NAME", value_parser = parse::name::<PortName>)]
     port: Option<String>,
@@ -162,7 +165,7 @@ impl Query {
 
     fn follow(&self, client: &Client) -> Follow {
         let selector = self.selector.clone();
-        let name_prefix = self.name.clone().unwrap_or_default();
+        let name_prefix = self.name.as_ref().or(self.prefix.as_ref()).cloned().unwrap_or_default();
         client.follow(Filter { selector, name_prefix, ..Filter::default() })
     }
 
@@ -190,7 +193,8 @@ impl Query {
             self.port.as_ref().map_or("a port".into(), |port| format!("a port named {port}"));
         let Some(name) = &self.name else {
             let of = self.owner.as_ref().map_or(String::new(), |owner| format!(" of {owner}"));
-            return format!("no BOUND instance{of} with {port} matches {}", self.selector);
+            let named = self.prefix.as_ref().map_or(String::new(), |prefix| format!(" {prefix}*"));
+            return format!("no BOUND instance{named}{of} with {port} matches {}", self.selector);
         };
 
         match copy.allocations().get(name) {
