@@ -4,10 +4,10 @@ use bytes::Bytes;
 use openraft::EntryPayload as Payload;
 use openraft::entry::RaftEntry as _;
 use portwarden_proto::peer as proto;
-use portwarden_storage::LogRecord;
 use portwarden_storage::codec::{
     self, Ballot, CodecError, MembershipRecord, Position, SnapshotHead,
 };
+use portwarden_storage::{LogRecord, Progress};
 
 use super::types::{Entry, LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, Vote};
 
@@ -110,6 +110,11 @@ pub fn wire_vote(vote: &Vote) -> proto::Vote {
     proto::Vote { leader: Some(leader), committed: vote.committed }
 }
 
+pub fn wire_progress(progress: Progress) -> proto::Progress {
+    let leader = proto::LeaderId { term: progress.term, node: progress.leader };
+    proto::Progress { leader: Some(leader), entry: Some(wire_log_id(&log_id(&progress.entry))) }
+}
+
 pub fn wire_entry(entry: &Entry) -> proto::Entry {
     proto::Entry { id: Some(wire_log_id(&entry.log_id)), payload: encode_entry(entry) }
 }
@@ -131,6 +136,13 @@ pub fn read_vote(vote: Option<proto::Vote>) -> Result<Vote, Malformed> {
 pub fn read_log_id(id: Option<proto::LogId>) -> Result<Option<LogId>, Malformed> {
     let one = |proto::LogId { leader: id, index }| Ok(LogId { leader_id: leader(id)?, index });
     id.map(one).transpose()
+}
+
+/// Returns `None` if the message is missing or incomplete.
+pub fn read_progress(progress: Option<proto::Progress>) -> Option<Progress> {
+    let proto::Progress { leader, entry } = progress?;
+    let proto::LeaderId { term, node } = leader?;
+    Some(Progress { term, leader: node, entry: position(&read_log_id(entry).ok()??) })
 }
 
 pub fn read_entry(entry: proto::Entry) -> Result<Entry, Malformed> {

@@ -50,9 +50,9 @@ pub use backup::{
     Backup, RESTORED_INDEX, RestoreError, predecessor, restore, restore_into, salvage, write_backup,
 };
 pub use config::{CALL_MAX_BYTES, LEADER_LEASE, PEER_MESSAGE_MAX_BYTES, raft_config};
-pub use convert::read_log_id;
 #[doc(hidden)]
 pub use convert::reread_entry;
+pub use convert::{position, read_log_id, read_progress, wire_progress};
 pub use identity::{ClusterCell, ClusterMismatch, LocalIdentity};
 pub use peer_client::{Dial, ForwardError, JoinError, Links, PeerClient, PeerNetwork};
 pub use peer_server::{PeerHooks, PeerRoutes, RaftCell, peer_service, peer_transport};

@@ -41,6 +41,7 @@ use portwarden_dialer::error::causes;
 use portwarden_identity::Role;
 use portwarden_listener::tls::{NodeTls, id_of};
 use portwarden_proto::peer::peer_client::PeerClient as Rpc;
+use portwarden_storage::Progress;
 use portwarden_util::guard;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
@@ -52,6 +53,7 @@ use self::connection_check::Attempts;
 pub use self::links::Links;
 pub use self::messages::PeerClient;
 use super::config::PEER_MESSAGE_MAX_BYTES;
+use super::convert::position;
 use super::identity::{ClusterCell, Identities, LocalIdentity, RefusalKind};
 use super::shutdown_requests::{Reaction, ShutdownRequest, ShutdownRequests};
 use super::state_machine::TableView;
@@ -142,8 +144,8 @@ pub struct PeerNetwork {
     /// Members that accept no entries from this node. Empty while this node is not the leader.
     failing: Arc<Mutex<BTreeMap<NodeId, Failing>>>,
     relocated: Arc<Mutex<BTreeMap<NodeId, Relocation>>>,
-    /// The highest log entry that each member has acknowledged to this node.
-    acknowledged: Arc<Mutex<BTreeMap<NodeId, LogId>>>,
+    /// The last acknowledgement that each member has sent to this node.
+    acknowledged: Arc<Mutex<BTreeMap<NodeId, Progress>>>,
     links: Arc<Links>,
     attempts: Arc<Attempts>,
     /// The last other cluster that has called this node as one of its members, and when.
@@ -308,13 +310,13 @@ impl PeerNetwork {
         }
     }
 
-    /// The highest log entry that a member has acknowledged to this node, while this node was the
-    /// leader.
-    pub fn acknowledged(&self, member: NodeId) -> Option<LogId> {
+    /// The last acknowledgement that a member has sent to this node, in any of this node's terms.
+    pub fn acknowledged(&self, member: NodeId) -> Option<Progress> {
         guard(&self.acknowledged).get(&member).copied()
     }
 
-    fn note_acknowledged(&self, member: NodeId, at: LogId) {
+    fn note_acknowledged(&self, member: NodeId, term: u64, entry: &LogId) {
+        let at = Progress { term, leader: self.identities.local.node_id, entry: position(entry) };
         let mut acknowledged = guard(&self.acknowledged);
         let highest = acknowledged.entry(member).or_insert(at);
         *highest = at.max(*highest);

@@ -388,8 +388,7 @@ impl Peer for PeerService {
         let (voter_certificate, voter_fingerprint) =
             network.identities.voter_certificate(message.voter);
         let (voter_peer, voter_peer_at) = network.identities.voter_address(message.voter);
-        let last_acknowledged = network.acknowledged(sender(message.header.as_ref()));
-        let last_acknowledged = last_acknowledged.as_ref().map(wire_log_id);
+        let acknowledged = network.acknowledged(sender(message.header.as_ref()));
 
         let state = if is_sender && let Some(limit_ms) = message.check_connections_ms {
             let connections = network.check_connections(Duration::from_millis(limit_ms)).await;
@@ -403,7 +402,7 @@ impl Peer for PeerService {
             voter_fingerprint: voter_fingerprint.map_or_else(Vec::new, Vec::from).into(),
             voter_peer,
             voter_peer_at: voter_peer_at.as_ref().map(wire_log_id),
-            last_acknowledged,
+            last_acknowledgement: acknowledged.map(convert::wire_progress),
             ..state
         };
         Ok(Response::new(if is_sender { answer } else { for_non_members(answer) }))

@@ -241,11 +241,10 @@ impl PeerHooks for Hooks {
     }
 
     async fn probe(&self, request: peer::ProbeRequest) -> peer::ProbeResponse {
-        let from = request.header.map_or(0, |header| header.from);
         match self.node() {
             Ok(node) => {
-                let acknowledged = node.membership_view().acknowledged(from);
-                peer::ProbeResponse { acknowledged, ..node.own_state() }
+                let has_entry = node.leader_has_entry(request.entry).await;
+                peer::ProbeResponse { has_entry, ..node.own_state() }
             }
             // Without an incarnation in the response, the peer probes again.
             Err(_) => peer::ProbeResponse::default(),

@@ -9,9 +9,8 @@
 //! rules prevent it:
 //!
 //! 1. The leader refuses the move while the old address responds as this member.
-//! 2. The node refuses to start if a voter has seen it acknowledge an entry that its directory does
-//!    not have. The leader checks its own term again after rule 1, because the original may have
-//!    continued until then.
+//! 2. The node must pass the [rollback check](super::health::rollback_check). The leader repeats
+//!    its comparison after rule 1, because the original may have continued until then.
 //! 3. The new address is an entry of the log. The moving node does not take part, so the majority
 //!    that stores this entry consists of *other* voters: two of three, or three of five. The leader
 //!    writes it only while so many are live.
@@ -40,13 +39,14 @@ use fail::fail_point;
 use openraft::{ChangeMembers, ServerState};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer;
-use portwarden_raft::{JoinError, Member, read_log_id};
+use portwarden_raft::{JoinError, Member, read_log_id, read_progress};
 use portwarden_util::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::{info, warn};
 
 use super::bootstrap::try_to_join;
+use super::health::rollback_check;
 use super::leader::membership::NotChanged;
 use super::leader::membership_view::MembershipView;
 use super::outcome::CallError;
@@ -76,7 +76,6 @@ pub(super) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, Star
     let id = node.id();
     let address = &node.inner.config.advertise_peer;
     let Some(old) = earlier_address(node, probed).await else { return Ok(Settled::Known) };
-    check_directory(node, probed)?;
 
     if node.membership_view().is_only_voter() {
         let other = probe_at(node, id, &old).await;
@@ -131,34 +130,6 @@ async fn is_same_place(first: &str, second: &str) -> bool {
     matches!(&found, Ok([Some(first), Some(second)]) if first.iter().any(|at| second.contains(at)))
 }
 
-/// Fails if a voter has seen this node acknowledge an entry that its directory does not have.
-///
-/// Entries are compared by their terms first: a later leader may have replaced an entry that was
-/// never committed.
-fn check_directory(node: &Node, probed: &Probed) -> Result<(), StartError> {
-    if planted::is(Bug::MoveOfOutdatedCopy) {
-        return Ok(());
-    }
-
-    let end = node.inner.data.log()?.bounds().1.map(|at| (at.term, at.index));
-    for (voter, answer) in probed {
-        let Some(seen) = answer.as_ref().and_then(|answer| answer.last_acknowledged) else {
-            continue;
-        };
-        let acknowledged = (seen.leader.unwrap_or_default().term, seen.index);
-        if Some(acknowledged) > end {
-            return Err(StartError::OutdatedData {
-                id: node.id(),
-                path: node.inner.config.data_dir.clone(),
-                leader: *voter,
-                acknowledged: seen.index,
-                last: end.map_or(0, |(_, index)| index),
-            });
-        }
-    }
-    Ok(())
-}
-
 async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
     let address = &node.inner.config.advertise_peer;
     // If this node's log has the old address, only a voter can report the new one. Otherwise the
@@ -168,8 +139,7 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
 
     loop {
         // Voters that did not respond before may have seen an entry that this node lacks.
-        let probed = node.probe_others(PROBE_TIMEOUT).await;
-        check_directory(node, &probed)?;
+        let probed = rollback_check::check_once(node).await?;
 
         let is_committed = has_old_record && earlier_address(node, &probed).await.is_none();
         let recorded = if is_committed { Ok(()) } else { ask_to_record(node).await };
@@ -292,17 +262,10 @@ impl Node {
         }
     }
 
-    /// Whether a process lacks an entry of this leader's term that its member has acknowledged.
-    ///
-    /// The leader counts such an acknowledgement towards its commits. Earlier terms need no check:
-    /// no leader counts their acknowledgements any more, and the majority of rule 3 has all entries
-    /// that were committed in them.
+    /// Whether a process has lost an acknowledgement that its member has sent to this node.
     fn is_outdated(&self, id: NodeId, process: &peer::ProbeResponse) -> bool {
-        let term = self.inner.metrics().current_term;
-        let acknowledged = self.inner.network.acknowledged(id);
-        let of_term = acknowledged.filter(|at| at.leader_id.term == term);
-        of_term.is_some_and(|at| (process.term, process.last_log) < (term, at.index))
-            && !planted::is(Bug::MoveOfOutdatedCopy)
+        let Some(acknowledged) = self.inner.network.acknowledged(id) else { return false };
+        rollback_check::is_rolled_back(read_progress(process.progress), acknowledged)
     }
 
     /// Writes the new address of a member into the log.

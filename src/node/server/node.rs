@@ -148,6 +148,8 @@ pub(crate) struct Recovery {
     pub recovered: AtomicBool,
     /// The index of the last log entry when the node started.
     pub last_index_at_start: Option<u64>,
+    /// The problem for the status while the rollback check keeps this node from voting.
+    pub suspicion: std::sync::Mutex<Option<String>>,
 }
 
 impl Inner {
@@ -582,8 +584,9 @@ impl Node {
     /// Returns the reason once a peer refuses this node because another data directory uses its id.
     pub(crate) async fn refused(&self) -> String {
         let mut refusals = self.inner.network.refusals();
-        match refusals.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
+        let refusal = refusals.wait_for(Option::is_some).await.map(|why| why.clone());
+        match refusal {
+            Ok(why) => why.unwrap_or_default(),
             Err(_) => std::future::pending().await,
         }
     }

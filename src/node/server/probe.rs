@@ -7,8 +7,10 @@ use fail::fail_point;
 use futures::future::join_all;
 use openraft::ServerState;
 use portwarden_proto::{ms, peer};
-use portwarden_raft::{Member, NodeId};
+use portwarden_raft::{Member, NodeId, position, read_log_id, wire_progress};
+use portwarden_storage::Progress;
 use portwarden_table::FEATURE_LEVEL;
+use portwarden_util::guard;
 
 use super::Node;
 use super::health::disk_stall;
@@ -104,6 +106,7 @@ impl Node {
     fn local_problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.second_cluster_problem());
         problems.extend(disk_stall::problem(self));
+        problems.extend(guard(&self.inner.recovery.suspicion).clone());
         problems.extend(self.inner.health.predecessors.problems(self.id()));
         if let Some(why) = self.inner.tls.get().and_then(|tls| tls.reload_failure()) {
             problems.push(format!(
@@ -113,6 +116,30 @@ impl Node {
             ));
         }
         problems
+    }
+
+    /// Returns the vote and the last entry of this node, or `None` if it has no entry.
+    pub(super) fn progress(&self) -> Option<Progress> {
+        let log = self.log().ok()?;
+        let vote = log.vote()?;
+        // After a crash, an installed snapshot can be ahead of the log.
+        let snapshot = self.inner.metrics().snapshot;
+        let entry = log.bounds().1.max(snapshot.as_ref().map(position))?;
+        Some(Progress { term: vote.term, leader: vote.node, entry })
+    }
+
+    /// Returns whether the log or the snapshot of this node covers an entry. `None` unless this
+    /// node leads, and has committed an entry of its own.
+    pub(super) async fn leader_has_entry(&self, entry: Option<peer::LogId>) -> Option<bool> {
+        let entry = read_log_id(entry).ok()??;
+        if self.leads().is_none() || !self.has_applied_earlier_terms() {
+            return None;
+        }
+
+        let found = self.inner.raft.with_raft_state(move |state| state.log_ids.get(entry.index));
+        let is_in_log = found.await.ok()? == Some(entry);
+        let snapshot = self.inner.metrics().snapshot;
+        Some(is_in_log || snapshot.is_some_and(|end| entry <= end && entry.index <= end.index))
     }
 
     /// Returns the state that this node reports to its peers.
@@ -162,7 +189,6 @@ impl Node {
             local_problems: self.local_problems(),
             replaced_in_ms: self.inner.leader.replacements.replaced_in_ms(),
             clock_ms: wall_clock().0,
-            acknowledged: 0,
             voter_certificate: String::new(),
             voter_fingerprint: Default::default(),
             machine: self.inner.tls.get().map(|tls| peer::Machine {
@@ -174,7 +200,9 @@ impl Node {
             history_error: self.history().error().unwrap_or_default(),
             voter_peer: String::new(),
             voter_peer_at: None,
-            last_acknowledged: None,
+            last_acknowledgement: None,
+            progress: self.progress().map(wire_progress),
+            has_entry: None,
             formation: self.inner.data.proposal().as_ref().map(crate::formation::formation_of),
             recovering: !self.has_recovered(),
             certificate_expires_at_ms: self.inner.tls.get().map_or(0, |tls| {

@@ -220,7 +220,12 @@ fn check_data_dir(
         return Err(StartError::LogLost { id: config.id, cluster, path });
     }
 
-    Ok(Recovery { pristine, recovered: AtomicBool::new(pristine), last_index_at_start })
+    Ok(Recovery {
+        pristine,
+        recovered: AtomicBool::new(pristine),
+        last_index_at_start,
+        suspicion: Default::default(),
+    })
 }
 
 fn peer_network(

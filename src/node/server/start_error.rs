@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use portwarden_raft::{ClusterMismatch, NodeId};
-use portwarden_storage::StoreError;
+use portwarden_storage::{Progress, StoreError};
 
 /// Why a node cannot start. Each message says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -20,12 +20,13 @@ pub enum StartError {
     OtherCluster(#[from] ClusterMismatch),
     #[error(
         "node {id} started over a copy of its data directory that is outdated: the log in {} ends \
-         at entry {last}, but the leader, node {leader}, has received the acknowledgement of entry \
-         {acknowledged}; put the newest data directory back, or remove member {id} (portwarden \
-         member remove {id}) and start over an empty data directory with --join and a new id",
-        .path.display()
+         at entry {last}, and is from before the node acknowledged entry {} to node {}; put the \
+         newest data directory back, or remove member {id} (portwarden member remove {id}) and \
+         start over an empty data directory with --join and a new id. If the other voters are too \
+         few for a quorum, use `portwarden recover` on one of them",
+        .path.display(), .acknowledged.entry, .acknowledged.leader
     )]
-    OutdatedData { id: NodeId, path: PathBuf, leader: NodeId, acknowledged: u64, last: u64 },
+    OutdatedData { id: NodeId, path: PathBuf, acknowledged: Progress, last: u64 },
     #[error(
         "{} belongs to a node that has agreed to begin cluster {cluster}, and must not begin or \
          join another one: start it with the same --join and --expect as before",

@@ -29,6 +29,7 @@ use std::sync::{Arc, Mutex};
 use portwarden_util::guard;
 
 use super::files::{DirLock, IDENTITY, LOCK, open_or_create, sync_dir};
+use super::progress::{Progress, SUSPICION};
 use super::proposal::{self, Proposal};
 use super::purge_limit::Coverage;
 use super::succession::{self, REPLACED_IDENTITY};
@@ -304,6 +305,45 @@ impl DataDir {
                 *held = Some(proposal.clone());
                 Ok(())
             }
+        }
+    }
+
+    /// Returns the acknowledgement that this node is suspected to have lost, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the file cannot be read, and [`StoreError::Damaged`] if it is
+    /// malformed.
+    pub fn suspicion(&self) -> Result<Option<Progress>, StoreError> {
+        let file = self.path.join(SUSPICION);
+        let damaged = || StoreError::damaged(&file, "it names no leader and no log entry");
+        match fs::read_to_string(&file) {
+            Ok(text) => Progress::parse(&text).map(Some).ok_or_else(damaged),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(StoreError::io(&file, "cannot be read")(error)),
+        }
+    }
+
+    /// Replaces the suspicion, and returns once it is durable.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the file cannot be written.
+    pub fn store_suspicion(&self, acknowledged: Progress) -> Result<(), StoreError> {
+        replace_file(&self.path, SUSPICION, &acknowledged.text())
+    }
+
+    /// Removes the suspicion, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the file cannot be removed.
+    pub fn clear_suspicion(&self) -> Result<(), StoreError> {
+        let file = self.path.join(SUSPICION);
+        match fs::remove_file(&file) {
+            Ok(()) => sync_dir(&self.path),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(StoreError::io(&file, "cannot be removed")(error)),
         }
     }
 

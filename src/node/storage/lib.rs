@@ -4,6 +4,7 @@
 //! DATA_DIR/LOCK         locked while a process uses the directory
 //! DATA_DIR/identity     node id, incarnation and cluster id              (`dir`)
 //! DATA_DIR/proposal     the new cluster that the node has agreed to      (`proposal`)
+//! DATA_DIR/suspicion    an acknowledgement that the node may have lost   (`progress`)
 //! DATA_DIR/log/         a sled database: log entries, vote, committed
 //!                       and purged positions                             (`log`)
 //! DATA_DIR/log/journal  write-ahead journal in front of sled             (`journal`)
@@ -55,6 +56,7 @@ mod files;
 mod high_water_mark;
 mod journal;
 mod log;
+mod progress;
 mod proposal;
 mod purge_limit;
 mod record;
@@ -70,6 +72,7 @@ pub use bootstrap_secret::{BOOTSTRAP_SECRET, bootstrap_secret};
 pub use dir::DataDir;
 pub use error::StoreError;
 pub use log::{Done, ENTRY_MAX_BYTES, LogStore};
+pub use progress::Progress;
 pub use proposal::{Proposal, ProposedMember};
 pub use record::LogRecord;
 pub use snapshot::{Incoming, SnapshotFile, SnapshotStore, write_snapshot, write_snapshot_with};

@@ -16,6 +16,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use super::files::{IDENTITY, LOCK, sync_dir};
+use super::progress::SUSPICION;
 use super::{BOOTSTRAP_SECRET, StoreError, proposal};
 
 pub(super) const REPLACED_IDENTITY: &str = "identity.replaced";
@@ -48,7 +49,7 @@ pub(super) fn complete(data_dir: &Path, cluster_id: &str) -> Result<bool, StoreE
     };
     keep_identity().map_err(StoreError::io(&replaced, "cannot be written"))?;
 
-    for name in [proposal::FILE, BOOTSTRAP_SECRET] {
+    for name in [proposal::FILE, BOOTSTRAP_SECRET, SUSPICION] {
         move_if_present(name, data_dir, &replaced)?;
     }
     for name in ["log", "snapshots"] {
@@ -106,6 +107,7 @@ mod tests {
                 fs::create_dir_all(path.join("log").join(cluster)).unwrap();
                 fs::create_dir_all(path.join("snapshots").join(cluster)).unwrap();
             }
+            fs::write(dir.join(SUSPICION), "").unwrap();
             let replaced = replaced_dir(dir, "old");
             fs::create_dir(&replaced).unwrap();
             for (from, to) in &renames[..done] {
@@ -115,7 +117,7 @@ mod tests {
             assert_eq!(DataDir::open(dir, 1).unwrap().cluster_id().unwrap(), "new");
             assert!(dir.join("log/new").exists() && dir.join("snapshots/new").exists());
             assert!(replaced.join("log/old").exists() && replaced.join("snapshots/old").exists());
-            assert!(!successor_dir(dir).exists());
+            assert!(!successor_dir(dir).exists() && !dir.join(SUSPICION).exists());
             assert!(matches!(DataDir::open(&replaced, 1), Err(StoreError::Replaced { .. })));
         }
     }

@@ -13,10 +13,13 @@ use portwarden_runner::json::assert_unique;
 use portwarden_runner::peer::Peer;
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::wire::block_on;
+use portwarden_storage::codec::Position;
+use portwarden_storage::{DataDir, Progress};
 use tonic::Code;
 
 /// A node that is refused must exit within 10 s. The limit is higher for busy machines.
 const REFUSED_WITHIN: Duration = Duration::from_secs(15);
+const SUSPECTED: &str = "may have an outdated data directory";
 
 /// Kills all nodes, deletes the data of node `wiped`, and starts it with node `other` alone. The
 /// wiped node has forgotten its votes and log entries. If it could vote, these two would be a
@@ -188,6 +191,91 @@ fn outdated_data_directory_is_refused() {
         (cluster.cli(&["status", "--check", "--members"]).code() == 0).then_some(())
     });
     assert_unique(&cluster.list());
+}
+
+/// Starts a node, and returns once it has logged that it is suspected.
+fn spawn_suspected(cluster: &mut Cluster, at: usize) {
+    let warnings = |cluster: &Cluster| cluster.log(at).matches(SUSPECTED).count();
+    let before = warnings(cluster);
+    cluster.spawn(at);
+    wait_for("the suspicion", || (warnings(cluster) > before).then_some(()));
+}
+
+/// Only the leader and one follower have a grant. That follower returns to a disk image, and the
+/// leader crashes. The two followers must not elect a leader.
+#[test]
+fn suspected_node_does_not_vote_even_after_a_restart() {
+    let mut cluster = Cluster::start(3);
+    cluster.worker("w", 40063);
+    cluster.wait_until_healthy();
+    let leader = cluster.leader();
+    let (restored, stale) = ((leader + 1) % 3, (leader + 2) % 3);
+    let image = cluster.dir().join("image");
+    cluster.kill(restored);
+    copy_dir(&cluster.data_dir(restored), &image);
+    cluster.spawn(restored);
+    cluster.wait_until_healthy();
+
+    cluster.kill(stale);
+    let leader_id = cluster.nodes[leader].id.to_string();
+    let mut attempts = 0..;
+    wait_for("a grant of the leader", || {
+        cluster.cli(&["member", "transfer-leader", &leader_id]).ok();
+        let name = format!("a-{}", attempts.next()?);
+        cluster.cli(&["allocate", &name, "--worker", "w", "--ports", "1", "--timeout", "30s"]).ok();
+        (cluster.leader() == leader).then_some(())
+    });
+    let granted = cluster.list();
+
+    cluster.kill(restored);
+    std::fs::remove_dir_all(cluster.data_dir(restored)).expect("its data directory");
+    copy_dir(&image, &cluster.data_dir(restored));
+    spawn_suspected(&mut cluster, restored);
+    cluster.kill(leader);
+    cluster.spawn(stale);
+    cluster.kill(restored);
+    spawn_suspected(&mut cluster, restored);
+
+    let endpoint = cluster.nodes[stale].client();
+    wait_for("the status to name the suspicion", || {
+        let status = cluster.cli_at(&endpoint, &["status", "--check", "--members"]);
+        assert_ne!(status.code(), 0);
+        format!("{}{}", status.stdout(), status.stderr()).contains(SUSPECTED).then_some(())
+    });
+    assert_eq!(cluster.cli_at(&endpoint, &["list", "--timeout", "3s"]).code(), 6);
+    assert!(cluster.log(restored).contains("portwarden recover"));
+
+    cluster.spawn(leader);
+    assert_ne!(cluster.ended(restored), Some(0));
+    assert!(cluster.log(restored).contains("a copy of its data directory that is outdated"));
+    assert_eq!(cluster.list(), granted);
+}
+
+/// Stores a report about an entry that never existed, from a node that is no voter.
+fn store_false_suspicion(cluster: &Cluster, at: usize) {
+    let data = DataDir::open(&cluster.data_dir(at), 0).expect("its data directory");
+    let entry = Position { term: 1_000, node: 9, index: 1 };
+    data.store_suspicion(Progress { term: 1_000, leader: 9, entry }).expect("a new file");
+}
+
+/// With one suspected node, the leader clears it. With two, there is no leader.
+#[test]
+fn false_suspicion_needs_no_operator() {
+    let mut cluster = Cluster::start(3);
+    cluster.worker("w", 40063);
+    cluster.wait_until_healthy();
+
+    for suspected in [0..1, 0..2] {
+        for at in suspected.clone() {
+            cluster.kill(at);
+            store_false_suspicion(&cluster, at);
+        }
+        for at in suspected {
+            cluster.spawn(at);
+        }
+        cluster.wait_until_healthy();
+        assert!(!cluster.data_dir(0).join("suspicion").exists());
+    }
 }
 
 /// A node of another cluster runs at the address of a member. Both sides refuse the requests of

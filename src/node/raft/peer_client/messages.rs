@@ -198,6 +198,8 @@ fn wire_append(
 struct AppendResponses<'a> {
     client: &'a PeerClient,
     address: String,
+    /// The term in which this node has opened the stream.
+    term: Option<u64>,
     answers: Streaming<proto::AppendResponse>,
     flow: Flow,
 }
@@ -246,8 +248,8 @@ impl AppendResponses<'_> {
                         return broke("is too far behind for log entries and needs a snapshot");
                     }
 
-                    if let Ok(Ok(Some(at))) = &read {
-                        client.network.note_acknowledged(client.target, *at);
+                    if let (Ok(Ok(Some(at))), Some(term)) = (&read, self.term) {
+                        client.network.note_acknowledged(client.target, term, at);
                     }
                     client.network.append_accepted(client.target);
                     return Some(read);
@@ -312,7 +314,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let address = client.address();
             let answers = opened.await.inspect_err(failed)?;
 
-            let answers = AppendResponses { client, address, answers, flow };
+            let answers = AppendResponses { client, address, term, answers, flow };
             let answers = stream::unfold(Some(answers), move |state| async move {
                 let mut answers = state?;
                 let answer = answers.next().await?.inspect_err(failed);
