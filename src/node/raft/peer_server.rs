@@ -48,7 +48,8 @@ use self::admission::{
     refused,
 };
 use self::entries::{
-    LeaderStream, check_entry_term, read_append, wait_for_log_space, wait_for_removal, wire_answer,
+    LeaderStream, check_entry_leader, read_append, wait_for_log_space, wait_for_removal,
+    wire_answer,
 };
 use self::routes::CallerLimit;
 pub use self::routes::{PeerRoutes, peer_service, peer_transport};
@@ -310,7 +311,7 @@ impl Peer for PeerService {
         let meta = convert::meta(&announced).map_err(|error| malformed(error.to_string()))?;
         let last = meta.last_log_id.as_ref();
         if let Some(last) = last {
-            check_entry_term(&vote, last).map_err(malformed)?;
+            check_entry_leader(&vote, last).map_err(malformed)?;
         }
 
         let snapshot = receive(self.snapshots.clone(), messages, head.length, announced).await;

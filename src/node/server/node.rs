@@ -621,8 +621,8 @@ impl Node {
     pub(crate) fn has_applied_earlier_terms(&self) -> bool {
         let metrics = self.inner.raft.metrics();
         let now = metrics.borrow_watched();
-        let applied_term = now.last_applied.as_ref().map(|at| at.leader_id.term);
-        self.has_recovered() && applied_term == Some(now.current_term)
+        let written_by = now.last_applied.as_ref().map(|at| at.leader_id);
+        self.has_recovered() && written_by == Some(now.vote.leader_id)
     }
 
     /// Returns whether this node can serve calls: it is a member, has recovered, and has contact

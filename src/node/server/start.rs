@@ -575,7 +575,7 @@ async fn watch_recovery(node: Node, applied: telemetry::ApplyMetrics) {
         // There is no goal until a leader has reported a commit index in its term, or this node
         // leads.
         let committed = now.cluster_committed;
-        goal = goal.or(committed.filter(|at| at.leader_id.term == now.vote.leader_id.term));
+        goal = goal.or(committed.filter(|at| at.leader_id == now.vote.leader_id));
         goal.is_some() && now.last_applied >= goal
     });
 

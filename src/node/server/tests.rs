@@ -116,6 +116,21 @@ async fn new_leader_refuses_a_certificate_whose_revocation_it_has_not_applied_ye
     assert_eq!(confirmed.await, Ok(false));
 }
 
+#[tokio::test(start_paused = true)]
+async fn entries_of_an_earlier_leader_in_the_same_term_are_not_current() {
+    let (node, _dir) = start_leader().await;
+    assert!(node.has_applied_earlier_terms());
+
+    let vote = Vote::new_committed(node.raft_metrics().current_term, 2);
+    let heartbeat =
+        AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+    node.inner.raft.runtime_config().elect(false);
+    let _ = node.inner.raft.append_entries(heartbeat).await.unwrap();
+    timeout_at(deadline(), node.wait_for_raft(|now| now.vote == vote)).await.unwrap();
+
+    assert!(!node.has_applied_earlier_terms());
+}
+
 /// Grants `a` with this time limit. Returns the moment of the request.
 async fn grant_for(node: &Node, time: Duration) -> Instant {
     let options =

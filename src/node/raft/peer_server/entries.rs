@@ -78,7 +78,7 @@ pub(super) fn read_append(
         if Some(entry.log_id.index) != next {
             return Err(format!("entry {} does not follow the entry before it", entry.log_id));
         }
-        check_entry_term(&vote, &entry.log_id)?;
+        check_entry_leader(&vote, &entry.log_id)?;
         next = entry.log_id.index.checked_add(1);
     }
 
@@ -106,11 +106,11 @@ pub(super) fn wire_answer(
     proto::AppendResponse { result: Some(result), incarnation }
 }
 
-/// Checks that no entry of a leader is from a later term than the leader itself. A node with such
-/// an entry would refuse its vote to all others.
-pub(super) fn check_entry_term(vote: &Vote, entry: &LogId) -> Result<(), Malformed> {
-    if entry.leader_id.term > vote.leader_id.term {
-        return Err(format!("entry {entry} is from a later term than the leader, {vote}"));
+/// Checks that an entry is not from a later leader than its sender. A node with such an entry
+/// would refuse its vote to all others.
+pub(super) fn check_entry_leader(vote: &Vote, entry: &LogId) -> Result<(), Malformed> {
+    if entry.leader_id > vote.leader_id {
+        return Err(format!("entry {entry} is from a later leader than its sender, {vote}"));
     }
     Ok(())
 }
@@ -148,6 +148,13 @@ mod tests {
         {
             assert!(read(prev, entries).unwrap_err().contains("does not follow"));
         }
+    }
+
+    #[test]
+    fn entry_of_a_later_leader_in_the_same_term_is_malformed() {
+        let entry = LogId { leader_id: LeaderId { term: 3, node_id: 2 }, index: 7 };
+        let accepts = |sender| check_entry_leader(&Vote::new_committed(3, sender), &entry).is_ok();
+        assert_eq!([1, 2, 3].map(accepts), [false, true, true]);
     }
 
     #[tokio::test(start_paused = true)]
