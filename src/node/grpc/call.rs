@@ -183,7 +183,7 @@ impl Api {
         }
         let permit = urgent_in_flight.try_acquire().ok();
         if permit.is_none() {
-            node.mark_urgent_refused();
+            node.mark_keepalives_refused();
         }
         permit
     }

@@ -38,3 +38,5 @@ pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>
 pub type Snapshot =
     openraft::type_config::alias::SnapshotOf<TypeConfig, portwarden_storage::SnapshotFile>;
 pub type Metrics = openraft::RaftMetrics<TypeConfig>;
+/// A moment on tokio's clock, as openraft reports it.
+pub type RaftInstant = openraft::type_config::alias::InstantOf<TypeConfig>;

@@ -334,10 +334,10 @@ impl Node {
         self.inner.recovery.recovered.store(true, Ordering::Release);
     }
 
-    /// Records that an urgent call, such as a confirmation, was refused because of overload. The
-    /// leader then postpones deadlines, because the holder could not reach it.
-    pub fn mark_urgent_refused(&self) {
-        self.inner.proposer.mark_urgent_refused();
+    /// Stops the leader's clock for a moment, because this node has no capacity left for
+    /// keepalives. Never call it for a limit that one caller can reach alone.
+    pub fn mark_keepalives_refused(&self) {
+        self.inner.leader.timers.stop_for_overload();
     }
 
     /// Makes the status show for a while that an account has reached a limit.
@@ -391,7 +391,11 @@ impl Node {
     /// Like [`Node::read`], but can use the capacity that is reserved for keepalives and checks of
     /// credentials.
     pub async fn read_urgently(&self, deadline: Deadline) -> Result<Arc<raft::Table>, CallError> {
-        self.inner.reads.read_urgently(deadline).await
+        let read = self.inner.reads.read_urgently(deadline).await;
+        if matches!(read, Err(CallError::Overloaded { .. })) {
+            self.mark_keepalives_refused();
+        }
+        read
     }
 
     /// Returns this node's own copy of the table, once it has reached `min_revision`. The copy may

@@ -27,7 +27,7 @@
 //!   An atomic transition decides between "proposed" and "abandoned". So the answer
 //!   [`CallError::Expired`], which promises that nothing was changed, is always true.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -77,8 +77,6 @@ pub struct Written {
 pub(super) struct Proposer {
     urgent: Lane,
     normal: Lane,
-    /// Set when an urgent command is refused because its lane is full. Reading it clears it.
-    urgent_refused: Arc<AtomicBool>,
     /// Notified when the waiting commands fill an entry.
     entry_full: Arc<Notify>,
 }
@@ -139,20 +137,8 @@ impl Proposer {
     fn with_lanes() -> (Proposer, Lanes) {
         let (urgent, urgent_queue) = Lane::new();
         let (normal, normal_queue) = Lane::new();
-        let (urgent_refused, entry_full) = Default::default();
-        let proposer = Proposer { urgent, normal, urgent_refused, entry_full };
+        let proposer = Proposer { urgent, normal, entry_full: Arc::default() };
         (proposer, Lanes { urgent: urgent_queue, normal: normal_queue })
-    }
-
-    /// Returns whether an urgent command was refused since the last call.
-    pub fn take_urgent_refused(&self) -> bool {
-        self.urgent_refused.swap(false, Ordering::Relaxed)
-    }
-
-    /// Records that an urgent command was refused elsewhere, for example by the limit on concurrent
-    /// calls.
-    pub fn mark_urgent_refused(&self) {
-        self.urgent_refused.store(true, Ordering::Relaxed);
     }
 
     /// Proposes one command of this node itself, and returns once the node has applied it.
@@ -209,7 +195,6 @@ impl Proposer {
         let Ok(permits) = lane.room.clone().try_acquire_many_owned(commands.len() as u32) else {
             metrics::counter!("portwarden_proposals_refused_total", "reason" => "overloaded")
                 .increment(commands.len() as u64);
-            self.urgent_refused.fetch_or(urgent, Ordering::Relaxed);
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
         };
 
@@ -621,7 +606,6 @@ mod tests {
         }
         let refused = propose(grant());
         assert!(matches!(refused, Some(Err(CallError::Overloaded { .. }))), "{refused:?}");
-        assert!(!proposer.take_urgent_refused());
         assert!(propose(Command::RevokeLease { id: LeaseId(1) }).is_none());
         // Packing a command frees its place in the lane.
         drop(lanes.normal.recv().await);

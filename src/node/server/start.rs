@@ -36,7 +36,7 @@ use super::health::{
 use super::history::{History, copy_missing};
 use super::last_change::LastChange;
 use super::leader::{
-    clock, dispatcher, membership, replacements, sizing, sweeper, timer_queue, timers,
+    dispatcher, membership, replacements, sizing, sweeper, ticker, timer_queue, timers,
 };
 use super::lost_workers::LostWorkers;
 use super::node::{
@@ -503,9 +503,10 @@ fn spawn_tasks(
     spawn_critical("the link check", link_check::run(node.clone()));
     spawn_critical("the predecessor check", predecessor_check::run(node.clone()));
 
+    spawn_critical("the leader's clock", timers::run_clock(node.clone()));
     spawn_critical("the timers", timers::run(node.clone()));
     spawn_critical("the dispatcher of the queue", dispatcher::run(node.clone(), backlog));
-    spawn_critical("the cluster clock", clock::run(node.clone()));
+    spawn_critical("the cluster clock", ticker::run(node.clone()));
     spawn_critical("the review of idle GPUs", sweeper::idle::run(node.clone()));
     spawn_critical("compaction", compaction::run(node.clone(), log));
 }

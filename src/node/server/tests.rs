@@ -1,6 +1,7 @@
 //! Tests of one whole node. Its disk is simulated and its clock is paused, so a timeout passes only
 //! when all tasks wait.
 
+mod clock;
 mod failover;
 
 use std::io;

@@ -1,53 +1,141 @@
-//! Advances the cluster clock by the time that elapses on the leader's monotonic clock (decision
-//! 31).
+//! The leader's clock, which measures leases, deadlines and time limits (decision 4).
 //!
-//! The cluster clock must never run ahead, or a grant would end early. It should not fall behind
-//! either:
+//! A holder must not lose its lease while the cluster cannot serve its keepalives. So the clock
+//! adds up only the time in which the leader ran, had a quorum, and refused no keepalive for
+//! overload. A span counts only after a quorum has acknowledged a message from its end, so the
+//! clock never goes back.
 //!
-//! - A leader counts from the moment at which it has applied all entries of earlier terms.
-//! - A tick is measured only after the one before was applied. It counts from the measurement of
-//!   that one, so the duration of a commit is not lost.
-//! - A tick with an unknown outcome is repeated unchanged. The table applies it once.
-//! - Time during which no rule needs the clock does not count.
+//! # Example
+//!
+//! ```text
+//! time    a quorum has acknowledged   clock
+//! 0.2 s   the heartbeat of 0.15 s     0.15 s
+//! 0.4 s   the heartbeat of 0.30 s     0.30 s
+//! 2.5 s   the heartbeat of 2.40 s     0.30 s   the followers or the leader were paused
+//! 2.8 s   the heartbeat of 2.70 s     0.50 s   the clock has resumed at 2.5 s
+//! ```
 
 use std::time::Duration;
 
-use portwarden_table::{Applied, Command, Leader, Outcome, State};
-use tokio::time::{Instant, sleep};
+use openraft::async_runtime::Instant as _;
+use portwarden_raft::RaftInstant;
 
-use super::timer_queue::millis;
-use crate::Node;
+/// A longer time without a new acknowledgement of a quorum is an outage. It tolerates one lost
+/// heartbeat.
+const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the clock stops after a refused keepalive, so that its client can retry.
+const OVERLOAD_DELAY: Duration = Duration::from_millis(500);
 
-/// How often the leader checks whether a tick is due.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The clock of one term.
+pub(super) struct Clock {
+    counted: Duration,
+    /// All time before this moment is either counted or discarded.
+    settled_until: RaftInstant,
+    /// When the leader sent the last message that a quorum has acknowledged.
+    sent_at: RaftInstant,
+    /// When the clock received that acknowledgement.
+    acknowledged_at: RaftInstant,
+}
 
-/// Runs until Raft ends.
-pub(crate) async fn run(node: Node) {
-    while node.runs() {
-        if let Some(under) = node.inner.leader.timers.leader() {
-            advance(&node, under).await;
+/// The time of a [`Clock`]. The last moments may still count, so it is an interval. A span that
+/// begins at `latest` and ends at `earliest` never ends early.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reading {
+    pub earliest: Duration,
+    pub latest: Duration,
+}
+
+impl Clock {
+    pub fn start() -> Clock {
+        let now = RaftInstant::now();
+        Clock { counted: Duration::ZERO, settled_until: now, sent_at: now, acknowledged_at: now }
+    }
+
+    pub fn read(&self) -> Reading {
+        let now = RaftInstant::now();
+        let pending = if self.is_interrupted(now) {
+            Duration::ZERO
+        } else {
+            now.saturating_duration_since(self.settled_until)
+        };
+        Reading { earliest: self.counted, latest: self.counted + pending }
+    }
+
+    /// Records that a quorum has acknowledged a message that the leader sent at this time.
+    pub fn advance(&mut self, sent_at: RaftInstant) {
+        if sent_at <= self.sent_at {
+            return;
         }
-        sleep(CHECK_INTERVAL).await;
+
+        let now = RaftInstant::now();
+        if self.is_interrupted(now) {
+            self.settled_until = self.settled_until.max(now);
+        }
+        self.counted += sent_at.saturating_duration_since(self.settled_until);
+        self.settled_until = self.settled_until.max(sent_at);
+        self.sent_at = sent_at;
+        self.acknowledged_at = now;
+    }
+
+    pub fn stop_for_overload(&mut self) {
+        self.settled_until = RaftInstant::now() + OVERLOAD_DELAY;
+    }
+
+    fn is_interrupted(&self, now: RaftInstant) -> bool {
+        now.saturating_duration_since(self.acknowledged_at) > ACKNOWLEDGEMENT_TIMEOUT
     }
 }
 
-/// Proposes ticks for as long as this term lasts and the table needs them.
-async fn advance(node: &Node, under: Leader) {
-    let mut from = node.with_state(State::clock).now;
-    let mut counted_until = Instant::now();
-    while node.leads() == Some(under)
-        && let Some(interval) = node.with_state(State::tick_interval)
-    {
-        let elapsed = millis(counted_until.elapsed());
-        if elapsed < interval {
-            sleep(CHECK_INTERVAL).await;
-            continue;
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const STEP: Duration = Duration::from_millis(100);
+
+    async fn serve(clock: &mut Clock, steps: u32) {
+        for _ in 0..steps {
+            sleep(STEP).await;
+            clock.advance(RaftInstant::now());
         }
-        let applied =
-            node.propose_until_applied(Command::Tick { from, elapsed, under }, under).await;
-        let Some(Applied { outcome: Ok(Outcome::Clock(now)), .. }) = applied else { return };
-        from = now;
-        // The fraction of a millisecond is left for the next tick.
-        counted_until += Duration::from_millis(elapsed.0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_counts_once_it_is_acknowledged() {
+        let mut clock = Clock::start();
+        sleep(3 * STEP).await;
+        clock.advance(RaftInstant::now() - STEP);
+
+        let Reading { earliest, latest } = clock.read();
+        assert_eq!((earliest, latest), (2 * STEP, 3 * STEP));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_acknowledgements_count_no_part_of_an_outage() {
+        let mut clock = Clock::start();
+        serve(&mut clock, 3).await;
+        let outage_began = RaftInstant::now();
+        sleep(20 * STEP).await;
+        assert_eq!(clock.read().latest, 3 * STEP);
+
+        for step in 1..=20 {
+            clock.advance(outage_began + step * STEP);
+        }
+        serve(&mut clock, 2).await;
+        assert_eq!(clock.read().earliest, 5 * STEP);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overload_does_not_count() {
+        let mut clock = Clock::start();
+        for _ in 0..10 {
+            clock.stop_for_overload();
+            serve(&mut clock, 2).await;
+        }
+        assert_eq!(clock.read().latest, Duration::ZERO);
+
+        serve(&mut clock, 8).await;
+        assert_eq!(clock.read().earliest, 10 * STEP - OVERLOAD_DELAY);
     }
 }

@@ -2,7 +2,7 @@
 //! reports of agents, advances the cluster clock, continues to serve the queue, and changes the
 //! membership.
 
-pub(crate) mod clock;
+mod clock;
 pub(crate) mod dispatcher;
 pub(crate) mod machines;
 mod member_change;
@@ -11,5 +11,6 @@ pub(crate) mod membership_view;
 pub(crate) mod replacements;
 pub(crate) mod sizing;
 pub mod sweeper;
+pub(crate) mod ticker;
 pub(crate) mod timer_queue;
 pub(crate) mod timers;

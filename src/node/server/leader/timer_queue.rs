@@ -1,5 +1,4 @@
-//! The running timers of the leader, and its clock. [`super::timers`] has the rules, and proposes
-//! the commands.
+//! The running timers of the leader. [`super::timers`] has the rules, and proposes the commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -12,14 +11,11 @@ use portwarden_table::{
     Origin, Phase, Port, ReclaimReason, Revision, Source, State, Worker, WorkerName, WorkerPhase,
 };
 use portwarden_util::guard;
-use tokio::time::Instant;
 
+use super::clock::Clock;
 use crate::config::Lifecycle;
 use crate::outcome::CallError;
 
-/// A longer pause between two ticks means that this process was stalled. Keepalives may then still
-/// be queued.
-pub const TICK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an allocation can linger or have a stop mark until waiting requests no longer count on
 /// its end. It begins after the grace of the stop.
 const OVERDUE_TIMEOUT: Millis = Millis(60_000);
@@ -95,18 +91,13 @@ pub struct TimerQueue {
 /// A term of this node as leader, with the clock of its timers.
 struct LeaderTerm {
     leader: Leader,
-    since: Instant,
-    /// How long the clock has been stopped in total.
-    stopped: Duration,
+    clock: Clock,
 }
 
 impl LeaderTerm {
+    /// The time at which a new timer begins.
     fn now(&self) -> Duration {
-        self.at(Instant::now())
-    }
-
-    fn at(&self, now: Instant) -> Duration {
-        now.duration_since(self.since).saturating_sub(self.stopped)
+        self.clock.read().latest
     }
 }
 
@@ -141,6 +132,12 @@ impl Timers {
         let mut timers = self.timers();
         timers.agent_reported(worker);
         timers.end_extensions(&worker.name)
+    }
+
+    pub fn stop_for_overload(&self) {
+        if let Some(term) = &mut self.timers().leader_term {
+            term.clock.stop_for_overload();
+        }
     }
 
     /// The term in which this node leads, once its timers run.
@@ -437,8 +434,7 @@ impl TimerQueue {
 
     /// Starts a new term without any timers.
     pub fn begin(&mut self, leader: Leader) {
-        let leader_term =
-            Some(LeaderTerm { leader, since: Instant::now(), stopped: Duration::ZERO });
+        let leader_term = Some(LeaderTerm { leader, clock: Clock::start() });
         let lifecycle = self.lifecycle.clone();
         let workers_seen = Some(BTreeSet::new());
         *self = TimerQueue { leader_term, lifecycle, workers_seen, ..TimerQueue::default() };
@@ -472,35 +468,24 @@ impl TimerQueue {
         }
     }
 
-    /// Stops the clock for this long, after the fact.
-    pub fn pause_clock(&mut self, span: Duration) {
-        if let Some(leader_term) = &mut self.leader_term {
-            leader_term.stopped += span;
-        }
+    /// Returns the clock of this term, or `None` if the term has ended.
+    pub(super) fn clock(&mut self, under: Leader) -> Option<&mut Clock> {
+        let term = self.leader_term.as_mut()?;
+        (term.leader == under).then_some(&mut term.clock)
     }
 
     /// Returns whether any timer has expired.
     pub fn is_due(&self) -> bool {
         let Some(leader_term) = &self.leader_term else { return false };
-        self.queue.first().is_some_and(|(at, _)| *at <= leader_term.now())
+        self.queue.first().is_some_and(|(at, _)| *at <= leader_term.clock.read().earliest)
     }
 
     /// Returns the expired timers, at most [`DUE_MAX`], with their commands. Until
     /// [`TimerQueue::settle`] is called, they cannot be reset.
-    ///
-    /// `last` is the time up to which pauses of the clock are already accounted for. If it is
-    /// longer ago than [`TICK_TIMEOUT`], this process was paused, so the clock stops for that span.
-    pub fn take_due(&mut self, last: &mut Instant) -> Vec<(TimerKey, Command)> {
-        let now = Instant::now();
-        let since = now.duration_since(*last);
-        if since > TICK_TIMEOUT {
-            self.pause_clock(since);
-            *last = now;
-        }
+    pub fn take_due(&mut self) -> Vec<(TimerKey, Command)> {
+        let Some(term) = &self.leader_term else { return Vec::new() };
+        let now = term.clock.read().earliest;
 
-        let Some(now) = self.leader_term.as_ref().map(|leader_term| leader_term.at(now)) else {
-            return Vec::new();
-        };
         let mut due = Vec::new();
         while due.len() < DUE_MAX
             && let Some((at, key)) = self.queue.first().cloned()
@@ -598,6 +583,8 @@ impl ApplyObserver for Timers {
 
 #[cfg(test)]
 mod tests {
+    use openraft::async_runtime::Instant as _;
+    use portwarden_raft::RaftInstant;
     use portwarden_table::make::Ask as _;
     use portwarden_table::{
         Claim, Origin, RangeSpec, WorkerIdentity, WorkerPatch, WorkerSpec, apply, make,
@@ -635,14 +622,14 @@ mod tests {
         run(&mut timers, make::release("a", portwarden_table::Token(2)));
         run(&mut timers, make::clear("w", &[2, 3], Revision(3)));
         run(&mut timers, make::register("w", spec(2)));
-        pass(KEPT_PORT_TTL.0 - 1).await;
+        pass(&mut timers, KEPT_PORT_TTL.0 - 1).await;
         run(&mut timers, make::phase("w", WorkerPhase::Cordoned));
         assert!(!timers.is_due());
-        pass(1).await;
+        pass(&mut timers, 1).await;
         // Port 1 was not seen closed, and port 3 has left the range.
         let (worker, ports) = (make::worker("w"), make::ports(&[2]));
         let (by, seen) = (Actor::Leader(LEADER), Revision(4));
-        let due = timers.take_due(&mut Instant::now());
+        let due = timers.take_due();
         let commands = Vec::from_iter(due.into_iter().map(|(_, command)| command));
         assert_eq!(commands, [Command::LiftQuarantine { worker, ports, by, seen }]);
     }
@@ -658,29 +645,34 @@ mod tests {
         timers.catch_up(&state);
 
         let within = millis(timers.lifecycle.worker_lost_after * REJOIN_FACTOR);
-        pass(within.0 - 1).await;
+        pass(&mut timers, within.0 - 1).await;
         timers.agent_reported(state.worker(&name).unwrap());
-        pass(within.0 - 1).await;
+        pass(&mut timers, within.0 - 1).await;
         assert!(!timers.is_due());
 
-        pass(1).await;
-        let due = timers.take_due(&mut Instant::now());
+        pass(&mut timers, 1).await;
+        let due = timers.take_due();
         assert_eq!(due, [(TimerKey::Rejoin(name.clone()), mark_lost(name)(LEADER))]);
     }
 
-    async fn pass(ms: u64) {
-        tokio::time::advance(Duration::from_millis(ms)).await;
+    /// Lets time pass in which the leader has a quorum.
+    async fn pass(timers: &mut TimerQueue, ms: u64) {
+        let end = RaftInstant::now() + Duration::from_millis(ms);
+        while RaftInstant::now() < end {
+            tokio::time::advance(Duration::from_millis(100).min(end - RaftInstant::now())).await;
+            timers.leader_term.as_mut().unwrap().clock.advance(RaftInstant::now());
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn lease_expires_exactly_after_its_ttl() {
         let mut timers = leading();
         timers.start_lease(&lease(7, 2_000));
-        pass(1_999).await;
+        pass(&mut timers, 1_999).await;
         assert!(!timers.is_due());
-        pass(1).await;
+        pass(&mut timers, 1).await;
         assert!(timers.is_due());
-        let due = timers.take_due(&mut Instant::now());
+        let due = timers.take_due();
         let expire = Command::ExpireLease { id: LeaseId(7), under: LEADER };
         assert_eq!(due, [(TimerKey::Lease(LeaseId(7)), expire)]);
     }
@@ -689,12 +681,12 @@ mod tests {
     async fn keepalive_restarts_timer_until_expiry_is_proposed() {
         let mut timers = leading();
         timers.start_lease(&lease(7, 2_000));
-        pass(1_500).await;
+        pass(&mut timers, 1_500).await;
         assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Renewed);
-        pass(1_500).await;
+        pass(&mut timers, 1_500).await;
         assert!(!timers.is_due());
-        pass(500).await;
-        let due = timers.take_due(&mut Instant::now());
+        pass(&mut timers, 500).await;
+        let due = timers.take_due();
         assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Ending);
         // The command was certainly not proposed, so the holder may renew again.
         let (key, command) = &due[0];
@@ -707,28 +699,15 @@ mod tests {
     async fn lease_is_not_renewed_while_its_expiry_may_be_in_the_log() {
         let mut timers = leading();
         timers.start_lease(&lease(7, 2_000));
-        pass(2_000).await;
-        let due = timers.take_due(&mut Instant::now());
+        pass(&mut timers, 2_000).await;
+        let due = timers.take_due();
         let (key, command) = &due[0];
         // The failure of the second proposal proves nothing about the first one.
         for error in [CallError::Unknown(String::new()), CallError::Expired] {
             timers.settle(key, command, &Err(error));
             assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Ending);
-            assert_eq!(timers.take_due(&mut Instant::now()), due);
+            assert_eq!(timers.take_due(), due);
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn paused_clock_does_not_count() {
-        let mut timers = leading();
-        timers.start_lease(&lease(7, 2_000));
-        pass(60_000).await;
-        timers.pause_clock(Duration::from_secs(59));
-        assert!(!timers.is_due());
-        pass(999).await;
-        assert!(!timers.is_due());
-        pass(1).await;
-        assert!(timers.is_due());
     }
 
     #[tokio::test(start_paused = true)]
@@ -738,32 +717,26 @@ mod tests {
         apply(&mut state, &Origin::default(), &grant).0.outcome.unwrap();
         let mut timers = leading();
         timers.start_lease(&lease(7, 1_000));
-        pass(60_000).await;
+        pass(&mut timers, 60_000).await;
         timers.begin(Leader { term: 4, node: 1 });
         timers.catch_up(&state);
-        pass(1_999).await;
+        pass(&mut timers, 1_999).await;
         assert!(!timers.is_due());
-        pass(1).await;
+        pass(&mut timers, 1).await;
         let under = Leader { term: 4, node: 1 };
         let expire = Command::ExpireLease { id: LeaseId(1), under };
-        assert_eq!(timers.take_due(&mut Instant::now()), [(TimerKey::Lease(LeaseId(1)), expire)]);
+        assert_eq!(timers.take_due(), [(TimerKey::Lease(LeaseId(1)), expire)]);
     }
 
-    /// The process may be paused before or after it asks the quorum.
     #[tokio::test(start_paused = true)]
-    async fn process_pause_does_not_count() {
+    async fn timer_counts_no_time_from_before_its_start() {
         let mut timers = leading();
+        tokio::time::advance(Duration::from_millis(300)).await;
         timers.start_lease(&lease(7, 2_000));
-        pass(1_500).await;
-        let mut last = Instant::now();
-        pass(60_000).await;
+        pass(&mut timers, 1_999).await;
+        assert!(!timers.is_due());
+        pass(&mut timers, 1).await;
         assert!(timers.is_due());
-        assert_eq!(timers.take_due(&mut last), []);
-        assert_eq!(last, Instant::now(), "each pause counts once");
-        pass(499).await;
-        assert_eq!(timers.take_due(&mut last), []);
-        pass(1).await;
-        assert_eq!(timers.take_due(&mut last).len(), 1);
     }
 
     fn change(state: &mut State, command: Command) -> Vec<Event> {
@@ -855,11 +828,11 @@ mod tests {
         let mut successor = leading();
         successor.catch_up(&state);
         assert_eq!(keys(&successor), [TimerKey::Overdue(name.clone())]);
-        pass(OVERDUE_TIMEOUT.0 - 1).await;
+        pass(&mut timers, OVERDUE_TIMEOUT.0 - 1).await;
         timers.on_event(&Event::Changed(state.allocation(&name).unwrap().clone()));
         assert!(!timers.is_due());
-        pass(1).await;
-        let (_, command) = timers.take_due(&mut Instant::now()).remove(0);
+        pass(&mut timers, 1).await;
+        let (_, command) = timers.take_due().remove(0);
         change(&mut state, command).iter().for_each(|event| timers.on_event(event));
         assert_eq!((state.overdue().count(), keys(&timers)), (1, Vec::new()));
     }
@@ -882,9 +855,9 @@ mod tests {
                 Command::Tick { from: state.clock().now, elapsed: Millis(1000), under: LEADER };
             change(&mut state, tick).iter().for_each(|event| timers.on_event(event));
         }
-        pass(portwarden_table::limits::GRACE_DEFAULT_MS + OVERDUE_TIMEOUT.0 - 1).await;
+        pass(&mut timers, portwarden_table::limits::GRACE_DEFAULT_MS + OVERDUE_TIMEOUT.0 - 1).await;
         assert!(!timers.is_due());
-        pass(1).await;
+        pass(&mut timers, 1).await;
         assert!(timers.is_due());
     }
 
@@ -906,7 +879,7 @@ mod tests {
 
     /// The timers and the table of a lost worker, for which a request waits on a lease that has
     /// just been extended.
-    async fn away() -> (Timers, State) {
+    async fn away() -> (TimerQueue, State) {
         let (mut timers, mut state) = (leading(), State::default());
         let spec =
             WorkerSpec { identity: Some(make::booted("b")), ..make::spec(&[("s", 1, 1)], &[]) };
@@ -917,36 +890,36 @@ mod tests {
             apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
         }
         timers.catch_up(&state);
-        pass(30_000).await;
-        let (key, _) = timers.take_due(&mut Instant::now()).remove(0);
+        pass(&mut timers, 30_000).await;
+        let (key, _) = timers.take_due().remove(0);
         let mut present = state.clone();
         apply(&mut present, &make::ORIGIN, &make::find("w"));
         assert!(!timers.extend_if_away(&key, &present) && timers.extend_if_away(&key, &state));
-        (Timers(Arc::new(Mutex::new(timers))), state)
+        (timers, state)
     }
 
     #[tokio::test(start_paused = true)]
     async fn lease_of_a_request_is_extended_once_while_its_machine_is_away() {
-        let (timers, state) = away().await;
-        pass(millis(AWAY_TIMEOUT).0 - 1).await;
-        assert!(!timers.timers().is_due());
-        pass(1).await;
-        let (key, _) = timers.timers().take_due(&mut Instant::now()).remove(0);
-        assert!(!timers.timers().extend_if_away(&key, &state));
+        let (mut timers, state) = away().await;
+        pass(&mut timers, millis(AWAY_TIMEOUT).0 - 1).await;
+        assert!(!timers.is_due());
+        pass(&mut timers, 1).await;
+        let (key, _) = timers.take_due().remove(0);
+        assert!(!timers.extend_if_away(&key, &state));
     }
 
     #[tokio::test(start_paused = true)]
     async fn worker_stays_lost_until_its_extended_leases_are_renewed_or_over() {
         for is_renewed in [true, false] {
-            let (timers, state) = away().await;
+            let (mut timers, state) = away().await;
             let worker = state.worker(&make::worker("w")).unwrap();
-            assert!(!timers.agent_reported(worker));
+            assert!(!timers.end_extensions(&worker.name));
             if is_renewed {
                 assert_eq!(timers.renew(&lease(1, 30_000)), Renewal::Renewed);
             }
-            pass(millis(RETURN_TIMEOUT).0).await;
-            assert_eq!(timers.agent_reported(worker), is_renewed);
-            assert_eq!(timers.timers().is_due(), !is_renewed);
+            pass(&mut timers, millis(RETURN_TIMEOUT).0).await;
+            assert_eq!(timers.end_extensions(&worker.name), is_renewed);
+            assert_eq!(timers.is_due(), !is_renewed);
         }
     }
 }

@@ -8,13 +8,7 @@
 //! seen. The table refuses it if another node leads by then, or if the lease or allocation has
 //! changed.
 //!
-//! **The leader's clock.** A holder must not lose its lease because the leader could not receive
-//! its keepalives. So the timers run on a clock of their own, which stops in these cases:
-//!
-//! - The process was paused or starved: two ticks are further apart than [`TICK_TIMEOUT`].
-//! - The leader had no contact with a quorum for [`CONTACT_TIMEOUT`] or longer. It also confirms
-//!   its leadership before it acts on any timer.
-//! - The leader refused urgent calls because of overload.
+//! The timers run on [the leader's clock](super::clock), which stops during an outage.
 //!
 //! **A new leader** restarts every timer with its full duration. So a holder that renews in time
 //! never loses its lease, but the lease of a dead holder may last longer than its time to live.
@@ -32,19 +26,21 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use metrics::counter;
+use openraft::async_runtime::Instant as _;
 use portwarden_identity::Principal;
 use portwarden_planted::{self as planted, Bug};
+use portwarden_raft::RaftInstant;
 use portwarden_table::{Applied, Command, Leader, Lease, LeaseId, Millis, Outcome, Phase};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use super::membership_view::CONTACT_TIMEOUT;
-use super::timer_queue::{Renewal, TICK_TIMEOUT, TimerKey, Timers};
+use super::clock::Reading;
+use super::timer_queue::{Renewal, TimerKey, Timers};
 use crate::outcome::CallError;
 use crate::ticks::ticks;
 use crate::{Deadline, Node};
 
-/// How often the leader checks for expired timers.
+/// How often the leader advances its clock, and checks for expired timers.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of a proposal. Without a result it is retried, which is safe because the command is
 /// guarded.
@@ -63,11 +59,7 @@ impl Node {
         caller: Option<&Principal>,
         deadline: Deadline,
     ) -> Result<Vec<Option<Millis>>, CallError> {
-        let read = self.read_urgently(deadline).await;
-        if matches!(read, Err(CallError::Overloaded { .. })) {
-            self.mark_urgent_refused();
-        }
-        let state = &read?.state;
+        let state = &self.read_urgently(deadline).await?.state;
 
         // For the caller, the lease of another caller does not exist.
         let find = |id: &LeaseId| {
@@ -110,6 +102,26 @@ impl Node {
         }
     }
 
+    /// Advances the leader's clock, and reads it. Returns `None` if this term has ended.
+    pub(super) fn read_clock(&self, under: Leader) -> Option<Reading> {
+        let view = self.membership_view();
+        if view.leads().is_err() || view.term() != under.term {
+            return None;
+        }
+        let sent_at = if view.is_only_voter() || planted::is(Bug::OutageCounts) {
+            Some(RaftInstant::now())
+        } else {
+            view.metrics.last_quorum_acked.map(|at| at.into_inner())
+        };
+
+        let mut timers = self.inner.leader.timers.timers();
+        let clock = timers.clock(under)?;
+        if let Some(sent_at) = sent_at {
+            clock.advance(sent_at);
+        }
+        Some(clock.read())
+    }
+
     /// Implements the planted bug [`Bug::ExpiryOutsideLog`].
     async fn apply_outside_log(&self, command: Command) {
         let applied = self.inner.raft.with_state_machine(move |machine| {
@@ -120,50 +132,40 @@ impl Node {
     }
 }
 
+/// Advances the leader's clock until Raft ends. The readers of the clock wait for their proposals,
+/// so without this task a slow commit would look like an outage.
+pub(crate) async fn run_clock(node: Node) {
+    let mut every = ticks(TICK_INTERVAL);
+    while node.runs() {
+        every.tick().await;
+        if let Some(under) = node.inner.leader.timers.leader() {
+            node.read_clock(under);
+        }
+    }
+}
+
 /// Runs the timers while this node leads, until Raft ends.
 pub(crate) async fn run(node: Node) {
     let mut every = ticks(TICK_INTERVAL);
     let timers = node.inner.leader.timers.clone();
-    let mut last = Instant::now();
-    // How long the clock has run since the quorum was last missing.
-    let mut counted = Duration::ZERO;
 
     while node.runs() {
         every.tick().await;
-        let since = std::mem::replace(&mut last, Instant::now()).elapsed();
 
         let timed_term = timers.leader();
         let leads = node.leads();
         if leads != timed_term {
             timers.timers().end();
             node.inner.leader.sweeper.end();
-            counted = Duration::ZERO;
             if let Some(leader) = leads {
                 begin(&node, &timers, leader).await;
             }
             continue;
         }
-        if leads.is_none() {
-            continue;
-        }
 
-        let urgent_refused = node.inner.proposer.take_urgent_refused();
-        if since > TICK_TIMEOUT || urgent_refused {
-            debug!(?since, urgent_refused, "timers are paused: renewals may be lost");
-            timers.timers().pause_clock(since);
-            continue;
-        }
-
-        if !node.membership_view().has_leader() && !planted::is(Bug::OutageCounts) {
-            // The loss of the quorum shows only after a timeout, during which the clock has run.
-            let unnoticed = std::mem::take(&mut counted).min(CONTACT_TIMEOUT);
-            timers.timers().pause_clock(since + unnoticed);
-            continue;
-        }
-
-        counted += since;
-        if timers.timers().is_due() {
-            propose_due(&node, &timers, &mut last).await;
+        let is_running = leads.and_then(|under| node.read_clock(under)).is_some();
+        if is_running && timers.timers().is_due() {
+            propose_due(&node, &timers).await;
         }
     }
 }
@@ -188,37 +190,15 @@ async fn begin(node: &Node, timers: &Timers, leader: Leader) {
 }
 
 /// Proposes the commands of all expired timers, after a quorum has confirmed that this node still
-/// leads. For `last` see [`TimerQueue::take_due`](super::timer_queue::TimerQueue::take_due).
-async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
-    // The read must not outlast an outage, because `run` would then never detect it.
-    let confirmed = tokio::select! {
-        biased;
-        read = node.read(Instant::now() + PROPOSE_TIMEOUT) => read.ok(),
-        () = wait_for_outage(node) => None,
-    };
-    let Some(table) = confirmed else {
-        // Without a quorum, no keepalive could be answered either. Clients retry with backoff, so
-        // they get more time.
-        let since = std::mem::replace(last, Instant::now()).elapsed();
-        timers.timers().pause_clock(since + TICK_TIMEOUT);
-        return;
-    };
-
-    // `take_due` also stops the clock if the read took long, or if this process was paused around
-    // it.
-    let mut due = timers.timers().take_due(last);
+/// leads.
+async fn propose_due(node: &Node, timers: &Timers) {
+    let Ok(table) = node.read_urgently(Instant::now() + PROPOSE_TIMEOUT).await else { return };
+    let mut due = timers.timers().take_due();
     due.retain(|(key, _)| !timers.timers().extend_if_away(key, &table.state));
     drop(table);
 
     join_all(due.into_iter().map(|(key, command)| propose_expiry(node, timers, key, command)))
         .await;
-}
-
-/// Waits until this leader has lost the contact with its quorum.
-async fn wait_for_outage(node: &Node) {
-    while node.membership_view().has_leader() {
-        sleep(TICK_INTERVAL).await;
-    }
 }
 
 /// Proposes the command of one expired timer, and settles the timer with the result.

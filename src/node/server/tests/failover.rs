@@ -29,7 +29,7 @@ fn dial(listeners: Vec<UnboundedSender<io::Result<DuplexStream>>>) -> Dial {
 }
 
 /// Returns the leader and its two followers.
-async fn start_cluster() -> (Node, Vec<Node>, [TempDir; 3]) {
+pub(super) async fn start_cluster() -> (Node, Vec<Node>, [TempDir; 3]) {
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let peers: BTreeMap<_, _> = (1..=3).map(|id| (id, format!("127.0.0.1:{id}"))).collect();
     let (listeners, incoming): (Vec<_>, Vec<_>) = dirs.iter().map(|_| unbounded()).unzip();
