@@ -110,6 +110,7 @@ type Test = (&'static str, fn());
 const TESTS: &[Test] = &[
     ("hunt_counts_only_violations_that_the_bug_causes", hunt::test_by_simulation),
     ("hunt_counts_only_test_failures_that_the_bug_causes", hunt::test_by_tests),
+    ("each_invariant_can_fail", invariants::tests::each_invariant_can_fail),
     ("short_runs_have_no_violations", short_runs),
 ];
 

@@ -321,7 +321,10 @@ impl Sim {
             .filter_map(|slot| NodeView::of(slot.id, slot.process, slot.node()?, slot.disk.clone()))
             .collect();
         let mut trace_lines = Vec::new();
-        let checked = self.invariants.check(&views, &disks, &mut trace_lines);
+        let checked = self
+            .invariants
+            .check(&views, &disks, &mut trace_lines)
+            .map_err(|violation| violation.text);
         let checked = checked.and(views.iter().try_for_each(|view| self.check_replacement(view)));
         self.trace.note(self.world.now(), &trace_lines);
         for message in self.invariants.tables.changes() {

@@ -11,7 +11,7 @@ use portwarden_server::NodeId;
 use portwarden_storage::codec::Position;
 use portwarden_storage::{LogRecord, SimulatedDisk};
 
-use super::{Leader, NodeView, quorums};
+use super::{Leader, NodeView, Violation, quorums};
 
 #[derive(Default)]
 pub struct Commits {
@@ -43,7 +43,7 @@ impl Commits {
         &mut self,
         view: &NodeView,
         disks: &BTreeMap<NodeId, SimulatedDisk>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         let Some(committed) = &view.metrics.local_committed else { return Ok(()) };
         let seen = self.seen.get(&view.id).copied();
         if seen == Some(committed.index) {
@@ -51,7 +51,7 @@ impl Commits {
         }
         let begins = view.purged.map_or(0, |purged| purged.index + 1);
         let from = seen.map_or(0, |seen| seen + 1).max(begins);
-        for record in view.entries(from, committed.index + 1)? {
+        for record in view.entries(from, committed.index + 1) {
             self.add(view, record, disks)?;
         }
         self.seen.insert(view.id, committed.index);
@@ -64,18 +64,20 @@ impl Commits {
         view: &NodeView,
         record: LogRecord,
         disks: &BTreeMap<NodeId, SimulatedDisk>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         let index = record.at.index;
         match self.entries.get(&index) {
             Some(known) if *known == record => Ok(()),
-            Some(known) => Err(format!(
+            Some(known) => Err(Violation::new(format!(
                 "committed entries persist: node {} committed entry {}, but {} was committed there",
                 view.id, record.at, known.at
-            )),
+            ))),
             None => {
                 let next = self.last().map_or(0, |last| last.index + 1);
                 if index != next {
-                    return Err(format!("the simulation missed the committed entry {next}"));
+                    return Err(Violation::new(format!(
+                        "the simulation missed the committed entry {next}"
+                    )));
                 }
                 self.is_on_a_majority(view, record.at, disks)?;
                 self.entries.insert(index, record);
@@ -91,7 +93,7 @@ impl Commits {
         view: &NodeView,
         at: Position,
         disks: &BTreeMap<NodeId, SimulatedDisk>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         let own = view.leads() == Some((at.term, at.node));
         let membership = view.metrics.membership_config.log_id().map_or(0, |id| id.index);
         // Entries that were committed under an earlier membership cannot be judged by the current
@@ -103,11 +105,11 @@ impl Commits {
             let has = |id: &&NodeId| disks.get(id).is_some_and(|disk| disk.has_durable_entry(at));
             let having = voters.iter().filter(has).count();
             if having * 2 <= voters.len() {
-                return Err(format!(
+                return Err(Violation::new(format!(
                     "committed on a majority: node {} committed entry {at}, which is on the disks \
                      of only {having} of the voters {voters:?}",
                     view.id
-                ));
+                )));
             }
         }
         Ok(())

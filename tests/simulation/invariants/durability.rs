@@ -6,9 +6,9 @@
 
 use portwarden_storage::codec::Ballot;
 
-use super::NodeView;
+use super::{NodeView, Violation};
 
-pub fn check(view: &NodeView) -> Result<(), String> {
+pub fn check(view: &NodeView) -> Result<(), Violation> {
     let vote = &view.metrics.vote;
     let said = (vote.leader_id.term, vote.leader_id.node_id, vote.committed);
     let order = |Ballot { term, node, committed }: Ballot| (term, node, committed);
@@ -16,9 +16,9 @@ pub fn check(view: &NodeView) -> Result<(), String> {
         Some(on_disk) if on_disk >= said => Ok(()),
         // The node has never voted.
         None if said.0 == 0 => Ok(()),
-        on_disk => Err(format!(
+        on_disk => Err(Violation::new(format!(
             "durability: node {} voted {said:?}, but its disk has {on_disk:?}",
             view.id
-        )),
+        ))),
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Leader, NodeView, TraceLines};
+use super::{Leader, NodeView, TraceLines, Violation};
 
 /// For each leader id: the process that led.
 #[derive(Default)]
@@ -14,14 +14,20 @@ pub struct Elections(BTreeMap<Leader, usize>);
 
 impl Elections {
     /// Returns true if the node became leader in this step.
-    pub fn check(&mut self, view: &NodeView, trace_lines: &mut TraceLines) -> Result<bool, String> {
+    pub fn check(
+        &mut self,
+        view: &NodeView,
+        trace_lines: &mut TraceLines,
+    ) -> Result<bool, Violation> {
         let Some(leader) = view.leads() else { return Ok(false) };
         let process = view.process;
         match self.0.get(&leader) {
             Some(known) if *known == process => Ok(false),
             Some(_) => {
                 let (term, node) = leader;
-                Err(format!("election safety: node {node} leads a second time in term {term}"))
+                Err(Violation::new(format!(
+                    "election safety: node {node} leads a second time in term {term}"
+                )))
             }
             None => {
                 self.0.insert(leader, process);

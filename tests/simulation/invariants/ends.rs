@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use portwarden_table::{Command, Event, InstanceName, Token};
 
+use super::Violation;
+
 #[derive(Default)]
 pub struct Ends {
     /// The time of the grant, or of the update that has set the first limit.
@@ -22,7 +24,7 @@ impl Ends {
         command: &Command,
         events: &[Event],
         now: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         for held in events.iter().filter_map(Event::allocation) {
             let Some(limit) = held.limit else { continue };
             let used =
@@ -31,11 +33,11 @@ impl Ends {
             // earlier one.
             if matches!(command, Command::Tick { .. }) && used < Duration::from_millis(limit.time.0)
             {
-                return Err(format!(
+                return Err(Violation::new(format!(
                     "ends: {} was asked to end after {used:?}, but its limit is {}",
                     held.name(),
                     limit.time
-                ));
+                )));
             }
         }
         Ok(())

@@ -8,7 +8,7 @@ use portwarden_server::NodeId;
 use portwarden_storage::LogRecord;
 use portwarden_storage::codec::Position;
 
-use super::{NodeView, TraceLines};
+use super::{NodeView, TraceLines, Violation};
 
 /// Index, term and node of an entry, for sorting.
 type Order = (u64, u64, u64);
@@ -37,7 +37,11 @@ impl Logs {
     }
 
     /// Checks the new entries in the log of a node.
-    pub fn check(&mut self, view: &NodeView, trace_lines: &mut TraceLines) -> Result<(), String> {
+    pub fn check(
+        &mut self,
+        view: &NodeView,
+        trace_lines: &mut TraceLines,
+    ) -> Result<(), Violation> {
         let Some(last) = view.last else { return Ok(()) };
         let seen = self.seen.entry(view.id).or_default();
         if seen.last_key_value().is_some_and(|(_, at)| *at == last) {
@@ -48,7 +52,7 @@ impl Logs {
         // truncated its log since then.
         let mut known = last.index.min(seen.last_key_value().map_or(0, |(index, _)| *index));
         while known >= begins && known > 0 {
-            let entry = view.entry(known)?.map(|record| record.at);
+            let entry = view.entry(known).map(|record| record.at);
             if entry.is_some() && entry.as_ref() == seen.get(&known) {
                 break;
             }
@@ -60,17 +64,17 @@ impl Logs {
             None => None,
             Some(index) => seen.get(&index).copied().or(view.purged),
         };
-        for record in view.entries(from, last.index + 1)? {
+        for record in view.entries(from, last.index + 1) {
             seen.insert(record.at.index, record.at);
             self.entries.entry(order(record.at)).or_insert_with(|| known_as(&record, before));
             let known = &self.entries[&order(record.at)];
             if *known != known_as(&record, before) {
-                return Err(format!(
+                return Err(Violation::new(format!(
                     "log matching: entry {} of node {} is {:?}, on another node {known:?}",
                     record.at,
                     view.id,
                     known_as(&record, before)
-                ));
+                )));
             }
             before = Some(record.at);
         }

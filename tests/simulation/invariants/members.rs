@@ -11,6 +11,8 @@ use portwarden_server::NodeId;
 use portwarden_storage::SimulatedDisk;
 use portwarden_storage::codec::{MembershipRecord, Position};
 
+use super::Violation;
+
 #[derive(Default)]
 pub struct Members {
     /// The last committed membership.
@@ -40,7 +42,7 @@ impl Members {
         at: Position,
         membership: MembershipRecord,
         disks: &BTreeMap<NodeId, SimulatedDisk>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         let before = std::mem::replace(&mut self.committed, membership);
         let has = |id: &&NodeId| disks.get(id).is_some_and(|disk| disk.has_durable_entry(at));
         for (id, member) in &self.committed.nodes {
@@ -52,11 +54,11 @@ impl Members {
                 let others: BTreeSet<_> = voters.iter().filter(|voter| *voter != id).collect();
                 let having = others.iter().copied().filter(has).count();
                 if having * 2 <= others.len() && !others.is_empty() {
-                    return Err(format!(
+                    return Err(Violation::new(format!(
                         "moves: entry {at} moves node {id} from {} to {}, and is on the disks of \
                          only {having} of the other voters {others:?}",
                         before.peer, member.peer
-                    ));
+                    )));
                 }
             }
         }

@@ -35,24 +35,40 @@ mod monotonic;
 mod queue;
 mod slots;
 mod tables;
+pub mod tests;
 
 use std::collections::BTreeMap;
+use std::panic::Location;
 use std::sync::Arc;
 
 use portwarden_raft::{Metrics, Table};
 use portwarden_server::{Node, NodeId};
 use portwarden_storage::codec::Position;
-use portwarden_storage::{LogRecord, SimulatedDisk};
+use portwarden_storage::{LogRecord, LogStore, SimulatedDisk};
 
 /// The term in which a leader was elected, and its node.
 pub type Leader = (u64, NodeId);
+
+/// A violated invariant. [`tests`] needs a case for each line that creates one.
+pub struct Violation {
+    pub text: String,
+    check: &'static Location<'static>,
+}
+
+impl Violation {
+    #[track_caller]
+    fn new(text: String) -> Violation {
+        Violation { text, check: Location::caller() }
+    }
+}
 
 /// The state of one running node at the end of a step.
 pub struct NodeView {
     pub id: NodeId,
     /// The number of starts of the node, which identifies its process.
     pub process: usize,
-    pub node: Node,
+    pub log: LogStore,
+    pub has_recovered: bool,
     pub disk: SimulatedDisk,
     pub metrics: Metrics,
     pub table: Arc<Table>,
@@ -70,18 +86,18 @@ impl NodeView {
         if metrics.vote.leader_id.term == 0 && disk.durable_vote().is_some() {
             return None;
         }
-        let (purged, last) = node.log().ok()?.bounds();
-        Some(NodeView { id, process, node, disk, metrics, table, last, purged })
+        let (log, has_recovered) = (node.log().ok()?, node.has_recovered());
+        let (purged, last) = log.bounds();
+        Some(NodeView { id, process, log, has_recovered, disk, metrics, table, last, purged })
     }
 
     /// Log entries from index `from` up to, but not including, `to`.
-    pub fn entries(&self, from: u64, to: u64) -> Result<Vec<LogRecord>, String> {
-        let log = self.node.log().map_err(|error| error.to_string())?;
-        log.read(from..to, usize::MAX).map_err(|error| error.to_string())
+    pub fn entries(&self, from: u64, to: u64) -> Vec<LogRecord> {
+        self.log.read(from..to, usize::MAX).expect("a readable log")
     }
 
-    pub fn entry(&self, index: u64) -> Result<Option<LogRecord>, String> {
-        Ok(self.entries(index, index + 1)?.pop())
+    pub fn entry(&self, index: u64) -> Option<LogRecord> {
+        self.entries(index, index + 1).pop()
     }
 
     /// The leader id in the vote of this node.
@@ -126,7 +142,7 @@ impl Invariants {
         views: &[NodeView],
         disks: &BTreeMap<NodeId, SimulatedDisk>,
         trace_lines: &mut TraceLines,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         for view in views {
             self.monotonic.check(view)?;
             durability::check(view)?;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use portwarden_server::NodeId;
 
-use super::NodeView;
+use super::{NodeView, Violation};
 
 /// The values of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
@@ -53,8 +53,8 @@ impl Monotonic {
         }
     }
 
-    pub fn check(&mut self, view: &NodeView) -> Result<(), String> {
-        let NodeView { id, node, metrics, table, .. } = view;
+    pub fn check(&mut self, view: &NodeView) -> Result<(), Violation> {
+        let NodeView { id, has_recovered, metrics, table, .. } = view;
         let vote = &metrics.vote;
         let now = Values {
             vote: (vote.leader_id.term, vote.leader_id.node_id, vote.committed),
@@ -64,11 +64,15 @@ impl Monotonic {
         };
         if self.wiped.contains(id) && (now.vote.0 > 0 || view.last.is_some()) {
             let vote = now.vote;
-            return Err(format!("node {id} lost its disk, but takes part again: {vote:?}"));
+            return Err(Violation::new(format!(
+                "node {id} lost its disk, but takes part again: {vote:?}"
+            )));
         }
         let previous = self.previous.entry(*id).or_default();
         let decreased = |what: &str, now: &dyn std::fmt::Debug, before: &dyn std::fmt::Debug| {
-            Err(format!("monotonic: the {what} of node {id} went from {before:?} back to {now:?}"))
+            Err(Violation::new(format!(
+                "monotonic: the {what} of node {id} went from {before:?} back to {now:?}"
+            )))
         };
         if now.vote < previous.vote {
             return decreased("vote", &now.vote, &previous.vote);
@@ -84,7 +88,7 @@ impl Monotonic {
         }
         *previous = now;
         let newest = self.newest.entry(*id).or_default();
-        if node.has_recovered() && now.revision < *newest {
+        if *has_recovered && now.revision < *newest {
             return decreased("revision after a restart", &now.revision, newest);
         }
         *newest = now.revision.max(*newest);

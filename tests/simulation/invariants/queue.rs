@@ -6,6 +6,8 @@
 
 use portwarden_table::{Command, Event, State, promises};
 
+use super::Violation;
+
 /// The longest queue that is checked. The workloads stay below it.
 const REQUESTS_MAX: usize = 32;
 
@@ -15,17 +17,21 @@ pub fn check_step(
     command: &Command,
     events: &[Event],
     after: &State,
-) -> Result<(), String> {
+) -> Result<(), Violation> {
     if before.queue_len() > REQUESTS_MAX {
         return Ok(());
     }
-    promises::check_step(before, command, events, after).map_err(|why| format!("queue: {why}"))
+    promises::check_step(before, command, events, after).map_err(broken_promise)
 }
 
 /// Checks that no request waits without a need, unless the queue is still being served.
-pub fn check_settled(state: &State) -> Result<(), String> {
+pub fn check_settled(state: &State) -> Result<(), Violation> {
     if state.needs_dispatch() || state.queue_len() > REQUESTS_MAX {
         return Ok(());
     }
-    promises::check_settled(state).map_err(|why| format!("queue: {why}"))
+    promises::check_settled(state).map_err(broken_promise)
+}
+
+fn broken_promise(why: String) -> Violation {
+    Violation::new(format!("queue: {why}"))
 }

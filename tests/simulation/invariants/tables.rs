@@ -16,7 +16,7 @@ use portwarden_table::{self as table, Command, State, check_invariants};
 
 use super::commits::Commits;
 use super::ends::Ends;
-use super::{NodeView, idleness, queue, slots};
+use super::{NodeView, Violation, idleness, queue, slots};
 use crate::entropy::simulated_now;
 
 /// Number of earlier reference tables. The check skips nodes that are further behind.
@@ -42,11 +42,11 @@ impl Reference {
     }
 
     /// Applies an entry, and returns the membership in it.
-    fn apply(&mut self, record: &LogRecord) -> Result<Option<MembershipRecord>, String> {
+    fn apply(&mut self, record: &LogRecord) -> Result<Option<MembershipRecord>, Violation> {
         let at = record.at;
         let mut found = None;
         let leader = table::Leader { term: at.term, node: at.node };
-        match codec::decode_payload(&record.payload).map_err(|error| error.to_string())? {
+        match codec::decode_payload(&record.payload).expect("a valid log entry") {
             Payload::Blank => {}
             Payload::Membership(membership) => {
                 for (id, member) in &membership.nodes {
@@ -71,7 +71,7 @@ impl Reference {
         }
         self.next = at.index + 1;
         if at.index.is_multiple_of(INVARIANTS_EVERY) {
-            check_invariants(&self.state).map_err(|why| format!("table invariants: {why}"))?;
+            check_table(&self.state, "the reference")?;
             queue::check_settled(&self.state)?;
         }
         Ok(found)
@@ -83,7 +83,7 @@ impl Reference {
         origin: &table::Origin,
         command: &Command,
         apply: impl FnOnce(&mut State) -> Option<(table::Applied, table::Events)>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Violation> {
         let before = self.state.clone();
         let Some((applied, events)) = apply(&mut self.state) else { return Ok(false) };
         idleness::check(command, &events)?;
@@ -128,7 +128,7 @@ impl Tables {
     pub fn apply_committed(
         &mut self,
         commits: &Commits,
-    ) -> Result<Vec<(Position, MembershipRecord)>, String> {
+    ) -> Result<Vec<(Position, MembershipRecord)>, Violation> {
         let mut memberships = Vec::new();
         for record in commits.from(self.reference.next) {
             let membership = self.reference.apply(record)?;
@@ -142,7 +142,7 @@ impl Tables {
     }
 
     /// Compares the table of a node with the reference at the same log entry.
-    pub fn check(&mut self, view: &NodeView) -> Result<(), String> {
+    pub fn check(&mut self, view: &NodeView) -> Result<(), Violation> {
         let Some(applied) = view.table.applied.as_ref().map(|id| id.index) else { return Ok(()) };
         if self.seen.insert(view.id, applied) == Some(applied) {
             return Ok(());
@@ -151,26 +151,30 @@ impl Tables {
             // The equality ignores the indexes of the table, so the invariants check those.
             Some(state) if *state == view.table.state => {
                 if applied.is_multiple_of(INVARIANTS_EVERY) {
-                    check_invariants(&view.table.state)
-                        .map_err(|why| format!("table invariants of node {}: {why}", view.id))
+                    check_table(&view.table.state, &format!("node {}", view.id))
                 } else {
                     Ok(())
                 }
             }
-            Some(state) => Err(format!(
+            Some(state) => Err(Violation::new(format!(
                 "state machine safety: node {} has a different table at entry {applied}: {}",
                 view.id,
                 difference(&view.table.state, state)
-            )),
+            ))),
             None if self.states.first_key_value().is_some_and(|(first, _)| applied < *first) => {
                 Ok(())
             }
-            None => Err(format!(
+            None => Err(Violation::new(format!(
                 "state machine safety: node {} applied entry {applied}, which is not committed",
                 view.id
-            )),
+            ))),
         }
     }
+}
+
+pub fn check_table(state: &State, owner: &str) -> Result<(), Violation> {
+    check_invariants(state)
+        .map_err(|why| Violation::new(format!("table invariants of {owner}: {why}")))
 }
 
 /// Describes the first difference between two tables.
