@@ -3,13 +3,15 @@
 
 use portwarden_table::{Allocation, Command, Event, State};
 
+use super::Violation;
+
 /// Checks the grants and confirmations among the events of one command.
 pub fn check(
     before: &State,
     command: &Command,
     events: &[Event],
     after: &State,
-) -> Result<(), String> {
+) -> Result<(), Violation> {
     if !matches!(command, Command::Allocate { .. } | Command::Confirm { .. }) {
         return Ok(());
     }
@@ -26,21 +28,29 @@ pub fn check(
         if matches!(event, Event::Allocated(_))
             && let Some(old) = earlier.iter().find(|old| is_in_contact(old))
         {
-            return Err(format!(
+            return Err(Violation::new(format!(
                 "slots: {} replaces {}, which is in contact",
                 new.name(),
                 old.name()
-            ));
+            )));
         }
 
         let Some(old) = earlier.first() else { continue };
         let stays = after.allocation(old.name()).is_some_and(|old| old.stop.is_none());
         let serves = new.is_confirmed() && new.draining.is_none() && new.stop.is_none();
         if stays && serves {
-            return Err(format!("slots: {} stays although {} serves", old.name(), new.name()));
+            return Err(Violation::new(format!(
+                "slots: {} stays although {} serves",
+                old.name(),
+                new.name()
+            )));
         }
         if !stays && !serves {
-            return Err(format!("slots: {} is stopped before {} serves", old.name(), new.name()));
+            return Err(Violation::new(format!(
+                "slots: {} is stopped before {} serves",
+                old.name(),
+                new.name()
+            )));
         }
     }
     Ok(())

@@ -12,10 +12,12 @@ use portwarden_server::NodeId;
 use portwarden_storage::codec::{self, Ballot, Member, MembershipRecord, Payload};
 use portwarden_storage::{DataDir, LogRecord, SimulatedDisk};
 use portwarden_table::make::{self, Ask as _};
-use portwarden_table::{Event, LeaseId, Millis, RequestOptions, Revision, State, apply};
+use portwarden_table::{
+    Claim, Event, LeaseId, Millis, RequestOptions, Revision, State, WorkerSpec, apply,
+};
 
 use super::ends::Ends;
-use super::{Invariants, NodeView, Violation, idleness, queue, tables};
+use super::{Invariants, NodeView, Violation, idleness, queue, slots, tables};
 use crate::notebooks;
 
 /// Runs all cases, and fails if a line in this directory creates a violation that no case causes.
@@ -29,6 +31,7 @@ pub fn each_invariant_can_fail() {
         violate_replicas(&mut cases).await;
     });
     violate_rules(&mut cases);
+    violate_slots(&mut cases);
 
     assert_eq!(cases.failed_checks, checks_in_source(), "each check needs a case in {}", file!());
 }
@@ -221,4 +224,31 @@ fn violate_rules(cases: &mut Cases) {
 
     state.revision = Revision(0);
     cases.expect("table invariants", tables::check_table(&state, "node 1"));
+}
+
+/// Checks the commands of a correct replacement against the tables of other steps.
+fn violate_slots(cases: &mut Cases) {
+    let spec = || make::spec(&[("s", 1, 9)], &[]);
+    let start = |name, worker| {
+        let slot = Some(make::instance("s"));
+        make::allocate(&[Claim { slot, ..make::claim(name, worker).count(1) }])
+    };
+    let mut state = State::default();
+    let mut step = |command| {
+        let (applied, events) = apply(&mut state, &make::ORIGIN, &command);
+        applied.outcome.unwrap();
+        (command, events, state.clone())
+    };
+
+    step(make::register("v", WorkerSpec { identity: Some(make::booted("b")), ..spec() }));
+    step(make::register("w", spec()));
+    let (.., in_contact) = step(start("s.old", "v"));
+    let (.., lost) = step(make::lose("v"));
+    let (grant, granted, loading) = step(start("s.new", "w"));
+    let token = loading.allocation(&make::instance("s.new")).unwrap().token;
+    let (confirm, confirmed, replaced) = step(make::confirm("s.new", token, 0));
+
+    cases.expect("is in contact", slots::check(&in_contact, &grant, &granted, &loading));
+    cases.expect("is stopped before", slots::check(&lost, &grant, &granted, &replaced));
+    cases.expect("stays although", slots::check(&loading, &confirm, &confirmed, &loading));
 }
