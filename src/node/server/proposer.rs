@@ -47,6 +47,9 @@ use super::wall_clock::entry_time;
 
 /// Maximum number of commands that wait in each lane.
 const LANE_COMMANDS_MAX: usize = 8192;
+/// The part of the urgent lane that the batches of ordinary accounts cannot use. Deadlines run
+/// while the lane is full, so one account must not keep the others from confirming.
+const URGENT_RESERVE_COMMANDS: usize = LANE_COMMANDS_MAX / 2;
 /// Maximum number of commands in one entry. The last group that is added from each lane may exceed
 /// it, because groups are never split.
 const ENTRY_COMMANDS_MAX: usize = 512;
@@ -117,6 +120,12 @@ impl Lane {
     fn new() -> (Lane, mpsc::UnboundedReceiver<Group>) {
         let (queue, queued) = mpsc::unbounded_channel();
         (Lane { queue, room: Arc::new(Semaphore::new(LANE_COMMANDS_MAX)) }, queued)
+    }
+
+    /// Acquires the permits for this many commands, if `reserve` permits remain afterwards.
+    fn admit(&self, commands: usize, reserve: usize) -> Option<OwnedSemaphorePermit> {
+        let permits = self.room.clone().try_acquire_many_owned(commands as u32).ok()?;
+        (self.room.available_permits() >= reserve).then_some(permits)
     }
 }
 
@@ -192,7 +201,11 @@ impl Proposer {
         let lane = if urgent { &self.urgent } else { &self.normal };
         fail_point!("propose-full", |_| Err(CallError::Overloaded { retry_after: RETRY_AFTER }));
         fail_point!("propose-not-leader", |_| Err(CallError::NotLeader { leader: None }));
-        let Ok(permits) = lane.room.clone().try_acquire_many_owned(commands.len() as u32) else {
+
+        let is_account = caller.as_ref().is_some_and(|caller| caller.is_limited_to_own());
+        let reserve =
+            if urgent && is_account && commands.len() > 1 { URGENT_RESERVE_COMMANDS } else { 0 };
+        let Some(permits) = lane.admit(commands.len(), reserve) else {
             metrics::counter!("portwarden_proposals_refused_total", "reason" => "overloaded")
                 .increment(commands.len() as u64);
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
@@ -591,9 +604,26 @@ fn weight_bytes(command: &Command) -> usize {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use portwarden_identity::{Role, Scope};
     use portwarden_table::{LeaseId, Millis};
 
     use super::*;
+
+    #[tokio::test]
+    async fn batches_of_an_account_cannot_fill_the_urgent_lane() {
+        let (proposer, _lanes) = Proposer::with_lanes();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let machine = Principal::new("w", Role::Admin, Scope::default()).unwrap();
+        let is_queued = |user: &str, count: usize| {
+            let commands = vec![Command::RevokeLease { id: LeaseId(1) }; count];
+            let caller = machine.user(user, false).map(Arc::new);
+            proposer.propose_group(commands, caller, deadline).now_or_never().is_none()
+        };
+
+        while is_queued("unix:alice", 256) {}
+
+        assert!(is_queued("unix:bob", 1));
+    }
 
     #[tokio::test]
     async fn full_lane_rejects_commands_and_urgent_lane_has_its_own_capacity() {

@@ -66,7 +66,7 @@ async fn time_limit_counts_no_outage() {
     assert!((limit..limit * 2).contains(&served), "{served:?}");
 }
 
-/// The batches of one account are enough to fill the lane of urgent commands.
+/// The batches of one scheduler are enough to fill the lane of urgent commands.
 #[tokio::test(start_paused = true)]
 async fn flood_of_urgent_commands_does_not_stop_the_clock() {
     let (node, _dir) = start_leader().await;
