@@ -9,6 +9,7 @@
 from ._client import AsyncClient, Client, Held
 from ._core import AsyncHeld
 from ._discovery import discover
+from ._durations import Duration
 from ._follow import AsyncFollow, Follow
 from ._leases import Lease
 from ._watch import AsyncWatch, Watch
@@ -45,6 +46,7 @@ from .types import (
     Listing,
     Liveness,
     OwnerQuota,
+    Phase,
     Port,
     PortPeriod,
     Ports,
@@ -53,6 +55,7 @@ from .types import (
     Stop,
     WaitingRequest,
     Worker,
+    WorkerPhase,
 )
 
 __all__ = [
@@ -63,6 +66,7 @@ __all__ = [
     "AsyncWatch",
     "Claim",
     "Client",
+    "Duration",
     "Ensured",
     "Event",
     "Explanation",
@@ -87,6 +91,7 @@ __all__ = [
     "OutcomeUnknown",
     "OwnerQuota",
     "PermissionDenied",
+    "Phase",
     "Port",
     "PortPeriod",
     "Ports",
@@ -103,5 +108,6 @@ __all__ = [
     "Watch",
     "Worker",
     "WorkerNotReady",
+    "WorkerPhase",
     "discover",
 ]

@@ -113,6 +113,11 @@ class WorkersResponse:
 
 
 @dataclass(frozen=True)
+class CallerResponse:
+    caller: str = ""
+
+
+@dataclass(frozen=True)
 class GrantResponse:
     lease: LeaseInfo = field(default_factory=LeaseInfo)
     revision: int = 0
@@ -180,6 +185,7 @@ REPORT_CONFLICT = Method("Allocator/ReportConflict", Effect.REPEATABLE, Allocati
 GET = Method("Allocator/Get", Effect.READ, AllocationResponse)
 LIST = Method("Allocator/List", Effect.READ, AllocationsResponse)
 EXPLAIN = Method("Allocator/Explain", Effect.READ, Explanation)
+CALLER = Method("Cluster/ListMembers", Effect.READ, CallerResponse)
 WORKER_LIST = Method("Workers/List", Effect.READ, WorkersResponse)
 LEASE_GRANT = Method("Leases/Grant", Effect.EXPIRING, GrantResponse)
 LEASE_KEEP_ALIVE = Method("Leases/KeepAlive", Effect.READ, KeepAliveResponse)

@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar, overload
 
 from ._core import LEASE_TTL, AsyncHeld, Core
 from ._credentials import File, Sources
+from ._durations import Duration
 from ._follow import Follow
 from ._leases import Lease
 from ._transport import AsyncTransport, BlockingTransport, blocking, run
@@ -36,7 +37,7 @@ class AsyncClient(Core[asyncio.Event]):
         key: File | None = None,
         token: str | None = None,
         token_file: File | None = None,
-        timeout: float = TIMEOUT,
+        timeout: Duration = TIMEOUT,
         members_dir: File | None = None,
     ) -> None:
         sources = Sources(ca, cert, key, token, token_file)
@@ -76,7 +77,7 @@ class Client:
         key: File | None = None,
         token: str | None = None,
         token_file: File | None = None,
-        timeout: float = TIMEOUT,
+        timeout: Duration = TIMEOUT,
         members_dir: File | None = None,
     ) -> None:
         sources = Sources(ca, cert, key, token, token_file)
@@ -94,29 +95,29 @@ class Client:
         self,
         claims: Claim,
         *,
-        wait: float = 0,
+        wait: Duration = 0,
         priority: int = 0,
         preemptible: bool = False,
-        time: float | None = None,
+        time: Duration | None = None,
     ) -> Allocation: ...
     @overload
     def allocate(
         self,
         claims: Sequence[Claim],
         *,
-        wait: float = 0,
+        wait: Duration = 0,
         priority: int = 0,
         preemptible: bool = False,
-        time: float | None = None,
+        time: Duration | None = None,
     ) -> list[Allocation]: ...
     def allocate(
         self,
         claims: Claim | Sequence[Claim],
         *,
-        wait: float = 0,
+        wait: Duration = 0,
         priority: int = 0,
         preemptible: bool = False,
-        time: float | None = None,
+        time: Duration | None = None,
     ) -> Allocation | list[Allocation]:
         call: Coroutine[Any, Any, Allocation | list[Allocation]] = self._core.allocate(
             claims, wait=wait, priority=priority, preemptible=preemptible, time=time
@@ -162,23 +163,23 @@ class Client:
     def follow(self, *, worker: str = "", selector: str = "", name_prefix: str = "") -> Follow:
         return Follow(self._core.follow(worker=worker, selector=selector, name_prefix=name_prefix))
 
-    def with_timeout(self, seconds: float) -> Client:
+    def with_timeout(self, seconds: Duration) -> Client:
         other = copy.copy(self)
         other._core = self._core.with_timeout(seconds)
         return other
 
-    def lease(self, ttl: float = LEASE_TTL) -> AbstractContextManager[Lease[threading.Event]]:
+    def lease(self, ttl: Duration = LEASE_TTL) -> AbstractContextManager[Lease[threading.Event]]:
         return _BlockingContext(self._core.lease(ttl), lambda lease: lease)
 
     def hold(
         self,
         claim: Claim,
-        ttl: float = LEASE_TTL,
+        ttl: Duration = LEASE_TTL,
         *,
-        wait: float = 0,
+        wait: Duration = 0,
         priority: int = 0,
         preemptible: bool = False,
-        time: float | None = None,
+        time: Duration | None = None,
     ) -> AbstractContextManager[Held]:
         held = self._core.hold(
             claim, ttl, wait=wait, priority=priority, preemptible=preemptible, time=time

@@ -59,20 +59,22 @@ def claim_flags(claim: Claim) -> list[str]:
     for field in dataclasses.fields(claim):
         if field.name not in FIELDS_WITH_FLAGS and getattr(claim, field.name):
             raise _unsupported(f"Claim.{field.name}")
-    if claim.selector and claim.gpus and claim.gpus.spread and not claim.spread:
+
+    gpus = claim._gpus()
+    if claim.selector and gpus and gpus.spread and not claim.spread:
         raise _unsupported("Gpus.spread with a selector, but without Claim.spread")
 
     return [
         *flags(
             worker=claim.worker,
             selector=claim.selector,
-            policy=(claim.spread or (claim.gpus and claim.gpus.spread)) and "spread",
+            policy=(claim.spread or (gpus and gpus.spread)) and "spread",
             cpus=claim.cpus,
             memory=_size(claim.memory),
-            confirm_within=claim.confirm_within and duration(claim.confirm_within),
+            confirm_within=claim.confirm_within and duration(claim._confirm_seconds()),
         ),
-        *_port_flags(claim.ports),
-        *(_gpu_flags(claim.gpus) if claim.gpus else []),
+        *_port_flags(claim._ports()),
+        *(_gpu_flags(gpus) if gpus else []),
         *(f"--label={key}={value}" for key, value in claim.labels.items()),
     ]
 

@@ -21,6 +21,7 @@ from . import _calls as calls
 from . import _command, _config, errors
 from ._calls import Caller, Method
 from ._credentials import Credentials, File, Sources
+from ._durations import Duration, to_seconds
 from ._endpoints import Endpoints, parse_endpoints
 from ._follow import AsyncFollow
 from ._leases import E, Keeper, Lease, clock
@@ -47,6 +48,8 @@ from .types import (
     Stop,
     WaitingRequest,
     Worker,
+    as_list,
+    check_type,
     decode,
 )
 
@@ -90,7 +93,7 @@ class Core(Generic[E]):
         transport: Transport[E],
         sources: Sources,
         endpoints: str | Sequence[str] | None,
-        timeout: float,
+        timeout: Duration,
         members_dir: File | None,
     ) -> None:
         self._given = endpoints, sources
@@ -106,7 +109,7 @@ class Core(Generic[E]):
 
         saved = SavedMembers(members_dir, names) if members_dir is not None else None
         found = Endpoints(names, saved, ReplacedClusters(members_dir))
-        self._caller = Caller(transport, credentials, scheme, found, timeout)
+        self._caller = Caller(transport, credentials, scheme, found, to_seconds("timeout", timeout))
 
         self._keeper = Keeper(self._caller)
         self._withdrawals = Withdrawals(self._caller)
@@ -123,14 +126,14 @@ class Core(Generic[E]):
         finally:
             await self._caller.transport.close()
 
-    def with_timeout(self: C, seconds: float) -> C:
+    def with_timeout(self: C, seconds: Duration) -> C:
         """Returns this client with another timeout for each call: `pw.with_timeout(2).get("web")`.
 
         Both share their connections and leases, so close only one of them.
         """
         other = copy.copy(self)
         other._caller = copy.copy(self._caller)
-        other._caller.timeout = seconds
+        other._caller.timeout = to_seconds("seconds", seconds)
         other._queue = self._queue.with_caller(other._caller)
         _cores.add(other)
         return other
@@ -140,29 +143,29 @@ class Core(Generic[E]):
         self,
         claims: Claim,
         *,
-        wait: float = 0,
+        wait: Duration = 0,
         priority: int = 0,
         preemptible: bool = False,
-        time: float | None = None,
+        time: Duration | None = None,
     ) -> Allocation: ...
     @overload
     async def allocate(
         self,
         claims: Sequence[Claim],
         *,
-        wait: float = 0,
+        wait: Duration = 0,
         priority: int = 0,
         preemptible: bool = False,
-        time: float | None = None,
+        time: Duration | None = None,
     ) -> list[Allocation]: ...
     async def allocate(
         self,
         claims: Claim | Sequence[Claim],
         *,
-        wait: float = 0,
+        wait: Duration = 0,
         priority: int = 0,
         preemptible: bool = False,
-        time: float | None = None,
+        time: Duration | None = None,
     ) -> Allocation | list[Allocation]:
         """Allocates ports and GPUs for a claim. A list of claims gets all of them or none.
 
@@ -170,11 +173,11 @@ class Core(Generic[E]):
         request without a second allocation, because it keeps the uids. If the ports were just
         released, it waits within its timeout until the worker's agent has seen them closed.
 
-        - `wait`: seconds to wait in the queue if the claims do not fit now, or `math.inf`.
+        - `wait`: how long to wait in the queue if the claims do not fit now, or `math.inf`.
         - `priority`: requests with a higher one go first.
         - `preemptible`: uses idle capacity, and gets a stop mark when another request needs it.
-        - `time`: seconds from the grant until the allocations get a stop mark. None: `max_time_ms`
-          of the quota for claims with GPUs, or else no limit.
+        - `time`: the allocations get a stop mark this long after the grant, such as `"4h"`. None:
+          `max_time_ms` of the quota for claims with GPUs, or else no limit.
 
         A call that is cancelled returns at once, and its outcome is unknown. If no claim has a uid,
         the client then withdraws the request in the background, as it does after `OutcomeUnknown`.
@@ -182,7 +185,8 @@ class Core(Generic[E]):
 
         Raises `NoCapacity`, `NameTaken`, `WorkerNotReady` or `RequestEnded`.
         """
-        gang = [claims] if isinstance(claims, Claim) else claims
+        gang = _gang(claims)
+        wait = to_seconds("wait", wait)
         options = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
 
         if wait > 0:
@@ -328,6 +332,7 @@ class Core(Generic[E]):
         Raises the errors of `allocate`. With a uid, it raises `StaleToken` if the allocation has
         ended, and `NameTaken` if it has another uid, or other ports or GPUs.
         """
+        _check_claim(claim)
         deadline = self._caller.deadline()
         if claim.uid or claim.adopt:
             return await self._allocate_or_get(claim, deadline)
@@ -496,13 +501,37 @@ class Core(Generic[E]):
                 request["exitCode"] = exit_code
         return request
 
-    async def stop(self, allocation: Allocation | WaitingRequest, reason: str = "") -> None:
+    async def stop(self, allocation: Allocation | WaitingRequest | str, reason: str = "") -> None:
         """Asks the holder of an allocation to end its instance, and does not wait for that.
 
         The holder sees it in `Held.stopping`, or as the event `stopping` of a watch. A waiting
         request leaves the queue.
+
+        A name means its current holder, or raises `NotFound`. As on the command line, `train`
+        finds `alice/train` for the Unix user alice.
         """
-        await self._caller.call(calls.STOP, {**_target(allocation), "reason": reason})
+        target = await self._find_target(allocation)
+        await self._caller.call(calls.STOP, {**target, "reason": reason})
+
+    async def _find_target(self, given: Allocation | WaitingRequest | str) -> dict[str, Any]:
+        """Looks up the token for a name, so that a retry cannot reach a later instance."""
+        if not isinstance(given, str):
+            return _target(given)
+
+        names = [given]
+        caller = (await self._caller.call(calls.CALLER, {"endpointsOnly": True})).caller
+        if caller.startswith("unix:") and "/" not in given:
+            names.insert(0, f"{caller.removeprefix('unix:')}/{given}")
+
+        for name in names:
+            # The queue comes first, because a request can be granted between the two reads.
+            for request in await self.queue(name_prefix=name):
+                if name in request.names:
+                    return _target(request)
+            with contextlib.suppress(errors.NotFound):
+                return _target(await self.get(name))
+        problem = f"no allocation or waiting request has the name {' or '.join(names)}"
+        raise errors.NotFound(problem, "not_found")
 
     async def unlist(self, allocation: Allocation, reason: str = "") -> None:
         """Takes an instance out of service discovery for good, without asking it to end.
@@ -514,20 +543,20 @@ class Core(Generic[E]):
 
     async def update(
         self,
-        allocation: Allocation | WaitingRequest,
+        allocation: Allocation | WaitingRequest | str,
         *,
-        time: float | None = None,
+        time: Duration | None = None,
         priority: int | None = None,
     ) -> None:
         """Changes the time limit or the priority of an allocation or a waiting request.
 
-        None keeps a value. `time` is in seconds. It still counts from the grant, or from now if
+        None keeps a value. `time` still counts from the grant, or from now if
         the allocation had no limit.
 
         Raises `PermissionDenied` above the owner's quota, and `InvalidRequest` if the instance was
         already asked to end, or would keep GPUs that are reserved for another request.
         """
-        request = {**_target(allocation), **_time_limit(time)}
+        request = {**_time_limit(time), **await self._find_target(allocation)}
         if priority is not None:
             request["priority"] = priority
         await self._caller.call(calls.UPDATE, request)
@@ -575,6 +604,7 @@ class Core(Generic[E]):
 
     async def get(self, name: str) -> Allocation:
         """Returns the allocation with this name, or raises `NotFound`."""
+        check_type("name", name, str, "a text, such as allocation.name")
         return (await self._caller.call(calls.GET, {"name": name})).allocation
 
     async def allocations(
@@ -614,17 +644,19 @@ class Core(Generic[E]):
         `owner` is a user (`unix:alice`), a token or certificate (`token:ci`), a team (`@ml`), or
         empty for the default quota.
         """
+        check_type("quota", quota, Quota, "a Quota, such as Quota(gpus=4)")
         await self._caller.call(calls.QUOTA_SET, {"owner": owner, "quota": quota._message()})
 
     async def set_team(self, team: str, members: Sequence[str]) -> None:
         """Replaces the members of a team such as `@ml`, which share its quota and its turns."""
-        await self._caller.call(calls.TEAM_SET, {"team": team, "members": list(members)})
+        await self._caller.call(calls.TEAM_SET, {"team": team, "members": as_list(members)})
 
     async def history(self, where: HistoryFilter, limit: int = 100_000) -> History[HistoryRecord]:
         """Returns the allocations that existed during a period.
 
         Those that still exist come first, by name. The others follow, the latest end first.
         """
+        check_type("where", where, HistoryFilter, 'a filter, such as HistoryFilter(name="web")')
         found: History[HistoryRecord] = History()
         request: dict[str, Any] = {"filter": where._message()}
         while await self._history_page(calls.HISTORY_LIST, request, found, lambda p: p.records):
@@ -634,6 +666,7 @@ class Core(Generic[E]):
 
     async def history_sums(self, where: HistoryFilter, by: str = "owner") -> History[HistorySum]:
         """Returns the use during a period by each `owner`, `worker` or `program`, by name."""
+        check_type("where", where, HistoryFilter, 'a filter, such as HistoryFilter(since="7d")')
         found: History[HistorySum] = History()
         request: dict[str, Any] = {"filter": where._message(), "by": by.upper()}
         while await self._history_page(calls.HISTORY_SUM, request, found, lambda p: p.sums):
@@ -661,6 +694,7 @@ class Core(Generic[E]):
         self, method: Method[R], filters: dict[str, str], items: Callable[[R], list[T]]
     ) -> Listing[T]:
         """Collects all pages of a listing."""
+        check_type("selector", filters.get("selector") or "", str, 'a text, such as "app=llm"')
         listing: Listing[T] = Listing()
         restarts, token = 0, ""
         while True:
@@ -681,8 +715,7 @@ class Core(Generic[E]):
 
     async def explain(self, claims: Claim | Sequence[Claim]) -> Explanation:
         """Returns what `allocate` would do now, and why the claims fit on each worker or not."""
-        given = [claims] if isinstance(claims, Claim) else claims
-        messages = [_with_uid(claim)._message(0) for claim in given]
+        messages = [_with_uid(claim)._message(0) for claim in _gang(claims)]
         return await self._caller.call(calls.EXPLAIN, {"claims": messages})
 
     def watch(
@@ -705,14 +738,14 @@ class Core(Generic[E]):
         )
 
     @asynccontextmanager
-    async def lease(self, ttl: float = LEASE_TTL) -> AsyncIterator[Lease[E]]:
+    async def lease(self, ttl: Duration = LEASE_TTL) -> AsyncIterator[Lease[E]]:
         """Keeps a new lease alive in the background, and ends it at the end of the block.
 
         Allocations on the lease end with it: pass its `id` to `Claim.lease`. If this process stops,
         the lease ends after `ttl` seconds (1 to 86 400). On a worker with an agent they then linger
         until the agent has seen their instances end, so release them inside the block.
         """
-        lease = await self._grant(ttl)
+        lease = await self._grant(to_seconds("ttl", ttl))
         async with self._ending(lease):
             yield lease
 
@@ -720,12 +753,12 @@ class Core(Generic[E]):
     async def hold(
         self,
         claim: Claim,
-        ttl: float = LEASE_TTL,
+        ttl: Duration = LEASE_TTL,
         *,
-        wait: float = 0,
+        wait: Duration = 0,
         priority: int = 0,
         preemptible: bool = False,
-        time: float | None = None,
+        time: Duration | None = None,
     ) -> AsyncIterator[AsyncHeld[E]]:
         """Allocates ports and GPUs, and releases them at the end of the block.
 
@@ -739,10 +772,11 @@ class Core(Generic[E]):
 
         `wait`, `priority`, `preemptible`, `time` and the errors are those of `allocate`.
         """
+        claim = _on_own_worker(claim)
         if claim.lease:
             raise ValueError(f"Claim.lease {claim.lease} must be 0: `hold` has a lease of its own")
 
-        claim = _on_own_worker(claim)
+        ttl, wait = to_seconds("ttl", ttl), to_seconds("wait", wait)
         if claim.confirm_within is None:
             # The lease protects the allocation, so an instance can take long to start.
             claim = replace(claim, confirm_within=CONFIRM_WITHIN_MAX)
@@ -781,10 +815,10 @@ class Core(Generic[E]):
         claim: Claim,
         argv: Sequence[File],
         *,
-        wait: float = math.inf,
+        wait: Duration = math.inf,
         priority: int = 0,
         preemptible: bool = False,
-        time: float | None = None,
+        time: Duration | None = None,
         ready: str = "",
         private: bool = False,
         flags: Sequence[str] = (),
@@ -799,7 +833,7 @@ class Core(Generic[E]):
         the exit codes for errors.
 
         - `wait`, `priority`, `preemptible`: as in `allocate`, but the wait has no limit by default.
-        - `time`: seconds after which the command ends the program. The exit code is then 124.
+        - `time`: the command ends the program after this time. The exit code is then 124.
         - `ready`: an HTTP path such as `/health`, which must answer before the confirmation.
         - `private`: the program listens on loopback, and is not published.
         - `flags`: further flags of the command, such as `["--listens=any"]`.
@@ -814,13 +848,14 @@ class Core(Generic[E]):
         """
         if isinstance(argv, str):
             raise TypeError('argv must be a list; for a shell command, pass ["sh", "-c", command]')
+        wait = to_seconds("wait", wait)
 
         command = [_command.find_binary(), "run", *_command.claim_flags(_on_own_worker(claim))]
         command += _command.flags(
             wait=wait < math.inf and _command.duration(wait),
             priority=priority,
             preemptible=preemptible,
-            time=time is not None and _command.duration(time),
+            time=time is not None and _command.duration(to_seconds("time", time)),
             ready=ready,
             private=private,
         )
@@ -965,7 +1000,19 @@ class AsyncHeld(Generic[E]):
         return self.allocation
 
 
+def _check_claim(claim: object) -> None:
+    check_type("claim", claim, Claim, 'a Claim, such as Claim("web", ports=1, gpus=1)')
+
+
+def _gang(claims: Claim | Sequence[Claim]) -> list[Claim]:
+    gang = as_list(claims)
+    for claim in gang:
+        _check_claim(claim)
+    return gang
+
+
 def _on_own_worker(claim: Claim) -> Claim:
+    _check_claim(claim)
     if claim.worker or claim.selector or claim.spread:
         return claim
     return replace(claim, worker=_config.load(Sources()).worker)
@@ -973,24 +1020,26 @@ def _on_own_worker(claim: Claim) -> Claim:
 
 def _holder(allocation: Allocation) -> dict[str, Any]:
     """Returns the fields with which the holder of an allocation identifies itself."""
-    token, version = str(allocation.token), str(allocation.version)
-    return {"name": allocation.name, "token": token, "version": version}
+    return {**_target(allocation), "version": str(allocation.version)}
 
 
 def _target(target: Allocation | WaitingRequest) -> dict[str, Any]:
     """Returns the fields that identify an allocation or a waiting request."""
     if isinstance(target, WaitingRequest):
         return {"name": target.names[0], "token": str(target.ticket)}
+    check_type("allocation", target, Allocation, "an Allocation: pw.get(name) or held.allocation")
     return {"name": target.name, "token": str(target.token)}
 
 
-def _time_limit(seconds: float | None) -> dict[str, Any]:
+def _time_limit(limit: Duration | None) -> dict[str, Any]:
     """Returns the field for a time limit. It is omitted for None."""
-    if seconds is None:
+    if limit is None:
         return {}
+
+    seconds = to_seconds("time", limit)
     # The API reads 0 as no limit, and the caller of a computed 0 means the opposite.
     if not 1 <= seconds < math.inf:
-        raise ValueError(f"time {seconds!r} must be finite and at least 1 second, or None")
+        raise ValueError(f"time {limit!r} must be finite and at least 1 second, or None")
     return {"timeMs": str(round(seconds * 1000))}
 
 

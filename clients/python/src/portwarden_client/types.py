@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
-from datetime import datetime
-from typing import Any, Generic, NamedTuple, Optional, TypeVar
+from datetime import datetime, timedelta, timezone
+from typing import Any, Generic, Literal, NamedTuple, Optional, TypeVar
 
+from ._durations import Duration, to_seconds
 from ._liveness import Stat, local_handle
 
 T = TypeVar("T")
+
+Phase = Literal["RESERVED", "BOUND", "LINGERING", ""]
+"""The phase of an allocation. It is empty only if the cluster has not sent the object."""
+WorkerPhase = Literal["READY", "CORDONED", "DRAINING", "LOST", "UNVERIFIED", ""]
+"""The phase of a worker. It is empty only if the cluster has not sent the object."""
 
 # The annotations of responses are evaluated at run time, so they must be valid in Python 3.9.
 # ruff: noqa: UP045
@@ -22,6 +29,18 @@ _UNITS = {unit: 1000**power for power, unit in enumerate(["", "K", "M", "G", "T"
 _UNITS.update({f"{unit}I": 1024**power for power, unit in enumerate(["", "K", "M", "G", "T"])})
 _MEMORY_MIN_BYTES = 1 << 20
 """A smaller number without a unit is refused: `memory=8` is probably a mistake for `8GiB`."""
+
+
+def check_type(parameter: str, value: object, expected: type, form: str) -> None:
+    """Refuses an argument of another type, with an error that shows the right form."""
+    if not isinstance(value, expected):
+        raise TypeError(f"{parameter}={value!r} must be {form}")
+
+
+def as_list(given: Any) -> list[Any]:
+    """Accepts a single item in place of a list."""
+    is_many = isinstance(given, Iterable) and not isinstance(given, (str, Mapping))
+    return list(given) if is_many else [given]
 
 
 def memory_bytes(memory: int | str) -> int:
@@ -48,6 +67,9 @@ class Ports:
     """Requests exactly this port. With `count`: the first of that many adjacent ports."""
     range: str = ""
     """The name of the range. Empty: the worker's first range."""
+
+    def __post_init__(self) -> None:
+        check_type("name", self.name, str, "a text; see also Ports(count=2) and Ports(number=8080)")
 
     def _message(self) -> dict[str, Any]:
         if self.number == 0:
@@ -84,6 +106,11 @@ class Gpus:
     linked: bool = False
     """Accepts only GPUs that NVLink connects."""
 
+    def __post_init__(self) -> None:
+        check_type("count", self.count, int, 'a whole number, as in Gpus(1, memory="8GiB")')
+        if isinstance(self.indexes, (int, str)):
+            raise TypeError(f"indexes={self.indexes!r} must be a list of numbers, such as [0, 1]")
+
     def _message(self) -> dict[str, Any]:
         named = list(self.memory if isinstance(self.memory, Mapping) else self.indexes)
         if self.indexes and sorted(self.indexes) != sorted(named):
@@ -115,8 +142,10 @@ class Claim:
 
     name: str = ""
     """The name of the instance, unique in the cluster. It can be empty if there is a `slot`."""
-    ports: Sequence[Ports] = ()
-    gpus: Gpus | None = None
+    ports: int | str | Ports | Sequence[str | Ports] = ()
+    """A number of ports such as `1`, their names such as `["http", "grpc"]`, or `Ports`."""
+    gpus: int | Gpus | None = None
+    """A number of whole GPUs, or `Gpus`."""
     memory: int | str = 0
     """Host memory to reserve, such as `16GiB`."""
     worker: str = ""
@@ -129,8 +158,8 @@ class Claim:
     """The id of a lease. The allocation ends with it. 0: no lease."""
     bound: bool = False
     """The allocation needs no `confirm`."""
-    confirm_within: float | None = None
-    """Seconds until the allocation ends without `confirm`. None: the default of the cluster."""
+    confirm_within: Duration | None = None
+    """The time until the allocation ends without `confirm`. None: the default of the cluster."""
     labels: Mapping[str, str] = field(default_factory=dict)
     uid: str = ""
     """Identifies one start of the instance. Empty: the client chooses a new one for each call."""
@@ -153,11 +182,45 @@ class Claim:
     """Leaves the instance to `portwarden run NAME --grant TOKEN`, which the caller starts on the
     granted worker within a minute. The claim cannot have `lease`, `bound` or `adopt`."""
 
+    def __post_init__(self) -> None:
+        check_type("selector", self.selector or "", str, 'a text, such as "zone=a"')
+        check_type("lease", self.lease, int, "the id of a lease, such as lease.id")
+        check_type("exclude", self.exclude, Mapping, 'a dict, such as {"gpu1": [], "gpu2": [0]}')
+        check_type("labels", self.labels, Mapping, 'a dict, such as {"app": "llm"}')
+        for key, value in self.labels.items():
+            check_type(f"labels[{key!r}]", value, str, f"a text, such as '{value}'")
+
+    def _ports(self) -> list[Ports]:
+        if not self.ports:
+            return []
+        if isinstance(self.ports, int):
+            return [Ports(count=int(self.ports))]
+
+        # "8080" is a valid name, but is probably meant as a number.
+        requests = [
+            Ports(given) if isinstance(given, str) and not given.isdecimal() else given
+            for given in as_list(self.ports)
+        ]
+        for request in requests:
+            check_type("ports", request, Ports, 'like 2, ["http", "grpc"] or [Ports(number=8080)]')
+        return requests
+
+    def _gpus(self) -> Gpus | None:
+        if not self.gpus:
+            return None
+        if isinstance(self.gpus, int):
+            return Gpus(int(self.gpus))
+        check_type("gpus", self.gpus, Gpus, 'like 2, Gpus(memory="8GiB") or Gpus(indexes=[0, 1])')
+        return self.gpus
+
+    def _confirm_seconds(self) -> float:
+        return to_seconds("confirm_within", self.confirm_within or 0)
+
     def _message(self, revision: int) -> dict[str, Any]:
         """`revision` is one that the client received before it chose the uid, or 0."""
         if self.worker and (self.selector or self.spread):
             raise ValueError(f"claim {self.name!r} has both a worker and a selector or spread")
-        if self.confirm_within is not None and self.confirm_within < 1:
+        if self.confirm_within is not None and self._confirm_seconds() < 1:
             raise ValueError(f"Claim.confirm_within {self.confirm_within} must be at least 1 s")
         if self.adopt == 0:
             raise ValueError("Claim.adopt 0 must be the pid of a process")
@@ -168,13 +231,13 @@ class Claim:
             "name": self.name,
             "uid": self.uid,
             **({"worker": self.worker} if self.worker else {"select": select}),
-            "ports": [ports._message() for ports in self.ports],
-            **({"gpus": self.gpus._message()} if self.gpus else {}),
+            "ports": [ports._message() for ports in self._ports()],
+            **({"gpus": gpus._message()} if (gpus := self._gpus()) else {}),
             "memoryBytes": str(memory_bytes(self.memory) if self.memory else 0),
             "lease": str(self.lease),
             "bound": self.bound,
             "labels": dict(self.labels),
-            "confirmWithinMs": str(round((self.confirm_within or 0) * 1000)),
+            "confirmWithinMs": str(round(self._confirm_seconds() * 1000)),
             "knownRevision": str(revision),
             "program": self.program,
             **({"cpus": self.cpus} if self.cpus else {}),
@@ -311,7 +374,7 @@ class Allocation:
     token: int = 0
     """The fencing token. Each later holder of the same name has a higher one."""
     version: int = 0
-    phase: str = ""
+    phase: Phase = ""
     """`RESERVED`, `BOUND` after `confirm`, or `LINGERING`."""
     lease: int = 0
     labels: dict[str, str] = field(default_factory=dict)
@@ -546,8 +609,7 @@ class Worker:
 
     name: str = ""
     spec: WorkerSpec = field(default_factory=WorkerSpec)
-    phase: str = ""
-    """`READY`, `CORDONED`, `DRAINING`, `LOST` or `UNVERIFIED`."""
+    phase: WorkerPhase = ""
     ranges: list[RangeUse] = field(default_factory=list)
     gpus: list[GpuUse] = field(default_factory=list)
     allocations: int = 0
@@ -709,9 +771,10 @@ class HistoryGap:
 class HistoryFilter:
     """Selects allocations of the history. All fields that are set must match."""
 
-    since: datetime | None = None
-    """The allocation existed at some moment from `since` to `until`. None is an open end."""
-    until: datetime | None = None
+    since: datetime | timedelta | str | None = None
+    """The allocation existed at some moment from `since` to `until`. None is an open end, and a
+    duration such as `"7d"` means that long ago."""
+    until: datetime | timedelta | str | None = None
     worker: str = ""
     port: int = 0
     gpu: int | None = None
@@ -723,11 +786,20 @@ class HistoryFilter:
     def _message(self) -> dict[str, Any]:
         message = dict(vars(self))
         for end in ["since", "until"]:
-            time = message.pop(end)
+            time = _moment(end, message.pop(end))
             if time and _is_ambiguous(time):
                 raise ValueError(f"{end}: the local time zone repeats or skips {time}; set tzinfo")
             message[f"{end}Ms"] = str(round(time.timestamp() * 1000) if time else 0)
         return {key: value for key, value in message.items() if value is not None}
+
+
+def _moment(parameter: str, given: datetime | timedelta | str | None) -> datetime | None:
+    if given is None or isinstance(given, datetime):
+        return given
+    if isinstance(given, (str, timedelta)):
+        with contextlib.suppress(ValueError):
+            return datetime.now(timezone.utc) - timedelta(seconds=to_seconds(parameter, given))
+    raise ValueError(f"{parameter}={given!r} must be a datetime, or an age such as '7d'")
 
 
 def _is_ambiguous(time: datetime) -> bool:

@@ -1,0 +1,105 @@
+"""The client accepts the forms that the command line teaches, or its error shows the right one."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from fake import Fake
+
+from portwarden_client import Claim, Client, Duration, Gpus, HistoryFilter, NotFound, Ports
+from portwarden_client._command import claim_flags
+from portwarden_client._durations import to_seconds
+
+
+@pytest.mark.parametrize(
+    ("short", "full"),
+    [
+        (Claim(ports=2, gpus=1), Claim(ports=[Ports(count=2)], gpus=Gpus(1))),
+        (Claim(ports=0, gpus=0), Claim()),
+        (Claim(ports="http"), Claim(ports=[Ports("http")])),
+        (Claim(ports=Ports("http")), Claim(ports=[Ports("http")])),
+        (Claim(ports=["a", Ports("b")]), Claim(ports=[Ports("a"), Ports("b")])),
+        (Claim(confirm_within="1h"), Claim(confirm_within=3600)),
+    ],
+)
+def test_claim_has_short_forms(short: Claim, full: Claim) -> None:
+    assert short._message(0) == full._message(0)
+    assert claim_flags(short) == claim_flags(full)
+
+
+@pytest.mark.parametrize("given", [5400, "90m", "1.5h", "1h30min", "1 hour 1800000ms"])
+def test_duration_has_units(given: Duration) -> None:
+    assert to_seconds("time", given) == 5400
+
+
+def test_durations_are_sent_in_milliseconds(node: Fake, pw: Client) -> None:
+    with pw.with_timeout("1m").hold(Claim("web", 1), timedelta(minutes=1), wait="0s", time="4h"):
+        pw.update("web", time="5h")
+
+    sent = dict(node.requests)
+    assert sent["Leases/Grant"]["ttlMs"] == "60000"
+    assert sent["Allocator/Allocate"]["timeMs"] == "14400000"
+    assert sent["Allocator/Update"]["timeMs"] == "18000000"
+
+    since = int(HistoryFilter(since="7d")._message()["sinceMs"]) / 1000
+    assert round((time.time() - since) / 3600) == 7 * 24
+
+
+def test_name_means_the_allocation_of_the_unix_user_first(
+    node: Fake, pw: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, members = node.cluster_listmembers({})
+    as_alice = 200, {**members, "caller": "unix:alice"}
+    monkeypatch.setattr(node, "cluster_listmembers", lambda _: as_alice)
+    plain, own, _ = (pw.allocate(Claim(name, 1)) for name in ["web", "alice/web", "bob/web"])
+
+    for expected in own, plain:
+        node.answers["Allocator/Stop"].append((200, {}))
+        pw.stop("web")
+        assert dict(node.requests)["Allocator/Stop"]["token"] == str(expected.token)
+        pw.release(expected)
+
+    with pytest.raises(NotFound, match="alice/web or web"):
+        pw.stop("web")
+
+
+@pytest.mark.parametrize(
+    ("fields", "advice"),
+    [
+        ({"ports": [8080]}, "Ports(number=8080)"),
+        ({"ports": "8080"}, "Ports(number=8080)"),
+        ({"gpus": [0, 1]}, "Gpus(indexes=[0, 1])"),
+        ({"gpus": 0.5}, 'Gpus(memory="8GiB")'),
+        ({"labels": ["app=llm"]}, '{"app": "llm"}'),
+        ({"labels": {"version": 2}}, "'2'"),
+        ({"selector": {"zone": "a"}}, '"zone=a"'),
+        ({"exclude": ["gpu1"]}, '"gpu1": []'),
+    ],
+)
+def test_error_shows_the_form_of_a_field(pw: Client, fields: dict[str, Any], advice: str) -> None:
+    with pytest.raises(TypeError, match=re.escape(advice)):
+        pw.allocate(Claim("web", **fields))
+
+
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [
+        (lambda pw: pw.allocate("web"), 'Claim("web"'),
+        (lambda pw: pw.ensure("web"), 'Claim("web"'),
+        (lambda pw: pw.release("web"), "pw.get(name)"),
+        (lambda pw: pw.confirm("web"), "pw.get(name)"),
+        (lambda pw: pw.allocate(Claim("web"), time="4"), "'1h 30m'"),
+        (lambda pw: pw.allocate(Claim("web"), time="4 months"), "'1h 30m'"),
+        (lambda pw: pw.allocate(Claim("web"), wait=True), "'1h 30m'"),
+    ],
+)
+def test_error_shows_the_form_of_an_argument(
+    pw: Client, call: Callable[[Any], object], advice: str
+) -> None:
+    with pytest.raises((TypeError, ValueError), match=re.escape(advice)):
+        call(pw)
