@@ -1,8 +1,7 @@
 """Completes the reference of the blocking Python client.
 
-The reference is read from the source, where `Client.confirm` is only the assignment
-`confirm = blocking(Core.confirm)`. This extension gives such a member the signature and the
-docstring of the asynchronous method.
+The reference is read from the source, where `Client.confirm` has only a summary. This extension
+gives it the whole docstring of the asynchronous method.
 """
 
 import griffe
@@ -17,16 +16,6 @@ class BlockingMethods(griffe.Extension):
 
 
 def complete(blocking: griffe.Class, asynchronous: griffe.Class) -> None:
-    for name, member in list(blocking.members.items()):
-        if member.is_attribute and str(member.value).startswith("blocking("):
-            wrapped = asynchronous[member.value.arguments[0].last.name]
-            method = griffe.Function(
-                name,
-                lineno=member.lineno,
-                parameters=wrapped.parameters,
-                returns=wrapped.returns,
-                docstring=wrapped.docstring,
-            )
-            blocking.set_member(name, method)
-        elif not member.docstring and name in asynchronous.all_members:
+    for name, member in blocking.members.items():
+        if name in asynchronous.all_members and asynchronous[name].docstring:
             member.docstring = asynchronous[name].docstring

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import time
 from datetime import datetime, timezone
 
@@ -79,7 +80,7 @@ def test_only_allocated_gpus_are_visible(gpus: list[Gpu], expected: dict[str, st
 
 @pytest.mark.parametrize(("blocking", "asynchronous"), [(Client, AsyncClient), (Held, AsyncHeld)])
 def test_both_clients_have_the_same_methods(blocking: type, asynchronous: type) -> None:
-    def methods(client: type) -> dict[str, list[tuple[str, object]]]:
+    def methods(client: type) -> dict[str, list[inspect.Parameter]]:
         members = inspect.getmembers(client, inspect.isfunction)
         public = [
             (name, member) for name, member in members if name[0] != "_" or name == "__init__"
@@ -87,15 +88,24 @@ def test_both_clients_have_the_same_methods(blocking: type, asynchronous: type) 
         if client in (Held, AsyncHeld):
             public = [(name, member) for name, member in public if name != "__init__"]
         return {
-            name.replace("aclose", "close"): [
-                (parameter.name, parameter.default)
-                for parameter in inspect.signature(member).parameters.values()
-            ]
+            name.replace("aclose", "close"): [*inspect.signature(member).parameters.values()][1:]
             for name, member in public
         }
 
     assert methods(blocking) == methods(asynchronous)
     assert all(inspect.getdoc(getattr(blocking, name)) for name in methods(blocking))
+
+
+@pytest.mark.parametrize("blocking", [Client, Held])
+def test_blocking_methods_are_spelled_out_for_editors(blocking: type) -> None:
+    for name, method in inspect.getmembers(blocking, inspect.isfunction):
+        if name.startswith("_"):
+            continue
+
+        signature, summary, body = inspect.getsource(method).split('"""')
+        assert signature.startswith(f"    def {name}(")
+        assert (method.__doc__ or "").startswith(summary)
+        assert set(inspect.signature(method).parameters) <= set(re.findall(r"\w+", body))
 
 
 def test_history_refuses_an_ambiguous_local_time() -> None:

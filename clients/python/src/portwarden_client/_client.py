@@ -1,9 +1,14 @@
-"""The two clients. They have the same methods."""
+"""The two clients. They have the same methods.
+
+The blocking classes spell out each signature and its summary, because many editors cannot infer
+those of a generated wrapper. `test_types.py` compares them with the asynchronous ones.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import copy
+import math
 import threading
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -15,9 +20,25 @@ from ._credentials import File, Sources
 from ._durations import Duration
 from ._follow import Follow
 from ._leases import Lease
-from ._transport import AsyncTransport, BlockingTransport, blocking, run
+from ._transport import AsyncTransport, BlockingTransport, run
 from ._watch import Watch
-from .types import Allocation, Claim, Stop
+from .types import (
+    Allocation,
+    Claim,
+    Ensured,
+    Explanation,
+    History,
+    HistoryFilter,
+    HistoryRecord,
+    HistorySum,
+    Listing,
+    Liveness,
+    OwnerQuota,
+    Quota,
+    Stop,
+    WaitingRequest,
+    Worker,
+)
 
 T = TypeVar("T")
 S = TypeVar("S")
@@ -119,35 +140,158 @@ class Client:
         preemptible: bool = False,
         time: Duration | None = None,
     ) -> Allocation | list[Allocation]:
+        """Allocates ports and GPUs for a claim. A list of claims gets all of them or none."""
         call: Coroutine[Any, Any, Allocation | list[Allocation]] = self._core.allocate(
             claims, wait=wait, priority=priority, preemptible=preemptible, time=time
         )
         return run(call)
 
-    allocate.__doc__ = Core.allocate.__doc__
+    def ensure(self, claim: Claim) -> Ensured:
+        """Returns the allocation that has the name or the slot of the claim, or creates it."""
+        return run(self._core.ensure(claim))
 
-    ensure = blocking(Core.ensure)
-    take_over = blocking(Core.take_over)
-    confirm = blocking(Core.confirm)
-    release = blocking(Core.release)
-    stop = blocking(Core.stop)
-    unlist = blocking(Core.unlist)
-    update = blocking(Core.update)
-    report_conflict = blocking(Core.report_conflict)
-    attach = blocking(Core.attach)
-    get = blocking(Core.get)
-    allocations = blocking(Core.allocations)
-    workers = blocking(Core.workers)
-    explain = blocking(Core.explain)
-    queue = blocking(Core.queue)
-    quotas = blocking(Core.quotas)
-    default_quota = blocking(Core.default_quota)
-    set_quota = blocking(Core.set_quota)
-    set_team = blocking(Core.set_team)
-    history = blocking(Core.history)
-    history_sums = blocking(Core.history_sums)
-    run = blocking(Core.run)
-    close = blocking(Core.aclose)
+    def take_over(self, found: Allocation, lease: int, *, force: bool = False) -> Allocation:
+        """Makes the caller the holder of an allocation, for example after its replica has died."""
+        return run(self._core.take_over(found, lease, force=force))
+
+    def confirm(
+        self,
+        allocation: Allocation,
+        *,
+        pid: int | None = None,
+        container: str | None = None,
+        liveness: Liveness | None = None,
+    ) -> Allocation:
+        """Reports that the instance runs and listens on its ports."""
+        return run(self._core.confirm(allocation, pid=pid, container=container, liveness=liveness))
+
+    def release(
+        self,
+        allocation: Allocation,
+        *,
+        closed: bool = False,
+        exit_code: int | None = None,
+        may_run: bool = False,
+    ) -> bool:
+        """Ends an allocation after its instance has ended. Returns false if it did not exist."""
+        return run(
+            self._core.release(allocation, closed=closed, exit_code=exit_code, may_run=may_run)
+        )
+
+    def stop(self, allocation: Allocation | WaitingRequest | str, reason: str = "") -> None:
+        """Asks the holder of an allocation to end its instance, and does not wait for that."""
+        run(self._core.stop(allocation, reason))
+
+    def unlist(self, allocation: Allocation, reason: str = "") -> None:
+        """Takes an instance out of service discovery for good, without asking it to end."""
+        run(self._core.unlist(allocation, reason))
+
+    def update(
+        self,
+        allocation: Allocation | WaitingRequest | str,
+        *,
+        time: Duration | None = None,
+        priority: int | None = None,
+    ) -> None:
+        """Changes the time limit or the priority of an allocation or a waiting request."""
+        run(self._core.update(allocation, time=time, priority=priority))
+
+    def report_conflict(
+        self, allocation: Allocation, port: int, *, or_keep: bool = False
+    ) -> Allocation:
+        """Reports that another program uses a port ("address already in use")."""
+        return run(self._core.report_conflict(allocation, port, or_keep=or_keep))
+
+    def attach(self, allocation: Allocation, lease: int) -> Allocation:
+        """Puts your own allocation on a lease, or with 0 detaches it. See also `take_over`."""
+        return run(self._core.attach(allocation, lease))
+
+    def get(self, name: str) -> Allocation:
+        """Returns the allocation with this name, or raises `NotFound`."""
+        return run(self._core.get(name))
+
+    def allocations(
+        self, *, worker: str = "", selector: str = "", name_prefix: str = ""
+    ) -> Listing[Allocation]:
+        """Returns all allocations that match the filters, in order of name."""
+        return run(
+            self._core.allocations(worker=worker, selector=selector, name_prefix=name_prefix)
+        )
+
+    def workers(self, *, selector: str = "") -> Listing[Worker]:
+        """Returns all workers whose labels match, in order of name."""
+        return run(self._core.workers(selector=selector))
+
+    def explain(self, claims: Claim | Sequence[Claim]) -> Explanation:
+        """Returns what `allocate` would do now, and why the claims fit on each worker or not."""
+        return run(self._core.explain(claims))
+
+    def queue(
+        self, *, worker: str = "", selector: str = "", name_prefix: str = ""
+    ) -> Listing[WaitingRequest]:
+        """Returns the waiting requests of which a claim matches the filters, by position."""
+        return run(self._core.queue(worker=worker, selector=selector, name_prefix=name_prefix))
+
+    def quotas(self) -> Listing[OwnerQuota]:
+        """Returns all owners with a quota, members, allocations or requests, in order of name."""
+        return run(self._core.quotas())
+
+    def default_quota(self) -> Quota:
+        """Returns the limits that apply where an owner has none of its own."""
+        return run(self._core.default_quota())
+
+    def set_quota(self, owner: str, quota: Quota) -> None:
+        """Replaces a quota, or removes it with `Quota()`. A lower quota ends no allocation."""
+        run(self._core.set_quota(owner, quota))
+
+    def set_team(self, team: str, members: Sequence[str]) -> None:
+        """Replaces the members of a team such as `@ml`, which share its quota and its turns."""
+        run(self._core.set_team(team, members))
+
+    def history(self, where: HistoryFilter, limit: int = 100000) -> History[HistoryRecord]:
+        """Returns the allocations that existed during a period."""
+        return run(self._core.history(where, limit))
+
+    def history_sums(self, where: HistoryFilter, by: str = "owner") -> History[HistorySum]:
+        """Returns the use during a period by each `owner`, `worker` or `program`, by name."""
+        return run(self._core.history_sums(where, by))
+
+    def run(
+        self,
+        /,
+        claim: Claim,
+        argv: Sequence[File],
+        *,
+        wait: Duration = math.inf,
+        priority: int = 0,
+        preemptible: bool = False,
+        time: Duration | None = None,
+        ready: str = "",
+        private: bool = False,
+        flags: Sequence[str] = (),
+        env: Mapping[str, str] | None = None,
+        **popen: Any,
+    ) -> int:
+        """Runs a program with the command `portwarden run`, and returns its exit code."""
+        return run(
+            self._core.run(
+                claim,
+                argv,
+                wait=wait,
+                priority=priority,
+                preemptible=preemptible,
+                time=time,
+                ready=ready,
+                private=private,
+                flags=flags,
+                env=env,
+                **popen,
+            )
+        )
+
+    def close(self) -> None:
+        """Closes all connections. Leases that are still held expire."""
+        run(self._core.aclose())
 
     def watch(
         self,
@@ -157,18 +301,22 @@ class Client:
         selector: str = "",
         name_prefix: str = "",
     ) -> Watch:
+        """Returns every change from a revision on, in order and without gaps. 0: from now on."""
         filters = {"worker": worker, "selector": selector, "name_prefix": name_prefix}
         return Watch(self._core.watch(from_revision, **filters))
 
     def follow(self, *, worker: str = "", selector: str = "", name_prefix: str = "") -> Follow:
+        """Returns the allocations that match the filters: at once, and again after each change."""
         return Follow(self._core.follow(worker=worker, selector=selector, name_prefix=name_prefix))
 
     def with_timeout(self, seconds: Duration) -> Client:
+        """Returns this client with another timeout: `pw.with_timeout(2).get("web")`."""
         other = copy.copy(self)
         other._core = self._core.with_timeout(seconds)
         return other
 
     def lease(self, ttl: Duration = LEASE_TTL) -> AbstractContextManager[Lease[threading.Event]]:
+        """Keeps a new lease alive in the background, and ends it at the end of the block."""
         return _BlockingContext(self._core.lease(ttl), lambda lease: lease)
 
     def hold(
@@ -181,16 +329,11 @@ class Client:
         preemptible: bool = False,
         time: Duration | None = None,
     ) -> AbstractContextManager[Held]:
+        """Allocates ports and GPUs, and releases them at the end of the block."""
         held = self._core.hold(
             claim, ttl, wait=wait, priority=priority, preemptible=preemptible, time=time
         )
         return _BlockingContext(held, Held)
-
-    watch.__doc__ = Core.watch.__doc__
-    follow.__doc__ = Core.follow.__doc__
-    with_timeout.__doc__ = Core.with_timeout.__doc__
-    lease.__doc__ = Core.lease.__doc__
-    hold.__doc__ = Core.hold.__doc__
 
 
 class Held:
@@ -206,10 +349,12 @@ class Held:
 
     @property
     def lost(self) -> threading.Event:
+        """An event that is set if the lease is lost."""
         return self._core.lost
 
     @property
     def stopping(self) -> threading.Event:
+        """An event that is set if the instance is asked to end, or its allocation has ended."""
         return self._core.stopping
 
     @property
@@ -218,17 +363,38 @@ class Held:
         return self._core.stop
 
     def port(self, name: str | None = None) -> int:
+        """Returns the first port with this name, or the first of all ports."""
         return self._core.port(name)
 
     def env(self, base: Mapping[str, str] | None = None) -> dict[str, str]:
+        """Returns the environment of the instance: see `Allocation.env`."""
         return self._core.env(base)
 
-    lost.__doc__ = AsyncHeld.lost.__doc__
-    stopping.__doc__ = AsyncHeld.stopping.__doc__
-    port.__doc__ = AsyncHeld.port.__doc__
-    env.__doc__ = AsyncHeld.env.__doc__
-    confirm = blocking(AsyncHeld.confirm)
-    report_conflict = blocking(AsyncHeld.report_conflict)
+    def confirm(
+        self,
+        *,
+        pid: int | None = None,
+        container: str | None = None,
+        liveness: Liveness | None = None,
+    ) -> Allocation:
+        """Reports that the instance runs and listens on its ports: see `confirm` of the client."""
+        return run(self._core.confirm(pid=pid, container=container, liveness=liveness))
+
+    def report_conflict(self, port: int, *, or_keep: bool = False) -> Allocation:
+        """Replaces a port that another program uses: see `report_conflict` of the client."""
+        return run(self._core.report_conflict(port, or_keep=or_keep))
+
+
+def _complete_docstrings(blocking: type, asynchronous: type) -> None:
+    """Replaces each summary with the whole docstring, for `help`."""
+    for name, member in vars(blocking).items():
+        twin = getattr(asynchronous, name, None)
+        if twin is not None and not name.startswith("_"):
+            member.__doc__ = twin.__doc__
+
+
+_complete_docstrings(Client, AsyncClient)
+_complete_docstrings(Held, AsyncHeld)
 
 
 class _BlockingContext(Generic[S, T], AbstractContextManager[T]):

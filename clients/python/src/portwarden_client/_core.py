@@ -127,7 +127,7 @@ class Core(Generic[E]):
             await self._caller.transport.close()
 
     def with_timeout(self: C, seconds: Duration) -> C:
-        """Returns this client with another timeout for each call: `pw.with_timeout(2).get("web")`.
+        """Returns this client with another timeout: `pw.with_timeout(2).get("web")`.
 
         Both share their connections and leases, so close only one of them.
         """
@@ -317,7 +317,7 @@ class Core(Generic[E]):
         return self._revision.value
 
     async def ensure(self, claim: Claim) -> Ensured:
-        """Returns the allocation that has the name or fills the slot of the claim, or creates it.
+        """Returns the allocation that has the name or the slot of the claim, or creates it.
 
         Of racing callers, at most one gets `created`, and it must start the instance. An allocation
         that is found keeps its holder and its lease, so call `take_over` before you change it.

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
 
 from . import errors
-from ._transport import blocking
+from ._transport import run
 from ._watch import AsyncWatch
 from .types import Allocation, Listing
 
@@ -94,5 +94,9 @@ class Follow:
     def __iter__(self) -> Follow:
         return self
 
-    __next__ = blocking(AsyncFollow.__anext__)
-    close = blocking(AsyncFollow.aclose)
+    def __next__(self) -> Mapping[str, Allocation]:
+        return run(self._core.__anext__())
+
+    def close(self) -> None:
+        """Closes the connection. The next iteration opens another one."""
+        run(self._core.aclose())

@@ -16,15 +16,10 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, Literal, Optional, Protocol, TypeVar, cast
+from typing import Any, Literal, Optional, Protocol, TypeVar, cast
 
 from ._http import AsyncConnection, BlockingConnection, Connection, NotSent, Reply, Server, timeout
 from ._pool import Body, Pool
-
-if TYPE_CHECKING:
-    from typing_extensions import Concatenate, ParamSpec
-
-    P = ParamSpec("P")
 
 T = TypeVar("T")
 E_co = TypeVar("E_co", covariant=True)
@@ -83,18 +78,6 @@ def run(work: Coroutine[Any, Any, T]) -> T:
     except StopIteration as returned:
         return cast(T, returned.value)
     raise RuntimeError("the blocking client cannot wait for an event loop")
-
-
-def blocking(
-    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Any, P], T]:
-    """Converts an asynchronous method to one for a class that wraps the object as `_core`."""
-
-    @functools.wraps(method)
-    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return run(method(self._core, *args, **kwargs))
-
-    return call
 
 
 def _hosts(found: Iterable[tuple[Any, ...]]) -> list[str]:

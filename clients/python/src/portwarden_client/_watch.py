@@ -20,7 +20,7 @@ from ._calls import PATH_PREFIX, Caller
 from ._endpoints import Rotation
 from ._http import Broken, Connection, NotSent
 from ._status import NotDone, Uncertain, classify
-from ._transport import blocking
+from ._transport import run
 from .types import Event, decode
 
 SILENCE_MAX = 15.0
@@ -212,5 +212,9 @@ class Watch:
     def __iter__(self) -> Watch:
         return self
 
-    __next__ = blocking(AsyncWatch.__anext__)
-    close = blocking(AsyncWatch.aclose)
+    def __next__(self) -> Event:
+        return run(self._core.__anext__())
+
+    def close(self) -> None:
+        """Closes the connection. The next iteration opens another one."""
+        run(self._core.aclose())
