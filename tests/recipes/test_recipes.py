@@ -38,6 +38,7 @@ class Host:
     """A cluster with this host as its worker, and a PATH that begins with the stand-ins."""
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:
+        self.cluster = cluster
         self.url = f"http://{cluster.endpoints[0]}"
         self.client = Client(self.url)
         self.directory = directory
@@ -198,6 +199,30 @@ def test_hold_frees_its_gpu_only_after_its_process_has_ended(host: Host) -> None
     with pw.hold(claim) as held, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as server:
         held.confirm(pid=server.pid)
     assert not pw.allocations()
+
+
+def test_hold_outlives_its_lease_until_it_is_released(host: Host) -> None:
+    def wait_for_phase(phase: str) -> None:
+        wait_for(lambda: host.client.get("job").phase == phase, phase)
+
+    link, claim = host.cluster.link(), Claim("job", worker="gpu1", gpus=1)
+    with (
+        Client(link.endpoints, timeout=TIMEOUT) as pw,
+        pw.hold(claim, ttl="5s") as held,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as server,
+    ):
+        held.confirm(pid=server.pid)
+        link.cut()
+        wait_for_phase("LINGERING")
+        link.heal()
+        wait_for_phase("BOUND")
+        assert not held.lost.is_set()
+
+        found = host.client.get("job")
+        host.client.release(found, may_run=True)
+        host.cluster.run("lease", "revoke", str(found.lease))
+        assert held.lost.wait(TIMEOUT)
+    wait_for(lambda: not host.client.allocations(), "the allocation ends")
 
 
 def test_restarted_instance_gets_its_port_again(host: Host) -> None:

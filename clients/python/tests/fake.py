@@ -59,6 +59,7 @@ class Fake:
         self.is_stalled = threading.Event()
         self.state = state or self
         self.revision = 1
+        self.has_agent = False
         self.held: dict[str, Json] = {}
         self.ended: set[str] = set()
         self.quarantined: set[int] = set()
@@ -156,6 +157,8 @@ class Fake:
 
     def allocator_confirm(self, request: Json) -> Answer:
         fields = {"lease": request["lease"]} if request["lease"] != "0" else {}
+        if "liveness" in request:
+            fields["liveness"] = request["liveness"]
         return self.update(request, phase="BOUND", **fields)
 
     def allocator_attach(self, request: Json) -> Answer:
@@ -226,6 +229,9 @@ class Fake:
 
     def queue_list(self, _: Json) -> Answer:
         return 200, {}
+
+    def workers_get(self, request: Json) -> Answer:
+        return 200, {"worker": {"name": request["name"], "booted": str(int(self.has_agent))}}
 
     def workers_list(self, _: Json) -> Answer:
         use = {"name": "service", "first": 40000, "last": 40063, "free": 64 - len(self.held)}

@@ -9,7 +9,7 @@ import time
 import warnings
 
 import pytest
-from fake import LOST_REQUEST, Fake, reason
+from fake import LOST_REQUEST, Fake, problem, reason
 
 from portwarden_client import (
     AsyncClient,
@@ -34,8 +34,8 @@ def test_hold_allocates_confirms_and_releases(node: Fake, pw: Client) -> None:
         server.kill()
         assert held.allocation.phase == "BOUND"
         assert not held.lost.is_set()
-    assert node.methods() == ["Grant", "Allocate", "Confirm", "Release", "Revoke"]
-    confirm = node.requests[2][1]
+    assert node.methods() == ["Grant", "Allocate", "Get", "Confirm", "Release", "Revoke"]
+    confirm = node.requests[3][1]
     assert confirm["liveness"]["process"]["pid"] == server.pid
     assert confirm["lease"] == node.requests[1][1]["claims"][0]["lease"]
     assert not node.held
@@ -162,6 +162,40 @@ def test_lost_is_set_when_no_renewal_succeeds_in_time(node: Fake, pw: Client) ->
         node.answers["Leases/KeepAlive"].extend([reason("unavailable", "NOT_READY")] * 999)
         assert lease.lost.wait(5 * TTL)
         assert before + TTL <= time.monotonic() < after + 1.5 * TTL
+
+
+@pytest.mark.parametrize("has_agent", [False, True])
+def test_outage_loses_a_hold_without_an_agent_or_a_handle(
+    node: Fake, pw: Client, has_agent: bool
+) -> None:
+    node.has_agent = has_agent
+    with pw.hold(WEB, ttl=1) as held:
+        held.confirm(pid=None if has_agent else os.getpid())
+        node.answers["Leases/KeepAlive"].extend([reason("unavailable", "NOT_READY")] * 999)
+        assert held.lost.wait(60)
+
+
+def test_watched_hold_replaces_each_ended_lease(node: Fake) -> None:
+    async def wait_for_new_lease() -> None:
+        while int(node.held["web"]["lease"]) not in node.leases:
+            await asyncio.sleep(0.05)
+
+    async def main() -> None:
+        async with AsyncClient(node.url, timeout=60) as pw, pw.hold(WEB, ttl=1) as held:
+            await held.confirm(pid=os.getpid())
+            for failing in ["Leases/Grant", "Allocator/Confirm"]:
+                node.answers[failing].append(problem("unauthenticated"))
+                node.leases.clear()
+                await asyncio.wait_for(wait_for_new_lease(), 60)
+                assert not held.lost.is_set()
+
+            node.held.clear()
+            node.leases.clear()
+            await asyncio.wait_for(held.lost.wait(), 60)
+
+    node.has_agent = True
+    asyncio.run(main())
+    assert not node.leases
 
 
 def test_child_process_leaves_the_hold_of_its_parent_alone(node: Fake, pw: Client) -> None:

@@ -106,6 +106,11 @@ class AllocationsResponse:
 
 
 @dataclass(frozen=True)
+class WorkerResponse:
+    worker: Worker = field(default_factory=Worker)
+
+
+@dataclass(frozen=True)
 class WorkersResponse:
     workers: list[Worker] = field(default_factory=list)
     next_page_token: str = ""
@@ -186,6 +191,7 @@ GET = Method("Allocator/Get", Effect.READ, AllocationResponse)
 LIST = Method("Allocator/List", Effect.READ, AllocationsResponse)
 EXPLAIN = Method("Allocator/Explain", Effect.READ, Explanation)
 CALLER = Method("Cluster/ListMembers", Effect.READ, CallerResponse)
+WORKER_GET = Method("Workers/Get", Effect.READ, WorkerResponse)
 WORKER_LIST = Method("Workers/List", Effect.READ, WorkersResponse)
 LEASE_GRANT = Method("Leases/Grant", Effect.EXPIRING, GrantResponse)
 LEASE_KEEP_ALIVE = Method("Leases/KeepAlive", Effect.READ, KeepAliveResponse)

@@ -349,7 +349,7 @@ class Held:
 
     @property
     def lost(self) -> threading.Event:
-        """An event that is set if the lease is lost."""
+        """An event that is set if the cluster may grant the ports and GPUs to another instance."""
         return self._core.lost
 
     @property

@@ -65,7 +65,7 @@ LEASE_TTL = 30.0
 CONFIRM_WITHIN_MAX = 24 * 3600.0
 LIST_RESTARTS_MAX = 8
 """How often a listing starts again because the node no longer has its revision."""
-WATCH_RETRY_DELAY = 1.0
+RETRY_DELAY = 1.0
 CANCELLED_EXIT_TIMEOUT = 0.5
 """A cancelled block tries this long to end its lease. Further retries run in the background."""
 SAME_START = {"lease", "confirm_within", "bound", "labels"}
@@ -893,10 +893,12 @@ class Core(Generic[E]):
         if not lease._is_own():
             return
 
+        if held is not None:
+            held._has_ended = True
+            lease = held._lease  # an outage may have replaced the first one
         self._keeper.remove(lease)
         try:
             if held is not None:
-                held._has_ended = True
                 with contextlib.suppress(errors.StaleToken, errors.TakenOver):
                     await self.release(held.allocation)
             await self._caller.call(calls.LEASE_REVOKE, {"id": str(lease.id)})
@@ -940,6 +942,9 @@ class AsyncHeld(Generic[E]):
         self._lease = lease
         self._stopping: E | None = None
         self._has_ended = False
+        self._has_agent = False
+        self._lost: E = core._caller.transport.expiring_event(self._time_until_lost)
+        lease._on_end = self._handle_end_of_lease
 
     @property
     def stopping(self) -> E:
@@ -963,15 +968,61 @@ class AsyncHeld(Generic[E]):
                     event.set()
                 except errors.PortwardenError as error:
                     log.debug("cannot watch %s: %s", self.allocation.name, error)
-                    await self._core._caller.transport.sleep(WATCH_RETRY_DELAY)
+                    await self._core._caller.transport.sleep(RETRY_DELAY)
 
     @property
     def lost(self) -> E:
-        """An event that is set if the lease is lost.
+        """An event that is set if the cluster may grant the ports and GPUs to another instance.
 
-        Stop the instance then, because the cluster may grant its ports to another one.
+        Stop the instance then. After `confirm` with a handle, an agent on the worker protects the
+        instance. The client then replaces an expired lease, and sets this event only if the
+        cluster refuses that. Without an agent or a handle, it is set once the lease may have ended.
         """
-        return self._lease.lost
+        return self._lost
+
+    def _outlives_lease(self) -> bool:
+        """Whether the allocation stays for as long as the worker's agent sees the instance."""
+        has_handle = self.allocation.phase == "BOUND" and self.allocation.liveness is not None
+        return self._has_agent and has_handle and not self._has_ended
+
+    def _time_until_lost(self) -> float:
+        return math.inf if self._outlives_lease() else self._lease._until - clock()
+
+    def _handle_end_of_lease(self) -> None:
+        if self._outlives_lease():
+            self._core._caller.transport.start(self._recover)
+        else:
+            self._lost.set()
+
+    async def _recover(self) -> None:
+        """Retries until the allocation is on a new lease, or is known to be lost."""
+        # `RuntimeError`: the client was closed.
+        with contextlib.suppress(RuntimeError):
+            while self._outlives_lease():
+                try:
+                    return await self._confirm_on_new_lease()
+                except errors.PortwardenError as error:
+                    if _proves_loss(error):
+                        log.warning("%s is lost: %s", self.allocation.name, error)
+                        return self._lost.set()
+                    log.debug("cannot confirm %s again yet: %s", self.allocation.name, error)
+                    await self._core._caller.transport.sleep(RETRY_DELAY)
+
+    async def _confirm_on_new_lease(self) -> None:
+        core = self._core
+        # An earlier attempt may already have put the allocation on its lease.
+        self._lease._on_end = lambda: None
+        if not await core._keeper.renew(self._lease):
+            self._lease = await core._grant(self._lease._ttl)
+        if self._has_ended:
+            return await core._end(self._lease)
+
+        self.allocation = replace(self.allocation, lease=self._lease.id)
+        self.allocation = await core.confirm(replace(self.allocation, version=0))
+        self._lease._on_end = self._handle_end_of_lease
+        if self._lease._until <= clock() and not self._has_ended:
+            # The new lease may have ended too. The keeper then reports that again.
+            core._keeper.add(self._lease)
 
     def port(self, name: str | None = None) -> int:
         """Returns the first port with this name, or the first of all ports."""
@@ -989,6 +1040,12 @@ class AsyncHeld(Generic[E]):
         liveness: Liveness | None = None,
     ) -> Allocation:
         """Reports that the instance runs and listens on its ports: see `confirm` of the client."""
+        if pid or container or liveness:
+            found = await self._core._caller.call(
+                calls.WORKER_GET, {"name": self.allocation.worker}
+            )
+            self._has_agent = found.worker.booted > 0
+
         self.allocation = await self._core.confirm(
             self.allocation, pid=pid, container=container, liveness=liveness
         )
@@ -998,6 +1055,12 @@ class AsyncHeld(Generic[E]):
         """Replaces a port that another program uses: see `report_conflict` of the client."""
         self.allocation = await self._core.report_conflict(self.allocation, port, or_keep=or_keep)
         return self.allocation
+
+
+def _proves_loss(error: errors.PortwardenError) -> bool:
+    """Whether a failed confirmation shows that the caller no longer holds the allocation."""
+    is_refused_by_state = isinstance(error, errors.Refused) and error.code == "failed_precondition"
+    return is_refused_by_state or isinstance(error, (errors.StaleToken, errors.TakenOver))
 
 
 def _check_claim(claim: object) -> None:

@@ -53,6 +53,7 @@ class Lease(Generic[E]):
     def __init__(self, id: int, ttl: float, sent_at: float, transport: Transport[E]) -> None:
         self.id = id
         self._owner = os.getpid()
+        self._on_end: Callable[[], None] = lambda: None
         self._renewed(sent_at, ttl)
         self.lost = transport.expiring_event(lambda: self._until - clock())
 
@@ -156,6 +157,8 @@ class Keeper(Generic[E]):
         if ttl_ms:
             lease._renewed(sent_at, ttl_ms / 1000)
         else:
+            lease._until = sent_at
             lease.lost.set()
             self.remove(lease)
+            lease._on_end()
         return ttl_ms > 0

@@ -615,6 +615,8 @@ class Worker:
     allocations: int = 0
     memory_held_bytes: int = 0
     cpus_held: int = 0
+    booted: int = 0
+    """The revision at which its agent first reported the current boot. 0: it has no agent."""
 
 
 @dataclass(frozen=True)
