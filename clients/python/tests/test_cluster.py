@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import socket
 import subprocess
 import threading
 import time
@@ -408,3 +409,14 @@ def test_claims_with_distinct_worker_do_not_share_one(cluster: Cluster) -> None:
     ranks = [Claim(f"rank-{i}", ports=[Ports()], worker="gpu1") for i in range(2)]
     with Client(cluster.endpoints) as pw, pytest.raises(NoCapacity, match="distinct workers"):
         pw.allocate([replace(rank, distinct_worker=True) for rank in ranks])
+
+
+def test_node_accepts_the_name_of_a_load_balancer(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *a, **k: resolve(cluster.host, *a, **k))
+
+    balancer = cluster.endpoints[0].replace(cluster.host, "balancer.example")
+    with Client(balancer, timeout=READY_TIMEOUT) as pw:
+        assert "gpu1" in [worker.name for worker in pw.workers()]
