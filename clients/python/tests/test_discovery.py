@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,44 +11,23 @@ import pytest
 from portwarden_client import Allocation, discover
 from portwarden_client.types import decode
 
-HEALTHY = {"phase": "BOUND", "liveness": {}, "slot": "s", "ports": [{"name": "http", "number": 1}]}
-DIFFERENCES: dict[str, dict[str, Any]] = {
-    "healthy": {},
-    "starting": {"phase": "RESERVED"},
-    "lingering": {"phase": "LINGERING"},
-    "orphaned": {"phase": "LINGERING", "leaseEnded": True},
-    "unwatched": {"liveness": None},
-    "stopped": {"stop": {"cause": "REQUESTED"}},
-    "lost": {"workerLost": True},
-    "supervised": {"supervised": True, "lease": "7"},
-    "hold": {"holder": {"hold": {}}},
-    "private": {"labels": {"portwarden/private": "true"}},
-    "loopback": {"loopbackPorts": [1]},
-}
+# The Rust rule is tested with the same file.
+SHARED = json.loads((Path(__file__).parents[3] / "src/api/proto/discovery_cases.json").read_text())
+HEALTHY = {**SHARED["server"], "slot": "s", "ports": [{"name": "http", "number": 1}]}
 
 
 def server(address: str) -> Allocation:
     """Returns a server whose address lists its differences from a healthy one."""
     message = {**HEALTHY, "address": address}
     for word in address.split("-"):
-        message.update(DIFFERENCES[word])
+        message.update(SHARED["differences"][word])
     return decode(Allocation, message)
 
 
-@pytest.mark.parametrize(
-    ("service", "expected"),
-    [
-        ("healthy orphaned", "healthy orphaned"),
-        ("orphaned-unwatched orphaned-stopped lingering", ""),
-        ("healthy lost lost-supervised lost-orphaned", "healthy lost-supervised"),
-        ("orphaned lost", "orphaned"),
-        ("stopped lost lost-stopped lost-orphaned", "lost"),
-        ("lost-orphaned", ""),
-        ("starting private loopback hold hold-supervised", "hold-supervised"),
-    ],
-)
-def test_list_follows_the_servers(service: str, expected: str) -> None:
-    assert discover(map(server, service.split())) == [f"{host}:1" for host in expected.split()]
+@pytest.mark.parametrize("case", SHARED["cases"], ids=lambda case: case["rule"])
+def test_list_follows_the_servers(case: dict[str, Any]) -> None:
+    endpoints = discover(map(server, case["listed"] + case["unlisted"]))
+    assert [endpoint.partition(":")[0] for endpoint in endpoints] == case["listed"]
 
 
 def test_port_is_chosen_by_its_name() -> None:

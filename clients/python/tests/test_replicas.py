@@ -24,6 +24,7 @@ from portwarden_client import (
     Refused,
     TakenOver,
     Unavailable,
+    discover,
 )
 from portwarden_client.testing import Cluster
 
@@ -49,6 +50,17 @@ def test_run_collects_and_releases_a_handover(pw: Client, portwarden_cluster: Cl
     command = ["run", grant.name, f"--grant={grant.token}", "--", "echo", "{port}"]
     assert portwarden_cluster.run(*command) in range(40000, 40200)
     assert pw.ensure(claim).created
+
+
+def test_unhealthy_server_leaves_discovery_until_it_recovers(pw: Client) -> None:
+    sick, other = (pw.allocate(Claim(name, ports=1, bound=True)) for name in "ab")
+    pw.set_health(sick, healthy=False, reason="503")
+    mark = pw.get("a").unhealthy
+    assert mark and mark.reason == "503"
+    assert discover(pw.allocations()) == [f"127.0.0.1:{other.port()}"]
+
+    pw.set_health(sick, healthy=True)
+    assert len(discover(pw.allocations())) == 2
 
 
 def test_former_holder_cannot_free_the_gpu(pw: Client) -> None:

@@ -184,6 +184,7 @@ TAKE_OVER = Method("Allocator/TakeOver", Effect.REPEATABLE, AllocationResponse)
 RELEASE = Method("Allocator/Release", Effect.FENCED, AllocationResponse)
 STOP = Method("Allocator/Stop", Effect.FENCED, AllocationResponse)
 UNLIST = Method("Allocator/Unlist", Effect.FENCED, AllocationResponse)
+SET_HEALTH = Method("Allocator/SetHealth", Effect.FENCED, AllocationResponse)
 UPDATE = Method("Allocator/Update", Effect.REPEATABLE, AllocationResponse)
 # The first attempt may have ended the allocation, so that the repeat finds none.
 REPORT_CONFLICT = Method("Allocator/ReportConflict", Effect.REPEATABLE, AllocationResponse)

@@ -186,6 +186,10 @@ class Client:
         """Takes an instance out of service discovery for good, without asking it to end."""
         run(self._core.unlist(allocation, reason))
 
+    def set_health(self, allocation: Allocation, *, healthy: bool, reason: str = "") -> None:
+        """Sets or clears the mark `unhealthy`, after your own checks of the instance."""
+        run(self._core.set_health(allocation, healthy=healthy, reason=reason))
+
     def update(
         self,
         allocation: Allocation | WaitingRequest | str,

@@ -324,7 +324,8 @@ class Core(Generic[E]):
         Without a uid in the claim, it can have other ports and GPUs, and be in any phase.
 
         An allocation fills its slot until it ends, is asked to end, or is `out_of_contact`. With a
-        slot, this call also starts the one replacement for an instance on a lost worker.
+        slot, this call also starts the one replacement for an instance on a lost worker. That
+        instance is asked to end only when its replacement is confirmed.
 
         A claim with a uid finds only that start of the instance. Replicas may share such a uid, so
         after a lost response `created` is false for all of them.
@@ -540,6 +541,15 @@ class Core(Generic[E]):
         ports, its GPUs and its slot.
         """
         await self._caller.call(calls.UNLIST, {**_target(allocation), "reason": reason})
+
+    async def set_health(self, allocation: Allocation, *, healthy: bool, reason: str = "") -> None:
+        """Sets or clears the mark `unhealthy`, after your own checks of the instance.
+
+        A marked server leaves service discovery, unless the service has no better one. It keeps
+        its ports, its GPUs and its slot. Call this only when the health changes.
+        """
+        request = {**_target(allocation), "unhealthy": not healthy, "reason": reason}
+        await self._caller.call(calls.SET_HEALTH, request)
 
     async def update(
         self,

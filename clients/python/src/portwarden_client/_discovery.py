@@ -11,22 +11,28 @@ def discover(service: Iterable[Allocation], port: str | None = None) -> list[str
     """Returns `host:port` of each server that should get requests, like `portwarden resolve`.
 
     Pass all allocations of one service, and no others. `port` is the name of a port; the default
-    is the first one. Servers that are `out_of_contact` are left out. If no other is left, those
-    that do not linger stay, because only their agents may be down.
+    is the first one. Servers that are `unhealthy` or `out_of_contact` are left out. If no other is
+    left, they all stay, because an empty list would fail every request.
     """
-    servers = [held for held in service if _should_serve(held) and _is_reachable(held, port)]
-    in_contact = [held for held in servers if not held.out_of_contact]
-    chosen = in_contact or [held for held in servers if held.phase == "BOUND"]
+    servers = [held for held in service if _may_serve(held) and _is_reachable(held, port)]
+    chosen = [held for held in servers if not _is_doubtful(held)] or servers
     return [_endpoint(held.address, held.port(port)) for held in chosen]
 
 
-def _should_serve(held: Allocation) -> bool:
-    is_private = held.labels.get("portwarden/private") == "true"
-    is_unused_hold = "hold" in held.holder and not held.lease
-    if held.stop is not None or is_private or is_unused_hold:
+def _may_serve(held: Allocation) -> bool:
+    """Whether the server was ready, and is not known to have ended or to be stopping."""
+    if held.stop is not None or held.labels.get("portwarden/private") == "true":
         return False
 
-    return held.phase == "BOUND" or (held.lease_ended and held.liveness is not None)
+    # A hold without a lease has no program, unless that is merely cut off with its worker.
+    if "hold" in held.holder and not held.lease:
+        return held.confirmed and held.lease_ended and held.worker_lost
+    return held.phase == "BOUND" or (held.lease_ended and held.confirmed)
+
+
+def _is_doubtful(held: Allocation) -> bool:
+    is_unwatched = held.lease_ended and held.liveness is None
+    return held.unhealthy is not None or held.out_of_contact or is_unwatched
 
 
 def _is_reachable(held: Allocation, port: str | None) -> bool:

@@ -317,6 +317,14 @@ class Stop:
 
 
 @dataclass(frozen=True)
+class Unhealthy:
+    """The mark of an instance that fails its health checks."""
+
+    reason: str = ""
+    at_ms: int = 0
+
+
+@dataclass(frozen=True)
 class Process:
     """A process of a worker, as its agent sees it."""
 
@@ -416,6 +424,10 @@ class Allocation:
     """The ports on which the instance listens, but not at `address`."""
     holder: dict[str, Any] = field(default_factory=dict)
     """The API's `Holder`, such as `{"hold": {}}`. Empty if a scheduler supervises the instance."""
+    unhealthy: Optional[Unhealthy] = None
+    """Set while the instance fails the checks of `run --ready`, or by `set_health`."""
+    confirmed: bool = False
+    """The allocation is `BOUND`, or was so before it lingered."""
 
     @property
     def out_of_contact(self) -> bool:
