@@ -10,13 +10,13 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from portwarden_client import Allocation, Claim, Client, Gpus, Ports, PortwardenError
+from portwarden_client import Allocation, Claim, Client, Gpus, PortwardenError
 
 
 @dataclass
@@ -27,41 +27,47 @@ class Service:
     command: str
     gpu_memory: str
     stop_delay: str
+    start_timeout: str = "1h"
+    unhealthy_after: str = "30s"
+    stable_seconds: float = 60
 
-    def slots(self) -> list[str]:
-        return [f"{self.name}-{number}" for number in range(self.count)]
+    def __post_init__(self) -> None:
+        user, _, self.app = self.name.rpartition("/")
+        if not user:
+            raise ValueError(f"any user can take the name {self.name}; write USER/{self.name}")
+        self.slots = [f"{self.name}-{number}" for number in range(self.count)]
+
+    def wants(self, held: Allocation) -> bool:
+        return held.slot in self.slots and int(held.labels["version"]) >= self.version
 
 
 def launch(service: Service, held: Allocation) -> None:
     """Starts `portwarden run` on the worker, and does not wait for the server."""
     run = ["portwarden", "run", held.name, "--grant", str(held.token), "--ready", "/health"]
-    run += ["--stop-delay", service.stop_delay, "--", *shlex.split(service.command)]
-    detached = f"setsid --fork {shlex.join(run)} </dev/null >>{held.slot}.log 2>&1"
+    run += ["--start-timeout", service.start_timeout, "--stop-delay", service.stop_delay]
+    run += ["--unhealthy-after", service.unhealthy_after, "--", *shlex.split(service.command)]
+    detached = f"setsid --fork {shlex.join(run)} </dev/null >>{Path(held.slot).name}.log 2>&1"
 
     shell = ["sh", "-c"] if held.address == "127.0.0.1" else ["ssh", "-n", "--", held.address]
     subprocess.run([*shell, detached], check=True, timeout=20)
     print(f"started {held.name} on {held.worker}", flush=True)
 
 
-def fill(pw: Client, service: Service, slot: str, starts: list[float]) -> None:
-    """Starts a server in an empty slot. `starts` has the times of the earlier starts there."""
-    now = time.monotonic()
-    starts[:] = [start for start in starts if start > now - 600]
-    if starts and now < starts[-1] + 2 ** len(starts):
-        return
-
+def fill(pw: Client, service: Service, slot: str, memory: "Memory") -> None:
     claim = Claim(
         slot=slot,
         handover=True,
-        confirm_within=3600,
-        ports=[Ports("http")],
+        confirm_within=service.start_timeout,
+        ports=["http"],
         gpus=Gpus(1, memory=service.gpu_memory),
         spread=True,
-        labels={"app": service.name, "version": str(service.version)},
+        exclude={worker: [] for worker in memory.workers_to_avoid()},
+        labels={"app": service.app, "version": str(service.version)},
     )
     held, created = pw.ensure(claim)
+    if held.labels == claim.labels:
+        memory.starts[held.name] = held
     if created:
-        starts.append(now)
         launch(service, held)
 
 
@@ -74,47 +80,140 @@ def answers(held: Allocation) -> bool:
         return False
 
 
-def to_stop(service: Service, servers: list[Allocation]) -> list[Allocation]:
-    """Returns the surplus and outdated servers that the service can spare now."""
-    servers = [held for held in servers if not held.stop and not held.out_of_contact]
-    servers.sort(key=lambda held: (int(held.labels["version"]), held.name))
-    surplus = [held for held in servers if held.slot not in service.slots()]
-    outdated = [held for held in servers if int(held.labels["version"]) < service.version]
-    unwanted = surplus + [held for held in outdated if held not in surplus]
+def is_healthy(held: Allocation) -> bool:
+    if held.phase == "LINGERING":  # its `run` has stopped checking it
+        return answers(held)
+    return held.phase == "BOUND" and not held.unhealthy
 
-    loading = [held for held in unwanted if held.phase == "RESERVED"]
-    if loading or not unwanted:
-        return loading
 
-    # A surplus server gets no replacement, so the others must suffice without it.
-    counted = [held for held in servers if held not in surplus[:1]]
-    ready = sum(held.phase == "BOUND" and answers(held) for held in counted)
-    return unwanted[:1] if ready >= service.count else []
+class Memory:
+    """The observations of this replica since it has first read the current version."""
+
+    def __init__(self) -> None:
+        self.since: dict[Hashable, float] = {}  # when each current fact became true
+        self.stable: set[str] = set()  # servers whose health has not changed for a while
+        self.is_calm = False  # no server has become ready or left for a while
+        self.starts: dict[str, Allocation] = {}  # new servers, until they have stayed healthy
+        self.failures: dict[str, set[float]] = defaultdict(set)  # times of failed starts by worker
+
+    def observe(self, service: Service, servers: list[Allocation]) -> None:
+        now = time.monotonic()
+        health = {(held.name, is_healthy(held)) for held in servers}
+        ready = frozenset(held.name for held in servers if held.phase != "RESERVED")
+        self.since = {fact: self.since.get(fact, now) for fact in [*health, ready]}
+        lasting = {fact for fact, at in self.since.items() if now - at >= service.stable_seconds}
+        self.stable = {name for name, _ in health & lasting}
+        self.is_calm = ready in lasting
+
+        self.starts |= {held.name: held for held in servers if held.phase == "RESERVED"}
+        for name, held in list(self.starts.items()):
+            if (name, True) in lasting or not service.wants(held):
+                del self.starts[name]
+            elif all(server.name != name for server in servers):
+                print(f"{name} has failed to start on {held.worker}", flush=True)
+                self.failures[self.starts.pop(name).worker].add(now)
+        for times in self.failures.values():
+            times -= {at for at in times if now - at > 600}
+
+    def workers_to_avoid(self) -> list[str]:
+        return [
+            worker
+            for worker, times in self.failures.items()
+            if times and time.monotonic() < max(times) + min(2 * 2 ** len(times), 300)
+        ][:16]  # the limit of a claim
+
+
+class Wait(Exception):
+    """The reason why the service cannot spare a server yet."""
+
+
+def to_heal(service: Service, servers: list[Allocation], memory: Memory) -> list[Allocation]:
+    """Returns the servers that do not serve, and should be stopped now."""
+    loading = [held for held in servers if held.phase == "RESERVED"]
+    unhealthy = [held for held in servers if held not in loading and not is_healthy(held)]
+    broken = [held for held in unhealthy if held.name in memory.stable]
+    proven = [held for held in servers if held.name in memory.stable and is_healthy(held)]
+
+    useless = loading + broken if any(map(service.wants, proven)) else loading
+    if unwanted := [held for held in useless if not service.wants(held)]:
+        return unwanted
+
+    # An overloaded server is better than a replacement that does not start.
+    if len(servers) < service.count:
+        unhealthy = [held for held in unhealthy if not memory.failures[held.worker]]
+    if not unhealthy:
+        return []
+    if loading:
+        raise Wait(f"waiting until {loading[0].name} has loaded")
+
+    newest = max(unhealthy, key=lambda held: held.granted_at_ms)
+    begins_rollout = len(servers) >= service.count and not any(map(service.wants, servers))
+    return [newest] if begins_rollout or (memory.is_calm and newest in broken) else []
+
+
+def to_retire(service: Service, servers: list[Allocation], memory: Memory) -> list[Allocation]:
+    """Returns the surplus servers that the service can spare, or else the next outdated one."""
+    unwanted = [held for held in servers if not service.wants(held)]
+    if not unwanted:
+        return []
+    working = [held for held in servers if is_healthy(held) and answers(held)]
+
+    if surplus := [held for held in unwanted if held.slot not in service.slots]:
+        needed = sorted(working, key=lambda held: held in surplus)[: service.count]
+        spare = [held for held in surplus if held not in needed]
+        if spare and len(needed) == service.count:
+            return spare
+        raise Wait(f"waiting until {service.count} servers answer without {surplus[0].name}")
+
+    if lacking := set(service.slots) - {held.slot for held in servers if is_healthy(held)}:
+        raise Wait(f"waiting for a healthy server in {', '.join(sorted(lacking))}")
+    for held in filter(service.wants, servers):
+        if held not in working or held.name not in memory.stable:
+            raise Wait(f"waiting until {held.name} has answered for {service.stable_seconds} s")
+    if service.count > 1 and working == unwanted[:1]:
+        raise Wait(f"waiting, because only {working[0].name} answers")
+    return unwanted[:1]
+
+
+ERRORS = (Wait, PortwardenError, OSError, ValueError, TypeError, subprocess.SubprocessError)
+quiet_until: dict[str, float] = {}
 
 
 @contextmanager
 def reporting_errors(subject: str) -> Iterator[None]:
     try:
         yield
-    except (PortwardenError, OSError, ValueError, TypeError, subprocess.SubprocessError) as error:
-        print(f"{subject}: {error}", flush=True)
+    except ERRORS as error:
+        if time.monotonic() >= quiet_until.get(subject, 0):
+            quiet_until[subject] = time.monotonic() + 10
+            print(f"{subject}: {error}", flush=True)
+
+
+def reconcile(pw: Client, service: Service, memory: Memory) -> None:
+    found = pw.allocations(name_prefix=f"{service.name}-", selector=f"app={service.app}")
+    ours = [held for held in found if held.labels.get("version", "").isdecimal()]
+    # The cluster itself stops a server that is out of contact, once its replacement is ready.
+    lost = [held for held in ours if held.out_of_contact and held.slot in service.slots]
+    servers = [held for held in ours if not held.stop and held not in lost]
+    memory.observe(service, servers)
+
+    with reporting_errors("rollout"):
+        for held in to_heal(service, servers, memory) or to_retire(service, servers, memory):
+            reason = "unhealthy" if held.unhealthy else "surplus or outdated"
+            pw.stop(held, reason)
+            print(f"stopping {held.name}: {reason}", flush=True)
+    for slot in set(service.slots) - {held.slot for held in found if held.fills_slot}:
+        with reporting_errors(slot):
+            fill(pw, service, slot, memory)
 
 
 def main(file: Path) -> None:
     pw = Client()
-    starts: dict[tuple[str, int], list[float]] = defaultdict(list)
+    memories: dict[int, Memory] = defaultdict(Memory)
     while True:
         with reporting_errors(file.name):
             service = Service(**json.loads(file.read_text()))
-            ours = f"app={service.name},version"
-            servers = pw.allocations(name_prefix=f"{service.name}-", selector=ours)
-
-            for held in to_stop(service, servers):
-                pw.stop(held, "surplus or outdated")
-                print(f"stopping {held.name}", flush=True)
-            for slot in set(service.slots()) - {held.slot for held in servers if held.fills_slot}:
-                with reporting_errors(slot):
-                    fill(pw, service, slot, starts[slot, service.version])
+            reconcile(pw, service, memories[service.version])
         time.sleep(1)
 
 

@@ -39,9 +39,16 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(json.dumps({"model": NAME}).encode() + b"\n")
 
     def do_POST(self) -> None:
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        time.sleep(0.2)  # the work of a model
-        self.do_GET()
+        request = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "{}")
+        if not request.get("stream") or time.monotonic() < LOADED_AT:
+            return self.do_GET()
+
+        self.send_response(200)
+        self.send_header("Content-Type", "text/event-stream")
+        self.end_headers()
+        for event in [json.dumps({"model": NAME})] * 3 + ["[DONE]"]:
+            time.sleep(0.05)  # the work of a model
+            self.wfile.write(f"data: {event}\n\n".encode())
 
     def do_DELETE(self) -> None:
         self.do_GET()

@@ -1,4 +1,4 @@
-"""Two workers for the example schedulers. Each is a network namespace with sshd and an agent."""
+"""Machines for the example schedulers. Each is a network namespace, and the workers have sshd."""
 
 from __future__ import annotations
 
@@ -34,6 +34,10 @@ sed -Ei 's|^(alice:.*:)[^:]*(:[^:]*)$|\\1{HOMES}/alice\\2|' /etc/passwd
 """
 LINK = """
 ip netns add {name}
+# `ip netns exec` mounts these over their namesakes in /etc.
+mkdir -p /etc/netns/{name}/portwarden
+touch /etc/machine-id
+echo {name} >/etc/netns/{name}/machine-id
 ip link add {name} master lan type veth peer name eth0 netns {name}
 ip -n {name} address add {address}/24 dev eth0
 ip -n {name} link set eth0 up
@@ -54,15 +58,15 @@ class Server(NamedTuple):
     endpoint: str
 
 
-def create_network(machine: Machine) -> None:
+def create_network(machine: Machine, addresses: dict[str, str]) -> None:
     machine.run(NETWORK)
-    for name, address in WORKERS.items():
+    machine.stand_in("portwarden-node", NODE)
+    for name, address in addresses.items():
         machine.run(LINK.format(name=name, address=address))
         machine.callback(cut_power, name)
 
 
 def new_cluster(machine: Machine, directory: Path, flags: list[str]) -> Cluster:
-    machine.stand_in("portwarden-node", NODE)
     with patch.dict(os.environ, PORTWARDEN_BINARY=f"{PROGRAMS}/portwarden-node"):
         return Cluster(directory, host=NODES_ADDRESS, serve_flags=flags)
 

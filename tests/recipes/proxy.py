@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import threading
 import time
@@ -40,7 +41,9 @@ done
 sed -i 's/^worker_processes .*/worker_processes 1;/' /etc/nginx/nginx.conf
 """
 # Without the grammar, a random model generates invalid UTF-8.
-COMPLETION = json.dumps({"prompt": "Hello", "max_tokens": 16, "grammar": "root ::= [a-z]{16}"})
+COMPLETION = json.dumps(
+    {"prompt": "Hello", "stream": True, "max_tokens": 16, "grammar": "root ::= [a-z]{16}"}
+)
 REQUEST_INTERVAL = 0.1
 
 needs_nginx = pytest.mark.skipif(not shutil.which("nginx"), reason="needs nginx")
@@ -63,7 +66,7 @@ class Request:
 
 
 def post() -> Request:
-    """Sends a POST. nginx never sends one twice, so it cannot hide a server that ends early."""
+    """Requests a streamed completion. A stream that ends early counts as an error."""
     request = Request(time.monotonic())
     try:
         with closing(HTTPConnection("127.0.0.1", 8080, timeout=TIMEOUT)) as nginx:
@@ -72,10 +75,12 @@ def post() -> Request:
             request.upstreams = tuple(response.getheader("Upstreams", "").split(", "))
             request.statuses = response.getheader("Statuses", "")
             request.listed_name = response.getheader("Listed-Name", "")
-            if response.status == 200:
-                request.answered_by = json.load(response)["model"]
+            body = response.read().decode()
+            events = re.findall(r"^data: (.*)", body, re.MULTILINE)
+            if response.status == 200 and events[-1:] == ["[DONE]"]:
+                request.answered_by = json.loads(events[0])["model"]
             else:
-                request.error = f"{response.status} {response.read()!r}"
+                request.error = f"{response.status} {body!r}"
     except (OSError, HTTPException, ValueError) as error:
         request.error = repr(error)
     return request

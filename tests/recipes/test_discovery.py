@@ -20,6 +20,7 @@ from pages import blocks, sections
 PAGE = sections("docs/guides/discovery.md")
 TEMPLATE, RESOLVE, RUN = blocks(PAGE["nginx"])
 CREDENTIALS, JOB = blocks(PAGE["Prometheus"])
+[ALERT] = blocks(sections("docs/tutorials/scheduler.md")["Alert on missing servers"])
 SET_UP = f"""
 mkdir -p /var/lib/prometheus
 mount -t tmpfs -o mode=755 none /var/lib/prometheus
@@ -55,7 +56,6 @@ def start_replica(machine: Machine, name: str) -> subprocess.Popen[bytes]:
 
 
 def test_nginx_balances_without_a_failed_request(machine: Machine) -> None:
-    # nginx does not repeat a POST that it has sent, so it cannot hide a replica that ends early.
     def post() -> str:
         return fetch("http://127.0.0.1:8080/v1/completions", b"{}")
 
@@ -70,7 +70,8 @@ def test_nginx_balances_without_a_failed_request(machine: Machine) -> None:
             except OSError as error:
                 answers.append(repr(error))
 
-    (HOMES / "root/llm.conf.j2").write_text(TEMPLATE)
+    # A repeated POST would hide a replica that ends early.
+    (HOMES / "root/llm.conf.j2").write_text(TEMPLATE.replace(" non_idempotent", ""))
     machine.start("nginx -g 'daemon off;'")
     machine.start(RESOLVE)
     wait_for(Path("/etc/nginx/conf.d/llm.conf").exists, "the file without a replica")
@@ -122,7 +123,11 @@ def test_prometheus_scrapes_the_replicas(machine: Machine) -> None:
         return sorted(labels, key=lambda labels: labels["instance"])
 
     def labels(name: str) -> dict[str, str]:
-        return {"instance": f"alice/{name}", "job": "llm", "owner": "unix:alice", "worker": "gpu1"}
+        common = {"job": "llm", "owner": "unix:alice", "worker": "gpu1", "unhealthy": "false"}
+        return {"instance": f"alice/{name}", **common}
+
+    def alerts() -> list[str]:
+        return [alert["annotations"]["summary"] for alert in api("alerts")["alerts"]]
 
     start_replica(machine, "llm-0")
     start_replica(machine, "llm-1")
@@ -132,10 +137,13 @@ def test_prometheus_scrapes_the_replicas(machine: Machine) -> None:
         " --label app=llm --port http=any --bound"
     )
     machine.run(CREDENTIALS)
-    Path("/etc/prometheus/prometheus.yml").write_text("global: {scrape_interval: 1s}\n" + JOB)
+    settings = "global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [llm.yml]\n"
+    Path("/etc/prometheus/prometheus.yml").write_text(settings + JOB)
+    Path("/etc/prometheus/llm.yml").write_text(ALERT)
     machine.start("setpriv --reuid prometheus --regid prometheus --clear-groups prometheus")
     wait_for(lambda: scraped() == [labels("llm-0"), labels("llm-1")], "both are scraped")
     wait_for(lambda: len(api("query?query=requests_total")["result"]) == 2, "their metrics")
+    wait_for(lambda: alerts() == ["only 2 of 10 servers of llm are healthy"], "the alert")
     machine.run("portwarden stop alice/llm-0 --wait 0s")
     wait_for(lambda: len(api("targets")["activeTargets"]) == 1, "only llm-1 is a target")
     # 22: a request without the token gets an HTTP error.

@@ -1,32 +1,24 @@
 """Runs the tutorial of the Python scheduler, and the Rust scheduler on two workers.
 
-`test_service.py` runs the Python scheduler through failures.
+`test_scheduler.py` tests the rules of the Python scheduler, and `test_service.py` real failures.
 """
 
 from __future__ import annotations
 
-import json
-import runpy
 import shlex
 import shutil
 import subprocess
-import time
-from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
 
 import fleet
-import pytest
 from fleet import LLAMA_DIR, PYTHON, WORKERS, cut_power, servers
 from machine import HOMES, Machine, wait_for
 from nodes import BINARY
 from pages import ROOT, blocks
-from portwarden_client import Allocation, Client, Stop
+from portwarden_client import Allocation, Client
 from proxy import TEMPLATE, needs_nginx, start_nginx
 
-EXAMPLE = runpy.run_path(str(ROOT / "examples/scheduler.py"))
 SERVICE_FILE = (ROOT / "examples/service.json").read_text()
-SERVICE = EXAMPLE["Service"](**json.loads(SERVICE_FILE))
 
 
 @needs_nginx
@@ -48,47 +40,6 @@ def test_tutorial(machine: Machine) -> None:
         machine.replay(with_llama)
 
 
-def test_only_spare_servers_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    dead: list[Allocation] = []
-    monkeypatch.setitem(EXAMPLE["to_stop"].__globals__, "answers", lambda held: held not in dead)
-
-    def server(slot: str, version: int, phase: str = "BOUND") -> Allocation:
-        return Allocation(f"{slot}.x", slot=slot, phase=phase, labels={"version": str(version)})
-
-    def to_stop(*found: Allocation) -> list[Allocation]:
-        return EXAMPLE["to_stop"](replace(SERVICE, count=2, version=2), list(found))
-
-    # A rollout takes one server at a time, and never goes back.
-    first, second = server("llm-0", 1), server("llm-1", 1)
-    assert to_stop(second, first) == [first]
-    assert to_stop(replace(first, stop=Stop("REQUESTED")), second) == []
-    assert to_stop(replace(first, worker_lost=True), second) == []
-    assert to_stop(first, replace(second, worker_lost=True, supervised=True)) == [first]
-    assert to_stop(server("llm-0", 2, "RESERVED"), second) == []
-    assert to_stop(server("llm-0", 3), server("llm-1", 3)) == []
-
-    never_ready = server("llm-1", 1, "RESERVED")
-    assert to_stop(first, never_ready) == [never_ready]
-
-    # After a restore, `run` adopts its server without a slot if that is filled.
-    adopted = server("", 2)
-    assert to_stop(first, second, adopted) == [adopted]
-    dead.append(second)
-    assert to_stop(first, second, adopted) == []
-
-
-def test_crash_loop_has_a_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    pw = Mock(ensure=lambda claim: (Allocation(), True))
-    monkeypatch.setattr(subprocess, "run", Mock())
-    monkeypatch.setattr(time, "monotonic", Mock(side_effect=range(100)))
-
-    starts: list[float] = []
-    for _ in range(100):
-        EXAMPLE["fill"](pw, SERVICE, "llm-0", starts)
-    monkeypatch.undo()
-    assert starts == [0, 2, 6, 14, 30, 62]
-
-
 def wait_for_ten(pw: Client, *workers: str) -> list[Allocation]:
     """Waits until these workers run the servers of ten confirmed allocations, and no others."""
     current: list[Allocation] = []
@@ -106,7 +57,7 @@ def wait_for_ten(pw: Client, *workers: str) -> list[Allocation]:
 
 
 def test_rust_scheduler_keeps_its_count(machine: Machine, tmp_path: Path) -> None:
-    fleet.create_network(machine)
+    fleet.create_network(machine, WORKERS)
     flags = ["--insecure", "--worker-lost-after=6s"]
     cluster = machine.enter_context(fleet.new_cluster(machine, tmp_path, flags))
     pw = machine.enter_context(Client(cluster.endpoints, timeout=60))

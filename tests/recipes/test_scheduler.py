@@ -1,0 +1,212 @@
+"""Runs the rounds of examples/scheduler.py against an imaginary cluster, one for each second."""
+
+from __future__ import annotations
+
+import runpy
+from collections.abc import Callable
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from pages import ROOT
+from portwarden_client import Allocation, Claim, NoCapacity, Unhealthy
+
+STABLE_SECONDS = 60
+
+
+class Fleet:
+    """Stands in for the client. A server loads for 3 s, and `fate` then decides its state."""
+
+    def __init__(self) -> None:
+        self.now = 0
+        self.capacity = 20
+        self.servers: dict[str, Allocation] = {}
+        self.started: list[Allocation] = []
+        self.stopped: list[Allocation] = []
+        self.fate: Callable[[Allocation], str] = lambda held: "healthy"
+
+        self.example = runpy.run_path(str(ROOT / "examples/scheduler.py"))["main"].__globals__
+        self.example["time"] = SimpleNamespace(monotonic=lambda: self.now)
+        self.example["launch"] = lambda _, held: self.started.append(held)
+        self.example["answers"] = lambda held: self.fate(held) == "healthy"
+        self.configure(version=1)
+
+    def configure(self, version: int, count: int = 10) -> None:
+        self.service = self.example["Service"]("alice/llm", count, version, "serve", "2GiB", "5s")
+        self.memory = self.example["Memory"]()
+
+    def run(self, seconds: int) -> None:
+        for _ in range(seconds):
+            self.now += 1
+            for held in [held for held in self.servers.values() if self.age(held) >= 3]:
+                mark = Unhealthy() if self.fate(held) == "unhealthy" else None
+                phase = "LINGERING" if self.fate(held) == "frozen" else "BOUND"
+                self.servers[held.name] = replace(held, phase=phase, unhealthy=mark)
+                if self.fate(held) == "crashed":
+                    del self.servers[held.name]
+            self.example["reconcile"](self, self.service, self.memory)
+
+    def age(self, held: Allocation) -> int:
+        return self.now - held.granted_at_ms // 1000
+
+    def versions(self) -> list[int]:
+        return sorted(version(held) for held in self.servers.values() if held.phase == "BOUND")
+
+    def allocations(self, **_: str) -> list[Allocation]:
+        return [self.servers[name] for name in sorted(self.servers)]
+
+    def stop(self, held: Allocation, _: str) -> None:
+        self.stopped.append(self.servers.pop(held.name))
+
+    def ensure(self, claim: Claim) -> tuple[Allocation, bool]:
+        allowed = [worker for worker in ["gpu1", "gpu2"] if worker not in claim.exclude]
+        if not allowed or len(self.servers) >= self.capacity:
+            raise NoCapacity("nothing fits")
+
+        held = Allocation(
+            f"{claim.slot}.{self.now}",
+            worker=min(allowed, key=[held.worker for held in self.servers.values()].count),
+            slot=claim.slot,
+            labels=dict(claim.labels),
+            phase="RESERVED",
+            granted_at_ms=self.now * 1000,
+        )
+        self.servers[held.name] = held
+        return held, True
+
+
+def version(held: Allocation) -> int:
+    return int(held.labels["version"])
+
+
+@pytest.fixture
+def fleet() -> Fleet:
+    """Ten servers of version 1, which have been healthy for long."""
+    fleet = Fleet()
+    fleet.run(100)
+    fleet.started.clear()
+    return fleet
+
+
+@pytest.mark.parametrize("count", [1, 6, 10])
+def test_servers_that_stay_unhealthy_are_replaced(fleet: Fleet, count: int) -> None:
+    broken = list(fleet.servers)[:count]
+    fleet.fate = lambda held: "unhealthy" if held.name in broken else "healthy"
+    fleet.run(STABLE_SECONDS - 1)
+    assert not fleet.stopped
+
+    fleet.run(count * (STABLE_SECONDS + 10))
+    assert sorted(held.name for held in fleet.stopped) == sorted(broken)
+    assert fleet.versions() == [1] * 10
+
+
+@pytest.mark.parametrize("wanted", [1, 2])
+def test_overload_restarts_only_one_slot(fleet: Fleet, wanted: int) -> None:
+    fleet.fate = lambda held: "unhealthy" if fleet.age(held) > 33 else "healthy"
+    fleet.configure(wanted)
+    fleet.run(1000)
+    assert len({held.slot for held in fleet.stopped}) == 1
+
+
+def test_overloaded_servers_stay_while_no_replacement_starts(fleet: Fleet) -> None:
+    fleet.fate = lambda held: "unhealthy" if fleet.age(held) > 33 else "crashed"
+    fleet.run(1000)
+    assert len(fleet.stopped) == 1
+
+
+@pytest.mark.parametrize("fate", ["unhealthy", "silent", "crashed"])
+def test_version_that_fails_later_costs_one_server(
+    fleet: Fleet, fate: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    fleet.fate = lambda held: fate if version(held) == 2 and fleet.age(held) > 40 else "healthy"
+    fleet.configure(version=2)
+    fleet.run(1000)
+    assert fleet.versions().count(1) == 9
+    assert "rollout: waiting" in capsys.readouterr().out
+
+    fleet.configure(version=3)
+    fleet.run(1000)
+    assert fleet.versions() == [3] * 10
+
+
+def test_rollback_replaces_all_broken_servers_after_one_success(fleet: Fleet) -> None:
+    fleet.fate = lambda held: "unhealthy" if version(held) == 1 else "healthy"
+    fleet.configure(version=2)
+    fleet.run(STABLE_SECONDS + 20)
+    assert fleet.versions() == [2] * 10
+
+
+@pytest.mark.parametrize("fate", ["unhealthy", "silent", "frozen"])
+def test_broken_outdated_server_does_not_block_a_rollout(fleet: Fleet, fate: str) -> None:
+    broken = fleet.allocations()[5].name
+    fleet.fate = lambda held: fate if held.name == broken else "healthy"
+    fleet.configure(version=2)
+    fleet.run(1000)
+    assert fleet.versions() == [2] * 10
+
+
+def test_short_peak_only_pauses_a_rollout(fleet: Fleet) -> None:
+    fleet.configure(version=2)
+    fleet.run(100)
+    fleet.fate = lambda held: "unhealthy" if version(held) == 1 else "healthy"
+    fleet.run(40)
+    assert len(fleet.stopped) == 2
+
+
+def test_rollout_keeps_the_last_server_that_answers(fleet: Fleet) -> None:
+    fleet.fate = lambda held: "healthy" if held.slot == "alice/llm-0" else "silent"
+    fleet.configure(version=2)
+    fleet.run(30)
+    assert not fleet.stopped
+
+
+def test_count_falls_although_an_empty_slot_has_no_room(fleet: Fleet) -> None:
+    fleet.servers = {held.name: held for held in fleet.allocations()[3:]}
+    fleet.capacity = 7
+    fleet.configure(version=1, count=5)
+    fleet.run(30)
+    assert [held.slot for held in fleet.allocations()] == fleet.service.slots
+
+
+def test_surplus_server_on_a_lost_worker_is_stopped(fleet: Fleet) -> None:
+    fleet.servers = {name: replace(held, worker_lost=True) for name, held in fleet.servers.items()}
+    fleet.configure(version=1, count=0)
+    fleet.run(1)
+    assert not fleet.servers
+
+
+def test_worker_with_failed_starts_is_avoided_for_a_while(fleet: Fleet) -> None:
+    fleet.fate = lambda held: "crashed" if held.worker == "gpu2" else "healthy"
+    fleet.run(20)
+    assert fleet.versions() == [1] * 10
+
+    fleet.fate = lambda held: "healthy"
+    fleet.servers.popitem()
+    fleet.run(20)
+    assert fleet.started[-1].worker == "gpu2"
+
+
+def test_crash_loop_has_a_backoff(fleet: Fleet) -> None:
+    fleet.fate = lambda held: "crashed" if version(held) == 2 else "healthy"
+    fleet.configure(version=2)
+    fleet.run(600)
+    assert 10 < len(fleet.started) < 20
+
+
+def test_newer_and_foreign_versions_are_left_alone(fleet: Fleet) -> None:
+    fleet.servers["alice/llm-x"] = Allocation("alice/llm-x", labels={"version": "v2"})
+    fleet.configure(version=0, count=11)
+    fleet.run(100)
+    assert (len(fleet.started), fleet.stopped) == (1, [])
+
+
+def test_adopted_server_without_a_slot_stays_until_the_others_answer(fleet: Fleet) -> None:
+    ended = fleet.allocations()[0]
+    fleet.servers["adopted"] = replace(ended, name="adopted", slot="")
+    fleet.fate = lambda held: "silent" if held.name == ended.name else "healthy"
+    fleet.run(100)
+    assert not fleet.stopped
+
+    del fleet.servers[ended.name]
+    fleet.run(10)
+    assert [held.name for held in fleet.stopped] == ["adopted"]
