@@ -224,7 +224,8 @@ impl Change<'_> {
         report: InstanceReport,
     ) -> Result<bool, Refusal> {
         let has_only_ports = held.gpus.is_empty() && held.claim.counted().next().is_none();
-        if has_only_ports && !held.claim.holder.collects() {
+        let is_entered_hold = held.claim.holder == Holder::Hold && held.liveness().is_some();
+        if has_only_ports && !held.claim.holder.collects() && !is_entered_hold {
             return Ok(false);
         }
         Ok(self.needs_evidence(held, report)? && !planted::is(Bug::ReleaseFreesBusyGpu))

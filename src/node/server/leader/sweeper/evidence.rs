@@ -35,6 +35,7 @@
 //! | its cgroup is empty, and the GPUs are vacant | an allocation of `run` on an enforced worker | reclaimed | one sample |
 //! | the process or container has ended | an allocation with a liveness handle | reclaimed | [`GONE_SAMPLES`] |
 //! | its `run` or a process of that is alive | an unconfirmed allocation | kept | |
+//! | the ports are closed, and the GPUs are vacant | a released, unconfirmed allocation whose `run` the agent cannot check | reclaimed | its whole `confirm_within` |
 //! | the ports are closed, and the GPUs are vacant | a released allocation without a handle that the agent can see | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, the GPUs are vacant, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
 //! | the same, but a GPU that it shares is not vacant | the same | reclaimed | `zombie_after` |
@@ -377,6 +378,8 @@ struct Facts<'a> {
     cgroup_empty: bool,
     handle_of_this_boot: Option<&'a Liveness>,
     handle_state: HandleState,
+    /// A runner of this boot has not confirmed, and the agent cannot tell whether its program runs.
+    may_load_unseen: bool,
     /// No port is in use. This also holds for an allocation without ports.
     ports_closed: bool,
     /// A port was seen in use at some time.
@@ -481,6 +484,9 @@ impl<'a> Facts<'a> {
             cgroup_empty: sample.emptied.contains(&held.token),
             handle_of_this_boot,
             handle_state,
+            may_load_unseen: !held.is_confirmed()
+                && handle_state == HandleState::Unseen
+                && held.runner().is_some_and(|runner| runner.boot_id == sample.identity.boot_id),
             ports_closed: !has_port_in_use(held, sample) || planted::is(Bug::SweepWithoutEvidence),
             was_open,
             gpus: GpuFacts::new(held, sample),
@@ -528,9 +534,17 @@ impl Facts<'_> {
     }
 
     fn released_and_unused(&self) -> Option<Evidence> {
-        let applies = self.held.is_released() && self.ports_closed && self.gpus.count_as_vacant();
+        // After the end of the `run`, a port in use is that of a foreign process.
+        let run_has_ended = !self.held.is_confirmed() && self.handle_state == HandleState::Ended;
+        let is_unused = (self.ports_closed || run_has_ended) && self.gpus.count_as_vacant();
+        let proof = if self.may_load_unseen {
+            Proof::For(self.confirm_within())
+        } else {
+            Proof::Samples(GONE_SAMPLES)
+        };
+
         let reason = "it was released, and its ports and GPUs are no longer in use";
-        applies.then(|| (Proof::Samples(GONE_SAMPLES), reason.into()))
+        (self.held.is_released() && is_unused).then(|| (proof, reason.into()))
     }
 
     fn namespace_has_ended(&self) -> Option<Evidence> {

@@ -225,6 +225,23 @@ async fn unconfirmed_start_is_reclaimed_once_its_run_has_ended() {
     assert!(!s.is_held("a"));
 }
 
+/// A container can continue to load after its `run` was killed.
+#[tokio::test(start_paused = true)]
+async fn released_start_that_the_agent_cannot_check_gets_its_time_to_confirm() {
+    let mut s = Scene::new();
+    let holder = portwarden_table::Holder::Handover;
+    s.ok(make::allocate(&[Claim { holder, ..make::claim("web", "w").count(1) }]));
+    let token = s.held("web").token;
+    let Outcome::Lease(lease) = s.ok(make::grant_lease(1_000)) else { panic!("no lease") };
+    s.ok(make::collect("web", token, lease.id, 7));
+    s.ok(make::release("web", token));
+
+    s.report(600).await;
+    assert!(s.is_held("web"), "its deadline is 10 minutes");
+    s.report(1).await;
+    assert!(!s.is_held("web"));
+}
+
 /// A server that loads has opened neither its port nor its GPU.
 #[tokio::test(start_paused = true)]
 async fn living_run_keeps_its_allocation_after_the_deadline_and_after_a_release() {
