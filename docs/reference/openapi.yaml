@@ -522,6 +522,36 @@ paths:
           $ref: '#/components/responses/Failure'
       tags:
       - Allocator
+  /portwarden.v1.Allocator/SetHealth:
+    post:
+      description: |-
+        Sets or removes the `unhealthy` mark of an allocation. A holder calls this when its instance has failed its health
+        checks for a while, and when it passes one again. Each call is a write, so report only changes.
+
+        Idempotent by name and token: an existing mark keeps its reason and its time.
+
+        Role: `scheduler`.
+      operationId: Allocator_SetHealth
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/SetHealthRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/SetHealthResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
   /portwarden.v1.Allocator/SetLoopbackPorts:
     post:
       description: |-
@@ -2126,6 +2156,7 @@ components:
       - cpus
       - supervised
       - leaseEnded
+      - confirmed
       properties:
         name:
           type: string
@@ -2159,7 +2190,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: The revision of the last change of the allocation. Stop, Update, Unlist and SetLoopbackPorts do not change it.
+          description: The revision of the last change of the allocation. Stop, Update, Unlist, SetHealth and SetLoopbackPorts do not change it.
         phase:
           $ref: '#/components/schemas/Phase'
         lease:
@@ -2290,9 +2321,14 @@ components:
           description: The lease belongs to a `portwarden run` on the worker. So the machine is alive, even with `worker_lost`.
         leaseEnded:
           type: boolean
-          description: |-
-            The allocation is LINGERING only because its lease has ended, which says nothing about the instance. A restore
-            clears this.
+          description: The allocation is LINGERING only because its lease has ended, which says nothing about the instance.
+        unhealthy:
+          allOf:
+          - $ref: '#/components/schemas/Unhealthy'
+          description: Present while the instance fails its health checks (Allocator.SetHealth). A replaced port removes the mark.
+        confirmed:
+          type: boolean
+          description: The allocation is BOUND, or was so before it became LINGERING.
     AttachRequest:
       type: object
       additionalProperties: false
@@ -2642,8 +2678,8 @@ components:
             slot, and should be new for each start. A claim with a slot cannot wait in the queue. Empty: no slot.
 
             An allocation fills its slot until it ends, is asked to end, or has `worker_lost` without `supervised`. Until then,
-            other claims for the slot fail with NAME_TAKEN. A grant that replaces an allocation on a LOST worker also asks that
-            one to end.
+            other claims for the slot fail with NAME_TAKEN. A replaced allocation is asked to end only when its replacement is
+            confirmed. If it regains contact before that, both fill the slot.
         holder:
           allOf:
           - $ref: '#/components/schemas/Holder'
@@ -5216,6 +5252,34 @@ components:
           maximum: 4294967295
           minimum: 0
           type: integer
+    SetHealthRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The token of the allocation.
+        unhealthy:
+          type: boolean
+          description: True sets the mark, and false removes it.
+        reason:
+          type: string
+          description: 'With `unhealthy`: how the checks fail, for people. At most 256 bytes.'
+    SetHealthResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        allocation:
+          $ref: '#/components/schemas/Allocation'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
     SetLoopbackPortsRequest:
       type: object
       additionalProperties: false
@@ -5606,6 +5670,23 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+    Unhealthy:
+      type: object
+      description: |-
+        The mark of an instance that runs, but fails its health checks. Service discovery leaves it out while the service has
+        a healthy instance. It keeps its slot, and is not asked to end.
+      required:
+      - reason
+      - atMs
+      properties:
+        reason:
+          type: string
+          description: The reason that the holder gave. It can be empty.
+        atMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Unix time of the mark in milliseconds, by the clock of the leader.
     UpdateAllocationRequest:
       type: object
       additionalProperties: false
@@ -5790,7 +5871,7 @@ components:
             - Allocations: allocated, confirmed, swapped (a port was replaced), attached, taken_over, seen_open (the agent has
               seen a port of an allocation without a handle in use), stopping (its instance was asked to end), overdue (it has
               not ended in time), loopback (its `loopback_ports` have changed), updated (its time limit, priority, `notice`,
-              `worker_lost`, `address` or the vendor of a GPU has changed), lingering, released, reclaimed.
+              `unhealthy`, `worker_lost`, `address` or the vendor of a GPU has changed), lingering, released, reclaimed.
             - The queue: queued, dequeued (`reason` is "granted" or the cause of its end), queue_changed (it has a reservation,
               or exceeds a quota, or no longer does, or its rank or time limit has changed), cancelled (`reason` has a name that
               was not in the queue, or that of a stopped job or array), quota (`reason` has the owner).
