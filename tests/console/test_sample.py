@@ -18,7 +18,7 @@ PAGES = {
     "allocation?name=llama-70b-1": "Requested by erin",
     "queue": "2 of 2",
     "history?worker=gpu4": "GPU hours",
-    "cluster": "Check the machine, and start its agent",
+    "cluster": "portwarden worker remove gpu5 --force",
 }
 
 
