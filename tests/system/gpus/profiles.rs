@@ -206,17 +206,17 @@ fn jade_hpc_gpu_59() {
     machine.output("alice", "portwarden allocate whole --gpus 1 --dry-run");
     machine.wait_for_status("bob", "nvidia-smi -c DEFAULT -i 0");
 
-    // A waiting share starts as soon as MPS serves the GPU, and a second one fits beside it.
-    let _waiting =
-        machine.spawn("alice", "run a --gpus 1 --gpu-memory 6GiB --listens none -- sleep 600");
-    machine.wait_for_output(
-        "bob",
-        "portwarden queue -o json | grep -o 'cannot be shared'",
-        "cannot be shared",
-    );
+    // A share does not wait beside the idle GPU.
+    for command in ["run", "submit", "submit --anywhere"] {
+        let line = format!("portwarden {command} --gpus 1 --gpu-memory 6GiB --wait 20s -- true");
+        machine.sh("alice", &line).refused(5, "cannot share GPU 1");
+    }
+
+    // Two shares fit once MPS serves the GPU.
     let server = machine.driver().spawn(&json!({ "name": "nvidia-cuda-mps-server" }));
     machine.driver().shows(&format!("{idle}process C {server} 28\n"));
-    machine.wait_for_output("alice", "portwarden get a -o json | grep -o BOUND", "BOUND");
+    let first = format!("{} >/dev/null && echo granted", share("a"));
+    machine.wait_for_output("alice", &first, "granted");
     machine.output("alice", &share("b"));
 }
 

@@ -325,6 +325,7 @@ impl Lack {
             | Lack::NoGpu(_)
             | Lack::GpuSizeUnknown { .. }
             | Lack::GpuModel { .. }
+            | Lack::GpuUnshareable { .. }
             | Lack::GpuUnsuitable { .. } => true,
             Lack::Ports { wanted, free, held, quarantined, closing, .. } => {
                 *wanted > free + held + quarantined + closing

@@ -152,6 +152,18 @@ fn with_room(
         return Err(Lack::GpuModel { wanted, suitable, has: Inventory::of(worker) });
     }
 
+    if share != GpuShare::Exclusive
+        && let Some(spare) = gpus.len().checked_sub(wanted as usize)
+    {
+        let unshareable =
+            gpus.iter().map(|at| &worker.gpus[*at]).filter(|gpu| gpu.is_unshareable());
+        if let Some(first) = unshareable.clone().next()
+            && unshareable.count() > spare
+        {
+            return Err(Lack::GpuUnshareable { index: first.index });
+        }
+    }
+
     gpus.retain(|at| worker.is_schedulable(&worker.gpus[*at]) && worker.gpus[*at].fits(share));
     if gpus.len() >= wanted as usize {
         return Ok(gpus);
@@ -163,13 +175,6 @@ fn with_room(
         && let Some(lack) = gpu_lack(worker, only, share)
     {
         return Err(lack);
-    }
-    if share != GpuShare::Exclusive
-        && wanted <= total
-        && let Some(first) = worker.gpus.first()
-        && worker.gpus.iter().all(Gpu::is_unshareable)
-    {
-        return Err(Lack::GpuUnshareable { index: first.index });
     }
 
     Err(Lack::Gpus {

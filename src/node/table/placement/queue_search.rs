@@ -460,18 +460,20 @@ fn holding_steps(ports: &[HeldPort], gpus: &[HeldGpu]) -> u64 {
     HOLDER_STEPS * (1 + gpus.len() as u64) + PORT_STEPS * ports.len() as u64
 }
 
-/// A ready worker with the same spec, and without holders, residents and quarantines.
+/// A ready worker with the same spec, and without holders, quarantines and desktops. A GPU that
+/// cannot be shared stays so, because only an operator changes its compute mode.
 fn emptied(worker: &Worker, budget: &mut Budget) -> Worker {
     let ports: u64 = worker.pools.iter().map(|pool| u64::from(pool.managed_count())).sum();
     budget.spend(COPY_STEPS + ports / 1024 + worker.spec.reserved.len() as u64);
     let mut empty = Worker::new(worker.name.clone(), worker.spec.clone(), worker.created);
-    for gpu in &mut empty.gpus {
+    for gpu in empty.gpus.iter_mut().filter(|gpu| !gpu.is_unshareable()) {
         gpu.resident_bytes = 0;
     }
     empty
 }
 
-/// Whether the claim accepts the worker, and would fit if the worker were ready and idle.
+/// Whether the claim accepts the worker, and would fit if the worker were ready and idle, and all
+/// its GPUs could be shared.
 pub(crate) fn could_serve(
     state: &State,
     worker: &Worker,
@@ -479,7 +481,10 @@ pub(crate) fn could_serve(
     budget: &mut Budget,
 ) -> bool {
     let alone = std::slice::from_ref(claim);
-    let empty = emptied(worker, budget);
+    let mut empty = emptied(worker, budget);
+    for gpu in &mut empty.gpus {
+        gpu.resident_bytes = 0;
+    }
     claim.placement.accepts(worker) && place_among(state, vec![empty], alone, budget).is_ok()
 }
 

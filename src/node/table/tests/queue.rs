@@ -45,6 +45,38 @@ fn desktop_reduces_the_shares_that_fit_but_not_the_whole_gpu() {
     assert!(is_held(&rebuilt(&state).unwrap(), "share"), "a growing desktop displaces nobody");
 }
 
+#[test]
+fn share_is_refused_if_too_few_gpus_can_be_shared() {
+    let mut state = State::default();
+    let set_unshareable = |state: &mut State, count: usize| {
+        let mut spec = spec(&[], &[10, 10]);
+        for gpu in &mut spec.gpus[..count] {
+            gpu.resident_bytes = 10 * GIB;
+        }
+        run(state, "admin", register("w", spec)).unwrap();
+    };
+    set_unshareable(&mut state, 1);
+    let options = new_lease(&mut state);
+    let share = |name: &str| claim(name, "w").gpu_gib(1, 6);
+    run(&mut state, "ann", submit(&[share("runs")], options)).unwrap();
+    run(&mut state, "ann", submit(&[share("waits")], options)).unwrap();
+
+    for hopeless in [
+        claim("two", "w").gpu_gib(2, 1),
+        claim("two", "any").select("", Policy::Binpack).gpu_gib(2, 1),
+        claim("named", "w").gpus(GpuChoice::indexes([0], GpuShare::MemoryBytes(GIB))),
+    ] {
+        let refusal = run(&mut state, "bob", submit(&[hopeless], options)).unwrap_err();
+        assert!(matches!(refusal, Refusal::NeverFits { .. }), "{refusal}");
+        assert!(refusal.to_string().contains("cannot share GPU 0"), "{refusal}");
+    }
+
+    // A request that already waits keeps its place, because an MPS server may only be restarting.
+    set_unshareable(&mut state, 2);
+    let waiting = state.queue_order().remove(0);
+    assert!(state.wait_reason(&waiting).sentence(ORIGIN.at).contains("cannot be shared"));
+}
+
 /// Workers with one GPU and 2000 ports each. The allocation `held0` has the GPU of `w0`, and so on.
 fn full_fleet(workers: usize) -> (State, RequestOptions) {
     let mut state = State::default();
