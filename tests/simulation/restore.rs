@@ -77,7 +77,7 @@ impl Sim {
             }
         }
 
-        self.check_silent_workers(restored_at)?;
+        self.check_silent_workers(backup, restored_at)?;
         self.check_returning_agent()?;
 
         for at in returning {
@@ -89,7 +89,11 @@ impl Sim {
     }
 
     /// Checks that exactly the allocations with a silent agent are marked as lost, and not early.
-    fn check_silent_workers(&mut self, restored_at: Duration) -> Result<(), Failure> {
+    fn check_silent_workers(
+        &mut self,
+        backup: &State,
+        restored_at: Duration,
+    ) -> Result<(), Failure> {
         let what = "the allocations of silent workers are lost";
         self.run_until_empty(what, REJOIN_WITHIN + AVAILABLE_WITHIN, |sim| {
             let (table, silence) = (sim.restored_table()?, sim.now() - restored_at);
@@ -101,7 +105,10 @@ impl Sim {
 
                 let may_be_lost = worker.has_agent() && silence >= REJOIN_WITHIN;
                 for held in table.allocations_on(worker, None) {
-                    if held.observed.worker_lost && !may_be_lost {
+                    let was_lost = backup
+                        .allocation(held.name())
+                        .is_some_and(|saved| saved.observed.worker_lost);
+                    if held.observed.worker_lost && !was_lost && !may_be_lost {
                         return Err(format!("restore: {} is lost after {silence:?}", held.name()));
                     }
                     if !held.observed.worker_lost && worker.has_agent() {

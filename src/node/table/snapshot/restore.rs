@@ -8,7 +8,8 @@
 //!   old token, version or watch is valid in the new cluster. A holder gets its new token when it
 //!   retries its request with the same uid.
 //! - **Workers.** Every worker becomes `Unverified`. It keeps its allocations and grants no new
-//!   ones until its agent has reported or an operator has verified it.
+//!   ones until its agent has reported or an operator has verified it. Allocations of a lost worker
+//!   stay marked as lost until then.
 //! - **Uids.** Uids that were chosen before the restore are refused, because it is unknown which of
 //!   them have ended since.
 //! - **Grants.** None counts as uncollected, because its program may have started since the backup.
@@ -95,7 +96,6 @@ impl State {
             held.grant.token = held.token;
             held.version = revision;
             held.last_change = None;
-            held.observed.worker_lost = false;
             held.collection = held.collection.no_longer_pending();
             state.put_allocation(held);
         }

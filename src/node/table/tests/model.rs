@@ -133,13 +133,13 @@ impl Model {
     pub fn restored(&mut self) {
         self.revision += RESTORE_GAP;
         self.oldest = self.revision;
-        self.workers.values_mut().for_each(|host| host.phase = WorkerPhase::Unverified);
         for held in self.held.values_mut() {
             (held.token, held.version, held.last) = (self.revision, self.revision, None);
             held.first_token = self.revision;
-            held.silent = false;
+            held.silent |= self.workers[&held.worker].phase == WorkerPhase::Lost;
             held.uncollected = false;
         }
+        self.workers.values_mut().for_each(|host| host.phase = WorkerPhase::Unverified);
     }
 
     /// Executes a command on the copy.

@@ -76,6 +76,7 @@ fn allocations_of_a_silent_unverified_worker_are_lost_until_it_reports_or_is_ver
         t.ok(set(WorkerPhase::Lost));
         t.noop(set(WorkerPhase::Lost));
         t.ok(phase("w", WorkerPhase::Cordoned));
+        t.state = t.state.restored(Millis(0));
         assert!(t.get("a").observed.worker_lost);
         assert_eq!(t.state.worker(&worker("w")).unwrap().phase, WorkerPhase::Unverified);
 
