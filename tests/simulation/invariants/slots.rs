@@ -5,19 +5,24 @@ use portwarden_table::{Allocation, Command, Event, State};
 
 use super::Violation;
 
-/// Checks the grants and confirmations among the events of one command.
+/// Checks the grants, confirmations and changes of health among the events of one command.
 pub fn check(
     before: &State,
     command: &Command,
     events: &[Event],
     after: &State,
 ) -> Result<(), Violation> {
-    if !matches!(command, Command::Allocate { .. } | Command::Confirm { .. }) {
+    if !matches!(
+        command,
+        Command::Allocate { .. } | Command::Confirm { .. } | Command::SetHealth { .. }
+    ) {
         return Ok(());
     }
 
     for event in events {
-        let (Event::Allocated(new) | Event::Changed(new)) = event else { continue };
+        let (Event::Allocated(new) | Event::Changed(new) | Event::Updated(new)) = event else {
+            continue;
+        };
         let Some(slot) = &new.claim.slot else { continue };
         let mut earlier: Vec<_> = before
             .allocations_after(None)
@@ -37,7 +42,10 @@ pub fn check(
 
         let Some(old) = earlier.first() else { continue };
         let stays = after.allocation(old.name()).is_some_and(|old| old.stop.is_none());
-        let serves = new.is_confirmed() && new.draining.is_none() && new.stop.is_none();
+        let serves = new.is_confirmed()
+            && new.unhealthy.is_none()
+            && new.draining.is_none()
+            && new.stop.is_none();
         if stays && serves {
             return Err(Violation::new(format!(
                 "slots: {} stays although {} serves",

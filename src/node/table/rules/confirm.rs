@@ -161,6 +161,7 @@ impl Change<'_> {
             failure.map(|reason| Arc::new(Unhealthy { reason: reason.into(), at: self.at }));
         let held = self.state.put_allocation(Allocation { unhealthy, ..Allocation::clone(&held) });
         self.events.push(Event::Updated(held.clone()));
+        self.stop_replaced(&held);
         Ok(Outcome::Updated(held))
     }
 

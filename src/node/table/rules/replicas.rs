@@ -115,14 +115,14 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Asks the earlier occupants of a slot to end, after `held` was granted or confirmed. The
-    /// oldest stays until `held` can serve. Any other is a replacement that was lost as it started.
+    /// Asks the earlier occupants of a slot to end, after a change of `held`. The oldest stays
+    /// until `held` can serve. Any other is a replacement that was lost as it started.
     pub(super) fn stop_replaced(&mut self, held: &Allocation) {
         let Some(slot) = held.occupied_slot() else { return };
         let mut earlier = self.state.occupants(slot);
         earlier.retain(|occupant| occupant.grant.gang < held.grant.gang);
 
-        let can_serve = held.is_confirmed() && held.draining.is_none();
+        let can_serve = held.is_confirmed() && held.draining.is_none() && held.unhealthy.is_none();
         let spared = if can_serve { 0 } else { 1 };
         for occupant in earlier.iter().skip(spared) {
             self.ask_to_stop(occupant, StopCause::Requested, "replaced while its worker was lost");

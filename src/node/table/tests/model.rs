@@ -526,7 +526,9 @@ impl Model {
             let has_older = others().any(|other| other.granted < held.granted);
             let mut newer = others().filter(|other| other.granted > held.granted);
             held.claim.slot.is_some()
-                && newer.any(|new| has_older || new.confirmed && !new.draining)
+                && newer.any(|new| {
+                    has_older || new.confirmed && !new.draining && new.unhealthy.is_none()
+                })
         });
         for name in replaced {
             self.held.get_mut(&name).unwrap().stop.get_or_insert(StopCause::Requested);
