@@ -37,7 +37,9 @@ fn program_may_exist(held: &Allocation, report: InstanceReport) -> bool {
         // can check. A backup may lack the runner, so the kind of holder counts instead.
         InstanceReport::Unstated => {
             let has_handle = held.liveness().is_some() && !planted::is(Bug::ReleaseIgnoresHandle);
-            has_handle || held.claim.holder.collects()
+            // A swap removes the handle, although the holder has not started the program itself.
+            let is_swapped_hold = held.claim.holder == Holder::Hold && held.conflicts.swaps > 0;
+            has_handle || is_swapped_hold || held.claim.holder.collects()
         }
     }
 }
