@@ -143,7 +143,9 @@ pub use values::clock::{Clock, TimeLimit};
 pub use values::collections::{SmallList, SmallMap};
 pub use values::counted_resources::Counted;
 pub use values::digest::Digest;
-pub use values::extensions::{AllocationExtensions, ClaimExtensions, RequestExtensions};
+pub use values::extensions::{
+    AllocationExtensions, ClaimExtensions, QuotaExtensions, RequestExtensions, WorkerExtensions,
+};
 pub use values::gpu_filter::{GpuFilter, GpuKind};
 pub use values::gpu_links::{GpuLinks, Link};
 pub use values::holder::{Holder, Runner, SubmittedJob};

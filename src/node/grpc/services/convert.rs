@@ -395,6 +395,7 @@ fn parse_spec(spec: &v1::WorkerSpec) -> Result<WorkerSpec, Invalid> {
         cpus: spec.cpus,
         memory_bytes: spec.memory_bytes,
         identity: spec.identity.as_ref().map(WorkerIdentity::from),
+        extensions: Default::default(),
     };
     parsed.validate()?;
     check_host("address", &parsed.address)?;

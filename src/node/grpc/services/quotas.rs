@@ -60,6 +60,7 @@ impl SetQuota {
             max_time: given.max_time_ms.map(Millis),
             max_idle: given.max_idle_ms.map(Millis),
             max_grace: given.max_grace_ms.map(Millis),
+            extensions: Default::default(),
         };
         Ok(Command::SetQuota { owner: owner_or_default(view, &request.owner)?, quota })
     }

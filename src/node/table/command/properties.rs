@@ -203,6 +203,9 @@ impl Command {
     fn feature_level(&self) -> u32 {
         match self {
             Command::Allocate { claims, options, .. } => options.feature_level_with(claims),
+            Command::RegisterWorker { spec, .. } => spec.extensions.feature_level(),
+            Command::UpdateWorker { patch, .. } => patch.extensions.feature_level(),
+            Command::SetQuota { quota, .. } => quota.extensions.feature_level(),
             _ => FEATURE_LEVEL_MIN,
         }
     }

@@ -16,6 +16,7 @@ use portwarden_planted::{self as planted, Bug};
 use super::State;
 use crate::limits::GPU_KINDS_MAX;
 use crate::values::claim::{Claim, GpuChoice};
+use crate::values::extensions::QuotaExtensions;
 use crate::values::names::Millis;
 use crate::values::owner::Owner;
 use crate::values::place::Place;
@@ -58,6 +59,7 @@ impl State {
             max_time: for_users(own.max_time, default.max_time),
             max_idle: for_users(own.max_idle, default.max_idle),
             max_grace: own.max_grace.or(default.max_grace),
+            extensions: QuotaExtensions {},
         }
     }
 

@@ -479,6 +479,7 @@ impl goldenscript::Runner for Runner {
                         max_time,
                         max_idle,
                         max_grace,
+                        extensions: Default::default(),
                     },
                 )
             }

@@ -93,6 +93,17 @@ extensions! {
     pub struct AllocationExtensions {}
 }
 
+extensions! {
+    /// The later fields of a [`WorkerSpec`](crate::WorkerSpec) and its GPUs, and so of a patch.
+    pub struct WorkerExtensions {}
+}
+
+extensions! {
+    /// The later fields of a [`Quota`](crate::Quota).
+    #[derive(Copy)]
+    pub struct QuotaExtensions {}
+}
+
 const fn assert_consecutive(tags: &[u8]) {
     let mut i = 0;
     while i < tags.len() {

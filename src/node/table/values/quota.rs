@@ -7,6 +7,7 @@ use strum::IntoStaticStr;
 
 use super::allocation::Allocation;
 use super::clock::check_time;
+use super::extensions::QuotaExtensions;
 use super::formatting::rounded_size;
 use super::invalid::Invalid;
 use super::names::{InstanceName, Millis};
@@ -36,6 +37,7 @@ pub struct Quota {
     /// The [`grace`](crate::Stop::grace) of a stop. Without a value, it is
     /// [`GRACE_DEFAULT_MS`](crate::limits).
     pub max_grace: Option<Millis>,
+    pub extensions: QuotaExtensions,
 }
 
 impl Quota {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
 
+use super::extensions::WorkerExtensions;
 use super::gpu_links::GpuLinks;
 use super::invalid::{Invalid, check_count, check_text};
 use super::names::{Labels, Port, RangeName, WorkerName};
@@ -43,6 +44,7 @@ pub struct WorkerSpec {
     pub memory_bytes: u64,
     /// The network namespace in which the agent runs. `None` for a worker without an agent.
     pub identity: Option<WorkerIdentity>,
+    pub extensions: WorkerExtensions,
 }
 
 /// A named range of managed ports. It includes both ends.
@@ -213,6 +215,7 @@ pub struct WorkerPatch {
     pub cpus: Option<u32>,
     pub memory_bytes: Option<u64>,
     pub identity: Option<WorkerIdentity>,
+    pub extensions: WorkerExtensions,
 }
 
 impl WorkerPatch {
@@ -249,6 +252,7 @@ impl WorkerPatch {
             cpus: p.cpus.unwrap_or(spec.cpus),
             memory_bytes: p.memory_bytes.unwrap_or(spec.memory_bytes),
             identity: p.identity.or_else(|| spec.identity.clone()),
+            extensions: WorkerExtensions {},
         }
     }
 }
