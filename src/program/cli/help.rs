@@ -106,10 +106,11 @@ fn root_pages(program: &Command, groups: &[Group]) -> (String, String) {
     let more = "`portwarden --help` has all commands, the global options and the exit codes.";
     let short = format!("{intro}\n{first}\n{others}\n{more}\n");
 
+    let purpose = program.get_long_about().unwrap_or_default();
     let commands = groups.iter().map(|group| group.describe(styles, TITLE_COLUMNS + 1)).join("\n");
     let options =
         [GLOBAL_HEADING, TLS_HEADING].map(|heading| root_options(program, heading)).join("\n");
-    (short, format!("{intro}\n{commands}\n{options}\n{}\n", explanation(program)))
+    (short, format!("{intro}\n{purpose}\n\n{commands}\n{options}\n{}\n", explanation(program)))
 }
 
 /// Describes the options of the root command that have this heading.

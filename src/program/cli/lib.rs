@@ -66,12 +66,19 @@ use self::output::Format;
 /// A replicated allocator of network ports and GPUs that never grants one twice
 #[derive(Debug, Parser)]
 #[command(name = "portwarden", version, max_term_width = 100, after_long_help = EXPLANATION)]
+#[command(long_about = PURPOSE)]
 pub struct Cli {
     #[command(flatten)]
     pub globals: Globals,
     #[command(subcommand)]
     pub command: Command,
 }
+
+const PURPOSE: &str = "\
+Any number of scheduler replicas allocate ports and GPUs from one table, which
+three or five nodes replicate with Raft. Nothing is granted twice, even while
+nodes fail or an operator replaces them; fault tests check that. `run` and
+`submit` are clients of this table, for people who share GPU machines.";
 
 const EXPLANATION: &str = "\
 Exit codes:
@@ -85,10 +92,11 @@ Exit codes:
      \"outcome unknown\" if the change may have been made
 
 Examples:
-  portwarden up
-  portwarden run web --ports 1 -- python3 -m http.server {port}
-  portwarden list
-  portwarden down";
+  portwarden demo
+  portwarden up --worker gpu1
+  portwarden allocate qwen-0 --worker gpu1 --ports 1
+  portwarden member list
+  portwarden run web --ports 1 -- python3 -m http.server {port}";
 
 /// Defines the subcommands, in the groups in which the help and the man page list them. Each one
 /// names its module.
@@ -127,9 +135,73 @@ macro_rules! commands {
 
 // `-h` describes the commands of the first group, and only names the others.
 commands! {
-    Everyday "Every day" in everyday {
+    Scheduler "For schedulers" in scheduler {
+        /// Allocate ports and GPUs to an instance, or to a gang
+        Allocate: allocate,
+        /// Confirm that an instance is running (RESERVED to BOUND)
+        Confirm: confirm,
+        /// Release the ports and GPUs of an instance
+        Release: release,
+        /// Replace an allocated port that another program uses
+        ReportConflict: report_conflict,
+        /// Manage leases, which release allocations when they expire
+        #[command(subcommand)]
+        Lease: lease,
+        /// Put an allocation on a lease, or take it over
+        Attach: attach,
+        /// Stream the changes of allocations, workers and leases
+        Watch: watch,
+        /// Show which workers a claim fits on, and what others lack
+        Explain: explain,
+    }
+    Operator "For operators" in operator {
+        /// Run one node of a cluster
+        Serve: serve,
+        /// Show and change the nodes of the cluster
+        #[command(subcommand)]
+        Member: member,
+        /// Show the health of the cluster and its nodes
+        Status: status,
+        /// Save, inspect and restore backups
+        #[command(subcommand)]
+        Snapshot: snapshot,
+        /// Rebuild a cluster from one node after the quorum is lost
+        Recover: recover,
+        /// Run the agent that reports a worker's ports and GPUs
+        Agent: agent,
+        /// Manage workers: the machines that run the instances
+        #[command(subcommand)]
+        Worker: worker,
         /// Start portwarden on this machine: a node and an agent
         Up: up,
+        /// Stop what `up` has started; programs keep running
+        Down: down,
+        /// Add machines to the cluster that `up` has started
+        #[command(subcommand)]
+        JoinToken: join_token,
+        /// Manage access tokens, for clients without a certificate
+        #[command(subcommand)]
+        Token: token,
+        /// Create and revoke certificates
+        #[command(subcommand)]
+        Certs: certs,
+        /// Show and limit what each user can hold
+        #[command(subcommand)]
+        Quota: quota,
+        /// Remove the rules of --enforce from this machine
+        Unenforce: unenforce,
+    }
+    Trial "To try it out" in trial {
+        /// Race schedulers for ports, and kill the leader meanwhile
+        Demo: demo,
+        /// Run a whole cluster in one process
+        Dev: dev,
+        /// Measure the throughput and latency of a cluster
+        Bench: bench,
+        /// Check this machine: GPUs, driver, ports and kernel
+        Doctor: doctor,
+    }
+    Everyday "Everyday jobs" in everyday {
         /// Run a program on ports and GPUs of its own
         Run: run,
         /// Queue a job or an array that runs without you
@@ -146,8 +218,6 @@ commands! {
         Gpus: gpus,
         /// List the requests that wait, and why
         Queue: queue,
-        /// Show the health of the cluster and its nodes
-        Status: status,
     }
     User "For users" in user {
         /// Hold GPUs without a program, and print their variables
@@ -169,68 +239,6 @@ commands! {
         /// Write the man pages to a directory
         Man: man,
     }
-    Scheduler "For schedulers" in scheduler {
-        /// Allocate ports and GPUs to an instance, or to a gang
-        Allocate: allocate,
-        /// Confirm that an instance is running (RESERVED to BOUND)
-        Confirm: confirm,
-        /// Release the ports and GPUs of an instance
-        Release: release,
-        /// Replace an allocated port that another program uses
-        ReportConflict: report_conflict,
-        /// Manage leases, which release allocations when they expire
-        #[command(subcommand)]
-        Lease: lease,
-        /// Put an allocation on a lease, or take it over
-        Attach: attach,
-        /// Stream the changes of allocations, workers and leases
-        Watch: watch,
-        /// Show which workers a claim fits on, and what others lack
-        Explain: explain,
-    }
-    Operator "For operators" in operator {
-        /// Stop what `up` has started; programs keep running
-        Down: down,
-        /// Manage workers: the machines that run the instances
-        #[command(subcommand)]
-        Worker: worker,
-        /// Show and limit what each user can hold
-        #[command(subcommand)]
-        Quota: quota,
-        /// Show and change the nodes of the cluster
-        #[command(subcommand)]
-        Member: member,
-        /// Add machines to the cluster that `up` has started
-        #[command(subcommand)]
-        JoinToken: join_token,
-        /// Manage access tokens, for clients without a certificate
-        #[command(subcommand)]
-        Token: token,
-        /// Create and revoke certificates
-        #[command(subcommand)]
-        Certs: certs,
-        /// Save, inspect and restore backups
-        #[command(subcommand)]
-        Snapshot: snapshot,
-        /// Rebuild a cluster from one node after the quorum is lost
-        Recover: recover,
-        /// Run one node of a cluster
-        Serve: serve,
-        /// Run the agent that reports a worker's ports and GPUs
-        Agent: agent,
-        /// Remove the rules of --enforce from this machine
-        Unenforce: unenforce,
-    }
-    Trial "To try it out" in trial {
-        /// Show that concurrent schedulers never get the same port
-        Demo: demo,
-        /// Run a whole cluster in one process
-        Dev: dev,
-        /// Measure the throughput and latency of a cluster
-        Bench: bench,
-        /// Check this machine: GPUs, driver, ports and kernel
-        Doctor: doctor,
-    }
 }
 
 /// Runs the program: parses its arguments, runs the subcommand, and returns the exit code.
@@ -249,9 +257,9 @@ pub fn main() -> ExitCode {
             tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
         }
         // These subcommands run a node or generate load, so they need all cores.
-        Command::Everyday(Everyday::Up(_))
-        | Command::Operator(Operator::Serve(_))
-        | Command::Trial(_) => portwarden_util::runtime::build(),
+        Command::Operator(Operator::Up(_) | Operator::Serve(_)) | Command::Trial(_) => {
+            portwarden_util::runtime::build()
+        }
         Command::Everyday(Everyday::Jobs(args)) if args.is_scheduler() => {
             tokio::runtime::Builder::new_current_thread().enable_all().build()
         }
@@ -297,7 +305,7 @@ fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
     }
     settings::check_refused(&given).map_err(|error| report(&error, format, false))?;
 
-    if let (Command::Everyday(Everyday::Up(up)), Some((_, given))) =
+    if let (Command::Operator(Operator::Up(up)), Some((_, given))) =
         (&mut cli.command, given.subcommand())
     {
         up.options.flags = settings::chosen_flags(given);

@@ -487,11 +487,11 @@ fn first_page_lists_every_command_in_its_group() {
         assert!(short.split([' ', ',', '\n']).any(|word| word == name), "{name}");
         assert!(long.contains(&format!("\n  {name} ")), "{name}");
     }
-    for title in ["Every day:\n  up ", "For users:", "For schedulers:", "For operators:"] {
-        assert!(short.contains(title) && long.contains(title), "{title}");
+    let titles = ["For schedulers:\n  allocate ", "For operators:", "Everyday jobs:", "For users:"];
+    for page in [&short, &long] {
+        assert!(titles.map(|title| page.find(title).unwrap()).is_sorted(), "{page}");
     }
-    let everyday = short.split("\n\n").find(|part| part.starts_with("Every day:")).unwrap();
-    assert_eq!(everyday.lines().skip(1).count(), 10, "{everyday}");
+    assert!(long.contains(crate::PURPOSE), "{long}");
     let (before_tls, _) = long.split_once("Global options for TLS:").unwrap();
     assert!(!short.contains("--cert") && !before_tls.contains("--cert"));
 }

@@ -1,4 +1,4 @@
-//! The subcommands for every day, which `-h` describes.
+//! The subcommands with which people run and follow their jobs every day.
 
 pub mod gpus;
 pub mod jobs;
@@ -6,7 +6,5 @@ pub mod list;
 pub mod logs;
 pub mod queue;
 pub mod run;
-pub mod status;
 pub mod stop;
 pub mod submit;
-pub mod up;

@@ -9,6 +9,8 @@ pub mod quota;
 pub mod recover;
 pub mod serve;
 pub mod snapshot;
+pub mod status;
 pub mod token;
 pub mod unenforce;
+pub mod up;
 pub mod worker;
