@@ -38,7 +38,7 @@ def test_readme_demo_and_shared_machine(machine: Machine) -> None:
     demo, test = commands.splitlines()
     machine.stand_in("cargo", CARGO)
     machine.replay(f"$ {demo}\n{output}$ {test}\n", r"\d+ of 10")
-    machine.replay("".join(blocks(readme["For people who share GPU machines"])), SECONDS)
+    machine.replay("".join(blocks(readme["Built on it: `run` and jobs"])), SECONDS)
 
 
 def test_readme_replicas_and_replaced_node(machine: Machine) -> None:
