@@ -584,7 +584,7 @@ impl Gate {
 
 /// A response that a follower sent before a read must not confirm the leadership for that read,
 /// because the follower may have voted for another leader since
-/// (docs/decisions/0015-answers-and-reads.md).
+/// (docs/decisions/0044-follower-reads.md).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delayed_response_does_not_confirm_a_later_read() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());

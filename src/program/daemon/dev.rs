@@ -164,7 +164,7 @@ impl Cluster {
 }
 
 /// Fails if the nodes had other peer addresses at their last start. They would wait for ever,
-/// because a majority of the voters cannot move at once (decision 19).
+/// because a majority of the voters cannot move at once (decision 6).
 fn check_peer_address(file: &Path, address: &str) -> anyhow::Result<()> {
     match fs::read_to_string(file) {
         Ok(earlier) if earlier != address => Err(usage(format!(

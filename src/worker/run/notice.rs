@@ -1,4 +1,4 @@
-//! The notice to stop: an empty file that appears before the program gets SIGTERM (decision 49).
+//! The notice to stop: an empty file that appears before the program gets SIGTERM (decision 43).
 //!
 //! SIGTERM also ends the helpers that a program needs for its checkpoint, such as the workers of a
 //! data loader, or a `tee`. A file harms no process. Each grant has a new directory for it on its

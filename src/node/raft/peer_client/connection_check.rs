@@ -1,4 +1,4 @@
-//! Tries a new connection to each other member, for `status` (decision 36).
+//! Tries a new connection to each other member, for `status` (decision 12).
 //!
 //! An open connection outlives the certificates and the firewall rules under which it was made. So
 //! only a new one shows whether two members could still connect after a restart. An attempt has no

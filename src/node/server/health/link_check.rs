@@ -1,4 +1,4 @@
-//! The link check: a leader with broken links gives way to a healthy majority (decision 36).
+//! The link check: a leader with broken links gives way to a healthy majority (decision 12).
 //!
 //! Raft replaces a leader only when its heartbeats stop. But the followers also call the leader, to
 //! forward requests. So each node probes every voter once a second, and the response lists the

@@ -1,7 +1,7 @@
 //! Describes a machine whose node, agent or both have stopped, with its age and the next command.
 //!
 //! Silence does not prove that a machine is off, and its programs may still use their GPUs. So a
-//! command with `--force` always follows its condition (decision 50).
+//! command with `--force` always follows its condition (decision 48).
 
 use std::time::Duration;
 

@@ -28,7 +28,7 @@ use crate::values::worker_spec::{WorkerIdentity, uuids};
 /// `State::refresh_free_index` brings it up to date.
 ///
 /// The number of stale entries is limited by [`STALE_SCOPES_MAX`], which bounds the time of that
-/// update. A worker beyond the limit is updated in `by_free` immediately (decision 16).
+/// update. A worker beyond the limit is updated in `by_free` immediately (decision 25).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Indexes {
     /// The `Ready` workers ordered by free capacity, for each resource: one set of all workers, and

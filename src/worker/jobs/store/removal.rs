@@ -1,4 +1,4 @@
-//! The jobs on a machine that stays dead (decision 50).
+//! The jobs on a machine that stays dead (decision 48).
 //!
 //! Nobody can check the processes there, so only a person can end such a job:
 //!
