@@ -52,9 +52,10 @@ impl Submission {
         let mut last = Record::default();
         for version in 1..=self.jobs[&index].version {
             let record = self.read_record(index, version)?;
+            let lacks_details = !last.state().is_active() && last.exit_code().is_none();
             if last.state() == State::Running && record.state() != State::Running {
                 endings.extend(Ending::of(&record));
-            } else if last.exit_code().is_none() && record.exit_code().is_some() {
+            } else if lacks_details && record.exit_code().is_some() {
                 // `stop` has recorded the end first, and the job's `run` has added the details.
                 endings.pop();
                 endings.extend(Ending::of(&record));
@@ -100,6 +101,8 @@ mod tests {
             (State::Running, "", None),
             (State::Waiting, "a reboot", None),
             (State::Waiting, "ssh has failed", None),
+            (State::Failed, "not granted within --wait", Some(5)),
+            (State::Waiting, "", None),
             (State::Running, "", None),
             (State::Stopped, "outcome unknown", None),
             (State::Failed, "", Some(7)),
