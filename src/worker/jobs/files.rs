@@ -97,6 +97,21 @@ pub fn names_in(dir: &Path) -> io::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
+/// Uses an absolute path that another machine may just have created.
+///
+/// An NFS client caches the absence of a name for up to a minute, until the directory of that name
+/// is opened. So after a failure, this opens each directory on the path, and tries once more.
+pub fn revalidating<T, E>(path: &Path, access: impl Fn() -> Result<T, E>) -> Result<T, E> {
+    access().or_else(|_| {
+        let parents: Vec<_> = path.ancestors().skip(1).collect();
+        for dir in parents.into_iter().rev() {
+            // The access can succeed below a directory that the user may not list.
+            let _ = fs::read_dir(dir);
+        }
+        access()
+    })
+}
+
 /// Returns a function for `map_err` that adds the path.
 pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))

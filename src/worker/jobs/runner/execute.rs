@@ -69,7 +69,7 @@ fn enter_directory(submission: &Submission, order: &Order) -> Result {
 
     let program = &spec.job.command[0];
     if order.is_remote && !program.to_string_lossy().contains(INDEX) {
-        check_executable(program)?;
+        files::revalidating(&spec.directory.join(program), || check_executable(program))?;
     }
     Ok(())
 }

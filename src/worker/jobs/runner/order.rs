@@ -331,7 +331,8 @@ async fn read_response(command: &mut Command) -> io::Result<Response> {
 impl Order {
     pub fn read(file: &Path) -> io::Result<(Order, Submission)> {
         let dir = file.parent().unwrap_or(file);
-        let order = files::read(file).map_err(|error| match error.kind() {
+        let read = files::revalidating(file, || files::read(file));
+        let order = read.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => io::Error::other(format!(
                 "it does not share {}; set XDG_STATE_HOME to a shared directory",
                 dir.parent().unwrap_or(dir).display()
@@ -393,7 +394,9 @@ impl Order {
         submission: &mut Submission,
     ) -> io::Result<std::process::Command> {
         let spec = &submission.spec;
-        if let Some(Err(error)) = self.marker.as_ref().map(fs::remove_file) {
+        if let Some(marker) = &self.marker
+            && let Err(error) = files::revalidating(marker, || fs::remove_file(marker))
+        {
             let dir = spec.directory.display();
             let why = error.kind();
             return Err(io::Error::other(format!(

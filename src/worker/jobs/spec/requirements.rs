@@ -40,11 +40,11 @@ fn search(program: &OsStr) -> Option<PathBuf> {
 
 /// Fails if this machine lacks a path of [`of_program`].
 pub(crate) fn check(path: &Path) -> io::Result<()> {
-    if path.try_exists().map_err(files::at(path))? {
-        return Ok(());
+    match files::revalidating(path, || path.metadata()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(io::Error::other(format!(
+            "it lacks {}, which the submitting shell uses; install it there, or on a shared disk",
+            path.display()
+        ))),
+        found => found.map(drop).map_err(files::at(path)),
     }
-    Err(io::Error::other(format!(
-        "it lacks {}, which the submitting shell uses; install it there, or on a shared disk",
-        path.display()
-    )))
 }

@@ -310,7 +310,7 @@ impl Store {
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
-        match files::names_in(&self.dir) {
+        match files::revalidating(&self.dir, || files::names_in(&self.dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             names => names,
         }
