@@ -209,9 +209,10 @@ fn submitted_gang_is_one_job_and_is_requeued_as_a_whole() {
     assert_eq!([&job["attempt"], &job["exit_code"]], [2, 124]);
     assert_eq!(settle(&first).matches("saved").count(), 4);
 
-    // The probe of `submit` succeeds, and the start on w2 fails.
+    // The probe of `submit` succeeds, and the start on w2 fails. No worker can serve a gang.
     break_ssh_after(&first, 1);
-    submit("u");
+    alice(&format!("submit u {GANG} --timeout 3m -- sh rank.sh"))
+        .refused(0, "no other machine is known to take the jobs over");
     wait_for_events(&first, 2);
     assert_eq!(first.jobs("alice", "u")[0]["ranks"][1]["worker"], "w3");
     first.cli("root", "stop alice/u.rank1").ok();

@@ -114,10 +114,11 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_
         let votes = |member: &Value| !text(&member["role"]).eq_ignore_ascii_case("learner");
         members.iter().all(votes).then(|| text(&leader["endpoint"]))
     });
-    // The third connection is the first start on another machine. It is cut, and its command
-    // continues after that.
-    let cut = "for n in 1 2 3 4; do mkdir login-$n 2>&- && break; done
-        [ $n = 3 ] && kill -9 $(ps -o ppid= -p $(ps -o sid= -p $$)) && echo yes >cut";
+    // Three connections after the two probes are cut, and their commands continue after that. At
+    // most two are for standbys, so one is a start.
+    let cut = "for n in 1 2 3 4 5 6; do mkdir login-$n 2>&- && break; done
+        [ $n -ge 3 ] && [ $n -le 5 ] || exit
+        kill -9 $(ps -o ppid= -p $(ps -o sid= -p $$)) && echo yes >>cut";
     first.sh("alice", &format!("echo '{cut}' >.ssh/rc")).ok();
     for user in USERS {
         let submit =
@@ -126,7 +127,7 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_a_dead_submitter_
     }
     let starts = |machine: &Machine| USERS.map(|user| machine.lines(user, "starts"));
     wait_within(limit, "a job on each GPU", || (starts(first).concat().len() == 6).then_some(()));
-    assert_eq!(first.lines("alice", "cut"), ["yes"]);
+    wait_for("the cuts", || (first.lines("alice", "cut").len() == 3).then_some(()));
     let jobs = |machine: &Machine| USERS.map(|user| machine.jobs(user, "")).concat();
     let on_first = jobs(first).into_iter().filter(|job| job["worker"] == "w1");
     let expected: BTreeMap<_, _> =
@@ -301,6 +302,7 @@ fn submit_and_stop_wait_for_neither_a_hanging_machine_nor_the_scheduler() {
     first.sh("alice", "echo 'sleep 600' >.ssh/rc").ok();
     let submit = first.cli("alice", "submit job --worker w2 --gpus 1 -- true");
     assert!(submit.stderr().contains("the check of w2 takes over"), "{}", submit.stderr());
+    submit.refused(0, "no other machine is known to take the jobs over");
     wait_for("the grant", || (first.count("list") == 1).then_some(()));
     // The scheduler is the only orphan of this user on the machine.
     first.sh("alice", "kill -9 $(ps -o pid= --ppid 1 -o user= | sed -n s/alice//p)").ok();

@@ -1,8 +1,12 @@
 //! Other machines take over the jobs of w2. The only voter is w1, so the cluster survives that.
 
+use std::time::Duration;
+
 use portwarden_runner::json::text;
-use portwarden_runner::machine::Machine;
-use portwarden_runner::wait::wait_for;
+use portwarden_runner::machine::{Kind, Machine};
+use portwarden_runner::wait::{wait_for, wait_within};
+
+const LIMIT: Duration = Duration::from_secs(180);
 
 /// Records its start and its machine, and runs until the file `exit-INDEX` has its exit code.
 const STEP: &str = "--gpus 2 --lease-ttl 3s --timeout 3m -- sh -c '
@@ -10,10 +14,13 @@ const STEP: &str = "--gpus 2 --lease-ttl 3s --timeout 3m -- sh -c '
     until [ -s ~/exit-{i} ]; do sleep 0.1; done; exit $(cat ~/exit-{i})'";
 
 /// Waits without any command, because that would start a scheduler.
+fn wait_for_starts(machine: &Machine, count: usize) -> Vec<String> {
+    let starts = || Some(machine.lines("alice", "starts")).filter(|all| all.len() >= count);
+    wait_within(LIMIT, &format!("{count} starts"), starts)
+}
+
 fn expect_starts(machine: &Machine, expected: &[&str]) {
-    let starts =
-        || Some(machine.lines("alice", "starts")).filter(|all| all.len() >= expected.len());
-    assert_eq!(wait_for(&expected.join(", "), starts), expected);
+    assert_eq!(wait_for_starts(machine, expected.len()), expected);
 }
 
 fn wait_for_election(machine: &Machine, worker: &str) {
@@ -27,6 +34,54 @@ fn wait_for_schedulers(machine: &Machine, count: usize) {
 }
 
 #[test]
+fn submitter_that_dies_during_the_first_attempt_has_a_standby() {
+    let [mut node, mut submitter] = Machine::boot_all(Kind::Rebootable);
+    node.start_up("--worker-lost-after 12s");
+    let root = |line: &str| node.cli("root", line).ok();
+    root("join-token create --role node >token");
+    submitter.start_up("--join 10.65.0.1 --join-token-file token");
+    for worker in ["w1", "w2"] {
+        root(&format!("worker apply {worker} --gpu memory=1GiB --gpu memory=1GiB"));
+    }
+
+    // A job for this machine alone gets no standby.
+    submitter.cli("alice", "submit local --ports 1 --listens none -- sleep 600").ok();
+    wait_for_schedulers(&node, 0);
+
+    root("allocate blocker --worker w1 --gpus 2 --bound");
+    let flags = "--anywhere --time 24h --continue 6 --requeue --array 1-2%1";
+    submitter.cli("alice", &format!("submit week {flags} {STEP}")).ok();
+    expect_starts(&node, &["1 w2"]);
+
+    submitter.power_off();
+    root("release blocker --force --now --yes --reason test");
+    let is_lost = || (root("worker get w2 -o json")["phase"] == "LOST").then_some(());
+    wait_within(LIMIT, "the loss of w2", is_lost);
+    node.sh("alice", "echo 0 | tee exit-1 >exit-2").ok();
+    root("member remove w2 --force");
+
+    let mut starts = wait_for_starts(&node, 3);
+    starts.sort();
+    assert_eq!(starts, ["1 w1", "1 w2", "2 w1"]);
+}
+
+#[test]
+fn retry_starts_the_standby_again_and_a_failure_only_warns() {
+    let [node, submitter] = Machine::cluster(&["node"]);
+    submitter.sh("alice", "echo 7 >exit-1").ok();
+    submitter.cli("alice", &format!("submit s --worker w1 --array 1 {STEP}")).ok();
+    submitter.wait_for_states("s", "failed");
+    wait_for_schedulers(&node, 0);
+
+    submitter.sh("alice", "rm exit-1; portwarden jobs s --retry --timeout 3m").ok();
+    wait_for_schedulers(&node, 1);
+
+    submitter
+        .sh("alice", "rm .ssh/known_hosts; portwarden jobs s --retry --timeout 3m")
+        .refused(0, "cannot start a standby on w1");
+}
+
+#[test]
 fn jobs_of_a_dead_submitter_continue_only_where_their_flags_allow() {
     let [node, mut submitter, worker] = Machine::cluster(&["node", "worker"]);
     let selector = "--selector '@worker notin (w1,w2)'";
@@ -36,7 +91,10 @@ fn jobs_of_a_dead_submitter_continue_only_where_their_flags_allow() {
     submitter.cli("alice", &format!("submit {others} --array 4 {STEP}")).ok();
     expect_starts(&worker, &["1 w3"]);
 
-    // The end of an attempt starts the successor.
+    // Without the standbys of `submit`, the end of an attempt starts the successor.
+    for machine in [&node, &worker] {
+        machine.sh("alice", "kill -9 $(pgrep --full 'internal [s]chedule')").ok();
+    }
     submitter.power_off();
     worker.sh("alice", "echo 0 | tee exit-1 exit-3 >exit-4; echo 7 >exit-2").ok();
     expect_starts(&worker, &["1 w3", "2 w3"]);
@@ -69,7 +127,6 @@ fn successor_of_a_cut_off_scheduler_repeats_nothing_and_needs_the_proven_directo
 
     // The submitter keeps its processes and the shared files.
     submitter.sh("root", "ip link set eth0 down").ok();
-    node.cli("alice", "jobs").ok();
     wait_for_election(&node, "w1");
     node.wait_for_states("s", "running waiting waiting");
 

@@ -9,6 +9,7 @@ use itertools::Itertools as _;
 use portwarden_daemon::logging::{LogFormat, log_to_stderr};
 use portwarden_jobs::{
     Cluster, Record, State, Status, Submission, Update, View, free_elsewhere, resume,
+    start_standbys,
 };
 
 use crate::globals::Globals;
@@ -98,6 +99,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     }
 
     let jobs = statuses(&mut submissions, &globals).await?;
+    if !args.retry.is_empty() {
+        // The standbys have exited with the last active job.
+        let limit = globals.optional_timeout();
+        let client = globals.client()?.with_timeout(limit);
+        start_standbys(&client, &submissions, &globals.own_worker()?, limit).await;
+    }
+
     let per_row = if args.names.is_empty() || !args.retry.is_empty() { usize::MAX } else { 1 };
     let rows = jobs.iter().flat_map(|jobs| jobs.chunks(per_row)).collect_vec();
     let json = jobs.iter().flatten().collect_vec();

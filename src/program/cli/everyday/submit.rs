@@ -9,7 +9,9 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 
 use itertools::Itertools as _;
-use portwarden_jobs::{Array, Dependency, INDEX, Plan, Script, Spec, may_still_run};
+use portwarden_jobs::{
+    Array, Dependency, INDEX, Plan, Script, Spec, may_still_run, start_standbys,
+};
 use rustix::fs::{FileType, fstat};
 use serde_json::json;
 use tracing::warn;
@@ -64,8 +66,8 @@ An array avoids a GPU or a machine on which three consecutive jobs fail at
 once, while others run well. Single jobs try it again later.
 
 This machine starts the jobs. After its reboot, waiting jobs continue with your
-next `submit` or `jobs`, or at boot after `loginctl enable-linger`. While it is
-down, another machine takes over once a job ends there, or you run `jobs` there.
+next `submit` or `jobs`, or at boot after `loginctl enable-linger`. If the jobs
+can use other machines, up to two of these stand by, and take over meanwhile.
 
 Other machines must share the current directory and ~/.local/state, and `ssh`
 must reach them without a prompt or an agent. The command names those that fail.
@@ -156,7 +158,12 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     plan.check(&client, &store, globals.optional_timeout()).await?;
 
     let hint = plan.hint(&client).await;
-    let spec = plan.submit(&store, account::name())?.spec;
+    let here = plan.spec.origin.clone();
+    let submission = plan.submit(&store, account::name())?;
+    let added = std::slice::from_ref(&submission);
+    start_standbys(&client, added, &here, globals.optional_timeout()).await;
+
+    let spec = submission.spec;
     mention_index_in_code(&spec);
     if has_unread_input(&spec.job.command) {
         warn!(

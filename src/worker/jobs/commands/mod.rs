@@ -2,7 +2,7 @@
 //!
 //! | command | modules |
 //! |---|---|
-//! | `submit` | [`plan`] |
+//! | `submit` | [`plan`], then [`standbys`] |
 //! | `run --anywhere`, `run --nodes` | [`plan`], then [`attached`] and [`attached_gang`] |
 //! | `jobs`, `get` | [`status`] |
 //! | `stop`, `update` | [`targets`] from [`names`] or a [`selection`], then [`stop`] or [`update`] |
@@ -13,6 +13,7 @@ pub mod names;
 pub(crate) mod plan;
 pub(crate) mod rank_output;
 pub(crate) mod selection;
+pub(crate) mod standbys;
 pub(crate) mod status;
 pub(crate) mod stop;
 pub(crate) mod targets;

@@ -12,6 +12,7 @@ use portwarden_run::{SUMMARY_TARGET, host};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use super::standbys::NO_STANDBY;
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
 use crate::files::now_ms;
@@ -143,6 +144,10 @@ impl Plan {
             );
         }
         self.spec.failover = Failover { caller: lease.owner, directory_ids, endpoints };
+
+        if !self.remote.is_empty() && self.spec.probed_workers().next().is_none() {
+            warn!("{NO_STANDBY}");
+        }
         Ok(())
     }
 

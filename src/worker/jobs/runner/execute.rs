@@ -20,12 +20,14 @@ use crate::store::host::Relation;
 use crate::store::record::State;
 use crate::store::submission::Submission;
 
-/// `report` prints an error of `run`, and returns its exit code.
+/// `report` prints an error of `run`, and returns its exit code. `stand_by` starts the standby
+/// scheduler of this machine.
 pub async fn execute(
     client: Client,
     order: Order,
     mut submission: Submission,
     report: fn(RunError) -> u8,
+    stand_by: impl FnOnce() -> Result,
 ) -> Result {
     let check_host = async || check_host(&client.failing_fast(), &ThisMachine, &order.worker).await;
     match &order.action {
@@ -43,6 +45,10 @@ pub async fn execute(
                     Ok(start.worker == order.worker && start.host.relation()? == Relation::Renamed)
                 })?;
             }
+        }
+        Action::StandBy => {
+            check_host().await?;
+            stand_by()?;
         }
         Action::Signal(number) => {
             submission.refresh()?;

@@ -60,6 +60,8 @@ pub enum Action {
     Start { index: u32, version: u32, held: Box<v1::Allocation> },
     /// Call [`Submission::reap`].
     Reap,
+    /// Start the standby scheduler of the machine, unless it runs.
+    StandBy,
     /// Send this signal to the `run` of an attached job.
     Signal(i32),
 }

@@ -53,15 +53,14 @@ pub fn resume(store: &Store, submissions: &[Submission], here: &Location, accoun
     has_all
 }
 
-/// Makes sure that this machine has a scheduler after an attempt of the submission in `dir`. The
-/// caller is its runner, which has released the grant.
-pub fn resume_after_attempt(dir: &Path, spec: &Spec, here: &Location, account: &str) {
-    let store = Store { dir: dir.parent().unwrap_or(dir).into() };
+/// Makes sure that this machine has a scheduler after an attempt of a submission. The caller is its
+/// runner, which has released the grant.
+pub fn resume_after_attempt(store: &Store, spec: &Spec, here: &Location, account: &str) {
     if !spec.local.contains(&here.worker) {
-        return stand_by(&store, here, account);
+        return stand_by(store, here, account);
     }
 
-    let own = Service::of(&store, spec);
+    let own = Service::of(store, spec);
     let start = || -> io::Result<()> {
         if own.is_running()? || !own.serves_any(&store.unfinished(|_| true)?) {
             return Ok(());
@@ -72,27 +71,29 @@ pub fn resume_after_attempt(dir: &Path, spec: &Spec, here: &Location, account: &
         warn!("your jobs wait until you run `portwarden jobs`: {error}");
     }
 
-    stand_by(&store, &Location { worker: spec.origin.clone(), ..here.clone() }, account);
+    stand_by(store, &Location { worker: spec.origin.clone(), ..here.clone() }, account);
 }
 
-/// Starts the standby of this machine if it is needed, and would outlive this process.
+/// Calls [`start_standby`] if the standby would outlive this process, and warns of a failure.
 fn stand_by(store: &Store, here: &Location, account: &str) {
     if check_outside_run().is_err() && !lingers(account) {
         return;
     }
 
-    let service = Service::standby(store, here.clone());
-    let start = || -> Result {
-        if service.is_running()? || !service.serves_any(&store.active_from_elsewhere(&here.worker)?)
-        {
-            return Ok(());
-        }
-        files::replace(&service.path().with_extension(LOCATION_EXTENSION), here)?;
-        Ok(service.start(account, None)?)
-    };
-    if let Err(error) = start() {
+    if let Err(error) = start_standby(store, here, account) {
         warn!("this machine cannot take over your jobs from other machines: {error}");
     }
+}
+
+/// Starts the standby of this machine, unless it runs or no job of another machine is active.
+pub fn start_standby(store: &Store, here: &Location, account: &str) -> Result {
+    let service = Service::standby(store, here.clone());
+    if service.is_running()? || !service.serves_any(&store.active_from_elsewhere(&here.worker)?) {
+        return Ok(());
+    }
+
+    files::replace(&service.path().with_extension(LOCATION_EXTENSION), here)?;
+    Ok(service.start(account, None)?)
 }
 
 fn check_outside_run() -> io::Result<()> {

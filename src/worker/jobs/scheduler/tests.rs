@@ -216,6 +216,7 @@ fn describe(step: &Step) -> String {
             Action::Start { index, .. } => format!("start {index}"),
             Action::Reap => format!("check {worker}"),
             Action::Probe => format!("probe {worker}"),
+            Action::StandBy => format!("stand by on {worker}"),
             Action::Signal(_) => format!("signal {worker}"),
         },
         Step::GiveBack(index, _) => format!("give back {index}"),

@@ -186,6 +186,11 @@ impl Spec {
         }
     }
 
+    /// The workers on other machines on which the probe of `submit` has succeeded.
+    pub(crate) fn probed_workers(&self) -> impl Iterator<Item = &String> {
+        self.failover.directory_ids.keys().filter(|worker| !self.unusable.contains_key(*worker))
+    }
+
     pub fn claim(&self) -> &v1::Claim {
         &self.job.grant.claim
     }

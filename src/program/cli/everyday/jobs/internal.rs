@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use portwarden_daemon::logging::{LogFormat, log_to_stderr};
-use portwarden_jobs::{Action, Location, Order, Service, deliver, resume_after_attempt, schedule};
+use portwarden_jobs::{
+    Action, Location, Order, Service, Store, deliver, resume_after_attempt, schedule, start_standby,
+};
 use portwarden_run::RunError;
 
 use crate::account;
@@ -46,11 +48,14 @@ async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
 
     let is_attempt = matches!(order.action, Action::Start { .. }) && !submission.spec.is_attached;
     let here = Location { worker: order.worker.clone(), connection: globals.connection()? };
-    let (dir, spec) = (submission.dir.clone(), submission.spec.clone());
-    portwarden_jobs::execute(globals.patient_client()?, order, submission, report).await?;
+    let store = Store { dir: submission.dir.parent().unwrap_or(&submission.dir).into() };
+    let spec = submission.spec.clone();
+    let stand_by = || start_standby(&store, &here, account::name());
+    portwarden_jobs::execute(globals.patient_client()?, order, submission, report, stand_by)
+        .await?;
 
     if is_attempt {
-        resume_after_attempt(&dir, &spec, &here, account::name());
+        resume_after_attempt(&store, &spec, &here, account::name());
     }
     Ok(())
 }
