@@ -1,4 +1,5 @@
-//! Other machines take over the jobs of w2. The only voter is w1, so the cluster survives that.
+//! Other machines take over the jobs of a submitter. The only voter is w1, so the cluster survives
+//! the loss of w2.
 
 use std::time::Duration;
 
@@ -6,6 +7,7 @@ use portwarden_runner::json::text;
 use portwarden_runner::machine::{Kind, Machine};
 use portwarden_runner::wait::{wait_for, wait_within};
 
+const STORE: &str = "/home/alice/.local/state/portwarden/jobs";
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// Records its start and its machine, and runs until the file `exit-INDEX` has its exit code.
@@ -24,8 +26,8 @@ fn expect_starts(machine: &Machine, expected: &[&str]) {
 }
 
 fn wait_for_election(machine: &Machine, worker: &str) {
-    let latest = "readlink $(ls -v .local/state/portwarden/jobs/*/scheduler-* | tail -n 1)";
-    wait_for(worker, || machine.sh("alice", latest).stdout().contains(worker).then_some(()));
+    let latest = format!("readlink $(ls -v {STORE}/*/scheduler-* | tail -n 1)");
+    wait_for(worker, || machine.sh("alice", &latest).stdout().contains(worker).then_some(()));
 }
 
 fn wait_for_schedulers(machine: &Machine, count: usize) {
@@ -142,4 +144,43 @@ fn successor_of_a_cut_off_scheduler_repeats_nothing_and_needs_the_proven_directo
     node.sh("alice", "echo 0 | tee exit-2 >exit-3").ok();
     node.wait_for_states("s", "succeeded succeeded succeeded");
     expect_starts(&node, &["1 w1", "2 w1", "3 w1"]);
+}
+
+#[test]
+fn standby_serves_while_the_mount_of_the_submitter_fails_or_hangs() {
+    let [node, submitter] = Machine::cluster(&["node"]);
+    let on_submitter = |line: &str| submitter.sh("root", &format!("dir={STORE}; {line}")).ok();
+    submitter.cli("alice", &format!("submit s --worker w1 --array 1-4%1 {STEP}")).ok();
+    let starts = ["1 w1", "2 w1", "3 w1", "4 w1"];
+    expect_starts(&node, &starts[..1]);
+
+    // Each access fails, then the directory is missing as during a remount, and then a read blocks.
+    let faults = [
+        ("mount -t tmpfs -o mode=0 tmpfs $dir", "umount --lazy $dir"),
+        ("mount -t tmpfs tmpfs ${dir%/*}", "umount --lazy ${dir%/*}"),
+        (
+            "mkfifo -m 666 /tmp/fifo && mount --bind /tmp/fifo $dir/wakeup",
+            "exec 3<>/tmp/fifo; umount --lazy $dir/wakeup",
+        ),
+    ];
+    for (ended, (fault, repair)) in (1..).zip(faults) {
+        on_submitter(fault);
+        node.sh("alice", &format!("echo 0 >exit-{ended}")).ok();
+        wait_for_election(&node, "w1");
+        expect_starts(&node, &starts[..=ended]);
+
+        on_submitter(repair);
+        wait_for_election(&node, "w2");
+    }
+}
+
+#[test]
+fn get_promises_no_start_by_a_scheduler_with_a_read_only_mount() {
+    let [submitter, worker] = Machine::cluster(&["worker"]);
+    submitter.cli("alice", &format!("submit s --array 1-2 {STEP}")).ok();
+    expect_starts(&worker, &["1 w1"]);
+
+    submitter.sh("root", &format!("mount --bind -o ro {STORE} {STORE}")).ok();
+    let shown = || worker.cli("alice", "get s-2").stdout();
+    wait_for("the reason", || shown().contains("no scheduler serves").then_some(()));
 }

@@ -39,6 +39,10 @@ impl Scheduler {
         backlog: &mut Backlog,
         lookups: &mut Lookups,
     ) -> Result<Option<Candidate>> {
+        if self.is_store_lost {
+            return Ok(None);
+        }
+
         let spec = &backlog.submission.spec;
         let lease = if self.is_of_cluster(backlog) { self.observed.lease } else { None };
         let is_new = backlog.election.number == 0;

@@ -44,8 +44,8 @@ const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Starts the jobs of a service until none is active. Their names begin with `prefix`. Returns at
 /// once if another process does that already.
 ///
-/// The runtime should have a single thread. While the disk hangs, the leases then expire, and no
-/// job gets a grant.
+/// The runtime should have a single thread. While the disk hangs, the leases then expire, so no
+/// job gets a grant until a standby takes over.
 pub async fn schedule(
     service: Service,
     client: Client,

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use portwarden_client::{ClientError, LeaseStatus};
 use portwarden_proto::v1;
+use rustix::fs::{Access, access};
 use tokio::time::Instant;
 
 use super::avoidance::record_outage;
@@ -22,7 +23,7 @@ use super::candidacy::Lookups;
 use super::state::{ROUND_INTERVAL, Scheduler, lease_ttl};
 use crate::cluster::Cluster;
 use crate::error::Result;
-use crate::files::now_ms;
+use crate::files::{is_full, now_ms};
 use crate::listing::{Held, read_held, read_queue};
 use crate::store::dependency::Verdict;
 use crate::store::failures::{FailingPlace, Findings};
@@ -36,12 +37,24 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The scheduler relies on the probes of `submit` for this long.
 const PROBE_TTL_MS: u64 = 60_000;
+/// A missing state directory counts as deleted only after this time, because the repair of a stale
+/// mount also removes it for a while.
+const REMOUNT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Scheduler {
     /// Finds new and deleted submissions.
     pub fn load(&mut self, backlogs: &mut Backlogs) -> io::Result<()> {
         let store = &self.service.store;
         let ids = store.ids()?;
+        if ids.is_empty() && !store.dir.try_exists()? {
+            let since = self.store_missing_since.get_or_insert_with(Instant::now);
+            if since.elapsed() < REMOUNT_TIMEOUT {
+                return Ok(());
+            }
+        } else {
+            self.store_missing_since = None;
+        }
+
         backlogs.retain(|id, _| ids.binary_search(id).is_ok());
         self.foreign.retain(|id| ids.binary_search(id).is_ok());
         self.refresh_at = Instant::now();
@@ -119,13 +132,26 @@ impl Scheduler {
         if reads_all {
             self.refresh_at = Instant::now() + ROUND_INTERVAL;
         }
+
+        // A read-only mount would otherwise cause no error until a job has its grant.
+        self.observed.is_disk_suspect |=
+            is_audit && access(&self.service.store.dir, Access::WRITE_OK).is_err();
         if self.observed.is_disk_suspect {
-            match self.service.store.check_writable() {
-                Ok(()) => self.observed.is_disk_suspect = false,
-                Err(error) => self.report(&error.into()),
-            }
+            self.check_store();
         }
         Ok(())
+    }
+
+    fn check_store(&mut self) {
+        let store = &self.service.store;
+        let checked = store.ids().and_then(|_| store.check_writable());
+
+        // A full disk is full for a standby too, and still takes the records of stops and ends.
+        self.is_store_lost = checked.as_ref().is_err_and(|error| !is_full(error));
+        match checked {
+            Ok(()) => self.observed.is_disk_suspect = false,
+            Err(error) => self.report(&error.into()),
+        }
     }
 
     /// Forgets the leases and the requests if an unrelated cluster has appeared, in which their ids
@@ -145,7 +171,7 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Notes the leases that have ended, and replaces that of the scheduler itself.
+    /// Notes the leases that have ended, and replaces or gives up that of the scheduler itself.
     async fn check_leases(&mut self, backlogs: &mut Backlogs) -> Result {
         let of_requests =
             backlogs.values().filter_map(|backlog| Some(backlog.requests.lease.as_ref()?.id));
@@ -157,10 +183,28 @@ impl Scheduler {
         }
         self.observed.lease.take_if(|id| !self.leases.contains_key(id));
 
+        if self.is_store_lost {
+            return self.give_up_lease(backlogs).await;
+        }
+
         let ttls = backlogs.values().filter(|backlog| self.is_of_cluster(backlog)).map(lease_ttl);
         if let (None, Some(ttl)) = (self.observed.lease, ttls.min()) {
             self.observed.lease = Some(self.grant_lease(ttl).await?);
             self.refresh_at = Instant::now();
+        }
+        Ok(())
+    }
+
+    /// Leaves all submissions to other schedulers. Unlike a resignation, this needs no file.
+    async fn give_up_lease(&mut self, backlogs: &mut Backlogs) -> Result {
+        for backlog in backlogs.values_mut() {
+            backlog.set_candidate(None);
+        }
+
+        if let Some(lease) = self.observed.lease.take() {
+            // If the call fails, the lease expires.
+            self.leases.remove(&lease);
+            self.client.lease_revoke(lease).await?;
         }
         Ok(())
     }

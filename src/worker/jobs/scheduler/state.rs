@@ -36,6 +36,10 @@ pub(super) struct Scheduler {
     pub caller: String,
     /// The leases that this process renews: its own, and those of the requests.
     pub leases: BTreeMap<u64, Holding>,
+    /// This machine cannot use the state directory, although others may. The scheduler has no lease
+    /// meanwhile, so that a standby takes over.
+    pub is_store_lost: bool,
+    pub store_missing_since: Option<Instant>,
     /// The ids of the submissions that this scheduler can never serve.
     pub foreign: BTreeSet<String>,
     /// The workers on which a probe or a start has ever succeeded.
@@ -74,6 +78,8 @@ impl Scheduler {
             cluster: None,
             caller: String::new(),
             leases: BTreeMap::new(),
+            is_store_lost: false,
+            store_missing_since: None,
             foreign: BTreeSet::new(),
             reached: BTreeMap::new(),
             orders: JoinSet::new(),
