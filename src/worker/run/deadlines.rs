@@ -11,7 +11,6 @@
 //! ```
 
 use std::convert::Infallible;
-use std::env;
 use std::future::pending;
 use std::time::Duration;
 
@@ -25,6 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::warn;
 
 use super::holder::find_again;
+use super::inherited::{set_by_user, with_copy};
 
 /// The parts of the grace after which the program receives SIGTERM and SIGKILL at the latest, in
 /// percent.
@@ -41,9 +41,6 @@ pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// another time.
 const TORCHRUN_TIMEOUT: Duration = Duration::from_secs(30);
 const TORCHRUN_VARIABLE: &str = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT";
-/// A copy of the value that `run` has set. A job that is submitted from another job inherits both
-/// variables, and must not take that value for the user's.
-const TORCHRUN_COPY_VARIABLE: &str = "PORTWARDEN_TORCHRUN_TIMEOUT";
 /// Longest delay of a start for reading the quota.
 const QUOTA_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -173,8 +170,7 @@ pub async fn torchrun_timeout(
     held: &v1::Allocation,
     stop_timeout: Option<Duration>,
 ) -> Vec<(String, String)> {
-    let inherited = env::var_os(TORCHRUN_VARIABLE);
-    if inherited.is_some() && inherited != env::var_os(TORCHRUN_COPY_VARIABLE) {
+    if set_by_user(TORCHRUN_VARIABLE).is_some() {
         return Vec::new();
     }
 
@@ -189,7 +185,7 @@ pub async fn torchrun_timeout(
     };
 
     let seconds = time.max(TORCHRUN_TIMEOUT).as_secs().to_string();
-    vec![(TORCHRUN_VARIABLE.into(), seconds.clone()), (TORCHRUN_COPY_VARIABLE.into(), seconds)]
+    with_copy(TORCHRUN_VARIABLE, seconds).into()
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use super::child::Program;
 use super::gpu_names::Indexes;
+use super::inherited::{set_by_user, with_copy};
 use super::program;
 use super::ranks::MASTER_PORT;
 use super::spec::JobSpec;
@@ -90,15 +91,16 @@ impl Membership {
         let mut program = program::program(&command, &held, cidfile, job.all_gpus_visible, indexes);
         for (key, value) in values {
             // torchrun reads PET_X in place of its flag --x.
-            program.env.extend([(format!("PET_{key}"), value.clone()), (key.into(), value)]);
+            program.env.extend(with_copy(&format!("PET_{key}"), value.clone()));
+            program.env.extend(with_copy(key, value));
         }
 
         // By default, gloo announces the address of the host name, which is 127.0.1.1 on Debian and
         // Ubuntu.
-        if std::env::var_os(GLOO_INTERFACE).is_none()
+        if set_by_user(GLOO_INTERFACE).is_none()
             && let Some(interface) = interface_of(&held.address)
         {
-            program.env.push((GLOO_INTERFACE.into(), interface));
+            program.env.extend(with_copy(GLOO_INTERFACE, interface));
         }
         program
     }

@@ -52,6 +52,7 @@ mod gpu_warnings;
 mod handover;
 mod health;
 mod holder;
+mod inherited;
 mod machine;
 mod memory;
 mod monitor;
@@ -87,10 +88,10 @@ pub use self::error::RunError;
 pub use self::gang::{Halt, Membership};
 pub use self::holder::Grant;
 use self::holder::Holder;
+pub use self::inherited::inherited_variables;
 pub use self::machine::{Machine, ThisMachine, check_host, host};
 pub use self::program::{
-    check as check_command, check_executable, inherited_port_variables, names_cidfile, summary,
-    tunnel_advice,
+    check as check_command, check_executable, names_cidfile, summary, tunnel_advice,
 };
 pub use self::ranks::{MASTER_PORT, rank_name, rank_of, split_rank};
 pub use self::remains::Remains;

@@ -37,12 +37,10 @@ use rustix::io::Errno;
 
 use super::RunError;
 use super::gpu_names::Indexes;
+use super::inherited::{inherited_variables, set_by_user, with_copy};
 use crate::child::Program;
 
 const THREADS_VARIABLE: &str = "OMP_NUM_THREADS";
-/// A copy of the value that `run` has given to `OMP_NUM_THREADS`. A job that this one starts must
-/// not take it for the user's.
-const DEFAULT_THREADS_VARIABLE: &str = "PORTWARDEN_THREADS";
 
 /// A placeholder in an argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,41 +157,17 @@ pub fn program(
         path: words.next().unwrap_or_default(),
         args: words.collect(),
         env: environment(held, all_gpus_visible, indexes),
-        unset: inherited_port_variables().into_iter().chain(inherited_threads()).collect(),
+        unset: inherited_variables(),
         instance: (held.name.clone(), held.token),
         entry: None,
-    }
-}
-
-/// The variables in which this process has inherited the ports of a grant. They would mislead the
-/// program of another one.
-pub fn inherited_port_variables() -> Vec<OsString> {
-    let ports = env::var_os(NAME_VARIABLE).and(env::var_os("PORTS")).unwrap_or_default();
-    let is_granted = |value: &OsString| {
-        *value == ports || ports.as_bytes().split(|byte| *byte == b',').contains(&value.as_bytes())
-    };
-    let names_port =
-        |key: &OsString| key == "PORT" || key == "PORTS" || key.as_bytes().starts_with(b"PORT_");
-    let inherited = env::vars_os()
-        .filter(|(key, value)| !ports.is_empty() && names_port(key) && is_granted(value));
-    inherited.map(|(key, _)| key).collect()
-}
-
-/// The variables in which this process has inherited the number of threads of another grant.
-fn inherited_threads() -> Vec<OsString> {
-    if env::var_os(THREADS_VARIABLE) == env::var_os(DEFAULT_THREADS_VARIABLE) {
-        vec![THREADS_VARIABLE.into(), DEFAULT_THREADS_VARIABLE.into()]
-    } else {
-        Vec::new()
     }
 }
 
 /// The default number of threads. It applies to each process, and a launcher starts one process for
 /// each GPU.
 fn threads(held: &v1::Allocation) -> Option<usize> {
-    let is_set_by_user = env::var_os(THREADS_VARIABLE).is_some() && inherited_threads().is_empty();
     let per_gpu = held.cpus as usize / held.gpus.len().max(1);
-    (held.cpus > 0 && !is_set_by_user).then_some(per_gpu.max(1))
+    (held.cpus > 0 && set_by_user(THREADS_VARIABLE).is_none()).then_some(per_gpu.max(1))
 }
 
 /// Explains how to reach a private program from another computer.
@@ -297,15 +271,14 @@ pub fn environment(
         set("AMD_VISIBLE_DEVICES", amd_container_ids(&shown));
     }
 
-    if let Some(threads) = threads(held) {
-        set(THREADS_VARIABLE, threads.to_string());
-        set(DEFAULT_THREADS_VARIABLE, threads.to_string());
-    }
-
     set(NAME_VARIABLE, held.name.clone());
     set(TOKEN_VARIABLE, held.token.to_string());
     set("PORTWARDEN_WORKER", held.worker.clone());
     set("PORTWARDEN_ADDRESS", held.address.clone());
+
+    if let Some(threads) = threads(held) {
+        env.extend(with_copy(THREADS_VARIABLE, threads.to_string()));
+    }
     env
 }
 

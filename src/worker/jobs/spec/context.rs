@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::{env, io};
 
 use portwarden_probes::NAME_VARIABLE;
-use portwarden_run::{host, inherited_port_variables};
+use portwarden_run::{host, inherited_variables};
 use procfs::process::{Process, Status};
 use rustix::fs::Mode;
 use rustix::process::{
@@ -34,13 +34,11 @@ const LOGIN_VARIABLES: &str = "SSH_ XDG_SESSION_ XDG_RUNTIME_DIR XDG_SEAT XDG_VT
                                VSCODE_ INVOCATION_ID JOURNAL_STREAM NOTIFY_SOCKET";
 /// The variables that are valid only on the submitting machine.
 const MACHINE_VARIABLES: &str = "HOSTNAME PORTWARDEN_CLIENT_CONFIG PORTWARDEN_WORKER";
-/// The variables of the grant in which the submitting command runs, apart from its ports.
+/// The variables of the grant in which the submitting command runs, apart from those that
+/// [`inherited_variables`] finds.
 const GRANT_VARIABLES: &str = "PORTWARDEN_NAME PORTWARDEN_TOKEN PORTWARDEN_WORKER \
                                PORTWARDEN_ADDRESS PORTWARDEN_ARRAY_INDEX PORTWARDEN_ATTEMPT \
                                PORTWARDEN_SUBMISSION PORTWARDEN_STOP_FILE";
-/// The variables of a rank, if the submitting command runs in a job with `--nodes`.
-const RANK_VARIABLES: &str =
-    "MASTER_ADDR MASTER_PORT NODE_RANK NNODES NPROC_PER_NODE PET_ GLOO_SOCKET_IFNAME";
 /// These belong both to a machine and to a grant.
 const GPU_VARIABLES: &str = "CUDA_VISIBLE_DEVICES NVIDIA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES \
                              HIP_VISIBLE_DEVICES AMD_VISIBLE_DEVICES";
@@ -214,14 +212,10 @@ fn own_status() -> io::Result<Status> {
 /// The variables of this process that belong neither to its login nor to its grant.
 fn own_variables() -> impl Iterator<Item = Variable> {
     let is_in_grant = env::var_os(NAME_VARIABLE).is_some();
-    let ports = inherited_port_variables();
-    let is_in_rank = env::var_os("PET_NODE_RANK").is_some();
+    let inherited = inherited_variables();
     let is_of_grant = move |key: &OsString| {
-        is_in_grant
-            && (is_in(GRANT_VARIABLES, key)
-                || is_in_rank && is_in(RANK_VARIABLES, key)
-                || is_in(GPU_VARIABLES, key)
-                || ports.contains(key))
+        inherited.contains(key)
+            || is_in_grant && (is_in(GRANT_VARIABLES, key) || is_in(GPU_VARIABLES, key))
     };
     env::vars_os().filter(move |(key, _)| !is_in(LOGIN_VARIABLES, key) && !is_of_grant(key))
 }
