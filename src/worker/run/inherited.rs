@@ -14,14 +14,19 @@ use portwarden_probes::NAME_VARIABLE;
 
 const COPY_PREFIX: &str = "PORTWARDEN_COPY_OF_";
 
+/// The name of a variable's copy.
+pub fn copy_of(key: &str) -> String {
+    format!("{COPY_PREFIX}{key}")
+}
+
 /// Returns a variable for a program, and its copy.
 pub fn with_copy(key: &str, value: String) -> [(String, String); 2] {
-    [(format!("{COPY_PREFIX}{key}"), value.clone()), (key.into(), value)]
+    [(copy_of(key), value.clone()), (key.into(), value)]
 }
 
 /// Returns the value of a variable, unless it is inherited from a grant.
 pub fn set_by_user(key: &str) -> Option<OsString> {
-    let copy = env::var_os(format!("{COPY_PREFIX}{key}"));
+    let copy = env::var_os(copy_of(key));
     env::var_os(key).filter(|value| Some(value) != copy.as_ref())
 }
 

@@ -68,6 +68,7 @@ mod spec;
 mod supervisor;
 #[cfg(test)]
 mod testing;
+mod torchrun_port;
 mod waiting;
 
 use std::sync::Arc;
@@ -98,6 +99,7 @@ pub use self::remains::Remains;
 use self::signals::{Received, Sender, Signals, raise_with_default_action};
 pub use self::spec::{GrantSpec, JobSpec, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 use self::supervisor::Supervisor;
+pub use self::torchrun_port::may_span_machines;
 pub use self::waiting::report_places;
 
 /// Longest wait of `hold` for an enforcing agent.

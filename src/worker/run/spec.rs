@@ -96,6 +96,9 @@ pub struct JobSpec {
     pub stop_grace: Option<Duration>,
     /// Whether a program without an allocated GPU sees all GPUs of the host.
     pub all_gpus_visible: bool,
+    /// The result of [`crate::may_span_machines`]. torchrun then keeps its default port.
+    #[serde(default)]
+    pub may_span_machines: bool,
 }
 
 /// Whether the program continues when its lease is lost, see [`super::holder`].

@@ -34,6 +34,7 @@ use super::monitor::{own_process, stop_reason};
 use super::notice::{Notice, STOP_FILE_VARIABLE};
 use super::ports::{self, Conflict, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
+use super::torchrun_port::TorchrunPort;
 use super::{JobSpec, RunError, SUMMARY_TARGET, program};
 use crate::child::{ChildEvent, Program};
 use crate::signals::{Received, Signals};
@@ -110,6 +111,13 @@ impl<'a> Supervisor<'a> {
     pub async fn supervise(&mut self, holder: &mut Holder) -> Result<u8, RunError> {
         let (client, held) = (holder.client.clone(), holder.held.clone());
         self.variables.extend(torchrun_timeout(&client, &held, self.job.stop_grace).await);
+
+        // A gang has a granted port for torchrun.
+        let torchrun_port =
+            if holder.gang.is_some() { None } else { TorchrunPort::reserve_for(self.job) };
+        if let Some(port) = &torchrun_port {
+            self.variables.extend(port.variables());
+        }
 
         let ports_in_use = |with_closing| ports::list_in_use(&client, &held, with_closing);
         // The ports of a gang were settled before its start.

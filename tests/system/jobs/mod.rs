@@ -2,6 +2,7 @@
 
 mod gangs;
 mod identities;
+mod master_port;
 mod removal;
 mod submit;
 mod takeover;

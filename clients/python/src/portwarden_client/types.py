@@ -452,7 +452,7 @@ class Allocation:
         raise KeyError(f"{self.name} has no port" + ("" if name is None else f" {name!r}"))
 
     def env(self, base: Mapping[str, str] | None = None) -> dict[str, str]:
-        """Returns the environment of the instance, with the same variables as `portwarden run`.
+        """Returns the environment of the instance, with these variables of `portwarden run`.
 
         - `PORT`: the first port; `PORTS`: all ports; `PORT_HTTP`: the first port named `http`
         - `CUDA_VISIBLE_DEVICES`: the NVIDIA GPUs; empty without such GPUs

@@ -103,6 +103,9 @@ HIP_VISIBLE_DEVICES and AMD_VISIBLE_DEVICES (AMD). Set other variables before
 `portwarden`, and not after `--`. {gpus} and CUDA_VISIBLE_DEVICES have indexes,
 or UUIDs where an index could name another GPU.
 
+PET_MASTER_PORT has a free port, which torchrun uses in place of 29500. `run`
+does not set it if you have, or if the command has an --nnodes other than 1.
+
 With --nodes, the program runs once on each machine, and all start together.
 Each such rank has MASTER_ADDR, MASTER_PORT, NODE_RANK, NNODES and
 NPROC_PER_NODE, also with torchrun's prefix PET_, and as placeholders such as
@@ -456,6 +459,7 @@ fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec
 
     Ok(JobSpec {
         grant: GrantSpec { nodes: args.nodes, ..args.rank.grant(claim, args.wait, args.lease_ttl) },
+        may_span_machines: run::may_span_machines(&args.command, &[]),
         command: args.command,
         contained: cidfile.or(named),
         requeue: args.requeue,

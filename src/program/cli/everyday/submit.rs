@@ -109,7 +109,10 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     // The job gets the name of its script, and not that of the interpreter.
     args.run.command.splice(..0, args.script.clone().map(OsString::from));
     let mut job = to_job(args.run, &globals)?;
-    job.command.splice(..0, script.iter().flat_map(|script| script.interpreter.clone()));
+    if let Some(script) = &script {
+        job.command.splice(..0, script.interpreter.clone());
+        job.may_span_machines = portwarden_run::may_span_machines(&job.command, &script.text);
+    }
     slurm::warn_of_slurm(&job.command, script.as_ref());
 
     let name = account::qualify(&job.grant.claim.name);
