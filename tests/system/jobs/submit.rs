@@ -53,6 +53,34 @@ fn array_avoids_a_faulty_gpu_while_another_one_works_and_stops_after_max_fails()
 }
 
 #[test]
+fn short_fault_of_a_gpu_costs_few_jobs_and_an_array_that_fails_everywhere_ends() {
+    // On GPU 1, the first job fails 20 s after the start on GPU 0, and later ones after 1 s.
+    const PROGRAM: &str = "sh -c '[ -e broken ] && exit 1
+        if [ $CUDA_VISIBLE_DEVICES = 1 ] && [ ! -e repaired ]; then
+            until [ -e runs-0 ]; do sleep 0.2; done
+            mkdir first && sleep 19; sleep 1; exit 1
+        fi
+        touch runs-$CUDA_VISIBLE_DEVICES; until [ -e broken ]; do sleep 0.2; done; exit 1'";
+    const LIMIT: Duration = Duration::from_secs(180);
+    let [machine] = Machine::cluster(&[]);
+    let failed =
+        || machine.jobs("alice", "sweep").iter().filter(|job| job["state"] == "failed").count();
+    machine.cli("alice", &format!("submit sweep --gpus 1 --array 1-16 -- {PROGRAM}")).ok();
+
+    wait_within(LIMIT, "the avoidance", || {
+        assert!(failed() <= 4, "{} jobs have failed", failed());
+        machine.cli("alice", "jobs").stdout().contains("avoids GPU 1").then_some(())
+    });
+    machine.sh("alice", "touch repaired").ok();
+    wait_within(LIMIT, "the probe", || {
+        (machine.sh("alice", "ls runs-1").code() == 0).then_some(())
+    });
+
+    machine.sh("alice", "touch broken").ok();
+    wait_within(LIMIT, "the end of the array", || (failed() == 16).then_some(()));
+}
+
+#[test]
 fn preempted_job_is_requeued_after_max_fails() {
     let [machine] = Machine::cluster::<1>(&[]);
     let program = "sh -c 'case {i}.$PORTWARDEN_ATTEMPT in

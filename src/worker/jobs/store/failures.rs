@@ -19,7 +19,8 @@
 //!
 //! - A job *fails at once* if it fails within [`QUICK_FAILURE_MS`].
 //! - A job *survives* if it succeeds, or runs clearly longer than all of the array's quick
-//!   failures.
+//!   failures. If no job had failed on its machine when it started, it only has to outlast the
+//!   quickest one. Otherwise one failure after 20 s would let a GPU ruin jobs for another 20 s.
 //! - A GPU is *failing* if its last [`CONSECUTIVE_FAILURES`] jobs have failed at once.
 //! - So is a machine, if these jobs have no GPU in common, and the last job on each of its GPUs has
 //!   failed too.
@@ -38,10 +39,13 @@ use super::record::{Record, Start, State};
 const CONSECUTIVE_FAILURES: usize = 3;
 /// A program may load its libraries and data for this long before it first uses the GPU.
 const QUICK_FAILURE_MS: u64 = 120_000;
-/// A survivor runs twice as long as the slowest quick failure, and this much longer.
+/// After a failure on its machine, a survivor runs twice as long as the slowest quick failure, and
+/// this much longer.
 const SURVIVAL_MARGIN_MS: u64 = 1000;
-/// The delay of the first probe. It doubles with each further failure.
+/// The delay of the first probe. It doubles with each failed probe.
 const PROBE_DELAY_MS: u64 = 30_000;
+/// A repaired GPU is avoided for at most this long. A broken one costs a job at this interval.
+const PROBE_DELAY_MAX_MS: u64 = 3_600_000;
 /// The number of workers that the cluster accepts in the exclusions of a claim.
 const EXCLUDED_WORKERS: usize = 16;
 
@@ -159,27 +163,39 @@ fn trials<'a>(records: impl Iterator<Item = &'a Record> + Clone, now_ms: u64) ->
     let failures = records.clone().flat_map(Record::failures);
     let (quick, slow): (Vec<_>, Vec<_>) =
         failures.partition(|(start, end_ms)| run_ms(start, *end_ms) < QUICK_FAILURE_MS);
-    let Some(slowest_ms) = quick.iter().map(|(start, end_ms)| run_ms(start, *end_ms)).max() else {
+    let durations = quick.iter().map(|(start, end_ms)| run_ms(start, *end_ms));
+    let Some((quickest_ms, slowest_ms)) = durations.minmax().into_option() else {
         return Vec::new();
     };
 
-    let survival_ms = QUICK_FAILURE_MS.min(2 * slowest_ms + SURVIVAL_MARGIN_MS);
+    let ends = quick.iter().map(|(start, end_ms)| (start.worker.as_str(), *end_ms));
+    let first_failures = ends.into_grouping_map().min();
+    let has_survived = |start: &Start, until_ms: u64| {
+        let first_failure = first_failures.get(start.worker.as_str());
+        let needed_ms = if first_failure.is_some_and(|end_ms| *end_ms <= start.at_ms) {
+            2 * slowest_ms + SURVIVAL_MARGIN_MS
+        } else {
+            2 * quickest_ms
+        };
+        run_ms(start, until_ms) >= needed_ms.min(QUICK_FAILURE_MS)
+    };
+
     let survivors = records.filter_map(|record| {
         record.start().filter(|start| match record.state() {
             State::Succeeded => true,
-            State::Running => run_ms(start, now_ms) >= survival_ms,
+            State::Running => has_survived(start, now_ms),
             // The time of a waiting job's record is not that of its end. One that continues has
             // reached its time limit.
             State::Waiting => record.continuations > 0,
             State::Failed => false,
             State::Stopped | State::Interrupted => {
-                record.exit_code().is_some() && run_ms(start, record.at_ms) >= survival_ms
+                record.exit_code().is_some() && has_survived(start, record.at_ms)
             }
         })
     });
 
     let survivors = survivors.chain(slow.into_iter().map(|(start, _)| start));
-    let quick = quick.into_iter().map(|(start, end_ms)| (start, Some(end_ms)));
+    let quick = quick.iter().map(|&(start, end_ms)| (start, Some(end_ms)));
     let all = survivors.map(|start| (start, None)).chain(quick);
     let all = all.map(|(start, failed_at_ms)| Trial { start, failed_at_ms });
     all.sorted_by_key(|trial| trial.start.at_ms).collect()
@@ -190,20 +206,32 @@ fn streak<'a>(trials: impl DoubleEndedIterator<Item = &'a Trial<'a>>) -> Vec<Tri
     trials.rev().take_while(|trial| trial.failed_at_ms.is_some()).copied().collect()
 }
 
+/// The Unix time of the next probe after a [`streak`].
+///
+/// A probe is recognised by the pause before its start. Half of the delay suffices, because the
+/// scheduler's clock may be ahead of the worker's.
+fn next_probe_ms(streak: &[Trial<'_>]) -> u64 {
+    let mut delay_ms = PROBE_DELAY_MS;
+    let mut last_end_ms: u64 = 0;
+    for (earlier, trial) in streak.iter().rev().enumerate() {
+        if earlier >= CONSECUTIVE_FAILURES && trial.start.at_ms >= last_end_ms + delay_ms / 2 {
+            delay_ms = PROBE_DELAY_MAX_MS.min(2 * delay_ms);
+        }
+        last_end_ms = last_end_ms.max(trial.failed_at_ms.unwrap_or(0));
+    }
+    last_end_ms + delay_ms
+}
+
 /// Finds the failing places among the trials of one worker. GPUs with the same last failure form
 /// one place.
 fn failing_places(trials: &[Trial<'_>]) -> Vec<FailingPlace> {
     let indexes = |trial: &Trial<'_>| trial.start.gpus.iter().map(|gpu| gpu.index).collect_vec();
-    let place = |streak: &[Trial<'_>], gpus, probe_gpus| {
-        let doublings = (streak.len() - CONSECUTIVE_FAILURES).min(20);
-        let last_ms = streak.iter().filter_map(|trial| trial.failed_at_ms).max().unwrap_or(0);
-        FailingPlace {
-            worker: streak[0].start.worker.clone(),
-            gpus,
-            failures: streak.len(),
-            probe_at_ms: last_ms + (PROBE_DELAY_MS << doublings),
-            probe_gpus,
-        }
+    let place = |streak: &[Trial<'_>], gpus, probe_gpus| FailingPlace {
+        worker: streak[0].start.worker.clone(),
+        gpus,
+        failures: streak.len(),
+        probe_at_ms: next_probe_ms(streak),
+        probe_gpus,
     };
 
     let used: BTreeSet<u32> = trials.iter().flat_map(indexes).collect();
@@ -236,28 +264,31 @@ mod tests {
 
     use super::*;
 
-    /// Parses jobs such as `w:0,1=fail`, which start at intervals of a second. A failure takes half
-    /// a second, except for a `late` one.
-    fn records(jobs: &str) -> Vec<Record> {
-        let record = |(second, job): (u64, &str)| {
-            let (place, result) = job.split_once('=').unwrap();
-            let (worker, gpus) = place.split_once(':').unwrap_or((place, ""));
-            let gpu = |index: &str| v1::Gpu { index: index.parse().unwrap(), ..Default::default() };
-            let gpus = gpus.split_terminator(',').map(gpu).collect();
-            let held = v1::Allocation { worker: worker.into(), gpus, ..Default::default() };
-            let mut start = Start::new(&held, own_runner().unwrap()).unwrap();
-            start.at_ms = second * 1000;
+    /// Parses a job such as `w:0,1=fail`. A failure takes half a second, except for a `slow` or a
+    /// `late` one.
+    fn record(at_ms: u64, job: &str) -> Record {
+        let (place, result) = job.split_once('=').unwrap();
+        let (worker, gpus) = place.split_once(':').unwrap_or((place, ""));
+        let gpu = |index: &str| v1::Gpu { index: index.parse().unwrap(), ..Default::default() };
+        let gpus = gpus.split_terminator(',').map(gpu).collect();
+        let held = v1::Allocation { worker: worker.into(), gpus, ..Default::default() };
+        let mut start = Start::new(&held, own_runner().unwrap()).unwrap();
+        start.at_ms = at_ms;
 
-            let (state, run_ms) = match result {
-                "ok" => (State::Succeeded, 500),
-                "runs" => (State::Running, 0),
-                "late" => (State::Failed, QUICK_FAILURE_MS),
-                _ => (State::Failed, 500),
-            };
-            let at_ms = start.at_ms + run_ms;
-            Record { at_ms, ..Record::default().started(start).exited(state, "", Some(1)) }
+        let (state, run_ms) = match result {
+            "ok" => (State::Succeeded, 500),
+            "runs" => (State::Running, 0),
+            "slow" => (State::Failed, 20_000),
+            "late" => (State::Failed, QUICK_FAILURE_MS),
+            _ => (State::Failed, 500),
         };
-        (0..).zip(jobs.split(' ')).map(record).collect()
+        let at_ms = start.at_ms + run_ms;
+        Record { at_ms, ..Record::default().started(start).exited(state, "", Some(1)) }
+    }
+
+    /// Parses jobs that start at intervals of a second.
+    fn records(jobs: &str) -> Vec<Record> {
+        (0..).zip(jobs.split(' ')).map(|(second, job)| record(second * 1000, job)).collect()
     }
 
     /// The places that are avoided when the last job has run for a second, if all workers are
@@ -275,6 +306,10 @@ mod tests {
             ("w:0=runs w:1=fail w:1=late w:1=fail w:1=fail", ""),
             ("w:0,1=ok w:2,3=fail w:2,3=fail w:2,3=fail", "GPUs 2,3 of w"),
             ("w:3=ok w:0,1=fail w:1,2=fail w:0,1=fail", "GPU 1 of w"),
+            // A slow failure does not delay the avoidance, but a probe must outlast it.
+            ("w:0=runs w:1=slow w:1=fail w:1=fail", "GPU 1 of w"),
+            ("w:0=runs w:2=slow w:1=fail w:1=fail w:1=fail", "GPU 1 of w"),
+            ("w:1=slow w:1=fail w:1=fail w:1=runs w:0=ok w:0=ok", "GPU 1 of w"),
             // The other job is too young to show that it works.
             ("w:1=fail w:1=fail w:1=fail w:0=runs", ""),
             // The jobs fail everywhere.
@@ -292,12 +327,16 @@ mod tests {
     }
 
     #[test]
-    fn each_failed_probe_doubles_the_delay_also_after_a_retry() {
-        for (failures, delay_ms) in [(3, 30_000), (4, 60_000), (5, 120_000)] {
-            let mut records = records(&format!("w:0=ok{}", " w:1=fail".repeat(failures)));
-            let due_ms = records[failures].at_ms + delay_ms;
-            records[failures] = records[failures].retried(7);
+    fn only_a_failed_probe_doubles_the_delay_up_to_an_hour_also_after_a_retry() {
+        let mut records = records(&format!("w:0=ok{}", " w:1=fail".repeat(18)));
+        for delay_s in [30, 60, 120, 240, 480, 960, 1920, 3600, 3600] {
+            let last = records.last_mut().unwrap();
+            let due_ms = last.at_ms + delay_s * 1000;
+            *last = last.retried(7);
             assert_eq!(avoided(&records)[0].probe_at_ms, due_ms);
+
+            // The worker's clock is a second behind.
+            records.push(record(due_ms - 1000, "w:1=fail"));
         }
     }
 
