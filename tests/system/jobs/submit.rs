@@ -414,6 +414,18 @@ fn bare_name_never_changes_or_resolves_that_of_another_user() {
 }
 
 #[test]
+fn continue_without_time_to_save_gets_a_warning() {
+    let [machine] = Machine::cluster(&[]);
+    for (flags, warns) in
+        [("--continue 1", true), ("--continue 1 --stop-delay 1m", false), ("", false)]
+    {
+        let submitted = machine.cli("alice", &format!("submit --time 1h {flags} -- true"));
+        submitted.ok();
+        assert_eq!(submitted.stderr().contains("no time to save"), warns, "{flags}");
+    }
+}
+
+#[test]
 fn training_continues_behind_the_others_until_it_finishes_or_is_stopped() {
     // The program needs three attempts. It exits with 0 at SIGTERM, as soon as the file `slow` is
     // missing.

@@ -138,6 +138,7 @@ pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     spec.script = script;
     mention_index_in_script(&spec);
     mention_script_of_ranks(&spec);
+    mention_missing_stop_delay(&spec);
     for (names, may_fail) in [(&args.after, false), (&args.after_any, true)] {
         for name in names.iter().map(|name| account::qualify(name)) {
             spec.after.push(Dependency { id: store.find(&name)?.id(), name, may_fail });
@@ -217,6 +218,17 @@ fn mention_index_in_script(spec: &Spec) {
         || spec.job.command.iter().any(|word| word.to_string_lossy().contains(INDEX));
     if text.contains(INDEX) && !has_index {
         warn!("{INDEX} is not replaced inside a script; use $PORTWARDEN_ARRAY_INDEX there");
+    }
+}
+
+/// Warns if a job that saves at the notice would begin each attempt from scratch.
+fn mention_missing_stop_delay(spec: &Spec) {
+    if spec.continuations > 0 && spec.job.stop_delay.is_zero() {
+        warn!(
+            "--continue without --stop-delay leaves no time to save, because SIGTERM comes \
+             together with the notice; unless the program saves at SIGTERM, submit it with a \
+             delay such as `--stop-delay 2m`"
+        );
     }
 }
 
