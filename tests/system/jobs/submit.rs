@@ -414,6 +414,18 @@ fn bare_name_never_changes_or_resolves_that_of_another_user() {
 }
 
 #[test]
+fn label_that_contradicts_a_flag_is_refused() {
+    let [machine] = Machine::cluster(&[]);
+    for command in ["run", "submit"] {
+        let start = |flags: &str| machine.cli("alice", &format!("{command} {flags} -- true"));
+        start("--private --label portwarden/private=false").refused(2, "contradicts --private");
+        start("--nodes 1 --label portwarden/private=true").refused(2, "contradicts --nodes");
+        start("--nodes 1 --label portwarden/rank=3").refused(2, "contradicts --nodes");
+        start("--private --label portwarden/private=true").ok();
+    }
+}
+
+#[test]
 fn continue_without_time_to_save_gets_a_warning() {
     let [machine] = Machine::cluster(&[]);
     for (flags, warns) in

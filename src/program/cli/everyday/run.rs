@@ -16,7 +16,7 @@ use portwarden_daemon::logging::{LogFormat, log_to_stderr};
 use portwarden_jobs::names::{Named, look_up};
 use portwarden_jobs::{JobError, LogSettings, Plan, Spec, free_elsewhere, run_attached};
 use portwarden_proto::v1::claim::Placement;
-use portwarden_proto::{PRIVATE_LABEL, v1};
+use portwarden_proto::{PRIVATE_LABEL, RANK_LABEL, v1};
 use portwarden_run::{
     self as run, ContainerSource, GrantSpec, JobSpec, OnLeaseLost, Ready, RunError,
 };
@@ -423,6 +423,7 @@ fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec
         claim.cpus = claim.cpus.max(1);
     }
     claim.program = program_name(&args.command[0]);
+    check_labels(&claim, args.private, args.nodes.is_some())?;
     if args.private {
         claim.labels.insert(PRIVATE_LABEL.into(), "true".into());
     }
@@ -473,6 +474,22 @@ fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec
         stop_grace: args.stop_timeout,
         all_gpus_visible: args.all_gpus_visible,
     })
+}
+
+/// Refuses a `--label` that contradicts another flag.
+fn check_labels(claim: &v1::Claim, is_private: bool, has_nodes: bool) -> anyhow::Result<()> {
+    for (key, value) in &claim.labels {
+        let flag = match key.as_str() {
+            PRIVATE_LABEL if is_private && value != "true" => "--private, which sets it to true",
+            PRIVATE_LABEL if has_nodes && value == "true" => {
+                "--nodes, whose ranks connect to each other"
+            }
+            RANK_LABEL if has_nodes => "--nodes, which sets it for each rank",
+            _ => continue,
+        };
+        return Err(usage(format!("--label {key}={value} contradicts {flag}; remove one of them")));
+    }
+    Ok(())
 }
 
 /// Points out that `--gpu 2` is an index, because the user may have meant `--gpus 2`.
