@@ -52,6 +52,17 @@ def test_run_collects_and_releases_a_handover(pw: Client, portwarden_cluster: Cl
     assert pw.ensure(claim).created
 
 
+def test_server_marked_before_its_confirmation_is_hidden_until_it_is_ready(pw: Client) -> None:
+    held = pw.allocate(Claim("a", ports=1))
+    pw.set_health(held, healthy=False)
+    pw.confirm(held)
+    assert not discover(pw.allocations())
+
+    pw.set_health(held, healthy=True)
+    pw.set_health(held, healthy=False)
+    assert discover(pw.allocations()), "the only server stays once it has been ready"
+
+
 def test_unhealthy_server_leaves_discovery_until_it_recovers(pw: Client) -> None:
     sick, other = (pw.allocate(Claim(name, ports=1, bound=True)) for name in "ab")
     pw.set_health(sick, healthy=False, reason="503")

@@ -50,8 +50,17 @@ impl Allocation {
         port.filter(|port| is_serving && !self.loopback_ports.contains(&port.number))
     }
 
+    /// Whether the holder has marked the instance as not ready yet.
+    pub fn is_starting(&self) -> bool {
+        self.unhealthy.as_ref().is_some_and(|mark| mark.starting)
+    }
+
     /// Whether the instance has been ready, and nothing shows that it has ended.
     fn was_ready(&self) -> bool {
+        if self.is_starting() {
+            return false;
+        }
+
         // A hold outlives its programs. `run` keeps it on a lease while one of them is ready,
         // unless the machine is cut off.
         if self.is_hold() && self.lease == 0 {

@@ -313,7 +313,11 @@ fn allocation_note(a: &v1::Allocation) -> String {
 
 fn unhealthy_text(mark: &v1::Unhealthy) -> String {
     let colon = if mark.reason.is_empty() { "" } else { ": " };
-    format!("unhealthy for {}{colon}{}", since(mark.at_ms), mark.reason)
+    format!("{} for {}{colon}{}", health_word(mark), since(mark.at_ms), mark.reason)
+}
+
+fn health_word(mark: &v1::Unhealthy) -> &'static str {
+    if mark.starting { "starting" } else { "unhealthy" }
 }
 
 pub fn labels_text(labels: &BTreeMap<String, String>) -> String {
@@ -348,7 +352,8 @@ pub fn allocation_line(a: &v1::Allocation) -> String {
         [ports_text(&a.ports), gpus_text(&a.gpus), amounts(0, 0, a.cpus.into(), a.memory_bytes)];
     let held = held.into_iter().filter(|text| !text.is_empty()).join(" ");
     let lost = if a.worker_lost { " (LOST)" } else { "" };
-    let health = if a.unhealthy.is_some() { " (unhealthy)" } else { "" };
+    let health =
+        a.unhealthy.as_ref().map_or(String::new(), |mark| format!(" ({})", health_word(mark)));
     let phase = a.phase().as_str_name();
     format!("{phase}{health} on {}{lost}: {held}, token {}", a.worker, a.token)
 }

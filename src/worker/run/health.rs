@@ -260,6 +260,7 @@ mod tests {
     async fn mark_is_corrected_with_the_token_of_a_restored_cluster() {
         let (node, client) = start_node().await;
         let held = client.get("a", None).await.unwrap().allocation.unwrap();
+        client.confirm(&held).await.unwrap();
         let held = v1::Allocation { token: held.token + 1, ..held };
 
         for (failure, count) in [(Some("503".to_string()), 1), (None, 0)] {

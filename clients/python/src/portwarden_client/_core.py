@@ -547,6 +547,8 @@ class Core(Generic[E]):
 
         A marked server leaves service discovery, unless the service has no better one. It keeps
         its ports, its GPUs and its slot. Call this only when the health changes.
+
+        A mark from before `confirm` means that the server still starts, and always hides it.
         """
         request = {**_target(allocation), "unhealthy": not healthy, "reason": reason}
         await self._caller.call(calls.SET_HEALTH, request)

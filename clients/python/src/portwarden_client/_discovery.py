@@ -23,6 +23,8 @@ def _may_serve(held: Allocation) -> bool:
     """Whether the server was ready, and is not known to have ended or to be stopping."""
     if held.stop is not None or held.labels.get("portwarden/private") == "true":
         return False
+    if held.unhealthy and held.unhealthy.starting:
+        return False
 
     # A hold without a lease has no program, unless that is merely cut off with its worker.
     if "hold" in held.holder and not held.lease:

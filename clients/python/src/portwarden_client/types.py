@@ -322,6 +322,8 @@ class Unhealthy:
 
     reason: str = ""
     at_ms: int = 0
+    starting: bool = False
+    """The mark was set before `confirm`, so the instance has not been ready yet."""
 
 
 @dataclass(frozen=True)

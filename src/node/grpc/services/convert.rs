@@ -652,10 +652,11 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         memory_bytes: claim.memory_bytes,
         program: claim.program.as_deref().unwrap_or_default().into(),
         stop: stop_or_draining(held),
-        unhealthy: held
-            .unhealthy
-            .as_ref()
-            .map(|mark| v1::Unhealthy { reason: mark.reason.clone(), at_ms: mark.at.0 }),
+        unhealthy: held.unhealthy.as_ref().map(|mark| v1::Unhealthy {
+            reason: mark.reason.clone(),
+            at_ms: mark.at.0,
+            starting: mark.starting,
+        }),
         owner: held.owner.as_str().into(),
         preemptible: held.grant.preemptible,
         loopback_ports: held.observed.loopback_ports.iter().copied().map(u32::from).collect(),

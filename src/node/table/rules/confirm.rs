@@ -157,8 +157,9 @@ impl Change<'_> {
             return Ok(Outcome::Updated(held));
         }
 
-        let unhealthy =
-            failure.map(|reason| Arc::new(Unhealthy { reason: reason.into(), at: self.at }));
+        let starting = !held.is_confirmed();
+        let unhealthy = failure
+            .map(|reason| Arc::new(Unhealthy { starting, reason: reason.into(), at: self.at }));
         let held = self.state.put_allocation(Allocation { unhealthy, ..Allocation::clone(&held) });
         self.events.push(Event::Updated(held.clone()));
         self.stop_replaced(&held);

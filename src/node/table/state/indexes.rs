@@ -67,7 +67,8 @@ pub(crate) struct Indexes {
     /// The overdue allocations that do not linger: they were asked to end, and their holders have
     /// not released them.
     pub overdue: OrdSet<InstanceName>,
-    /// The allocations with an unhealthy mark, except those that are draining or stopping.
+    /// The allocations with an unhealthy mark, except those that are starting, draining or
+    /// stopping.
     pub unhealthy: OrdSet<InstanceName>,
     /// The slot, the revision of the grant and the name of each allocation that occupies a slot.
     pub occupants: OrdSet<(InstanceName, Revision, InstanceName)>,
@@ -143,7 +144,8 @@ impl Indexes {
         update(&mut self.leaving, Allocation::is_leaving);
         update(&mut self.overdue, |held| held.overdue && held.phase() != Phase::Lingering);
         update(&mut self.unhealthy, |held| {
-            held.unhealthy.is_some() && held.draining.is_none() && held.stop.is_none()
+            let has_failed = held.unhealthy.as_ref().is_some_and(|mark| !mark.starting);
+            has_failed && held.draining.is_none() && held.stop.is_none()
         });
 
         if let Some(end) = old.and_then(Allocation::pending_end) {

@@ -112,6 +112,8 @@ impl Collection {
 /// on it, because a busy server also misses checks.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Unhealthy {
+    /// The mark was set before the confirmation, so the instance has not been ready yet.
+    pub starting: bool,
     /// The reason that the caller gave; it may be empty.
     pub reason: String,
     /// The leader's wall clock at that time, for display only.

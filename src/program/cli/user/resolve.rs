@@ -202,6 +202,7 @@ impl Query {
             Some(held) if !self.accepts_owner(held) => format!("{name} belongs to {}", held.owner),
             Some(v1::Allocation { stop: Some(stop), .. }) => format!("{name} was {stop}"),
             Some(held) if held.is_private() => format!("{name} is private"),
+            Some(held) if held.is_starting() => format!("{name} is not ready yet"),
             Some(held) if !held.loopback_ports.is_empty() => {
                 format!(
                     "{name} lacks {port} that listens at {}, and not only on loopback or at \

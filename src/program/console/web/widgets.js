@@ -21,7 +21,7 @@ export function badge(state) {
 
 export function allocationState({ phase, stop, unhealthy, workerLost }) {
   if (workerLost) return "WORKER LOST";
-  if (unhealthy && !stop) return "UNHEALTHY";
+  if (unhealthy && !stop) return unhealthy.starting ? "STARTING" : "UNHEALTHY";
   return stop && phase !== "LINGERING" ? "STOPPING" : phase;
 }
 

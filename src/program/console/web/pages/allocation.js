@@ -98,6 +98,7 @@ function current(held, record) {
     title(held.name, allocationBadge(held), [stopButton(held), stopArrayButton(held)]),
     held.notice && !held.stop && notice("", held.notice),
     held.unhealthy &&
+      !held.unhealthy.starting &&
       notice("bad", `Unhealthy for ${age(held.unhealthy.atMs)}: ${held.unhealthy.reason ?? "no reason"}`),
     worker &&
       phaseNote(worker) &&
