@@ -356,7 +356,7 @@ fn foreign_use(allocation: &v1::Allocation, port: &PortUse, seen: &Seen) -> Opti
     let is_foreign = |pids: &&BTreeSet<u32>| {
         // A process that has ended may have passed its socket to a child.
         let mut living = pids.iter().filter(|pid| seen.processes.lives(**pid)).peekable();
-        living.peek().is_some() && living.all(|pid| !seen.processes.belongs(*pid, handle))
+        living.peek().is_some() && living.all(|pid| !seen.is_process_of(*pid, allocation))
     };
     // A foreign listener is reported even if the holder listens, too: with SO_REUSEPORT, the kernel
     // distributes the connections over all listening sockets.
@@ -650,6 +650,21 @@ mod tests {
         // listener.
         let passed_on = [own(), vec![tcp(20001, SocketState::Other, &[90])]].concat();
         assert_eq!(kinds(&report_of(&view, &seen(passed_on))), []);
+    }
+
+    /// Ray's workers run in a second container beside vLLM, and listen on one of its ports.
+    #[test]
+    fn gpu_process_that_names_the_allocation_may_use_its_ports() {
+        let view = view([held("a", v1::Phase::Bound, &[20001], 50)]);
+        let sidecar =
+            portwarden_probes::GpuProgram { allocation: Some("a".into()), ..Default::default() };
+        let seen = Seen {
+            sockets: vec![tcp(20001, SocketState::Listening, &[90])],
+            processes: [process(50, 1), process(90, 1)].into_iter().collect(),
+            gpu_programs: [(90, sidecar)].into(),
+            ..Seen::default()
+        };
+        assert_eq!(kinds(&report_of(&view, &seen)), []);
     }
 
     #[test]

@@ -142,7 +142,7 @@ impl Seen {
 
     /// Whether a process on a GPU certainly belongs to the holder. A daemon has left the holder's
     /// process tree, but still has its environment.
-    fn is_process_of(&self, pid: u32, held: &v1::Allocation) -> bool {
+    pub fn is_process_of(&self, pid: u32, held: &v1::Allocation) -> bool {
         let names_holder = |program: &GpuProgram| match &program.instance {
             Some(instance) => is_instance(instance, held),
             None => program.allocation.as_ref() == Some(&held.name),
