@@ -57,6 +57,7 @@ from .types import (
     WaitingRequest,
     Worker,
     WorkerPhase,
+    WorkerUsage,
 )
 
 __all__ = [
@@ -111,5 +112,6 @@ __all__ = [
     "Worker",
     "WorkerNotReady",
     "WorkerPhase",
+    "WorkerUsage",
     "discover",
 ]

@@ -38,6 +38,7 @@ from .types import (
     Quota,
     WaitingRequest,
     Worker,
+    WorkerUsage,
     decode,
 )
 
@@ -108,6 +109,13 @@ class AllocationsResponse:
 @dataclass(frozen=True)
 class WorkerResponse:
     worker: Worker = field(default_factory=Worker)
+
+
+@dataclass(frozen=True)
+class UsageResponse:
+    workers: list[WorkerUsage] = field(default_factory=list)
+    next_page_token: str = ""
+    revision: int = 0
 
 
 @dataclass(frozen=True)
@@ -194,6 +202,7 @@ EXPLAIN = Method("Allocator/Explain", Effect.READ, Explanation)
 CALLER = Method("Cluster/ListMembers", Effect.READ, CallerResponse)
 WORKER_GET = Method("Workers/Get", Effect.READ, WorkerResponse)
 WORKER_LIST = Method("Workers/List", Effect.READ, WorkersResponse)
+WORKER_LIST_USAGE = Method("Workers/ListUsage", Effect.READ, UsageResponse)
 LEASE_GRANT = Method("Leases/Grant", Effect.EXPIRING, GrantResponse)
 LEASE_KEEP_ALIVE = Method("Leases/KeepAlive", Effect.READ, KeepAliveResponse)
 LEASE_REVOKE = Method("Leases/Revoke", Effect.FENCED, RevokeResponse)

@@ -38,6 +38,7 @@ from .types import (
     Stop,
     WaitingRequest,
     Worker,
+    WorkerUsage,
 )
 
 T = TypeVar("T")
@@ -172,10 +173,13 @@ class Client:
         closed: bool = False,
         exit_code: int | None = None,
         may_run: bool = False,
+        ended: bool = False,
     ) -> bool:
         """Ends an allocation after its instance has ended. Returns false if it did not exist."""
         return run(
-            self._core.release(allocation, closed=closed, exit_code=exit_code, may_run=may_run)
+            self._core.release(
+                allocation, closed=closed, exit_code=exit_code, may_run=may_run, ended=ended
+            )
         )
 
     def stop(self, allocation: Allocation | WaitingRequest | str, reason: str = "") -> None:
@@ -225,6 +229,10 @@ class Client:
     def workers(self, *, selector: str = "") -> Listing[Worker]:
         """Returns all workers whose labels match, in order of name."""
         return run(self._core.workers(selector=selector))
+
+    def usage(self, *, selector: str = "") -> Listing[WorkerUsage]:
+        """Returns the reserved and the quarantined GPUs of all workers whose labels match."""
+        return run(self._core.usage(selector=selector))
 
     def explain(self, claims: Claim | Sequence[Claim]) -> Explanation:
         """Returns what `allocate` would do now, and why the claims fit on each worker or not."""

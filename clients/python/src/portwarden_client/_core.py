@@ -48,6 +48,7 @@ from .types import (
     Stop,
     WaitingRequest,
     Worker,
+    WorkerUsage,
     as_list,
     check_type,
     decode,
@@ -465,6 +466,7 @@ class Core(Generic[E]):
         closed: bool = False,
         exit_code: int | None = None,
         may_run: bool = False,
+        ended: bool = False,
     ) -> bool:
         """Ends an allocation after its instance has ended. Returns false if it did not exist.
 
@@ -474,12 +476,13 @@ class Core(Generic[E]):
 
         On a worker with an agent, the ports can be granted again after the agent has seen them
         closed. `closed`: you have checked that by binding them. `exit_code` is for the history. It
-        also states that the instance has ended, unless the client sees its process run.
+        also states that the instance has ended, unless the client sees its process run. `ended`
+        states the same without an exit code, for example after you have removed a container.
 
         `may_run`: the instance may not have ended yet, so the agent must check that. It overrides
-        both other arguments.
+        the other arguments.
         """
-        request = self._release_request(allocation, closed, exit_code, may_run)
+        request = self._release_request(allocation, closed, exit_code, may_run, ended)
         response = await self._caller.call(calls.RELEASE, request)
         self._handles.forget(allocation.name, allocation.token)
         self._revision.record(response.revision)
@@ -491,13 +494,14 @@ class Core(Generic[E]):
         closed: bool = False,
         exit_code: int | None = None,
         may_run: bool = False,
+        ended: bool = False,
     ) -> dict[str, Any]:
         request = _target(allocation)
         instance = self._handles.check(allocation.name, allocation.token)
         if may_run or instance is Instance.RUNNING:
             request["mayRun"] = True
         else:
-            request.update(closed=closed, now=instance is Instance.ENDED)
+            request.update(closed=closed, now=ended or instance is Instance.ENDED)
             if exit_code is not None:
                 request["exitCode"] = exit_code
         return request
@@ -634,6 +638,11 @@ class Core(Generic[E]):
         return await self._list(
             calls.WORKER_LIST, {"selector": selector}, lambda page: page.workers
         )
+
+    async def usage(self, *, selector: str = "") -> Listing[WorkerUsage]:
+        """Returns the reserved and the quarantined GPUs of all workers whose labels match."""
+        filters = {"selector": selector}
+        return await self._list(calls.WORKER_LIST_USAGE, filters, lambda page: page.workers)
 
     async def queue(
         self, *, worker: str = "", selector: str = "", name_prefix: str = ""

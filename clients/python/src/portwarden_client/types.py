@@ -165,9 +165,9 @@ class Claim:
     """Identifies one start of the instance. Empty: the client chooses a new one for each call."""
     program: str = ""
     """The name of the program, for display. Leave out the arguments, which can contain secrets."""
-    adopt: int | None = None
-    """The pid of a process on this machine that already uses the ports and GPUs. The claim must
-    name its worker, its ports and its GPUs. The allocation needs no `confirm`."""
+    adopt: int | Liveness | None = None
+    """The instance that already uses the ports and GPUs: a pid on this machine, or a handle. The
+    claim must name its worker, its ports and its GPUs. The allocation needs no `confirm`."""
     slot: str = ""
     """The slot that the instance fills, such as `qwen-3`: see `ensure`. Without `name` and `uid`,
     the client names each start after the slot, such as `qwen-3.9f41c2d7`."""
@@ -213,6 +213,11 @@ class Claim:
         check_type("gpus", self.gpus, Gpus, 'like 2, Gpus(memory="8GiB") or Gpus(indexes=[0, 1])')
         return self.gpus
 
+    def _adopted(self) -> dict[str, Any]:
+        if isinstance(self.adopt, Liveness):
+            return self.adopt._message()
+        return local_handle(self.adopt, None) or {}
+
     def _confirm_seconds(self) -> float:
         return to_seconds("confirm_within", self.confirm_within or 0)
 
@@ -245,7 +250,7 @@ class Claim:
             **({"slot": self.slot} if self.slot else {}),
             **({"holder": {"handover": {}}} if self.handover else {}),
             **({"distinctWorker": True} if self.distinct_worker else {}),
-            **({"adopt": local_handle(self.adopt, None) or {}} if self.adopt else {}),
+            **({"adopt": self._adopted()} if self.adopt else {}),
         }
 
 
@@ -563,6 +568,10 @@ class GpuSpec:
     model: str = ""
     memory_bytes: int = 0
     vendor: str = ""
+    unified_memory: bool = False
+    """The GPU has no memory of its own, so a share of it also takes host memory."""
+    resident_bytes: int = 0
+    """The memory that no share can get, for example because a desktop uses it."""
 
 
 @dataclass(frozen=True)
@@ -589,6 +598,16 @@ class WorkerSpec:
     gpu_overcommit_percent: int = 100
     gpu_links: list[GpuLink] = field(default_factory=list)
     cpus: int = 0
+    reserved: list[int] = field(default_factory=list)
+    """Ports inside the ranges that are never granted."""
+
+
+@dataclass(frozen=True)
+class QuarantinedPort:
+    """A port that is out of use."""
+
+    number: int = 0
+    reason: str = ""
 
 
 @dataclass(frozen=True)
@@ -604,6 +623,9 @@ class RangeUse:
     reserved: int = 0
     quarantined_count: int = 0
     closing_count: int = 0
+    quarantined: list[QuarantinedPort] = field(default_factory=list)
+    closing: list[int] = field(default_factory=list)
+    """Released ports that cannot be granted again yet."""
 
 
 @dataclass(frozen=True)
@@ -631,6 +653,17 @@ class Worker:
     cpus_held: int = 0
     booted: int = 0
     """The revision at which its agent first reported the current boot. 0: it has no agent."""
+
+
+@dataclass(frozen=True)
+class WorkerUsage:
+    """The GPUs of a worker that the cluster withholds from new claims, by their index."""
+
+    worker: str = ""
+    reserved_for: dict[int, str] = field(default_factory=dict)
+    """The name of the waiting request for which the queue keeps each GPU."""
+    quarantines: dict[int, str] = field(default_factory=dict)
+    """The reason of each quarantine."""
 
 
 @dataclass(frozen=True)
@@ -870,6 +903,8 @@ def _converter(hint: Any) -> Callable[[Any], Any] | None:
     if origin is list:
         convert = _converter(arguments[0])
         return (lambda items: list(map(convert, items))) if convert else list
+    if origin is dict and arguments[0] is int:
+        return lambda items: {int(key): value for key, value in items.items()}
     if origin is dict:
         return dict  # a copy, because several calls can share one response
     if origin is typing.Union:
