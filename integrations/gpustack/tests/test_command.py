@@ -18,9 +18,13 @@ def start(directory: Path, version: str, hooks: tuple[str, ...]) -> tuple[int, s
         "gpustack-0.dist-info/METADATA": f"Name: gpustack\nVersion: {version}\n",
         "gpustack/__init__.py": "",
         "gpustack/main.py": "def main(): print('started')",
-        "gpustack/cmd/start.py": "def run_worker(config): pass",
-        "gpustack/worker/worker.py": f"class ServeManager: {' = '.join(hooks)} = None",
     }
+    for hook in hooks:
+        module, name = hook.split(":")
+        path = f"gpustack/{module.replace('.', '/')}.py"
+        files.setdefault(path, "from unittest.mock import Mock\n")
+        files[path] += f"{name.split('.')[0]} = Mock()\n"
+
     for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)
@@ -34,9 +38,9 @@ def start(directory: Path, version: str, hooks: tuple[str, ...]) -> tuple[int, s
 
 
 def test_a_version_without_a_hook_is_refused(tmp_path: Path) -> None:
-    code, output = start(tmp_path, "2.0.3", ("_stop_model_instance",))
+    code, output = start(tmp_path, "2.2.3", tuple(h for h in HOOKS if "ResourceView" not in h))
     assert code == 1
-    assert output.startswith("error: GPUStack 2.0.3 lacks ServeManager._assign_ports,")
+    assert output.startswith("error: GPUStack 2.2.3 lacks ResourceView.allocatable,")
     assert "started" not in output
 
 

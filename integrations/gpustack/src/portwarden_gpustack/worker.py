@@ -1,0 +1,417 @@
+"""Makes GPUStack's worker claim each part before its container starts.
+
+If portwarden refuses a part, the whole instance is placed again:
+
+1. The instance gets the state ERROR, with `NO_GRANT` and the refusal in its message.
+2. Each worker that sees this state stops its part, and releases it.
+3. The main worker deletes the instance, with a backoff for each model. GPUStack creates another.
+
+These steps follow from GPUStack's state, so they continue after a restart of a worker.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import re
+import threading
+import time
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from gpustack.api.exceptions import NotFoundException
+from gpustack.schemas.models import ModelInstanceStateEnum as State
+from gpustack.utils.network import PortRangeExhaustedError
+from gpustack.worker import serve_manager, worker
+from gpustack.worker.backends import base
+from gpustack_runtime.deployer import ContainerEnv, WorkloadStatusStateEnum
+from portwarden_client import (
+    Allocation,
+    Client,
+    NoCapacity,
+    NotFound,
+    PortwardenError,
+    Refused,
+    Unavailable,
+)
+
+from .grants import Container, Grants, container_of, is_released
+from .parts import WORKER_LABEL, Part, allocation_name, placements
+from .view import describe_port_holders
+
+log = logging.getLogger(__name__)
+
+NO_GRANT = "no grant from portwarden: "
+UNAVAILABLE = -1
+"""A key in `ServeManager._assigned_ports` for the ports of others. Instances have positive ids."""
+RECONCILE_INTERVAL = 2.0
+RETRY_DELAY_MIN = 5.0
+RETRY_DELAY_MAX = 300.0
+
+_serve_model_instance = serve_manager.ServeManager._serve_model_instance
+
+
+@dataclass(frozen=True)
+class _Delay:
+    seconds: float
+    until: float
+
+
+class Backoff:
+    """Allows the first attempt for a key at once, and then doubles the delay."""
+
+    def __init__(self) -> None:
+        self._delays: dict[Hashable, _Delay] = {}
+
+    def attempt(self, key: Hashable) -> bool:
+        now = time.monotonic()
+        recent = self._delays.items()
+        self._delays = {key: last for key, last in recent if now < last.until + RETRY_DELAY_MAX}
+
+        last = self._delays.get(key)
+        if last and now < last.until:
+            return False
+        seconds = min(2 * last.seconds, RETRY_DELAY_MAX) if last else RETRY_DELAY_MIN
+        self._delays[key] = _Delay(seconds, now + seconds)
+        return True
+
+
+class ServeManager(serve_manager.ServeManager):
+    """GPUStack's lock for an instance, `_model_lifecycle`, also guards its allocation."""
+
+    def __init__(self, *args: Any, portwarden: Client, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._portwarden = portwarden
+        self._grants = Grants(portwarden, self._devices)
+        self._claim_lock = threading.Lock()
+        self._has_managed_range = False
+        self._assigned_ports[UNAVAILABLE] = set()
+        self._refusals: dict[int, str] = {}
+        """The refusals that the states of their instances do not show yet."""
+        self._replacements = Backoff()
+        self._adoptions = Backoff()
+        self._outage: str | None = None
+        """The error of the last round of `reconcile`, if portwarden was unreachable."""
+        self._problems: set[str] = set()
+
+    def _assign_ports(self, mi: Any, model: Any, backend: Any) -> None:
+        container = find_container(self._part(mi).workload)
+        if mi.port and container and container.is_running:
+            # A restarted worker repeats the start of a model that still loads. An error would make
+            # GPUStack delete that container, so its grant is left to `reconcile`.
+            super()._assign_ports(mi, model, backend)
+            return
+
+        with self._claim_lock, self._claiming(mi):
+            self._fail_fast_in_outage()
+            self._use_managed_range()
+            if mi.port and self._claim_old_ports(mi, container):
+                super()._assign_ports(mi, model, backend)
+                return
+            try:
+                self._claim_new_ports(mi, model, backend, container)
+            finally:
+                self._assigned_ports[UNAVAILABLE] = set()
+
+    def _claim_old_ports(self, mi: Any, container: Container | None) -> bool:
+        try:
+            self._grants.claim(self._part(mi), container)
+        except NoCapacity as error:
+            # All parts use the same ports, so one of several cannot change them.
+            if "port" not in error.metadata or len(placements(mi)) > 1:
+                raise
+            return False
+        return True
+
+    def _claim_new_ports(
+        self, mi: Any, model: Any, backend: Any, container: Container | None
+    ) -> None:
+        """Lets GPUStack propose ports, because each backend has its own layout."""
+        unavailable = self._assigned_ports[UNAVAILABLE]
+        for placed in placements(mi):
+            if part := Part.of(mi, placed.worker_id):
+                unavailable |= self._grants.unavailable_ports(part)
+
+        while True:
+            mi.port, mi.ports, mi.named_ports = None, [], None
+            try:
+                super()._assign_ports(mi, model, backend)
+                self._grants.claim(self._part(mi), container)
+                return
+            except PortRangeExhaustedError as error:
+                if not unavailable:
+                    raise
+                raise NoCapacity(f"{self._describe_port_holders(mi)}; {error}") from error
+            except NoCapacity as error:
+                port = int(error.metadata.get("port", 0))
+                if not port or port in unavailable:
+                    raise
+                unavailable.add(port)
+
+    def _describe_port_holders(self, mi: Any) -> str:
+        listings = [self._portwarden.allocations(worker=one.worker_name) for one in placements(mi)]
+        return describe_port_holders([held for listing in listings for held in listing])
+
+    @contextlib.contextmanager
+    def _claiming(self, mi: Any) -> Iterator[None]:
+        self._refusals.pop(mi.id, None)
+        try:
+            yield
+        except PortwardenError as error:
+            if mi.worker_id != self._worker_id:
+                self._refusals[mi.id] = f"{NO_GRANT}{error}"
+            raise RuntimeError(f"{NO_GRANT}{error}") from error
+
+    @serve_manager._model_lifecycle
+    def _stop_model_instance(self, mi: Any, *args: Any, **kwargs: Any) -> None:
+        super()._stop_model_instance(mi, *args, **kwargs)
+        self._refusals.pop(mi.id, None)
+        part = Part.of(mi, self._worker_id)
+        if part is None:
+            return
+
+        try:
+            self._fail_fast_in_outage()
+            if held := self._grants.find(part.name):
+                self._grants.release(held, find_container(part.workload))
+        except Exception as error:
+            log.warning("cannot release %s yet: %s", part.name, error)
+
+    def _fail_fast_in_outage(self) -> None:
+        """GPUStack handles one event at a time, so each timeout would delay all other models."""
+        if outage := self._outage:
+            raise Unavailable(outage)
+
+    def reconcile_forever(self) -> None:
+        while True:
+            # The worker gets its id when it has registered with the server.
+            if self._worker_id is not None:
+                with self._reporting("compare the instances with their allocations"):
+                    self.reconcile()
+            time.sleep(RECONCILE_INTERVAL)
+
+    def reconcile(self) -> None:
+        """Compares this worker's parts with its allocations. An outage prevents every change."""
+        unmatched = {held.name: held for held in self._own_allocations()}
+        instances = self._clientset.model_instances.list().items
+
+        for mi in instances:
+            part = Part.of(mi, self._worker_id)
+            if part and not _is_settled(mi, unmatched.pop(part.name, None)):
+                with self._reporting(f"update the grant of {part.name}"):
+                    self._reconcile_part(mi)
+
+        refused = [mi for mi in instances if mi.worker_id == self._worker_id and _is_refused(mi)]
+        due = set(filter(self._replacements.attempt, {mi.model_id for mi in refused}))
+        for mi in refused:
+            if mi.model_id in due:
+                with self._reporting(f"place {mi.name} again"):
+                    self._replace_refused(mi)
+
+        if suspects := [held for held in unmatched.values() if not is_released(held)]:
+            self._release_orphans(suspects)
+
+    def _own_allocations(self) -> list[Allocation]:
+        name, outage = self._worker_name, None
+        try:
+            # If portwarden lacks this worker, its refused instances must still be placed again.
+            with contextlib.suppress(NotFound):
+                self._use_managed_range()
+            return self._portwarden.allocations(worker=name, selector=f"{WORKER_LABEL}={name}")
+        except Unavailable as error:
+            outage = str(error)
+            raise
+        finally:
+            self._outage = outage
+
+    @serve_manager._model_lifecycle
+    def _reconcile_part(self, mi: Any) -> None:
+        # A start or a stop may have preceded the lock.
+        mi = self._clientset.model_instances.get(id=mi.id)
+        part = Part.of(mi, self._worker_id)
+        if part is None:
+            return
+        held, container = self._grants.find(part.name), find_container(part.workload)
+        if mi.state == State.ERROR and (held or container):
+            # An error can end the part, and the cache may not show its restart yet.
+            mi = self._clientset.model_instances.get(id=mi.id, use_cache=False)
+
+        if mi.state == State.SCHEDULED or _is_refused(mi):
+            self._refusals.pop(mi.id, None)
+
+        if _is_refused(mi):
+            if held or container:
+                self._stop_model_instance(mi, clear_restart_backoff=False)
+        elif refusal := self._refusals.get(mi.id):
+            # GPUStack overwrites the message of a subordinate worker that has no container.
+            self._update_model_instance(mi.id, state=State.ERROR, state_message=refusal)
+        elif held is None:
+            self._allocate_missing(mi, part, container)
+        elif held.must_end:
+            log.warning("deleting %s, because %s was asked to end", mi.name, held.name)
+            self._clientset.model_instances.delete(mi.id)
+        elif mi.state == State.ERROR and not container and not self._is_provisioning(mi):
+            self._grants.release(held, None)
+        else:
+            self._grants.update(held, container, mi.state == State.RUNNING)
+
+    def _allocate_missing(self, mi: Any, part: Part, container: Container | None) -> None:
+        if container and container.is_running:
+            self._adopt(mi, part, container)
+        elif part.ports and not container and self._awaits_container(mi):
+            try:
+                self._grants.claim(part, None)
+            except Refused as error:
+                self._refusals[mi.id] = f"{NO_GRANT}{error}"
+
+    def _awaits_container(self, mi: Any) -> bool:
+        """GPUStack starts subordinate parts only after the download, which can take hours."""
+        is_downloading = mi.state in (State.INITIALIZING, State.DOWNLOADING)
+        return is_downloading or (mi.state == State.STARTING and self._is_provisioning(mi))
+
+    def _adopt(self, mi: Any, part: Part, container: Container) -> None:
+        is_ready = mi.state == State.RUNNING
+        if not self._adoptions.attempt((mi.id, is_ready)):
+            return
+        try:
+            held = self._grants.adopt(part, container, is_ready)
+        except PortwardenError as error:
+            log.warning("%s continues without a grant: %s", part.name, error)
+        else:
+            self._grants.update(held, container, is_ready)
+
+    @serve_manager._model_lifecycle
+    def _replace_refused(self, mi: Any) -> None:
+        mi = self._clientset.model_instances.get(id=mi.id, use_cache=False)
+        if _is_refused(mi):
+            log.warning("placing %s again: %s", mi.name, mi.state_message)
+            self._clientset.model_instances.delete(mi.id)
+
+    def _release_orphans(self, suspects: list[Allocation]) -> None:
+        """Releases the allocations whose instances were deleted or moved unnoticed.
+
+        The allocations are older than GPUStack's list, so a new instance cannot be missing from it.
+        The lock keeps an instance that returns to this worker from reusing its grant meanwhile.
+        """
+        with self._claim_lock:
+            page = self._clientset.model_instances.list(params={"page": -1}, use_cache=False)
+            if len(page.items) < page.pagination.total:
+                raise RuntimeError(
+                    f"GPUStack listed {len(page.items)} of {page.pagination.total} instances"
+                )
+
+            # GPUStack stops the instances that it tracks. Until then, they can create containers.
+            instances = [*page.items, *self._model_instance_by_instance_id.values()]
+            names = {part.name for mi in instances if (part := Part.of(mi, self._worker_id))}
+            for held in suspects:
+                if held.name not in names:
+                    with self._reporting(f"release {held.name}"):
+                        workload = held.name.removesuffix(allocation_name("", held.worker))
+                        self._grants.release(held, find_container(workload))
+
+    @contextlib.contextmanager
+    def _reporting(self, action: str) -> Iterator[None]:
+        """Logs only the first of consecutive failures. The next round retries the action."""
+        try:
+            with contextlib.suppress(NotFoundException):
+                yield
+            self._problems.discard(action)
+        except Exception as error:
+            if action not in self._problems:
+                log.warning("cannot %s yet: %s", action, error)
+            self._problems.add(action)
+
+    def _use_managed_range(self) -> None:
+        """Replaces GPUStack's range with portwarden's first one, unless portwarden manages it."""
+        if self._has_managed_range:
+            return
+
+        ranges = self._grants.worker(self._worker_name).ranges
+        own = self._config.service_port_range
+        first, last = map(int, own.split("-"))
+        if not any(one.first <= first and last <= one.last for one in ranges):
+            managed = self._config.service_port_range = f"{ranges[0].first}-{ranges[0].last}"
+            log.warning("portwarden does not manage ports %s, so instances get %s", own, managed)
+        self._has_managed_range = True
+
+    @functools.cached_property
+    def _worker_name(self) -> str:
+        return str(self._clientset.workers.get(self._worker_id).name)
+
+    def _devices(self) -> list[Any]:
+        return self._clientset.workers.get(self._worker_id).status.gpu_devices or []
+
+    def _part(self, mi: Any) -> Part:
+        part = Part.of(mi, self._worker_id)
+        assert part, "GPUStack starts only the instances of this worker"
+        return part
+
+
+def _is_refused(mi: Any) -> bool:
+    return mi.state == State.ERROR and NO_GRANT in (mi.state_message or "")
+
+
+def _is_settled(mi: Any, held: Allocation | None) -> bool:
+    """Whether the model serves, and its allocation shows that."""
+    if held is None or mi.state != State.RUNNING:
+        return False
+    has_interim_handle = held.liveness is not None and not container_of(held)
+    return held.phase == "BOUND" and not (held.unhealthy or held.must_end or has_interim_handle)
+
+
+def find_container(workload: str) -> Container | None:
+    """Returns None only if the workload has no process. Errors of the runtime propagate."""
+    status = serve_manager.get_workload(workload)
+    if status is None:
+        return None
+
+    tokens = {one.name: one.token for one in status.executable or []}
+    is_running = status.state == WorkloadStatusStateEnum.RUNNING
+    if not re.fullmatch("[0-9a-f]{12,64}", tokens.get("default", "")):
+        # Docker leaves only the pause container after a failed pull.
+        is_empty = status.state == WorkloadStatusStateEnum.UNKNOWN and not tokens
+        return None if is_empty else Container(None, is_running)
+
+    exited = {one.name for one in status.exits or []}
+    was_never_started = status.state == WorkloadStatusStateEnum.PENDING and len(tokens) == 1
+    if was_never_started or tokens.keys() <= exited:
+        return None
+    return Container(tokens["default"], is_running)
+
+
+def serve_model_instance(mi: Any, *args: Any) -> None:
+    """Names the allocation in the environment of each container. This runs in a new interpreter.
+
+    A handle covers one container, but vLLM with Ray uses its GPUs from a second one.
+    """
+    # GPUStack copies its environment to the containers, which would include an access token.
+    for name in [name for name in os.environ if name.startswith("PORTWARDEN_")]:
+        del os.environ[name]
+
+    parts = [Part.of(mi, placed.worker_id) for placed in placements(mi)]
+    names = {part.workload: part.name for part in parts if part}
+    transform = base.transform_workload_plan
+
+    def with_name(config: Any, plan: Any, *args: Any) -> Any:
+        # Without SPT_NOENV, Ray's process titles would overwrite the environment in /proc.
+        variables = {"PORTWARDEN_NAME": names[plan.name], "SPT_NOENV": "1"}
+        for container in plan.containers:
+            added = [ContainerEnv(name=name, value=value) for name, value in variables.items()]
+            container.envs = added + (container.envs or [])
+        return transform(config, plan, *args)
+
+    base.transform_workload_plan = with_name
+    _serve_model_instance(mi, *args)
+
+
+def install() -> None:
+    def start_manager(*args: Any, **kwargs: Any) -> ServeManager:
+        manager = ServeManager(*args, portwarden=Client(), **kwargs)
+        threading.Thread(target=manager.reconcile_forever, daemon=True).start()
+        return manager
+
+    worker.ServeManager = start_manager
+    serve_manager.ServeManager._serve_model_instance = staticmethod(serve_model_instance)

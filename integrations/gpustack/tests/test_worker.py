@@ -1,0 +1,390 @@
+"""Runs GPUStack's own `ServeManager` against a real node, with fakes of its server and Docker."""
+
+from __future__ import annotations
+
+import os
+import socket
+import uuid
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+import rows
+from conftest import GIB, PORTS, WORKERS
+from gpustack.api.exceptions import NotFoundException
+from gpustack.routes.worker import port_reservations as routes
+from gpustack.schemas.models import ModelInstanceStateEnum as State
+from gpustack.worker import serve_manager
+from gpustack.worker.backends import base
+from gpustack_runtime.deployer import docker
+from nodes import Cluster
+from portwarden_client import Claim, Client, Gpus, Ports, Unavailable, discover
+
+from portwarden_gpustack import grants, worker
+
+
+class Instances:
+    """The instances on GPUStack's server."""
+
+    def __init__(self) -> None:
+        self.rows: dict[int, Any] = {}
+        self.is_cache_empty = False
+        self.missing_on_page = 0
+
+    def get(self, id: int, **_: Any) -> Any:
+        if id not in self.rows:
+            raise NotFoundException("no such instance")
+        return self.rows[id].model_copy(deep=True)
+
+    def list(self, use_cache: bool = True, **_: Any) -> Any:
+        items = [] if use_cache and self.is_cache_empty else [self.get(id) for id in self.rows]
+        total = len(items) + self.missing_on_page
+        return SimpleNamespace(items=items, pagination=SimpleNamespace(total=total))
+
+    def update(self, id: int, model_update: Any) -> None:
+        for name in model_update.model_fields_set:
+            setattr(self.rows[id], name, getattr(model_update, name))
+
+    def delete(self, id: int) -> None:
+        del self.rows[id]
+
+
+class Site:
+    """Two workers of GPUStack. This also relays the calls by which they agree on ports."""
+
+    def __init__(self, directory: Path, pw: Client) -> None:
+        self.directory = directory
+        self.instances = Instances()
+        self.workloads: dict[str, Any] = {}
+        self.restart_workers(pw)
+
+    def restart_workers(self, pw: Client) -> None:
+        self.main, self.follower = self._manager(1, pw), self._manager(2, pw)
+
+    def _manager(self, id: int, pw: Client) -> worker.ServeManager:
+        parameters = ["--distributed-executor-backend=mp", "--data-parallel-size=2"]
+        server = MagicMock(model_instances=self.instances)
+        server.workers.get = rows.worker
+        server.models.get.return_value = rows.model(backend="vLLM", backend_parameters=parameters)
+        config = SimpleNamespace(
+            log_dir=str(self.directory),
+            service_port_range="40000-40063",
+            system_default_container_registry="docker.io",
+        )
+        manager = worker.ServeManager(lambda: id, lambda: server, config, portwarden=pw)
+        manager._inference_backend_manager = MagicMock()
+        manager._distributed_port_client = self
+        return manager
+
+    def start(self, row: Any) -> Any:
+        self.instances.rows[row.id] = row
+        self.main._start_model_instance(self.instances.get(row.id))
+        return row
+
+    def run_container(self, workload: str, status: str = "running") -> str:
+        id = uuid.uuid4().hex
+        labels = {docker._LABEL_COMPONENT: "run", docker._LABEL_COMPONENT_NAME: "default"}
+        attrs = {"Id": id, "Created": "", "State": {"ExitCode": 1}, "HostConfig": {}}
+        container = SimpleNamespace(labels=labels, attrs=attrs, status=status)
+        self.workloads[workload] = docker.DockerWorkloadStatus(workload, [container])
+        return id
+
+    def serve(self, row: Any) -> Any:
+        self.start(row)
+        self.run_container(row.name)
+        row.state = State.RUNNING
+        self.reconcile()
+        return row
+
+    def reconcile(self) -> None:
+        for manager in (self.follower, self.main):
+            manager.reconcile()
+            assert not manager._problems
+
+    def _requests(self) -> Iterator[Any]:
+        for manager, address in zip((self.main, self.follower), WORKERS.values(), strict=True):
+            state = SimpleNamespace(serve_manager=manager, worker_ip_getter=lambda ip=address: ip)
+            yield SimpleNamespace(app=SimpleNamespace(state=state))
+
+    def availability(self, id: int) -> list[Any]:
+        return [routes.availability(id, request) for request in self._requests()]
+
+    def reserve(self, id: int, claim: Any) -> Any:
+        results = [routes.reserve(id, claim, request) for request in self._requests()]
+        return min(results, key=lambda result: bool(result.accepted))
+
+    def release(self, id: int, token: Any) -> None:
+        for request in self._requests():
+            routes.release(id, token, request)
+
+
+@pytest.fixture
+def site(pw: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
+    site = Site(tmp_path, pw)
+    process = MagicMock(pid=1, is_alive=lambda: False)
+    monkeypatch.setattr(serve_manager, "multiprocessing", MagicMock(Process=lambda **_: process))
+    monkeypatch.setattr(serve_manager, "get_workload", site.workloads.get)
+    monkeypatch.setattr(serve_manager, "delete_workload", lambda name: site.workloads.pop(name, 0))
+    monkeypatch.setattr(serve_manager.ServeManager, "_start_container_log_persistence", MagicMock())
+    site.reconcile()
+    return site
+
+
+def names(pw: Client) -> list[str]:
+    return [held.name for held in pw.allocations()]
+
+
+def hold_gpu(pw: Client, worker: str = "gpu1") -> None:
+    pw.allocate(Claim("alice/train", gpus=Gpus(indexes=[0]), worker=worker))
+
+
+def test_grant_follows_the_container(site: Site, pw: Client) -> None:
+    row = site.start(rows.instance(1))
+    [held] = pw.allocations()
+    assert (held.name, held.phase, held.port("http")) == ("qwen-1.gpu1", "RESERVED", row.port)
+    assert [(gpu.index, gpu.memory_bytes) for gpu in held.gpus] == [(0, 8 * GIB)]
+
+    container = site.run_container("qwen-1")
+    site.reconcile()
+    assert grants.container_of(pw.get(held.name)) == container
+    assert not discover(pw.allocations())
+
+    row.state = State.RUNNING
+    site.reconcile()
+    assert discover(pw.allocations()) == [f"{WORKERS['gpu1']}:{row.port}"]
+
+    site.main._stop_model_instance(row)
+    assert not names(pw)
+
+
+def test_pull_outlasts_the_confirm_deadline(site: Site, pw: Client) -> None:
+    site.start(rows.instance(1))
+    site.main._grants.update(replace(pw.get("qwen-1.gpu1"), granted_at_ms=0), None, is_ready=False)
+    [held] = pw.allocations()
+    assert held.phase == "BOUND" and not discover([held])
+
+    container = site.run_container("qwen-1")
+    site.reconcile()
+    assert grants.container_of(pw.get(held.name)) == container
+
+
+def test_each_worker_claims_its_own_part(site: Site, pw: Client, cluster: Cluster) -> None:
+    pw.allocate(Claim("game", Ports(number=PORTS[5]), worker="gpu2"))
+    cluster.run("worker", "quarantine", "gpu2", f"--port={PORTS[7]}")
+    row = site.start(rows.instance(1, spans=True))
+    assert names(pw) == ["game", "qwen-1.gpu1"]
+
+    site.reconcile()
+    main, follower = pw.get("qwen-1.gpu1"), pw.get("qwen-1-f0.gpu2")
+    assert main.ports == follower.ports and len(main.ports) == 14, "with the ten ports of vLLM"
+
+    site.follower._start_model_instance(site.instances.get(1))
+    site.run_container("qwen-1")
+    site.run_container("qwen-1-f0")
+    row.state = State.RUNNING
+    site.reconcile()
+    assert (pw.get(follower.name).token, pw.get(follower.name).phase) == (follower.token, "BOUND")
+    assert discover(pw.allocations()) == [f"{WORKERS['gpu1']}:{row.port}"]
+
+
+def test_lost_races_are_repeated_with_a_backoff(
+    site: Site, pw: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = MagicMock(return_value=0)
+    monkeypatch.setattr(worker, "time", SimpleNamespace(monotonic=clock))
+    hold_gpu(pw)
+    for id in (1, 2):
+        assert "alice/train" in site.start(rows.instance(id)).state_message
+        site.reconcile()
+    assert list(site.instances.rows) == [2]
+
+    clock.return_value = worker.RETRY_DELAY_MIN
+    site.reconcile()
+    assert not site.instances.rows
+
+
+@pytest.mark.parametrize("state", [State.DOWNLOADING, State.STARTING])
+def test_refused_follower_ends_all_parts(site: Site, pw: Client, state: Any) -> None:
+    row = site.start(rows.instance(1, spans=True))
+    hold_gpu(pw, "gpu2")
+    row.state = state
+    if state == State.STARTING:
+        site.run_container("qwen-1")
+        site.follower._start_model_instance(site.instances.get(1))
+
+    site.reconcile()
+    site.reconcile()
+    assert "alice/train" in row.state_message
+    assert names(pw) == ["alice/train"]
+    assert not site.workloads and not site.instances.rows
+
+
+def test_restart_keeps_its_port_unless_it_is_taken(site: Site, pw: Client) -> None:
+    row = site.serve(rows.instance(1))
+    first = pw.get("qwen-1.gpu1")
+    site.main._restart_model_instance(site.instances.get(1))
+    assert row.port == first.port() and pw.get(first.name).token > first.token
+
+    site.main._stop_model_instance(row)
+    pw.allocate(Claim("game", Ports(number=row.port), worker="gpu1"))
+    assert site.start(row).port == pw.get(first.name).port() != first.port()
+
+
+def test_port_that_is_lost_in_a_race_is_replaced(
+    site: Site, pw: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(grants.Grants, "unavailable_ports", lambda *_: set())
+    pw.allocate(Claim("game", Ports(number=PORTS[0], count=2), worker="gpu1"))
+    assert site.start(rows.instance(1, spans=True)).port == pw.get("qwen-1.gpu1").port()
+
+
+def test_state_names_the_holder_if_no_port_is_left(
+    site: Site, pw: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(serve_manager, "_PORT_CLEANUP_RETRIES", 0)
+    pw.allocate(Claim("game", len(PORTS), worker="gpu1"))
+    assert "held by game" in site.start(rows.instance(1)).state_message
+
+
+def test_instance_leaves_a_worker_with_another_name(
+    site: Site, pw: Client, cluster: Cluster
+) -> None:
+    cluster.run("worker", "remove", "gpu1")
+    site.restart_workers(pw)
+    assert "give the worker the same name" in site.start(rows.instance(1)).state_message
+    site.reconcile()
+    assert not site.instances.rows
+
+
+@pytest.mark.parametrize(
+    ("status", "is_kept"), [("exited", False), ("created", False), ("paused", True)]
+)
+def test_failed_instance_holds_only_while_it_has_processes(
+    site: Site, pw: Client, status: str, is_kept: bool
+) -> None:
+    site.start(rows.instance(1)).state = State.ERROR
+    site.run_container("qwen-1", status)
+    site.reconcile()
+    assert bool(names(pw)) == is_kept
+
+
+def test_stop_deletes_the_instance(site: Site, pw: Client) -> None:
+    site.serve(rows.instance(1))
+    pw.stop("qwen-1.gpu1")
+    site.reconcile()
+    site.reconcile()
+    assert not site.instances.rows and names(pw), "the container still runs"
+
+    site.main.sync_model_instances_state()
+    assert not site.workloads and not names(pw)
+
+
+def test_outage_stops_no_container(site: Site, pw: Client, unreachable: Client) -> None:
+    loading = site.start(rows.instance(1))
+    site.run_container("qwen-1")
+    stopped = site.serve(rows.instance(2))
+
+    site.restart_workers(unreachable)
+    assert site.start(loading).state != State.ERROR
+    assert "127.71.250.9:7601" in site.start(rows.instance(3)).state_message
+    site.instances.delete(2)
+    site.main._stop_model_instance(stopped)
+
+    site.restart_workers(pw)
+    site.reconcile()
+    assert names(pw) == ["qwen-1.gpu1"]
+    assert (list(site.workloads), list(site.instances.rows)) == (["qwen-1"], [1])
+
+
+def test_events_do_not_wait_during_an_outage(site: Site, pw: Client) -> None:
+    client = MagicMock(wraps=pw)
+    client.allocations.side_effect = Unavailable("no node")
+    site.restart_workers(client)
+    with pytest.raises(Unavailable):
+        site.main.reconcile()
+
+    client.reset_mock(side_effect=True)
+    site.main._stop_model_instance(site.start(rows.instance(1)))
+    assert not client.mock_calls
+
+    site.reconcile()
+    assert site.start(rows.instance(2)).state == State.INITIALIZING
+
+
+def run_without_a_grant(site: Site, port: int, state: Any = State.RUNNING) -> str:
+    row = site.instances.rows[1] = rows.instance(1)
+    row.state, row.port = state, port
+    container = site.run_container("qwen-1")
+    site.reconcile()
+    return container
+
+
+@pytest.mark.parametrize(
+    ("port", "state", "is_listed"),
+    [
+        (PORTS[0], State.RUNNING, True),
+        (PORTS[0], State.STARTING, False),
+        (80, State.RUNNING, False),
+    ],
+)
+def test_running_instance_is_adopted(
+    site: Site, pw: Client, port: int, state: Any, is_listed: bool
+) -> None:
+    container = run_without_a_grant(site, port, state)
+    [held] = pw.allocations()
+    assert held.gpus and grants.container_of(held) == container
+    assert bool(discover([held])) == is_listed
+
+
+def test_running_instance_on_a_held_gpu_continues(
+    site: Site, pw: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    hold_gpu(pw)
+    run_without_a_grant(site, PORTS[0])
+    site.reconcile()
+    assert "qwen-1.gpu1 continues without a grant" in caplog.text and "alice/train" in caplog.text
+    assert site.workloads and site.instances.rows[1].state == State.RUNNING
+
+
+def test_only_a_complete_list_proves_an_orphan(site: Site, pw: Client) -> None:
+    site.start(rows.instance(1))
+    site.start(rows.instance(2))
+    pw.allocate(Claim("game", 1, worker="gpu1"))
+    site.restart_workers(pw)
+    site.instances.delete(2)
+    site.instances.is_cache_empty = True
+
+    site.instances.missing_on_page = 1
+    with pytest.raises(RuntimeError, match="listed 1 of 2"):
+        site.reconcile()
+    assert len(names(pw)) == 3
+
+    site.instances.missing_on_page = 0
+    site.reconcile()
+    assert names(pw) == ["game", "qwen-1.gpu1"]
+
+
+def test_containers_get_the_name_and_no_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
+    sidecar = SimpleNamespace(envs=[])
+    plan = SimpleNamespace(name="qwen-1-f0", containers=[SimpleNamespace(envs=None), sidecar])
+    monkeypatch.setattr(os, "environ", {**os.environ, "PORTWARDEN_ACCESS_TOKEN": "secret"})
+    monkeypatch.setattr(base, "transform_workload_plan", MagicMock())
+    monkeypatch.setattr(worker, "_serve_model_instance", MagicMock())
+
+    worker.serve_model_instance(rows.instance(1, spans=True))
+    base.InferenceServer._transform_workload_plan(MagicMock(), plan)
+    assert {one.name: one.value for one in sidecar.envs}["PORTWARDEN_NAME"] == "qwen-1-f0.gpu2"
+    assert "secret" not in os.environ.values()
+
+
+@pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
+def test_port_in_use_is_not_closed(kind: socket.SocketKind) -> None:
+    with socket.socket(type=kind) as server:
+        server.bind(("127.0.0.1", 0))
+        port = server.getsockname()[1]
+        assert not grants._is_closed(port)
+    assert grants._is_closed(port)
