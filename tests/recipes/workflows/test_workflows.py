@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/guides/workflows.md with the real Snakemake, Dask and Hydra.
+"""Runs the recipes of docs/guides/workflows.md with the real tools.
 
 The tools must be in the virtual environment of pytest, which `.ci/run workflows` creates.
 """
@@ -9,13 +9,15 @@ import json
 import signal
 import sys
 from itertools import product
+from pathlib import Path
 from typing import Any
 
 import pytest
+from hub import Browser, start_hub
 from machine import HOMES, Machine, wait_for
 from pages import blocks, sections
 
-SNAKEMAKE, DASK, HYDRA, CI = map(blocks, sections("docs/guides/workflows.md").values())
+SNAKEMAKE, DASK, HYDRA, JUPYTERHUB, CI = map(blocks, sections("docs/guides/workflows.md").values())
 HOME = HOMES / "alice"
 # Snakemake checks its jobs every 10 s, and each job starts Snakemake again.
 WORKFLOW_TIMEOUT = 300
@@ -27,6 +29,12 @@ from hydra.core.config_store import ConfigStore
 ConfigStore.instance().store("config", {"lr": 1.0, "layers": 1})
 hydra.main(config_name="config", version_base=None)(lambda config: None)()
 """
+# A notebook starts a program that outlives its kernel, and that only SIGKILL ends.
+ORPHAN_CELL = """
+import subprocess
+print(subprocess.getoutput("trap '' HUP INT TERM; setsid sleep inf >/dev/null 2>&1 & echo $!"))
+"""
+GPU_CELL = "import os; print(os.environ['CUDA_VISIBLE_DEVICES'])"
 
 
 @pytest.fixture(autouse=True)
@@ -93,6 +101,45 @@ def test_hydra_runs_each_combination_in_its_own_directory(machine: Machine) -> N
     for index, (lr, layers) in enumerate(product([0.1, 0.01, 0.001], [2, 4])):
         config = HOME / f"outputs/alice/grid-{index}/.hydra/config.yaml"
         assert config.read_text() == f"lr: {lr}\nlayers: {layers}\n"
+
+
+def owners(machine: Machine, command: str) -> list[str]:
+    return sorted(each["owner"] for each in query(machine, command))
+
+
+def test_jupyterhub_passes_the_gpu_of_a_stopped_server_to_the_next_user(machine: Machine) -> None:
+    machine.run("portwarden hold --gpu 0")
+    start_hub(machine, *JUPYTERHUB)
+    alice, bob = Browser("alice"), Browser("bob")
+    alice.start_server()
+    assert alice.last_progress().get("ready")
+    assert alice.execute(GPU_CELL) == "1"
+    orphan = Path("/proc", alice.execute(ORPHAN_CELL))
+
+    page = bob.start_server()
+    assert "Your server is starting up" in page and "If all GPUs are busy" in page
+    wait_for(lambda: owners(machine, "queue") == ["unix:bob"], "bob waits")
+    assert owners(machine, "list") == ["unix:alice", "unix:root"]
+    assert orphan.exists()
+
+    alice.stop_server()
+    assert bob.last_progress().get("ready")
+    assert not orphan.exists()
+    assert bob.execute(GPU_CELL) == "1"
+
+    machine.run("portwarden stop --mine --yes", "bob")
+    assert owners(machine, "list") == ["unix:root"]
+
+
+def test_jupyterhub_leaves_the_queue_after_its_timeout(machine: Machine) -> None:
+    config, command = JUPYTERHUB
+    machine.run("portwarden hold --gpus 2", "alice")
+    start_hub(machine, config.replace("= 600", "= 20"), command)
+    bob = Browser("bob")
+    bob.start_server()
+    assert "didn't respond in 20 seconds" in bob.last_progress()["message"]
+    assert "held by alice/" in (HOMES / "root/hub.log").read_text()
+    assert not query(machine, "queue")
 
 
 def test_step_of_a_pipeline_has_a_gpu_until_it_is_cancelled(machine: Machine) -> None:
