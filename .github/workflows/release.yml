@@ -42,9 +42,29 @@ jobs:
           path: target/dist
           if-no-files-found: error
 
+  # Unlike `.ci/run compose`, this job compiles the program in the image, and uses the real bases.
+  image:
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    env:
+      COMPOSE_FILE: deploy/compose.yaml
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Build the image
+        run: docker compose build
+      - name: Start three nodes, and wait until they serve requests
+        run: docker compose up --wait --wait-timeout 300
+      - if: failure()
+        run: docker compose logs
+
   publish:
     if: github.event_name == 'push'
-    needs: build
+    needs: [build, image]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
