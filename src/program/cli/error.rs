@@ -174,12 +174,27 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     }
 }
 
+/// Returns the text of an error and of its causes. The errors of the storage already end with their
+/// cause, because logs do not print the chain.
+fn with_causes(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1) {
+        let suffix = format!(": {cause}");
+        if !text.ends_with(&suffix) {
+            text.push_str(&suffix);
+        }
+    }
+    text
+}
+
 /// Returns the text of an error for people. `verbose` adds the raw fields of a refusal.
 pub(crate) fn describe(error: &anyhow::Error, verbose: bool) -> String {
     if let Some(hint) = error.downcast_ref::<Hint>() {
         return format!("error: {error}\nhint: {hint}");
     }
-    let Some((error, repeat)) = failed_call(error) else { return format!("error: {error:#}") };
+    let Some((error, repeat)) = failed_call(error) else {
+        return format!("error: {}", with_causes(error));
+    };
     let mut lines = Vec::new();
     if let ClientError::Refused(refused) = error {
         lines.push(format!("error: {}", refused.status.message()));
@@ -198,7 +213,7 @@ pub(crate) fn describe(error: &anyhow::Error, verbose: bool) -> String {
 /// `repeat_with` in the metadata of the `ErrorInfo` has the flags with which the command can be
 /// retried safely.
 pub(crate) fn to_json(error: &anyhow::Error) -> Value {
-    let message = format!("{error:#}");
+    let message = with_causes(error);
     if let Some((call, repeat_with)) = failed_call(error) {
         return error_json(&call.to_status(message, repeat_with));
     }

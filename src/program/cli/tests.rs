@@ -1176,3 +1176,12 @@ async fn benchmark_removes_its_workers_and_allocations() {
     let state = node.state();
     assert_eq!((state.worker_count(), state.allocation_count()), (1, 1));
 }
+
+#[test]
+fn error_names_each_cause_once() {
+    for context in ["cannot create /data", "cannot create /data: denied"] {
+        let failed = anyhow::anyhow!("denied").context(context);
+        assert_eq!(error::describe(&failed, false), "error: cannot create /data: denied");
+        assert_eq!(to_json(&failed)["message"], "cannot create /data: denied");
+    }
+}
