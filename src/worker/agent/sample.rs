@@ -245,9 +245,18 @@ fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<
         view.worker.as_ref().is_some_and(|worker| worker.phase() != v1::WorkerPhase::Unverified);
     let mut named = seen.instances.range((held.name.clone(), 0)..=(held.name.clone(), u64::MAX));
     let is_found = named.any(|instance| is_instance(instance, held))
+        || has_sidecar_on_gpus(held, seen)
         || (is_verified && seen.orphan_on_gpus(held).is_some());
     let may_miss = seen.may_miss_instance(held) || (is_verified && seen.may_miss_orphan(held));
     (is_found || !may_miss).then_some(is_found)
+}
+
+/// Whether a process outside the container of the handle names the allocation, and uses a GPU. In a
+/// hold, that may be an unrelated program.
+fn has_sidecar_on_gpus(held: &v1::Allocation, seen: &Seen) -> bool {
+    matches!(held.handle(), Some(v1::liveness::Handle::Container(_)))
+        && !held.is_hold()
+        && seen.gpu_programs.keys().any(|pid| seen.is_process_of(*pid, held))
 }
 
 /// The tokens of the ended jobs of an enforcer, except for those whose containers may still run.
@@ -665,6 +674,27 @@ mod tests {
             ..Seen::default()
         };
         assert_eq!(kinds(&report_of(&view, &seen)), []);
+    }
+
+    #[test]
+    fn container_counts_as_alive_while_its_sidecar_uses_a_gpu() {
+        let (name, mut allocation) = held("a", v1::Phase::Bound, &[], 50);
+        allocation.liveness.as_mut().unwrap().handle =
+            Some(Handle::Container("0123456789ab".into()));
+        let view = view([(name, allocation)]);
+
+        for (named, is_alive) in [("a", true), ("b", false)] {
+            let sidecar = portwarden_probes::GpuProgram {
+                allocation: Some(named.into()),
+                ..Default::default()
+            };
+            let seen = Seen {
+                alive: vec![Some(false)],
+                gpu_programs: [(90, sidecar)].into(),
+                ..Seen::default()
+            };
+            assert_eq!(report_of(&view, &seen).handles[0].alive, is_alive);
+        }
     }
 
     #[test]
