@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use itertools::Itertools as _;
 use portwarden_table::limits::QUEUE_MAX;
 use portwarden_table::make::{self, Ask as _, ORIGIN};
 use portwarden_table::{
-    Allocation, Command, Event, LeaseId, Origin, Policy, Quota, RequestOptions, State, apply,
-    settle,
+    Allocation, Claim, Command, Event, InstanceName, LeaseId, Origin, Policy, Quota,
+    RequestOptions, State, apply, settle,
 };
 
 use crate::workload::{DAY, MINUTE};
@@ -18,8 +19,8 @@ pub struct Cluster {
     pub now: u64,
     /// In the order of their submission.
     pub jobs: Vec<Submitted>,
-    /// The running jobs, by their end and their index in `jobs`.
-    running: BTreeMap<(u64, usize), Arc<Allocation>>,
+    /// The allocations of the running jobs, by their end.
+    running: BTreeMap<(u64, InstanceName), Arc<Allocation>>,
 }
 
 pub struct Submitted {
@@ -41,7 +42,7 @@ impl Cluster {
         cluster
     }
 
-    /// Submits a job that waits on a lease of its own, and returns its index in `jobs`.
+    /// Submits a job for any machine, and returns its index in `jobs`.
     pub fn submit(
         &mut self,
         owner: &'static str,
@@ -49,16 +50,57 @@ impl Cluster {
         run_time: u64,
         options: RequestOptions,
     ) -> usize {
+        self.submit_gang(owner, 1, gpus, run_time, options)
+    }
+
+    /// Submits a job whose ranks each need this many GPUs.
+    pub fn submit_gang(
+        &mut self,
+        owner: &'static str,
+        ranks: u32,
+        gpus: u32,
+        run_time: u64,
+        options: RequestOptions,
+    ) -> usize {
+        let claim = |rank| self.claim(rank, "any").select("", Policy::Binpack).gpus_alone(gpus);
+        let claims = (0..ranks).map(claim).collect_vec();
+        self.enqueue(owner, &claims, run_time, options)
+    }
+
+    /// Submits a service for one GPU of each machine. Its priority gets it the next free one.
+    pub fn submit_services(&mut self) {
+        for i in 0..self.state.worker_count() {
+            let claim = self.claim(0, &format!("w{i}")).gpus_alone(1);
+            let options = RequestOptions { priority: 1, ..RequestOptions::default() };
+            self.enqueue("carol", &[claim], 1000 * DAY, options);
+        }
+    }
+
+    /// A claim of the next job. Its name begins with the job's index.
+    fn claim(&self, rank: u32, worker: &str) -> Claim {
+        make::claim(&format!("{}-{rank}", self.jobs.len()), worker)
+    }
+
+    /// Adds a job that waits on a lease of its own.
+    fn enqueue(
+        &mut self,
+        owner: &'static str,
+        claims: &[Claim],
+        run_time: u64,
+        options: RequestOptions,
+    ) -> usize {
         let (id, origin) = (self.jobs.len(), make::origin_of(owner));
         self.jobs.push(Submitted { owner, run_time, start: None });
         let wait = Some(LeaseId(self.state.revision.0 + 1));
         self.apply(&origin, &make::grant_lease(DAY));
-        let claim = make::claim(&format!("job{id}"), "any").select("", Policy::Binpack);
-        self.apply(
-            &origin,
-            &make::submit(&[claim.gpus_alone(gpus)], RequestOptions { wait, ..options }),
-        );
+        self.apply(&origin, &make::submit(claims, RequestOptions { wait, ..options }));
         id
+    }
+
+    /// The positions of the idle GPUs among those of all machines.
+    pub fn idle_gpus(&self) -> Vec<usize> {
+        let gpus = self.state.workers_after(None).flat_map(|worker| &worker.gpus);
+        gpus.positions(|gpu| gpu.is_idle()).collect()
     }
 
     /// The number of waiting jobs of an owner.
@@ -107,9 +149,10 @@ impl Cluster {
         let later = settle(&mut self.state, &ORIGIN).into_iter().flat_map(|(_, events)| events);
         for event in events.into_iter().chain(later) {
             let Event::Allocated(held) = event else { continue };
-            let id: usize = held.name().as_str()["job".len()..].parse().expect("the name of a job");
+            let id = held.name().as_str().split_once('-').and_then(|(id, _)| id.parse().ok());
+            let id: usize = id.expect("the name begins with the index of the job");
             self.jobs[id].start = Some(self.now);
-            self.running.insert((self.now + self.jobs[id].run_time, id), held);
+            self.running.insert((self.now + self.jobs[id].run_time, held.name().clone()), held);
         }
     }
 }

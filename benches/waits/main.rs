@@ -2,7 +2,7 @@
 //! (docs/concepts/queue.md). It prints:
 //!
 //! - the mean waits of a production workload under several rules for reservations,
-//! - the wait of a job for a whole machine among an endless stream of small jobs, and
+//! - the wait of a job for whole machines in an endless stream of small jobs, and its cost, and
 //! - the shares of two users whose jobs differ in length.
 //!
 //! `cargo bench --bench waits [-- /PATH/FILE.svg]` also draws the plot, and fails if portwarden
@@ -14,18 +14,23 @@
 mod cluster;
 mod easy;
 mod plot;
+mod stream;
 mod workload;
 
 use itertools::{Itertools as _, iproduct};
 use portwarden_table::{Millis, RequestOptions};
 
 use self::cluster::Cluster;
+use self::stream::{STREAMS, Stream};
 use self::workload::{DAY, HOUR, Job, MACHINE, MINUTE, SECOND};
 
 const SEEDS: u64 = 20;
 const JOBS: usize = 8000;
 /// The mean wait may be this many times that without reservations.
 const WAIT_RATIO_MAX: f64 = 1.25;
+const STREAM_SEEDS: u64 = 6;
+/// A request that can never start may keep this fraction of the GPU time idle.
+const IDLE_SHARE_MAX: f64 = 0.1;
 
 #[derive(Clone, Copy)]
 struct Fleet {
@@ -112,33 +117,6 @@ fn hours(time: u64) -> f64 {
     time as f64 / HOUR as f64
 }
 
-/// The wait of `owner` for a whole machine, while alice always has jobs for one GPU waiting. Her
-/// jobs have the same length, and their ends are spread evenly. The result is above `limit` if the
-/// job does not start in time.
-fn wait_in_stream(
-    machines: u32,
-    length: u64,
-    options: RequestOptions,
-    owner: &'static str,
-    limit: u64,
-) -> u64 {
-    let mut cluster = Cluster::new(machines, MACHINE);
-    for _ in 0..machines * MACHINE {
-        cluster.run_until(cluster.now + length / u64::from(machines * MACHINE));
-        cluster.submit("alice", 1, length, options);
-    }
-    let (arrival, large) =
-        (cluster.now, cluster.submit(owner, MACHINE, length, RequestOptions::default()));
-    while cluster.jobs[large].start.is_none() && cluster.now - arrival <= limit {
-        if cluster.waiting("alice") <= MACHINE as usize {
-            cluster.submit("alice", 1, length, options);
-        } else {
-            cluster.step(u64::MAX);
-        }
-    }
-    cluster.now - arrival
-}
-
 /// The percentage of the GPU time that goes to bob's jobs of 1 s, while alice's take 20 s. Both
 /// always have jobs waiting for one of four GPUs.
 fn share_of_short_jobs(duration: u64) -> f64 {
@@ -180,22 +158,25 @@ fn compare_rules(seeds: u64, jobs: usize) -> (Vec<(Rule, [Waits; 2])>, Vec<Strin
     (results.into(), missed)
 }
 
-/// Prints the longest wait of a large job for each length of the small ones, and returns the missed
-/// goals.
-fn compare_streams(lengths: &[u64]) -> Vec<String> {
-    println!("\n| length of the small jobs | wait for a whole machine | goal |\n|---|---|---|");
+/// Prints Bob's wait for one or two machines in each stream, and returns the missed goals.
+fn compare_streams(seeds: u64) -> Vec<String> {
+    println!("\n| Alice's jobs | Bob's longest wait | mean idle share | longest idle time |");
+    println!("|---|---|---|---|");
     let mut missed = Vec::new();
-    for &length in lengths {
-        let limit = HOUR + 10 * length;
-        let cases =
-            iproduct!(FLEETS, [RequestOptions::default(), declaring(length)], ["alice", "bob"]);
-        let waits = cases.map(|(fleet, options, owner)| {
-            wait_in_stream(fleet.machines, length, options, owner, limit)
-        });
-        let wait = waits.fold(0, u64::max);
-        println!("| {} | {:.2} h | {:.2} h |", Millis(length), hours(wait), hours(limit));
-        if wait > limit {
-            missed.push(format!("a large job starves behind jobs of {}", Millis(length)));
+    for stream @ Stream { name, .. } in &STREAMS {
+        let runs = iproduct!(1..=2, 0..seeds).map(|(machines, seed)| stream.run(machines, seed));
+        let runs = runs.collect_vec();
+        let wait = runs.iter().map(|run| run.wait).fold(0, u64::max);
+        let idle = runs.iter().map(|run| run.longest_idle).fold(0, u64::max);
+        let share = runs.iter().map(|run| run.idle_share).sum::<f64>() / runs.len() as f64;
+        let percent = 100.0 * share;
+        println!("| {name} | {:.1} h | {percent:.0} % | {:.1} h |", hours(wait), hours(idle));
+
+        if stream.services.is_none() && wait > 2 * stream.longest_job() {
+            missed.push(format!("{name}: Bob waits for more than two rounds"));
+        }
+        if stream.services.is_some() && (idle > 2 * DAY || share > IDLE_SHARE_MAX) {
+            missed.push(format!("{name}: GPUs stay idle behind the services"));
         }
     }
     missed
@@ -209,17 +190,12 @@ fn compare_shares(duration: u64) -> Option<String> {
 }
 
 fn main() -> std::io::Result<()> {
-    const LENGTHS: [u64; 7] =
-        [MINUTE, 10 * MINUTE, 50 * MINUTE, 70 * MINUTE, 2 * HOUR, 8 * HOUR, DAY];
     let is_full = std::env::args().any(|arg| arg == "--bench");
-    let (seeds, jobs, lengths, duration) = if is_full {
-        (SEEDS, JOBS, &LENGTHS[..], 3 * HOUR)
-    } else {
-        (1, 100, &LENGTHS[..4], 5 * MINUTE)
-    };
+    let (seeds, jobs, stream_seeds, duration) =
+        if is_full { (SEEDS, JOBS, STREAM_SEEDS, 3 * HOUR) } else { (1, 100, 1, 5 * MINUTE) };
     let (results, mut missed) = compare_rules(seeds, jobs);
     missed.retain(|_| is_full);
-    missed.extend(compare_streams(lengths));
+    missed.extend(compare_streams(stream_seeds));
     missed.extend(compare_shares(duration));
     if let Some(file) = std::env::args().find(|arg| arg.ends_with(".svg")) {
         std::fs::write(file, plot::svg(&results))?;

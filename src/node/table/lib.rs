@@ -165,6 +165,7 @@ pub use values::quota::{Excess, Limit, Quota, Usage};
 pub use values::request::{
     Departure, OrderKey, Request, RequestOptions, Reservation, Standing, Status,
 };
+pub use values::run_times::RunTimes;
 pub use values::selector::{Selector, Term, Values};
 pub use values::sizing::Sizing;
 pub use values::worker_spec::{

@@ -3,19 +3,18 @@
 //!
 //! # Example
 //!
-//! `big` needs four GPUs and has waited for 2 hours, so its *horizon* is the minimum of one hour.
-//! Each worker has three free GPUs, and one holder:
+//! `big` needs four GPUs. Each worker has three free GPUs, and one holder. A worker's *horizon* is
+//! 1.5 times the run time of its recent jobs ([`RunTimes`](crate::RunTimes)), and at least an hour.
 //!
 //! ```text
-//! worker  holder    age     remaining  expected to end within the horizon?
-//! w1      service   3 days  unknown    no: it has run for long, so it will probably continue
-//! w2      train     5 h     9 days     no: users declare the maximum,
-//!                                      so a late end is no information
-//! w3      eval      5 h     40 min     yes
+//! worker  recent jobs  horizon  holder   age     time left  expected to end?
+//! w1      20 h         30 h     service  3 days  unknown    no: it is older than the horizon
+//! w2      10 min       1 h      shell    5 h     9 days     no: likewise, and its limit is far
+//! w3      20 h         30 h     train    5 h     19 h       yes
 //! ```
 //!
 //! `big` reserves `w3`, and other jobs keep using `w1` and `w2`. A job with a time limit of up to
-//! 40 minutes may *backfill* the free GPUs of `w3`, because it ends before `eval`.
+//! 19 hours may *backfill* the free GPUs of `w3`, because it ends before `train`.
 
 use std::cell::LazyCell;
 
@@ -29,9 +28,8 @@ use crate::values::names::{InstanceName, Millis};
 use crate::values::place::Resources;
 use crate::values::request::Request;
 
+/// The horizon of a worker on which only short jobs have ended, or none.
 const HORIZON_MIN: Millis = Millis(3_600_000);
-/// The horizon of a head grows by one part in this many of its wait.
-const WAIT_DIVISOR: u64 = 8;
 /// The time for which backfilling expects a holder without a time limit to continue.
 const UNKNOWN_REMAINING: Millis = Millis(900_000);
 /// The steps to find a holder by its name, and to examine it.
@@ -49,17 +47,30 @@ pub(crate) struct Loan {
 }
 
 impl State {
-    /// An eighth of the head's wait. Unlike the horizon, it has no minimum. It decides whether a
-    /// reservation moves.
-    pub(crate) fn short_horizon(&self, head: &Request) -> Millis {
-        Millis(self.clock.now.since(head.arrived_clock).0 / WAIT_DIVISOR)
+    pub(crate) fn estimated_run_time(&self, held: &Allocation) -> Millis {
+        let Some(worker) = self.worker(&held.worker) else { return Millis(0) };
+        if held.gpus.is_empty() {
+            worker.cpu_run_times.estimate(held.grant.clock, worker.spec.cpus as usize)
+        } else {
+            worker.gpu_run_times.estimate(held.grant.clock, worker.gpus.len())
+        }
     }
 
-    fn horizon(&self, head: &Request) -> Millis {
-        self.short_horizon(head).max(HORIZON_MIN)
+    fn horizon(&self, held: &Allocation) -> Millis {
+        self.estimated_run_time(held).max(HORIZON_MIN)
     }
 
-    pub(crate) fn is_expected_to_end(&self, held: &Allocation, within: Millis) -> bool {
+    /// Whether the holder is expected to end even without the minimum of the horizon. Reservations
+    /// prefer such holders, so that a new service does not cost an hour among jobs of a minute.
+    pub(crate) fn is_typical(&self, held: &Allocation) -> bool {
+        self.may_end_within(held, self.estimated_run_time(held))
+    }
+
+    fn is_expected_to_end(&self, held: &Allocation) -> bool {
+        self.may_end_within(held, self.horizon(held))
+    }
+
+    fn may_end_within(&self, held: &Allocation, within: Millis) -> bool {
         let is_young = self.clock.now.since(held.grant.clock) < within;
         let ends = self.remaining(held).is_some_and(|remaining| remaining <= within);
         !held.overdue && (is_young || ends || held.grant.preemptible || held.is_leaving())
@@ -69,7 +80,7 @@ impl State {
     /// holder's age matters only to a head that wants GPUs or CPUs.
     pub(crate) fn may_wait_for(&self, head: &Request, held: &Allocation) -> bool {
         let always = !head.computes() || head.priority > held.priority.min(0);
-        !held.overdue && (always || self.is_expected_to_end(held, self.horizon(head)))
+        !held.overdue && (always || self.is_expected_to_end(held))
     }
 
     /// The holders that keep the head from its reserved places after all others have ended. A
@@ -138,12 +149,6 @@ impl State {
         }
     }
 
-    /// Whether all holders in the way of the head's reservation are expected to end within this
-    /// time.
-    pub(crate) fn is_expected_to_start(&self, head: &Request, within: Millis) -> bool {
-        self.obstacles(head, |held| !self.is_expected_to_end(held, within)).is_empty()
-    }
-
     /// The longest time limit with which a request may use the head's reserved GPUs.
     pub(crate) fn backfill_window(&self, head: &Request) -> Millis {
         if head.has_victims() || !head.computes() {
@@ -152,16 +157,16 @@ impl State {
         let counts = |held: &Allocation| {
             !held.grant.backfilled && !held.grant.preemptible && !held.is_leaving()
         };
-        let holders = self.obstacles(head, counts).into_iter();
-        let last = holders.map(|held| self.remaining(held).unwrap_or(UNKNOWN_REMAINING)).max();
-        last.unwrap_or_default().min(self.horizon(head))
+        let window =
+            |held| self.remaining(held).unwrap_or(UNKNOWN_REMAINING).min(self.horizon(held));
+        self.obstacles(head, counts).into_iter().map(window).max().unwrap_or_default()
     }
 
     pub(super) fn loan_of(&self, head: &Request) -> Loan {
         Loan {
             backfill_window: self.backfill_window(head),
             binds_only_lower: head.computes()
-                && !self.is_expected_to_start(head, self.horizon(head)),
+                && !self.obstacles(head, |held| !self.is_expected_to_end(held)).is_empty(),
         }
     }
 

@@ -378,6 +378,7 @@ impl Change<'_> {
                 worker.keep_ports(held);
             }
         });
+        self.state.record_run_time(held);
         self.state.drop_allocation(held.name());
         self.state.fence.record(name, &held.claim.uid, self.revision);
 

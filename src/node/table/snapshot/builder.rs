@@ -191,6 +191,8 @@ fn restore_worker(record: WorkerRecord) -> Result<Worker, String> {
         past,
         quarantined_gpus,
         foreign_use,
+        gpu_run_times,
+        cpu_run_times,
         created,
         version,
         booted,
@@ -212,6 +214,8 @@ fn restore_worker(record: WorkerRecord) -> Result<Worker, String> {
         past: past.into_iter().collect(),
         quarantined_gpus: quarantined_gpus.into_iter().collect(),
         foreign_use,
+        gpu_run_times,
+        cpu_run_times,
         version,
         booted,
         ..Worker::with_pools(name, spec, restored.into(), created)

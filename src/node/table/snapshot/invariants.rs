@@ -99,6 +99,12 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
     {
         return fail("its revisions are out of order".into());
     }
+    if ![&worker.gpu_run_times, &worker.cpu_run_times]
+        .iter()
+        .all(|times| times.is_valid(state.clock.now))
+    {
+        return fail("its run times exceed their limits, or end in the future".into());
+    }
 
     let is_unavailable = matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified);
     if !is_unavailable && worker.phase != worker.phase_before {

@@ -27,6 +27,7 @@ use crate::values::collections::SmallMap;
 use crate::values::digest::{Digest, Hasher};
 use crate::values::names::{InstanceName, LabelKey, LeaseId, Millis, Revision, WorkerName};
 use crate::values::predecessor::Predecessor;
+use crate::values::run_times::RunTimes;
 use crate::values::sizing::Sizing;
 use crate::values::worker_spec::WorkerSpec;
 
@@ -92,6 +93,8 @@ pub struct WorkerRecord {
     pub past: SmallMap<u16, PastPortState>,
     pub quarantined_gpus: SmallMap<u32, Arc<Quarantine>>,
     pub foreign_use: BTreeSet<u32>,
+    pub gpu_run_times: RunTimes,
+    pub cpu_run_times: RunTimes,
     pub created: Revision,
     pub version: Revision,
     pub booted: Revision,
@@ -190,6 +193,8 @@ impl Worker {
             past,
             quarantined_gpus,
             foreign_use,
+            gpu_run_times,
+            cpu_run_times,
             created,
             version,
             booted,
@@ -208,6 +213,8 @@ impl Worker {
             past: past.clone().into_iter().collect(),
             quarantined_gpus: quarantined_gpus.clone().into_iter().collect(),
             foreign_use: foreign_use.clone(),
+            gpu_run_times: gpu_run_times.clone(),
+            cpu_run_times: cpu_run_times.clone(),
             created: *created,
             version: *version,
             booted: *booted,

@@ -190,7 +190,7 @@ impl Indexes {
 
     /// Adds or subtracts the GPUs and CPUs of an allocation.
     fn count_compute(&mut self, held: &Allocation, is_added: bool) {
-        let one = usize::from(!held.gpus.is_empty() || held.claim.cpus > 0);
+        let one = usize::from(held.computes());
         self.compute_holders =
             if is_added { self.compute_holders + one } else { self.compute_holders - one };
         for gpu in held.gpus.iter().filter(|gpu| !gpu.exclusive) {

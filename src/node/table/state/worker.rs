@@ -17,6 +17,7 @@ use super::port_pool::{PastPortState, Pool, PortUnavailable, Quarantine, Source}
 use crate::values::claim::{Claim, Placement};
 use crate::values::gpu_links::Link;
 use crate::values::names::{InstanceName, RangeName, Revision, WorkerName, label_bytes};
+use crate::values::run_times::RunTimes;
 use crate::values::worker_spec::{GpuShare, GpuSpec, RangeSpec, WorkerSpec};
 
 /// Whether a worker accepts new allocations. Its existing allocations keep their ports and GPUs in
@@ -198,6 +199,9 @@ pub struct Worker {
     pub foreign_use: BTreeSet<u32>,
     /// The names of the allocations on this worker.
     pub allocations: OrdMap<InstanceName, ()>,
+    pub gpu_run_times: RunTimes,
+    /// The jobs without GPUs are kept apart, so that they never make GPUs wait for a service.
+    pub cpu_run_times: RunTimes,
     /// The revision at which the worker was registered.
     pub created: Revision,
     /// The revision of the last change of the spec, phase, quarantines or marks.
@@ -237,6 +241,8 @@ impl Worker {
             quarantined_gpus: OrdMap::new(),
             foreign_use: BTreeSet::new(),
             allocations: OrdMap::new(),
+            gpu_run_times: RunTimes::default(),
+            cpu_run_times: RunTimes::default(),
             created: revision,
             version: revision,
         }

@@ -1,9 +1,10 @@
 //! Checks the promises of the queue (decisions 26 and 31) by brute force, for tests with small
 //! tables.
 //!
-//! The checks share no code with the queue. They find out whether a request fits by sending it to a
-//! copy of the table without a queue. On that copy, a reserved GPU is out of use even if only a
-//! share of it is reserved. So a check can miss a violation, but does not report a false one.
+//! The checks share only the estimate of run times with the queue. They find out whether a request
+//! fits by sending it to a copy of the table without a queue. On that copy, a reserved GPU is out
+//! of use even if only a share of it is reserved. So a check can miss a violation, but does not
+//! report a false one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -36,6 +37,7 @@ pub fn check_step(before: &State, command: &Command, events: &[Event], after: &S
     let step = Step { before, command, events, after };
     step.requests_survive()?;
     step.reservations_stay()?;
+    step.horizons_follow_jobs()?;
     step.victims_are_needed()?;
     step.victims_lose_least()?;
 
@@ -135,7 +137,7 @@ fn check_times(state: &State) -> Checked {
         let is_whole = places(head).iter().all(|place| place.gpus.iter().all(|gpu| gpu.exclusive));
         let is_hopeless = |held: &&Arc<Allocation>| {
             held.gpus.iter().any(|gpu| is_reserved(head, held, gpu))
-                && is_old(state, head, held, MINUTE_MS)
+                && is_old(state, held, MINUTE_MS)
                 && head.priority <= held.priority.min(0)
         };
         let hopeless =
@@ -158,14 +160,14 @@ fn check_times(state: &State) -> Checked {
     }
 }
 
-fn horizon_ms(state: &State, head: &Request) -> u64 {
-    ((state.clock().now.0 - head.arrived_clock.0) / 8).max(HOUR_MS)
+fn horizon_ms(state: &State, held: &Allocation) -> u64 {
+    state.estimated_run_time(held).0.max(HOUR_MS)
 }
 
-/// Whether the holder has been too old for the head's reservation for at least this long, and has
-/// no near end.
-fn is_old(state: &State, head: &Request, held: &Allocation, for_ms: u64) -> bool {
-    let horizon = horizon_ms(state, head);
+/// Whether the holder has been too old for a reservation for at least this long, and has no near
+/// end.
+fn is_old(state: &State, held: &Allocation, for_ms: u64) -> bool {
+    let horizon = horizon_ms(state, held);
     state.clock().now.0 - held.grant.clock.0 >= horizon + for_ms
         && state.remaining(held).is_none_or(|remaining| remaining.0 > horizon)
         && !held.grant.preemptible
@@ -258,10 +260,10 @@ impl Step<'_> {
             let holders = || neighbours(self.before, head);
             let ends_later = |other: &Arc<Allocation>| {
                 let remaining = self.before.remaining(other).map_or(15 * MINUTE_MS, |time| time.0);
-                let window = remaining.min(horizon_ms(self.before, head));
+                let window = remaining.min(horizon_ms(self.before, other));
                 !other.grant.backfilled && options.time.is_some_and(|time| time.0 <= window)
             };
-            let is_old = |other: &Arc<Allocation>| is_old(self.before, head, other, 0);
+            let is_old = |other: &Arc<Allocation>| is_old(self.before, other, 0);
             !has_victims(head)
                 && (options.preemptible
                     || holders().any(ends_later)
@@ -305,8 +307,29 @@ impl Step<'_> {
             let has_cause = places(old).iter().any(has_changed)
                 || self.events.iter().any(is_cause)
                 || matches!(self.command, Command::Update { .. })
-                || neighbours(self.before, old).any(|held| is_old(self.before, old, held, 0));
+                || neighbours(self.before, old).any(|held| is_old(self.before, held, 0));
             ensure!(!is_lost || has_cause, "{} has lost its reservation", old.name());
+        }
+        Ok(())
+    }
+
+    /// Only the end of a job changes the run times of its worker. So no wait, however long, makes
+    /// a head reserve behind a service.
+    fn horizons_follow_jobs(&self) -> Checked {
+        for old in self.before.workers_after(None) {
+            let ends_job = |event: &Event| {
+                matches!(event, Event::Released { allocation, .. }
+                    if allocation.worker == old.name && !allocation.gpus.is_empty())
+            };
+            let is_same = self
+                .after
+                .worker(&old.name)
+                .is_none_or(|new| new.gpu_run_times == old.gpu_run_times);
+            ensure!(
+                is_same || self.events.iter().any(ends_job),
+                "the run times of {} have changed without the end of a job",
+                old.name
+            );
         }
         Ok(())
     }
@@ -574,8 +597,9 @@ fn lacks_reservation(state: &State, head: &Request) -> bool {
     let GpuChoice::Count(_, share) = gpus.which else { return false };
     let one = GpuRequest { which: GpuChoice::Count(1, share), ..gpus.clone() };
     let one = Claim { gpus: Some(Box::new(one)), ..Claim::clone(claim) };
-    let is_young =
-        |held: &Allocation| !held.overdue && state.clock().now.since(held.grant.clock).0 < HOUR_MS;
+    let is_young = |held: &Allocation| {
+        !held.overdue && state.clock().now.since(held.grant.clock).0 < horizon_ms(state, held)
+    };
     !state.requests().any(|other| other.reservation().is_some() && order(other) < order(head))
         && state.workers_after(None).any(|worker| {
             let mut table = available_to(state, head);

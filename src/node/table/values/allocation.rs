@@ -234,6 +234,11 @@ impl Allocation {
         if self.grant.preemptible { self.stop.as_ref()?.grace } else { None }
     }
 
+    /// Whether the allocation has GPUs or CPUs.
+    pub(crate) fn computes(&self) -> bool {
+        !self.gpus.is_empty() || self.claim.cpus > 0
+    }
+
     /// Whether the allocation is expected to end soon. If that takes too long, the leader proposes
     /// `MarkOverdue`.
     pub fn is_leaving(&self) -> bool {

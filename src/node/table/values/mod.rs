@@ -24,6 +24,7 @@ pub(crate) mod place;
 pub(crate) mod predecessor;
 pub(crate) mod quota;
 pub(crate) mod request;
+pub(crate) mod run_times;
 pub(crate) mod selector;
 pub(crate) mod sizing;
 pub(crate) mod worker_spec;

@@ -28,8 +28,8 @@
 //!
 //! # Rules
 //!
-//! - A request cannot take resources that an earlier head has reserved. So large
-//!   requests do not starve.
+//! - A request cannot take resources that an earlier head has reserved. So a large request waits
+//!   only for the current holders, once it has a reservation.
 //! - Of the heads with the same shape, only the first one is tried. `cy1` needs the same resources
 //!   as `ann1`, and must respect at least the same reservations. So if `ann1` does not fit, `cy1`
 //!   cannot fit.

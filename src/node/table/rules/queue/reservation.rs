@@ -239,9 +239,11 @@ fn find(
 ) -> Option<(Vec<Place>, Vec<Arc<Request>>)> {
     let search = QueueSearch::of(state, head);
     let order_key = head.order_key();
-    let soon = Some(state.short_horizon(head)).filter(|h| h.0 > 0 && head.computes());
+    // A second search for a better place is worthwhile only once the head has waited.
+    let is_selective = head.computes() && state.clock.now > head.arrived_clock;
     let is_moving = head.reservation().is_some();
-    if is_moving && soon.is_none_or(|soon| state.is_expected_to_start(head, soon)) {
+    let is_well_placed = || state.obstacles(head, |held| !state.is_typical(held)).is_empty();
+    if is_moving && (!is_selective || is_well_placed()) {
         return None;
     }
     if !head.claims.iter().any(|claim| could_lose(search, claim, budget)) {
@@ -259,23 +261,23 @@ fn find(
         return None;
     }
 
-    // Places whose holders are expected to end soon come first. A reservation moves only to these.
+    // Places with only typical holders come first. A reservation moves only to these.
     let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
     let clear = |order_key, budget: &mut _| {
         let may_end = |held: &Allocation| state.may_wait_for(head, held);
         Some(QueueSearch { order_key, ..search }.clear(names, may_end, |_| 0, budget)?.places)
     };
-    let best = soon.and_then(|soon| {
+    let best = is_selective.then(|| {
         // Each release can lead here. Only the changed worker can have become better, so a single
         // claim tries no other.
         let names = |claim, budget: &mut _| match changed {
             Some(worker) if head.claims.len() == 1 => Box::new(std::iter::once(worker)),
             _ => names(claim, budget),
         };
-        let may_end = |held: &Allocation| state.is_expected_to_end(held, soon);
+        let may_end = |held: &Allocation| state.is_typical(held);
         Some(search.clear(names, may_end, |_| 0, budget)?.places)
     });
-    let places = match best {
+    let places = match best.flatten() {
         Some(places) => places,
         None if is_moving => return None,
         // If no place avoids the reservations of earlier heads, this one overlaps them, and the
