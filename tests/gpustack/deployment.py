@@ -1,89 +1,97 @@
-"""The whole of GPUStack on one machine: PostgreSQL, Docker, a server, and a worker.
+"""GPUStack and portwarden on two machines, set up as in the README of the integration.
 
-The worker runs beside a `portwarden up` with its agent and its default range. A replica is a
-container with the web server of BusyBox.
+gpu1 has portwarden's node, and GPUStack's server with its embedded worker. gpu2 has joined
+portwarden with `--role worker`, and has a worker of GPUStack.
 """
 
 from __future__ import annotations
 
 import json
-import shlex
+import os
+import re
+import signal
 import socket
-import subprocess
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import fleet
 import httpx
-from machine import HOMES, PROGRAMS, TIMEOUT, Machine
-from portwarden_client import Client, PortwardenError
+import ledger
+from engine import SHARED
+from host import LOGS, Host, create_hosts
+from machine import HOMES, TIMEOUT, Machine
+from pages import ROOT, blocks, sections
+from portwarden_client import Allocation, Client, PortwardenError
 
-ADDRESS = "10.9.0.1"
-SERVER = f"http://{ADDRESS}:8080"
+SERVER = f"http://{fleet.WORKERS['gpu1']}"
 PASSWORD = "Secret-123"
-HOME = HOMES / "root"
 SCRIPTS = Path(sys.executable).parent
-# The start of each replica imports GPUStack, which takes about 15 s of processor time.
-SLOW_TIMEOUT = 15 * TIMEOUT
+# The start of GPUStack takes minutes on a busy machine.
+SLOW_TIMEOUT = 10 * TIMEOUT
 
-SET_UP = f"""
-ip link add eth0 type veth peer name eth1
-ip address add {ADDRESS}/24 dev eth0
-ip link set eth0 up && ip link set eth1 up
-mkdir model
-install -d -o alice /run/postgresql
-"""
 POSTGRES = """sh -ec '
-cd /run/postgresql
 PATH=$(dirname "$(ls /usr/lib/postgresql/*/bin/initdb | tail -1)"):$PATH
 initdb --username=postgres --auth=trust --no-sync --encoding=UTF8 data >/dev/null
-exec postgres -D data -c fsync=off'"""
-DOCKER = "dockerd --data-root=/run/docker-data --storage-driver=vfs --bridge=none --iptables=false"
-# GPUStack requests two privileges that a replica does not need, and that root lacks in some VMs.
-RUNC = """
-for word; do
-    if [ "$previous" = --bundle ]; then
-        sed -i 's/"oomScoreAdj":-998/"oomScoreAdj":0/; s/"CAP_SYS_RESOURCE",//g' "$word/config.json"
-    fi
-    previous=$word
-done
-PATH=${PATH#*:} exec runc "$@"
-"""
-# GPUStack starts a container of the second image beside each replica.
-IMAGES = """
-mkdir -p image/bin image/www
-cp "$(command -v busybox)" image/bin
-for program in httpd sh sleep; do ln -s busybox image/bin/$program; done
-tar -C image -c . | docker import - replica:test
-tar -C image -c . | docker import --change 'CMD ["sleep", "inf"]' - pause:test
-"""
+exec postgres -D data -c fsync=off -k ""'"""
+SERVER_FLAGS = (
+    f"--enable-worker --api-port=80 --bootstrap-password={PASSWORD}"
+    " --database-url=postgresql://postgres@127.0.0.1/postgres"
+)
 # Without `resources`, GPUStack would ask tools that it downloads.
 CONFIG = {
     "resources": {"cpu": {"total": 64}, "memory": {"total": 256 << 30}},
+    "data_dir": "/run/gpustack",
     "gateway_mode": "disabled",
     "disable_update_check": True,
     "disable_metrics": True,
     "disable_worker_metrics": True,
-    "worker_ip": ADDRESS,
-    "worker_name": "gpu1",
 }
 TOOLS = {"gguf-parser": "v0.26.4", "fastfetch": "2.25.0.1"}
 VARIABLES = (
-    "GPUSTACK_RUNTIME_DOCKER_PAUSE_IMAGE=pause:test GPUSTACK_RUNTIME_DEPLOY_IMAGE_PULL_POLICY=Never"
+    "GPUSTACK_RUNTIME_DETECT=nvidia GPUSTACK_RUNTIME_DETECT_NO_PCI_CHECK=1"
+    " GPUSTACK_RUNTIME_DOCKER_PAUSE_IMAGE=engine GPUSTACK_RUNTIME_DEPLOY_IMAGE_PULL_POLICY=Never"
+    f" PYTHONPATH={ROOT}/tests/gpustack/site"
+    # The cache of the server can miss an update, and a replica then waits for it for ever.
+    " GPUSTACK_SERVER_CACHE_TTL_SECONDS=-1"
+    # The server would replace the replicas of a worker that takes 5 minutes to restart.
+    " GPUSTACK_MODEL_INSTANCE_RESCHEDULE_GRACE_PERIOD=3600"
 )
 MODEL = {
     "source": "local_path",
-    "local_path": f"{HOME}/model",
-    "backend": "Custom",
-    "image_name": "replica:test",
-    # Process 1 of a container ignores SIGTERM unless it has a handler.
-    "run_command": "sh -c 'trap exit TERM; httpd -f -h /www -p {{port}} & wait'",
-    "cpu_offloading": True,
+    "local_path": f"{SHARED}/model",
+    "backend": "vLLM",
+    "image_name": "engine",
 }
+MODEL_CONFIG = {
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "num_attention_heads": 32,
+}
+
+SERVICE = {
+    "name": "alice/chat",
+    "version": 1,
+    "command": "vllm --port {port} --gpu-memory-utilization 0.25",
+    "gpu_memory": "6GiB",
+    "stop_delay": "0s",
+}
+
+
+def documented(prefix: str) -> list[str]:
+    """Returns the commands of the README that begin so, with the addresses of these machines."""
+    text = "".join(blocks(sections("integrations/gpustack/README.md")["Enable it"], "sh"))
+    text = re.sub(r"10\.0\.0\.(\d)", lambda match: fleet.WORKERS[f"gpu{match[1]}"], text)
+    return [line for line in text.splitlines() if line.startswith(prefix)]
+
+
+START_NODE, CREATE_TOKEN, JOIN = documented("sudo portwarden ")
+START_SERVER, START_WORKER = documented("portwarden-gpustack ")
 
 
 def wait_for(condition: Callable[[], object], goal: str) -> None:
@@ -97,31 +105,35 @@ def wait_for(condition: Callable[[], object], goal: str) -> None:
         time.sleep(1)
 
 
+@contextmanager
+def endless(phase: str) -> Iterator[None]:
+    """Keeps programs in the phase `loading` or `ending` until the end of the block."""
+    (SHARED / phase).touch()
+    try:
+        yield
+    finally:
+        (SHARED / phase).unlink()
+
+
+def terminate(prefix: str = "") -> None:
+    for program in ledger.running(prefix):
+        with suppress(ProcessLookupError):
+            os.kill(program.pid, signal.SIGTERM)
+
+
 class Deployment:
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
-        self.api = httpx.Client(base_url=f"{SERVER}/v2", timeout=TIMEOUT, trust_env=False)
-        self.pw = Client("unix:/run/portwarden/portwarden.sock")
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
-
-    def start_all(self) -> None:
-        self.machine.run(SET_UP)
         self._hide_downloads()
-        (HOME / "gpustack.json").write_text(json.dumps(CONFIG))
-        # The image of the README starts the command through such a link.
-        (PROGRAMS / "gpustack").symlink_to(SCRIPTS / "portwarden-gpustack")
-        self.machine.start(POSTGRES, "alice")
-        self.machine.stand_in("runc", RUNC)
-        self._start("docker", DOCKER)
-        self.start_portwarden()
-        wait_for(lambda: socket.create_connection(("127.0.0.1", 5432)), "PostgreSQL listens")
-        self.start_server()
-        wait_for(lambda: self.machine.spawn("docker ps", "root").wait() == 0, "Docker answers")
-        self.machine.run(IMAGES)
-        login = {"username": "admin", "password": PASSWORD}
-        wait_for(lambda: self.api.post(f"{SERVER}/auth/login", data=login).is_success, "the login")
-        self.cluster = self.call("POST", "/clusters", name="test", provider="Docker")["id"]
-        self.start_worker()
+        self.hosts = self.gpu1, self.gpu2 = create_hosts(machine)
+        self.api = httpx.Client(base_url=f"{SERVER}/v2", timeout=TIMEOUT, trust_env=False)
+        self.pw = Client(f"unix:{self.gpu1.root}/run/portwarden/portwarden.sock", timeout=TIMEOUT)
+        self.is_integrated: bool | None = None
+
+        (SHARED / "model").mkdir()
+        (SHARED / "model/config.json").write_text(json.dumps(MODEL_CONFIG))
+        (LOGS / "gpustack.json").write_text(json.dumps(CONFIG))
+        self.gpu1.start("postgres", POSTGRES, "alice")
 
     def _hide_downloads(self) -> None:
         """A worker downloads two tools at its start, unless they exist. The tests need none."""
@@ -134,65 +146,130 @@ class Deployment:
         (tools / "versions.json").write_text(json.dumps(TOOLS))
 
     def start_portwarden(self) -> None:
-        self._start("portwarden", "portwarden up --worker gpu1")
-        wait_for(lambda: [one.phase for one in self.pw.workers()] == ["READY"], "up is ready")
+        self.start_node()
+        self.gpu1.run(CREATE_TOKEN)
+        self.gpu2.start("up", JOIN)
+        wait_for(lambda: [len(one.gpus) for one in self.pw.workers()] == [2, 2], "four GPUs")
 
-    def start_server(self, *flags: str) -> None:
-        database = "--database-url=postgresql://postgres@127.0.0.1/postgres"
-        server = ["--port=8080", "--api-port=8080", f"--bootstrap-password={PASSWORD}"]
-        self._start_gpustack("server", database, *server, *flags)
+    def start_node(self) -> None:
+        self.gpu1.start("up", START_NODE)
+        wait_for(self.pw.workers, "the node answers")
+
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        """Kills the only node. gpu1 also loses its agent and its socket, and gpu2 keeps them."""
+        self.gpu1.kill("up")
+        try:
+            yield
+        finally:
+            self.start_node()
+
+    def start_gpustack(self, is_integrated: bool) -> None:
+        """Starts GPUStack with or without the integration. Its containers survive a change."""
+        if self.is_integrated == is_integrated:
+            return
+        if self.is_integrated is not None:
+            self.gpu2.stop("gpustack")
+            self.gpu1.stop("gpustack")
+        self.is_integrated = is_integrated
+
+        wait_for(lambda: "ready to accept" in self.gpu1.log("postgres"), "PostgreSQL listens")
+        self._start_gpustack(self.gpu1, f"{START_SERVER} {SERVER_FLAGS}")
+        login = {"username": "admin", "password": PASSWORD}
+        wait_for(lambda: self.api.post(f"{SERVER}/auth/login", data=login).is_success, "the login")
+        [self.cluster] = [one["id"] for one in self.call("GET", "/clusters")["items"]]
+        self.start_worker()
 
     def start_worker(self) -> None:
         token = self.call("GET", f"/clusters/{self.cluster}/registration-token")["token"]
-        self._start_gpustack("worker", f"--server-url={SERVER}", f"--token={token}")
-        self.wait_for_worker()
+        self._start_gpustack(self.gpu2, START_WORKER.replace("$TOKEN", token))
+        addresses = [(host.address, 10150) for host in self.hosts]
+        wait_for(lambda: all(map(socket.create_connection, addresses)), "the workers listen")
+        wait_for(lambda: len(self.call("GET", "/workers?state=ready")["items"]) == 2, "two workers")
 
-    def wait_for_worker(self) -> None:
-        wait_for(lambda: socket.create_connection((ADDRESS, 10150)), "the worker listens")
-        wait_for(lambda: self.call("GET", "/workers?state=ready")["items"], "the worker is ready")
-        # The worker inside a server joins a cluster that the server creates for it.
-        [worker] = self.call("GET", "/workers")["items"]
-        self.cluster = worker["cluster_id"]
-
-    def _start_gpustack(self, role: str, *flags: str) -> None:
-        command = f"gpustack start --config-file=gpustack.json --data-dir={HOME}/{role}"
-        self._start(role, f"env {VARIABLES} {command} {shlex.join(flags)}")
-
-    def _start(self, name: str, command: str) -> None:
-        self._processes[name] = self.machine.start(f"{command} >>{name}.log 2>&1")
-
-    def stop(self, name: str) -> None:
-        process = self._processes.pop(name)
-        process.terminate()
-        process.wait(TIMEOUT)
+    def _start_gpustack(self, host: Host, command: str) -> None:
+        if not self.is_integrated:
+            # The integration would choose this range, which is that of portwarden.
+            command = command.removeprefix("portwarden-") + " --service-port-range=20000-23999"
+        flags = f"--config-file=gpustack.json --worker-ip={host.address}"
+        host.start("gpustack", f"env {VARIABLES} {SCRIPTS}/{command} {flags}")
 
     def call(self, method: str, path: str, **fields: object) -> Any:
         response = self.api.request(method, path, json=fields or None)
         assert response.is_success, response.text
         return response.json() if response.content else None
 
-    def deploy(self, name: str, replicas: int) -> int:
-        """Creates a model, waits until its replicas run, and returns its id."""
-        model = self.call(
-            "POST", "/models", name=name, replicas=replicas, cluster_id=self.cluster, **MODEL
-        )
-        wait_for(lambda: len(self.serving(model["id"])) == replicas, f"{name} runs")
-        return model["id"]
+    def deploy(self, name: str, share: float, *flags: str, **fields: object) -> Model:
+        """Creates a model that fills this fraction of each of its GPUs."""
+        flags = (f"--gpu-memory-utilization={share}", *flags)
+        fields = {**MODEL, "cluster_id": self.cluster, "backend_parameters": flags, **fields}
+        return Model(self, name, self.call("POST", "/models", name=name, **fields)["id"])
 
-    def instances(self, model: int) -> list[Any]:
-        return self.call("GET", f"/model-instances?model_id={model}")["items"]
+    def start_scheduler(self, count: int) -> None:
+        """Runs examples/scheduler.py as alice. Each of its servers fills a quarter of a GPU."""
+        self.scale_scheduler(count)
+        command = f"{sys.executable} {ROOT}/examples/scheduler.py service.json"
+        self.gpu1.start("scheduler", command, "alice")
 
-    def serving(self, model: int, restarts: int = 0) -> dict[str, int]:
-        """Returns the ports of the replicas that answer, by the names of their allocations."""
-        found = {}
-        for mi in self.instances(model):
-            if mi["state"] == "running" and (mi["restart_count"] or 0) >= restarts:
-                httpx.get(f"http://{ADDRESS}:{mi['port']}", trust_env=False)
-                found[f"{mi['name']}/gpu1"] = mi["port"]
-        return found
+    def scale_scheduler(self, count: int) -> None:
+        (HOMES / "alice/service.json").write_text(json.dumps({**SERVICE, "count": count}))
 
-    def allocated(self, model: str) -> dict[str, int]:
-        return {one.name: one.port() for one in self.pw.allocations(name_prefix=f"{model}-")}
+    def query(self, command: str) -> Any:
+        """Returns the JSON of a subcommand of portwarden."""
+        return json.loads(self.gpu1.run(f"portwarden --timeout 50s --output json {command}"))
 
-    def log(self, name: str) -> str:
-        return (HOME / f"{name}.log").read_text(errors="replace")
+    def gpu_use(self) -> dict[str, int]:
+        """Returns the bytes that the agents attribute to each allocation."""
+        used = Counter()
+        for gpu in self.query("gpus --all")["gpus"]:
+            used.update({holder["name"]: holder["used_bytes"] or 0 for holder in gpu["holders"]})
+        return used
+
+    def end_programs(self) -> None:
+        self.gpu1.stop("scheduler")
+        for model in self.call("GET", "/models")["items"]:
+            self.call("DELETE", f"/models/{model['id']}")
+        for held in [*self.pw.queue(), *self.pw.allocations()]:
+            if held.owner != "unix:root":
+                self.pw.stop(held)
+        # A worker that has just started can miss a deletion, and keep the container for minutes.
+        terminate()
+        wait_for(lambda: not ledger.running() and not self.pw.allocations(), "all is released")
+
+
+class Model:
+    def __init__(self, deployment: Deployment, name: str, number: int) -> None:
+        self._deployment, self._name, self._id = deployment, name, number
+        self._selector = f"gpustack-model={name}"
+
+    def instances(self) -> list[Any]:
+        return self._deployment.call("GET", f"/model-instances?model_id={self._id}")["items"]
+
+    def messages(self) -> str:
+        return "\n".join(instance["state_message"] or "" for instance in self.instances())
+
+    def programs(self) -> list[ledger.Program]:
+        return ledger.running(self._name)
+
+    def allocations(self) -> list[Allocation]:
+        return self._deployment.pw.allocations(selector=self._selector)
+
+    def serving(self) -> set[str]:
+        """Returns the endpoints that GPUStack reports as running. Each must answer."""
+        running = [one for one in self.instances() if one["state"] == "running"]
+        endpoints = {f"{one['worker_ip']}:{one['port']}" for one in running}
+        for endpoint in endpoints:
+            self._deployment.api.get(f"http://{endpoint}/health").raise_for_status()
+        return endpoints
+
+    def listed(self) -> set[str]:
+        """Returns the endpoints in portwarden's service discovery. Exit code 3 means none."""
+        resolve = f"portwarden --timeout 50s resolve --selector {self._selector}"
+        return set(self._deployment.gpu1.run(f"{resolve} || [ $? = 3 ]").split())
+
+    def wait_until_listed(self, replicas: int = 1) -> None:
+        wait_for(lambda: len(self.serving()) == replicas, f"{self._name} runs")
+        wait_for(lambda: self.listed() == self.serving(), f"{self._name} is listed")
+
+    def delete(self) -> None:
+        self._deployment.call("DELETE", f"/models/{self._id}")

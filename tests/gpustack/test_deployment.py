@@ -1,82 +1,252 @@
-"""Runs the installed GPUStack with `portwarden-gpustack`. `.ci/run gpustack` installs the tools."""
+"""Runs the installed GPUStack beside other programs. `.ci/run gpustack` installs the tools.
+
+The tests share one deployment, because GPUStack starts slowly. Those that need it without the
+integration come first.
+"""
 
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Iterator
 
+import ledger
 import pytest
-from deployment import HOME, Deployment, wait_for
+from deployment import Deployment, Model, endless, terminate, wait_for
+from host import GPU_MIB, LOGS, Host
 from machine import new_machine
 from nodes import BINARY
-from portwarden_client import Claim, Ports
+from portwarden_client import Claim, Gpus, NoCapacity
 
-REPLICAS = 10
+GPU_BYTES = GPU_MIB << 20
+ON_GPU2 = {"worker-name": "gpu2"}
+# The worker receives no events from the server, but still answers its requests.
+DELAY_EVENTS = """nft 'table ip delay {
+    chain input { type filter hook input priority 0; tcp sport 80 drop; }
+}'"""
 
 
 @pytest.fixture(scope="module")
-def deployment() -> Iterator[Deployment]:
-    if os.geteuid() != 0 or not BINARY:
-        pytest.skip("needs root and PORTWARDEN_BINARY")
+def machines() -> Iterator[Deployment]:
+    assert os.geteuid() == 0 and BINARY, "needs root and PORTWARDEN_BINARY"
     with new_machine() as machine:
+        machine.callback(print_logs)
         deployment = Deployment(machine)
-        try:
-            deployment.start_all()
-            yield deployment
-        finally:
-            for log in HOME.glob("*.log"):
-                print(f"=== {log.name}", *deployment.log(log.stem).splitlines()[-40:], sep="\n")
-            machine.spawn("docker ps --quiet | xargs -r docker kill", "root").wait()
+        deployment.start_portwarden()
+        yield deployment
+
+
+@pytest.fixture
+def plain(machines: Deployment) -> Iterator[Deployment]:
+    machines.start_gpustack(is_integrated=False)
+    ledger.clear()
+    yield machines
+    print_logs()
+    machines.end_programs()
+
+
+@pytest.fixture
+def deployment(machines: Deployment) -> Iterator[Deployment]:
+    machines.start_gpustack(is_integrated=True)
+    ledger.clear()
+    yield machines
+    print_logs()
+    machines.end_programs()
+    assert ledger.conflicts() == []
+
+
+def print_logs() -> None:
+    for log in sorted(LOGS.glob("*.log")):
+        print(f"=== {log.name}", *log.read_text(errors="replace").splitlines()[-40:], sep="\n")
+
+
+def run_as_bob(host: Host, name: str, flags: str, share: float = 1) -> None:
+    program = f"vllm --port {{port}} --gpu-memory-utilization {share}"
+    host.start(name, f"portwarden run {name}-{host.name} --wait 1h {flags} -- {program}", "bob")
+
+
+def assert_held(deployment: Deployment, program: ledger.Program) -> None:
+    with pytest.raises(NoCapacity):
+        deployment.pw.allocate(Claim("late", gpus=Gpus(indexes=program.gpus), worker=program.host))
+
+
+def wait_until_accounted(deployment: Deployment, model: Model, gpus_per_part: float) -> None:
+    """Waits until the agents attribute the memory of the model to it, and see no problem."""
+    expected = {held.name: gpus_per_part * GPU_BYTES for held in model.allocations()}
+    assert expected
+    wait_for(lambda: expected.items() <= deployment.gpu_use().items(), "the use is attributed")
+    wait_for(lambda: deployment.query("status")["problems"] == [], "no problem remains")
+
+
+def compete(deployment: Deployment) -> Model:
+    """Requests more than the machines have.
+
+    On each machine, Bob takes GPU 0 and the first port, and Alice's scheduler a quarter of GPU 1.
+    GPUStack then needs half a GPU for each of three replicas, so only two fit.
+    """
+    for host in deployment.hosts:
+        run_as_bob(host, "train", "--gpu 0 --port 20000")
+    wait_for(lambda: len(ledger.running("bob/")) == 2, "Bob's programs start")
+    deployment.start_scheduler(count=2)
+    wait_for(lambda: len(ledger.running("alice/")) == 2, "Alice's servers start")
+    return deployment.deploy("llama", 0.5, replicas=3)
+
+
+def test_plain_gpustack_takes_the_ports_and_gpus_of_others(plain: Deployment) -> None:
+    with endless("loading"):
+        model = compete(plain)
+        wait_for(lambda: len(model.programs()) == 3, "all replicas start")
+        plain.end_programs()
+
+    print(*ledger.conflicts(), sep="\n")
+    assert {conflict.split()[0] for conflict in ledger.conflicts()} == {"port", "GPU"}
+
+
+def test_running_model_is_adopted(plain: Deployment) -> None:
+    model = plain.deploy("old", 0.5, worker_selector=ON_GPU2)
+    wait_for(model.serving, "the model runs")
+    wait_for(lambda: any(one.quarantines for one in plain.pw.usage()), "its GPU is quarantined")
+    before = model.programs()
+
+    plain.start_gpustack(is_integrated=True)
+    model.wait_until_listed()
+    wait_until_accounted(plain, model, 0.5)
+    assert model.programs() == before
+
+
+def test_three_schedulers_share_ports_and_gpus_through_an_outage(deployment: Deployment) -> None:
+    with endless("loading"):
+        model = compete(deployment)
+        wait_for(lambda: len(model.programs()) >= 2, "two replicas start")
+        assert ledger.conflicts() == []
+        wait_for(lambda: "held by bob/train-gpu1" in model.messages(), "the third names a holder")
+    model.wait_until_listed(2)
+    wait_for(lambda: all(held.confirmed for held in deployment.pw.allocations()), "all are ready")
+    servers = model.programs() + ledger.running("alice/")
+
+    # Two GPUs become free, and all three request more. So they race when the node returns.
+    with deployment.outage():
+        terminate("bob/train")
+        deployment.scale_scheduler(count=3)
+        small = deployment.deploy("small", 0.125)
+        wait_for(lambda: "no grant from portwarden" in small.messages(), "GPUStack gets no grant")
+        run_as_bob(deployment.gpu2, "eval", "--gpus 1 --gpu-memory 6GiB --ports 1", 0.25)
+        assert not small.programs()
+        wait_for(lambda: len(model.serving()) == 2, "both replicas answer")
+
+    model.wait_until_listed(3)
+    small.wait_until_listed()
+    wait_for(lambda: len(ledger.running("alice/")) == 3, "Alice has her third server")
+    wait_for(lambda: ledger.running("bob/eval"), "Bob's next program starts")
+    wait_until_accounted(deployment, model, 0.5)
+    assert all(server.is_running() for server in servers)
+    assert ledger.conflicts() == []
+
+
+def test_gpu_is_held_from_the_load_to_the_end_of_the_container(deployment: Deployment) -> None:
+    with endless("loading"):
+        model = deployment.deploy("slow", 0.5, worker_selector=ON_GPU2)
+        wait_for(model.programs, "the container starts")
+        [program] = model.programs()
+        assert_held(deployment, program)
+
+        # No timeout applies to an allocation with a handle.
+        wait_for(lambda: model.allocations()[0].confirmed, "the allocation is confirmed")
+        assert model.allocations()[0].liveness.container
+        assert not model.listed()
+    model.wait_until_listed()
+
+    # The container closes its port, but ignores SIGTERM until Docker kills it.
+    run_as_bob(deployment.gpu2, "next", f"--gpu {program.gpus[0]} --ports 1")
+    wait_for(deployment.pw.queue, "Bob waits")
+    with endless("ending"):
+        model.delete()
+        wait_for(lambda: ledger.running("bob/next"), "Bob gets the GPU")
+    assert ledger.conflicts() == []
+
+
+def test_model_spans_both_machines(deployment: Deployment) -> None:
+    flags = "--tensor-parallel-size=2", "--pipeline-parallel-size=2"
+    model = deployment.deploy("large", 0.75, *flags, distributed_inference_across_workers=True)
+    wait_for(lambda: len(model.programs()) == 2, "both parts run")
+
+    grants = {held.worker: held for held in model.allocations()}
+    assert grants.keys() == {part.host for part in model.programs()} == {"gpu1", "gpu2"}
+    for part in model.programs():
+        assert part.gpus == [gpu.index for gpu in grants[part.host].gpus] == [0, 1]
+        assert set(part.ports) <= {port.number for port in grants[part.host].ports}
+    wait_until_accounted(deployment, model, 2 * 0.75)
+
+    # Only the main part may be listed.
+    wait_for(lambda: all(held.confirmed for held in model.allocations()), "both are confirmed")
+    model.wait_until_listed()
+
+
+def test_manual_selection_waits_for_the_holder(deployment: Deployment) -> None:
+    run_as_bob(deployment.gpu2, "train", "--gpu 1 --ports 1")
+    wait_for(ledger.running, "Bob's program starts")
+    model = deployment.deploy("manual", 0.5, gpu_selector={"gpu_ids": ["gpu2:cuda:1"]})
+    wait_for(lambda: "GPU 1 of gpu2 is held by bob/train" in model.messages(), "Bob is named")
+
+    terminate("bob/")
+    model.wait_until_listed()
+    assert [(one.host, one.gpus) for one in model.programs()] == [("gpu2", [1])]
+
+
+def test_instance_that_loses_a_race_is_placed_again(deployment: Deployment) -> None:
+    deployment.gpu2.run(DELAY_EVENTS)
+    try:
+        model = deployment.deploy("late", 0.5, worker_selector=ON_GPU2)
+        wait_for(lambda: any(one["gpu_indexes"] for one in model.instances()), "it is placed")
+        [gpu] = model.instances()[0]["gpu_indexes"]
+        run_as_bob(deployment.gpu2, "first", f"--gpu {gpu} --ports 1")
+        wait_for(lambda: ledger.running("bob/"), "Bob wins the GPU")
+    finally:
+        deployment.gpu2.run("nft delete table ip delay")
+
+    model.wait_until_listed()
+    assert "bob/first" in deployment.gpu2.log("gpustack"), "the worker was refused"
+    assert [program.gpus for program in model.programs()] == [[1 - gpu]]
+    assert [held.gpus[0].index for held in model.allocations()] == [1 - gpu]
 
 
 def test_killed_replicas_keep_their_ports(deployment: Deployment) -> None:
-    model = deployment.deploy("killed", REPLICAS)
-    before = deployment.serving(model)
-    assert deployment.allocated("killed") == before
-    assert len(set(before.values())) == REPLICAS
+    model = deployment.deploy("killed", 0.25, replicas=2, worker_selector=ON_GPU2)
+    model.wait_until_listed(2)
+    before = model.listed()
 
-    deployment.machine.run("docker kill $(docker ps --quiet --filter ancestor=replica:test)")
-    wait_for(lambda: len(deployment.serving(model, restarts=1)) == REPLICAS, "all run again")
-    assert deployment.serving(model) == before
-    assert deployment.allocated("killed") == before
-
-    deployment.call("DELETE", f"/models/{model}")
-    wait_for(lambda: not deployment.allocated("killed"), "the ports are released")
-
-
-def test_instance_deleted_while_the_worker_is_down_is_released(deployment: Deployment) -> None:
-    model, other = deployment.deploy("deleted", 1), deployment.deploy("other", 1)
-    foreign = deployment.pw.allocate(Claim("foreign/gpu1", [Ports()], worker="gpu1"))
-    deployment.stop("worker")
-    deployment.call("DELETE", f"/models/{model}")
-    wait_for(lambda: not deployment.instances(model), "the server deletes the instance")
-    assert deployment.allocated("deleted")
-
-    deployment.start_worker()
-    wait_for(lambda: not deployment.allocated("deleted"), "the port is released")
-    [instance] = deployment.instances(other)
-    assert deployment.allocated("other") == {f"{instance['name']}/gpu1": instance["port"]}
-    assert deployment.pw.release(foreign)
+    for program in model.programs():
+        os.kill(program.pid, signal.SIGKILL)
+    wait_for(lambda: len(ledger.programs()) == 4, "both start again")
+    model.wait_until_listed(2)
+    assert model.listed() == before
 
 
 def test_instance_deleted_while_portwarden_is_down_is_released(deployment: Deployment) -> None:
-    model = deployment.deploy("missed", 1)
-    [name] = deployment.allocated("missed")
-    deployment.stop("portwarden")
-    deployment.call("DELETE", f"/models/{model}")
-    failure = f"cannot release the ports of {name}"
-    wait_for(lambda: failure in deployment.log("worker"), "the release fails")
+    model = deployment.deploy("missed", 0.25, worker_selector=ON_GPU2)
+    model.wait_until_listed()
+    [held] = model.allocations()
 
-    deployment.start_portwarden()
-    wait_for(lambda: not deployment.allocated("missed"), "the port is released")
+    with deployment.outage():
+        model.delete()
+        failure = f"cannot release {held.name} yet"
+        wait_for(lambda: failure in deployment.gpu2.log("gpustack"), "the release fails")
+    wait_for(lambda: not model.allocations(), "the release is repeated")
 
 
-def test_worker_inside_the_server_allocates(deployment: Deployment) -> None:
-    deployment.stop("worker")
-    [worker] = deployment.call("GET", "/workers")["items"]
-    deployment.call("DELETE", f"/workers/{worker['id']}")
-    deployment.stop("server")
-    deployment.start_server("--enable-worker")
-    deployment.wait_for_worker()
-    model = deployment.deploy("embedded", 1)
-    assert deployment.allocated("embedded") == deployment.serving(model)
+def test_instance_deleted_while_the_worker_is_down_is_released(deployment: Deployment) -> None:
+    first, second = (deployment.deploy(name, 0.25, worker_selector=ON_GPU2) for name in "xy")
+    first.wait_until_listed()
+    second.wait_until_listed()
+    [orphan], [kept] = first.programs(), second.allocations()
+
+    deployment.gpu2.stop("gpustack")
+    first.delete()
+    wait_for(lambda: not first.instances(), "the server deletes the instance")
+    deployment.start_worker()
+    wait_for(lambda: not first.listed(), "the worker releases the instance")
+    # GPUStack would remove the container after 5 minutes.
+    assert first.allocations() or not orphan.is_running()
+    terminate(orphan.name)
+    wait_for(lambda: not first.allocations(), "its GPU is free")
+    assert [held.uid for held in second.allocations()] == [kept.uid]
