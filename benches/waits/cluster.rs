@@ -14,6 +14,10 @@ use portwarden_table::{
 
 use crate::workload::{DAY, MINUTE};
 
+/// A real leader reviews the queue each minute, which is too slow to simulate for years. So a
+/// reservation can end up to this much later here.
+const REVIEW_INTERVAL: u64 = 15 * MINUTE;
+
 pub struct Cluster {
     state: State,
     pub now: u64,
@@ -121,13 +125,12 @@ impl Cluster {
 
     /// Advances to the next end of a job or the next review of the queue, but not beyond `limit`.
     ///
-    /// A leader proposes a tick in each minute. Between the arrivals and ends of jobs, a tick can
-    /// start a job only by ending or moving the reservation of another one. So all other ticks are
-    /// combined.
+    /// Between the arrivals and ends of jobs, a tick can start a job only by ending or moving the
+    /// reservation of another one. So all other ticks are combined.
     pub fn step(&mut self, limit: u64) {
         let needs_review = self.state.queue_len() > 1
             && self.state.requests().any(|request| request.reservation().is_some());
-        let review = needs_review.then(|| (self.now + 1).next_multiple_of(MINUTE));
+        let review = needs_review.then(|| (self.now + 1).next_multiple_of(REVIEW_INTERVAL));
         let end = self.running.first_key_value().map(|((end, _), _)| *end);
         self.now = review.into_iter().chain(end).fold(limit, u64::min);
         // The first ticks after a grant with a time limit count for one second at most.

@@ -175,7 +175,9 @@ fn compare_streams(seeds: u64) -> Vec<String> {
         if stream.services.is_none() && wait > 2 * stream.longest_job() {
             missed.push(format!("{name}: Bob waits for more than two rounds"));
         }
-        if stream.services.is_some() && (idle > 2 * DAY || share > IDLE_SHARE_MAX) {
+        // A new service looks like one of Alice's jobs, so two days apply to jobs of 30 hours.
+        let idle_max = 2 * DAY * (stream.longest_job() / HOUR) / 30;
+        if stream.services.is_some() && (idle > idle_max || share > IDLE_SHARE_MAX) {
             missed.push(format!("{name}: GPUs stay idle behind the services"));
         }
     }

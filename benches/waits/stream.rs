@@ -36,7 +36,7 @@ pub enum Services {
 const ABOUT_A_DAY: RangeInclusive<u64> = 18 * HOUR..=30 * HOUR;
 const MINUTES: RangeInclusive<u64> = 5 * MINUTE..=15 * MINUTE;
 
-pub const STREAMS: [Stream; 10] = [
+pub const STREAMS: [Stream; 11] = [
     Stream::of("5 to 15 min", &[MINUTES]),
     Stream::of("3 to 5 h", &[3 * HOUR..=5 * HOUR]),
     Stream::of("18 to 30 h", &[ABOUT_A_DAY]),
@@ -55,6 +55,10 @@ pub const STREAMS: [Stream; 10] = [
     Stream {
         services: Some(Services::AfterBob),
         ..Stream::of("18 to 30 h; services start after it", &[ABOUT_A_DAY])
+    },
+    Stream {
+        services: Some(Services::AfterBob),
+        ..Stream::of("5 to 7 days; services start after it", &[5 * DAY..=7 * DAY])
     },
 ];
 
