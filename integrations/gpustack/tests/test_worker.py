@@ -161,6 +161,21 @@ def test_grant_follows_the_container(site: Site, pw: Client) -> None:
     assert not names(pw)
 
 
+def test_unreported_gpus_do_not_count_as_unmanaged(
+    site: Site, pw: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    registered = rows.worker(1)
+    registered.status.gpu_devices = None
+    site.main._clientset.workers.get = MagicMock(
+        side_effect=[registered, rows.worker(1), registered]
+    )
+    site.start(rows.instance(1))
+    assert pw.get("qwen-1.gpu1").gpus
+
+    monkeypatch.setattr(worker, "DEVICES_TIMEOUT", 0)
+    assert "does not report GPU 0" in site.start(rows.instance(2)).state_message
+
+
 def test_pull_outlasts_the_confirm_deadline(site: Site, pw: Client) -> None:
     site.start(rows.instance(1))
     site.main._grants.update(replace(pw.get("qwen-1.gpu1"), granted_at_ms=0), None, is_ready=False)

@@ -44,7 +44,7 @@ class Container:
 class Grants:
     """The caller must serialize the calls for one part."""
 
-    def __init__(self, portwarden: Client, devices: Callable[[], Iterable[Any]]) -> None:
+    def __init__(self, portwarden: Client, devices: Callable[[Part], Iterable[Any]]) -> None:
         self._portwarden = portwarden
         self._devices = devices
 
@@ -76,7 +76,7 @@ class Grants:
 
     def claim(self, part: Part, container: Container | None) -> Allocation:
         """Allocates for the next container of a part. `container` is that of an earlier start."""
-        claim = part.claim(self.worker(part.worker), self._devices())
+        claim = part.claim(self.worker(part.worker), self._devices(part))
         claim = replace(claim, confirm_within=CONFIRM_TIMEOUT)
 
         if held := self.find(part.name):
@@ -91,7 +91,7 @@ class Grants:
         if not all(any(r.first <= port <= r.last for r in worker.ranges) for port in part.ports):
             # Plain GPUStack has started it in a range of its own.
             part = replace(part, ports=[])
-        claim = part.claim(worker, self._devices())
+        claim = part.claim(worker, self._devices(part))
         if not claim.ports and not claim.gpus:
             raise NotFound("portwarden manages neither its ports nor its GPUs")
 

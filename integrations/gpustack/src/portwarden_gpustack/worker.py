@@ -48,6 +48,7 @@ NO_GRANT = "no grant from portwarden: "
 UNAVAILABLE = -1
 """A key in `ServeManager._assigned_ports` for the ports of others. Instances have positive ids."""
 RECONCILE_INTERVAL = 2.0
+DEVICES_TIMEOUT = 60.0
 RETRY_DELAY_MIN = 5.0
 RETRY_DELAY_MAX = 300.0
 
@@ -341,8 +342,20 @@ class ServeManager(serve_manager.ServeManager):
     def _worker_name(self) -> str:
         return str(self._clientset.workers.get(self._worker_id).name)
 
-    def _devices(self) -> list[Any]:
-        return self._clientset.workers.get(self._worker_id).status.gpu_devices or []
+    def _devices(self, part: Part) -> list[Any]:
+        """Waits until GPUStack lists the GPUs of a part, which must not pass as unmanaged.
+
+        The list is empty from the registration of a worker until its first report.
+        """
+        deadline = time.monotonic() + DEVICES_TIMEOUT
+        while True:
+            devices = self._clientset.workers.get(self._worker_id).status.gpu_devices or []
+            missing = part.vram.keys() - {device.index for device in devices}
+            if not missing:
+                return devices
+            if devices or time.monotonic() >= deadline:
+                raise NotFound(f"GPUStack does not report GPU {min(missing)} of {part.worker}")
+            time.sleep(1)
 
     def _part(self, mi: Any) -> Part:
         part = Part.of(mi, self._worker_id)
