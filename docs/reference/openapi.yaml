@@ -528,6 +528,9 @@ paths:
         Sets or removes the `unhealthy` mark of an allocation. A holder calls this when its instance has failed its health
         checks for a while, and when it passes one again. Each call is a write, so report only changes.
 
+        To give the agent a handle while the instance still loads, set the mark before Confirm, and remove it once the
+        instance is ready (Unhealthy.starting).
+
         Idempotent by name and token: an existing mark keeps its reason and its time.
 
         Role: `scheduler`.
@@ -5678,6 +5681,7 @@ components:
       required:
       - reason
       - atMs
+      - starting
       properties:
         reason:
           type: string
@@ -5687,6 +5691,11 @@ components:
           pattern: ^[0-9]+$
           type: string
           description: Unix time of the mark in milliseconds, by the clock of the leader.
+        starting:
+          type: boolean
+          description: |-
+            The mark was set before the allocation was confirmed, so the instance has not been ready yet. Service discovery
+            leaves it out even if the service has no other instance.
     UpdateAllocationRequest:
       type: object
       additionalProperties: false
