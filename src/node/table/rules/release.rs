@@ -37,7 +37,7 @@ fn program_may_exist(held: &Allocation, report: InstanceReport) -> bool {
         // can check. A backup may lack the runner, so the kind of holder counts instead.
         InstanceReport::Unstated => {
             let has_handle = held.liveness().is_some() && !planted::is(Bug::ReleaseIgnoresHandle);
-            // A swap removes the handle, although the holder has not started the program itself.
+            // A port swap removes the handle of a hold, but a `run` may still use that hold.
             let is_swapped_hold = held.claim.holder == Holder::Hold && held.conflicts.swaps > 0;
             has_handle || is_swapped_hold || held.claim.holder.collects()
         }

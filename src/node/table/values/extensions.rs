@@ -94,7 +94,8 @@ extensions! {
 }
 
 extensions! {
-    /// The later fields of a [`WorkerSpec`](crate::WorkerSpec) and its GPUs, and so of a patch.
+    /// The later fields of a [`WorkerSpec`](crate::WorkerSpec) and its GPUs. A patch has the same
+    /// ones.
     pub struct WorkerExtensions {}
 }
 

@@ -61,8 +61,9 @@ impl RunTimes {
     /// The run time within which a job that began at `started` is expected to end, on a worker with
     /// this many GPUs or CPUs. Records that had expired by then count as 0.
     ///
-    /// The third longest job decides, because two may be exceptions. A short list or a small worker
-    /// allows for fewer exceptions, so that one round of jobs is enough to raise the estimate.
+    /// The third longest job decides, because two may be outliers. For example, jobs of 90, 80, 20
+    /// and five times 2 hours give 1.5 * 20 = 30 hours. With at most six records or GPUs the second
+    /// longest decides, and with at most three the longest, so one round of jobs is enough.
     pub(crate) fn estimate(&self, started: Millis, slots: usize) -> Millis {
         let rank = self.0.len().min(slots).div_ceil(3);
         let recent = self.0.iter().filter(|job| !job.is_expired(started));
