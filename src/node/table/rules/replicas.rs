@@ -122,10 +122,18 @@ impl Change<'_> {
         let mut earlier = self.state.occupants(slot);
         earlier.retain(|occupant| occupant.grant.gang < held.grant.gang);
 
-        let can_serve = held.is_confirmed() && held.draining.is_none() && held.unhealthy.is_none();
-        let spared = if can_serve { 0 } else { 1 };
+        let spared = if can_serve(held) { 0 } else { 1 };
         for occupant in earlier.iter().skip(spared) {
             self.ask_to_stop(occupant, StopCause::Requested, "replaced while its worker was lost");
         }
     }
+}
+
+/// Whether the holder has reported the instance as ready for requests.
+fn can_serve(held: &Allocation) -> bool {
+    // An adoption counts as confirmed, but `run` also adopts a program that still loads. It
+    // confirms the allocation on its lease once the program is ready.
+    let may_be_loading =
+        held.claim.adopt.is_some() && held.claim.holder.collects() && held.lease().is_none();
+    held.is_confirmed() && !may_be_loading && held.draining.is_none() && held.unhealthy.is_none()
 }

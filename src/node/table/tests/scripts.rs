@@ -183,7 +183,7 @@ enum Line {
     Explain(#[arg(key = "gpus")] u32),
     /// Replaces the table with the one that its snapshot contains.
     Restart,
-    Confirm(String, #[arg(key = "token")] Option<u64>),
+    Confirm(String, #[arg(key = "token")] Option<u64>, #[arg(key = "lease")] Option<u64>),
     Attach {
         name: String,
         #[arg(key)]
@@ -215,6 +215,10 @@ enum Line {
         gpu: Option<u32>,
         #[arg(key, optional)]
         preemptible: bool,
+        #[arg(key)]
+        slot: Option<String>,
+        #[arg(key)]
+        run: Option<u32>,
     },
     /// With `force`, an operator releases the allocation for this reason. `may_run` and `now` are
     /// those of the API.
@@ -493,16 +497,20 @@ impl goldenscript::Runner for Runner {
                 self.table.state = rebuilt(state)?;
                 return Ok(String::new());
             }
-            Line::Confirm(name, token) => confirm(name, token_of(name, *token), 0),
+            Line::Confirm(name, token, lease) => {
+                confirm_with(name, token_of(name, *token), 0, None, lease.map(LeaseId))
+            }
             Line::Attach { name, token, version, lease } => {
                 attach(name, token_of(name, *token), *version, lease.map(LeaseId))
             }
             Line::TakeOver { name, token, lease, force } => {
                 take_over(name, token_of(name, *token), LeaseId(*lease), *force)
             }
-            Line::Adopt { name, worker, boot, port, gpu, preemptible } => {
+            Line::Adopt { name, worker, boot, port, gpu, preemptible, slot, run } => {
                 let whole = |index| GpuChoice::indexes([index], GpuShare::Exclusive);
-                let asked = port.iter().copied().fold(claim(name, worker), Ask::specific);
+                let mut asked = port.iter().copied().fold(claim(name, worker), Ask::specific);
+                asked.slot = slot.as_deref().map(instance);
+                asked.holder = run.map(|pid| Holder::Run(runner(pid))).unwrap_or_default();
                 let claims = [gpu.map(whole).into_iter().fold(asked, Ask::gpus).adopts(boot)];
                 if *preemptible {
                     submit(
