@@ -242,19 +242,6 @@ impl Cluster {
         })
     }
 
-    /// Runs `portwarden bench`, and returns its report. A busy machine may complete no call in a
-    /// second, so the duration doubles until it does.
-    pub fn bench(&self, flags: &str) -> Value {
-        let mut seconds = 1;
-        wait_for("the benchmark to complete a call", || {
-            let line = format!("bench {flags} --seconds {seconds} -o json");
-            let ran = self.cli(&line.split(' ').collect::<Vec<_>>());
-            seconds *= 2;
-            let is_empty = |report: Value| report["operations"] == 0 && report["errors"] == 0;
-            (!ran.json().is_some_and(is_empty)).then(|| ran.ok())
-        })
-    }
-
     /// Runs a CLI command with the endpoints of all nodes, and waits until it ends.
     pub fn cli(&self, args: &[&str]) -> CliOutput {
         self.cli_at(&self.endpoints(), args)

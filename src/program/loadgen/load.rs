@@ -73,6 +73,8 @@ struct Measured {
     ports: u64,
     errors: u64,
     example_error: Option<String>,
+    /// The time is over, so no caller begins another call.
+    is_over: bool,
 }
 
 /// Creates a histogram in microseconds, with three significant digits. It grows with its largest
@@ -84,7 +86,8 @@ fn histogram() -> Histogram<u64> {
 /// Runs the callers for `warm_up`, and then measures until `over` resolves.
 ///
 /// A call counts if it returns during the measurement. The function waits for the calls that are
-/// still in flight at the end, but does not count them.
+/// still in flight at the end, but does not count them. If no call has returned by then, the
+/// measurement lasts until the first one does, so that a slow cluster also gets a result.
 pub async fn drive(
     workload: impl Into<String>,
     callers: Vec<Box<dyn Caller>>,
@@ -105,6 +108,15 @@ pub async fn drive(
     *guard(&measured) = Some(Measured::default());
     let began = Instant::now();
     over.await;
+
+    let mut is_empty = false;
+    if let Some(so_far) = &mut *guard(&measured) {
+        so_far.is_over = true;
+        is_empty = so_far.by_kind.is_empty() && so_far.errors == 0;
+    }
+    if is_empty && let Some(ended) = running.join_next().await {
+        ended?;
+    }
     let seconds = began.elapsed().as_secs_f64();
     let all = guard(&measured).take();
 
@@ -112,7 +124,8 @@ pub async fn drive(
         ended?;
     }
 
-    let Measured { by_kind, operations, ports, errors, example_error } = all.unwrap_or_default();
+    let Measured { by_kind, operations, ports, errors, example_error, .. } =
+        all.unwrap_or_default();
     let mut latency: BTreeMap<String, Latency> =
         by_kind.iter().map(|(kind, histogram)| (kind.to_string(), latency_of(histogram))).collect();
     let mut sum = histogram();
@@ -134,23 +147,28 @@ pub async fn drive(
     })
 }
 
-/// Makes calls until `measured` is taken away, which ends the measurement.
+/// Makes calls until the time is over. They count until `measured` is taken away.
 async fn call_repeatedly(mut caller: Box<dyn Caller>, measured: Arc<Mutex<Option<Measured>>>) {
     loop {
         let began = Instant::now();
         let result = caller.call().await;
-        match (&mut *guard(&measured), result) {
-            (None, _) => return,
-            (Some(measured), Ok(done)) => {
+
+        let mut locked = guard(&measured);
+        let Some(measured) = locked.as_mut() else { return };
+        match result {
+            Ok(done) => {
                 let took_us = began.elapsed().as_micros() as u64;
                 measured.operations += done.operations;
                 measured.ports += done.ports;
                 *measured.by_kind.entry(done.kind).or_insert_with(histogram) += took_us;
             }
-            (Some(measured), Err(error)) => {
+            Err(error) => {
                 measured.errors += 1;
                 measured.example_error.get_or_insert(error);
             }
+        }
+        if measured.is_over {
+            return;
         }
     }
 }

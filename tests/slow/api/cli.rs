@@ -119,7 +119,8 @@ fn json_output_has_the_documented_shapes() {
         "operations_per_second": "decimal", "ports_per_second": "decimal", "errors": "number",
         "example_error": "string?", "latency": "object",
     });
-    let check_bench = |report: Value| {
+    let check_bench = |flags: &str| {
+        let report = cluster.line(&format!("bench {flags} --seconds 1 --timeout 5m -o json")).ok();
         assert_shape(&report, &bench, "bench");
         assert_eq!(report["errors"], 0, "{report}");
         assert_shape(&report["latency"]["all"], &latency, "latency.all");
@@ -129,8 +130,8 @@ fn json_output_has_the_documented_shapes() {
             assert_shape(of_kind, &latency, kind);
         }
     };
-    check_bench(cluster.bench("--clients 4 --workers 2"));
-    check_bench(cluster.bench("--clients 2 --workload batch --batch 300 --gang 2"));
+    check_bench("--clients 4 --workers 2");
+    check_bench("--clients 2 --workload batch --batch 300 --gang 2");
     assert_eq!(ok(&["worker", "list"]), json!([]), "a benchmark leaves nothing behind");
 }
 

@@ -98,3 +98,28 @@ fn text(report: &Report) -> String {
     }
     text
 }
+
+#[cfg(test)]
+mod tests {
+    use portwarden_loadgen::load::{Caller, Done};
+
+    use super::*;
+
+    struct SlowCaller;
+
+    #[tonic::async_trait]
+    impl Caller for SlowCaller {
+        async fn call(&mut self) -> Result<Done, String> {
+            sleep(Duration::from_secs(30)).await;
+            Ok(Done::one("get"))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn measurement_lasts_until_a_call_has_returned() {
+        let callers: Vec<Box<dyn Caller>> = vec![Box::new(SlowCaller)];
+        let report = load::drive("get", callers, WARM_UP, std::future::ready(())).await.unwrap();
+
+        assert_eq!((report.operations, report.seconds.round() as u64), (1, 29));
+    }
+}
