@@ -14,6 +14,12 @@
 //! 2.5 s   the heartbeat of 2.40 s     0.30 s   the followers or the leader were paused
 //! 2.8 s   the heartbeat of 2.70 s     0.50 s   the clock has resumed at 2.5 s
 //! ```
+//!
+//! # Slow clusters
+//!
+//! If acknowledgements arrive only every 600 ms, each gap looks like an outage, although the
+//! cluster serves. So the service between two outages counts as at least [`SERVICE_MIN`]. The clock
+//! then runs at a quarter of its speed, and a lease lasts for as many heartbeats as usual.
 
 use std::time::Duration;
 
@@ -23,6 +29,8 @@ use portwarden_raft::RaftInstant;
 /// A longer time without a new acknowledgement of a quorum is an outage. It tolerates one lost
 /// heartbeat.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The service for which a single acknowledgement stands: the usual interval of heartbeats.
+const SERVICE_MIN: Duration = Duration::from_millis(150);
 /// How long the clock stops after a refused keepalive, so that its client can retry.
 const OVERLOAD_DELAY: Duration = Duration::from_millis(500);
 
@@ -35,6 +43,9 @@ pub(super) struct Clock {
     sent_at: RaftInstant,
     /// When the clock received that acknowledgement.
     acknowledged_at: RaftInstant,
+    /// The clock's time at the end of the last outage, plus [`SERVICE_MIN`]. The next outage does
+    /// not stop the clock before this time.
+    runs_until: Duration,
 }
 
 /// The time of a [`Clock`]. The last moments may still count, so it is an interval. A span that
@@ -48,17 +59,17 @@ pub(super) struct Reading {
 impl Clock {
     pub fn start() -> Clock {
         let now = RaftInstant::now();
-        Clock { counted: Duration::ZERO, settled_until: now, sent_at: now, acknowledged_at: now }
+        Clock {
+            counted: Duration::ZERO,
+            settled_until: now,
+            sent_at: now,
+            acknowledged_at: now,
+            runs_until: Duration::ZERO,
+        }
     }
 
     pub fn read(&self) -> Reading {
-        let now = RaftInstant::now();
-        let pending = if self.is_interrupted(now) {
-            Duration::ZERO
-        } else {
-            now.saturating_duration_since(self.settled_until)
-        };
-        Reading { earliest: self.counted, latest: self.counted + pending }
+        Reading { earliest: self.counted, latest: self.counted + self.pending(RaftInstant::now()) }
     }
 
     /// Records that a quorum has acknowledged a message that the leader sent at this time.
@@ -69,6 +80,8 @@ impl Clock {
 
         let now = RaftInstant::now();
         if self.is_interrupted(now) {
+            self.counted += self.pending(now);
+            self.runs_until = self.counted + SERVICE_MIN;
             self.settled_until = self.settled_until.max(now);
         }
         self.counted += sent_at.saturating_duration_since(self.settled_until);
@@ -79,6 +92,16 @@ impl Clock {
 
     pub fn stop_for_overload(&mut self) {
         self.settled_until = RaftInstant::now() + OVERLOAD_DELAY;
+    }
+
+    /// The time that has passed and may still count.
+    fn pending(&self, now: RaftInstant) -> Duration {
+        let unsettled = now.saturating_duration_since(self.settled_until);
+        if self.is_interrupted(now) {
+            unsettled.min(self.runs_until.saturating_sub(self.counted))
+        } else {
+            unsettled
+        }
     }
 
     fn is_interrupted(&self, now: RaftInstant) -> bool {
@@ -124,6 +147,32 @@ mod tests {
         }
         serve(&mut clock, 2).await;
         assert_eq!(clock.read().earliest, 5 * STEP);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clock_advances_if_every_acknowledgement_is_late() {
+        for (gap, round_trip) in [(6 * STEP, STEP), (7 * STEP, 6 * STEP), (30 * STEP, STEP)] {
+            let mut clock = Clock::start();
+            for round in 0..10 {
+                sleep(gap).await;
+                let timer_start = clock.read().latest;
+                clock.advance(RaftInstant::now() - round_trip);
+
+                assert_eq!(clock.read().earliest, round * SERVICE_MIN);
+                assert_eq!(clock.read().earliest, timer_start, "a new timer has lost no time");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_outages_do_not_count() {
+        let mut clock = Clock::start();
+        for _ in 0..10 {
+            sleep(20 * STEP).await;
+            clock.advance(RaftInstant::now());
+            serve(&mut clock, 2).await;
+        }
+        assert_eq!(clock.read().earliest, 20 * STEP);
     }
 
     #[tokio::test(start_paused = true)]
