@@ -272,7 +272,8 @@ pub(super) struct WorkerEvidence {
     /// since when.
     unprovable: BTreeMap<InstanceName, (Token, Instant)>,
     /// The end of each [`Allocation::reclaim_grace`], counted from the first sample after the
-    /// stop.
+    /// stop. It restarts with the series of samples, because an outage may have kept the stop from
+    /// the holder. A gap of up to `worker_lost_after` still counts.
     grace_ends: BTreeMap<(InstanceName, Token), Instant>,
     /// For each quarantined port that is closed: when its quarantine began, and the number of
     /// consecutive samples.
@@ -780,6 +781,7 @@ impl WorkerEvidence {
     fn reset_streaks(&mut self) {
         self.observed_for = Duration::ZERO;
         self.gone.clear();
+        self.grace_ends.clear();
         self.foreign_ports.clear();
         self.free.clear();
         self.gpus.clear();

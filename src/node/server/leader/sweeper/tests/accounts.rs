@@ -28,6 +28,18 @@ async fn unused_preemptible_allocation_ends_after_its_grace() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn grace_restarts_after_an_outage() {
+    let mut s = stopped(true);
+    s.report(1).await;
+    tokio::time::advance(Duration::from_secs(3600)).await;
+
+    s.report(GRACE_SAMPLES + 2).await;
+    assert!(s.is_held("a"));
+    s.report(1).await;
+    assert!(s.reclaim_reason("a").contains("asked to end"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn preemptible_allocation_stays_while_its_instance_may_run() {
     let doubts: [fn(&mut Scene); 5] = [
         |s| s.open(40_000, true),
