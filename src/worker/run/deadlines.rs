@@ -52,6 +52,7 @@ pub struct Deadlines(watch::Sender<Observed>);
 struct Observed {
     /// The time limit, and its expected end.
     limit: Option<(Duration, Instant)>,
+    remaining: Option<Duration>,
     /// The grace of the stop mark, and when `run` first saw it.
     grace: Option<(Duration, Instant)>,
     /// Whether the cluster itself has asked for the stop. That of a user can have a grace too, as
@@ -71,7 +72,8 @@ impl Deadlines {
         };
         self.0.send_modify(|seen| {
             seen.is_stopped_by_cluster |= found.stop.as_ref().is_some_and(is_by_cluster);
-            seen.limit = found.remaining_ms.map(|left| (ms(found.time_ms), now + ms(left)));
+            seen.remaining = found.remaining_ms.map(ms);
+            seen.limit = seen.remaining.map(|left| (ms(found.time_ms), now + left));
             seen.grace = seen.grace.or(grace.map(|grace| (ms(grace), now)));
             if seen.notice != found.notice && !found.notice.is_empty() {
                 warn!("{}: {}", found.name, found.notice);
@@ -97,9 +99,10 @@ impl Deadlines {
         });
     }
 
-    /// The time until the end of the time limit. `None` without a limit.
+    /// The rest of the time limit, as the cluster last sent it. The time since then may have been
+    /// an outage, which does not count. `None` without a limit.
     pub fn remaining(&self) -> Option<Duration> {
-        self.0.borrow().limit.map(|(_, end)| end.saturating_duration_since(Instant::now()))
+        self.0.borrow().remaining
     }
 
     /// The time between SIGTERM and SIGKILL for a job that has not chosen one.
@@ -118,15 +121,15 @@ impl Deadlines {
                     return pending().await;
                 };
                 sleep_until(end - WARNING_LEAD_MAX.min(time / 10)).await;
-                time
+                (time, end)
             };
-            let time = tokio::select! {
-                time = due => time,
+            let (time, end) = tokio::select! {
+                reached = due => reached,
                 _ = changes.changed() => continue,
             };
 
             warned_of = Some(time);
-            let left = self.remaining().unwrap_or_default().as_secs_f64().ceil() as u64;
+            let left = end.saturating_duration_since(Instant::now()).as_secs_f64().ceil() as u64;
             let [time, left] = [time.as_secs(), left].map(|seconds| Millis(seconds * 1000));
             warn!(
                 "{name} reaches its time limit of {time} in {left}; `portwarden update {name} \
@@ -201,6 +204,17 @@ mod tests {
             deadlines.observe(&v1::Allocation { stop: Some(stop), ..Default::default() });
             assert_eq!(deadlines.default_stop_timeout().as_secs(), seconds, "{cause:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outage_does_not_shorten_the_remaining_time() {
+        let deadlines = Deadlines::default();
+        let (time_ms, remaining_ms) = (7_200_000, Some(600_000));
+        deadlines.observe(&v1::Allocation { time_ms, remaining_ms, ..Default::default() });
+
+        sleep(Duration::from_secs(3600)).await;
+
+        assert_eq!(deadlines.remaining(), Some(Duration::from_secs(600)));
     }
 
     #[tokio::test(start_paused = true)]

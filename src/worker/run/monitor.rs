@@ -390,7 +390,7 @@ mod tests {
         let found = client.get("late", None).await.unwrap().allocation.unwrap();
         assert_eq!((found.phase(), &found.ports), (v1::Phase::Bound, &earlier.ports));
         assert!(found.preemptible);
-        assert!((500_000..=600_000).contains(&found.time_ms), "{}", found.time_ms);
+        assert_eq!(found.time_ms, 600_000);
         client.release("late", found.token).await.unwrap();
         assert!(matches!(monitor.look_up().await, Err(RunError::Gone(_))));
     }
