@@ -1,18 +1,19 @@
 //! Limits the TLS handshakes that a listener performs at the same time.
 //!
 //! Any client can start a handshake, so the limit is small. A client that does not finish its
-//! handshake must not lock out others. So if all slots are taken, the next connection gets the slot
-//! of the oldest handshake:
+//! handshake must not lock out others. So if all permits are taken, the next connection gets the
+//! permit of the oldest handshake:
 //!
-//! - A client keeps its slot for at least [`EVICTION_DELAY`]. If many legitimate clients connect at
-//!   the same time, they wait for each other instead of ending each other's handshakes.
-//! - The share of a source address is an eighth of the slots. A connection beyond that share has no
-//!   such protection until it has sent its first byte, because legitimate clients begin the
+//! - A client keeps its permit for at least [`EVICTION_DELAY`]. If many legitimate clients connect
+//!   at the same time, they wait for each other instead of ending each other's handshakes.
+//! - The share of a source address is an eighth of the permits. A connection beyond that share has
+//!   no such protection until it has sent its first byte, because legitimate clients begin the
 //!   handshake when they connect.
 //!
-//! While a connection waits for a slot, the listener accepts no others. So a source that stalls its
-//! handshakes would slow down every client. If no slot is free, a connection beyond the share is
-//! closed at once if the oldest handshake of its source has taken longer than [`EVICTION_DELAY`].
+//! While a connection waits for a permit, the listener accepts no others. So a source that stalls
+//! its handshakes would slow down every client. If no permit is free, a connection beyond the share
+//! is closed at once if the oldest handshake of its source has taken longer than
+//! [`EVICTION_DELAY`].
 //!
 //! The handshakes of all listeners are computed on one thread of their own. So a flood of them
 //! delays neither Raft nor the requests on open connections.
@@ -54,11 +55,11 @@ static RUNTIME: LazyLock<io::Result<Runtime>> =
 /// Unix user for whom the client relays the connection.
 type Accepted = (Socket, Option<Principal>);
 
-/// The slots for handshakes on one listener.
+/// The permits for handshakes on one listener.
 pub struct Handshakes {
     free: Semaphore,
-    /// Has a permit for each connection that waits for a slot. A handshake that acquires a permit
-    /// must end.
+    /// Counts the connections that wait for `free`. A handshake that acquires this semaphore must
+    /// end.
     newcomers: Semaphore,
     /// The number of handshakes that a source can always have.
     source_share: usize,
@@ -108,7 +109,7 @@ impl Handshakes {
         }
     }
 
-    /// Counts a new handshake for its source address. Returns `None` if no slot is free, and the
+    /// Counts a new handshake for its source address. Returns `None` if no permit is free, and the
     /// source is beyond its share and has a handshake that is stalling.
     fn admit(&self, source: IpAddr) -> Option<Running<'_>> {
         let (now, mut running) = (Instant::now(), guard(&self.running));
@@ -123,11 +124,11 @@ impl Handshakes {
         Some(Running { handshakes: self, key, is_beyond_share })
     }
 
-    /// Waits for a slot, and performs the handshake on a new connection.
+    /// Waits for a permit, and performs the handshake on a new connection.
     pub async fn perform(&self, tls: &ServerTls, tcp: TcpStream) -> io::Result<Accepted> {
         let stalling = || io::Error::other("this address has too many unfinished handshakes");
         let running = self.admit(source_of(tcp.peer_addr()?.ip())).ok_or_else(stalling)?;
-        let _slot = self.enter().await;
+        let _permit = self.enter().await;
 
         let handshake = async {
             // `peek` really waits for the first byte. A check for readability would not, because a
@@ -151,19 +152,19 @@ impl Handshakes {
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Waits for a slot. If none is free, the oldest handshake that can be evicted ends.
+    /// Waits for a permit. If none is free, the oldest handshake that can be evicted ends.
     async fn enter(&self) -> SemaphorePermit<'_> {
-        if let Ok(slot) = self.free.try_acquire() {
-            return slot;
+        if let Ok(permit) = self.free.try_acquire() {
+            return permit;
         }
         self.newcomers.add_permits(1);
-        let slot = self.free.acquire().await.expect("the semaphore is never closed");
-        // If the slot came from a handshake that finished normally, the request for an eviction is
-        // withdrawn.
+        let permit = self.free.acquire().await.expect("the semaphore is never closed");
+        // If the permit came from a handshake that finished normally, the request for an eviction
+        // is withdrawn.
         if let Ok(unused) = self.newcomers.try_acquire() {
             unused.forget();
         }
-        slot
+        permit
     }
 
     /// Returns when the handshake must end for a newer connection, but not before the time
@@ -199,20 +200,20 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn newcomer_gets_the_slot_of_the_oldest_handshake() {
+    async fn newcomer_gets_the_permit_of_the_oldest_handshake() {
         let handshakes = Handshakes::new(2);
-        let slots = [handshakes.enter().await, handshakes.enter().await];
+        let permits = [handshakes.enter().await, handshakes.enter().await];
         let mut oldest = Box::pin(handshakes.evicted(Duration::ZERO));
         let mut second = Box::pin(handshakes.evicted(Duration::ZERO));
-        assert!(oldest.as_mut().now_or_never().is_none(), "nobody waits for a slot");
+        assert!(oldest.as_mut().now_or_never().is_none(), "nobody waits for a permit");
         assert!(second.as_mut().now_or_never().is_none());
 
         let mut newcomer = Box::pin(handshakes.enter());
         assert!(newcomer.as_mut().now_or_never().is_none());
         assert!(second.as_mut().now_or_never().is_none());
         assert!(oldest.now_or_never().is_some());
-        drop(slots);
-        let _slot = newcomer.now_or_never().expect("there is a free slot");
+        drop(permits);
+        let _permit = newcomer.now_or_never().expect("there is a free permit");
         assert!(second.now_or_never().is_none(), "one handshake ends for one newcomer");
     }
 
@@ -224,7 +225,7 @@ mod tests {
         let _slow = admit("10.0.0.1");
         sleep(2 * EVICTION_DELAY).await;
         burst.pop();
-        assert!(admit("fd00::2").is_some(), "there are free slots");
+        assert!(admit("fd00::2").is_some(), "there are free permits");
         let _all = handshakes.free.try_acquire_many(16).unwrap();
         assert!(admit("fd00::2").is_none(), "the network has its share");
         assert!(admit("fd00:0:0:1::1").is_some() && admit("::ffff:10.0.0.1").is_some());
@@ -237,7 +238,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn flood_of_another_source_does_not_evict_a_client_before_its_first_byte() {
         let handshakes = Handshakes::new(16);
-        let admit = |address: &str| handshakes.admit(address.parse().unwrap()).expect("a slot");
+        let admit = |address: &str| handshakes.admit(address.parse().unwrap()).expect("a permit");
         let flood = ["10.0.0.1"; 3].map(admit);
         let allowed = flood.each_ref().map(Running::silence_allowed);
         assert_eq!(allowed, [EVICTION_DELAY, EVICTION_DELAY, Duration::ZERO]);
@@ -247,13 +248,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn handshake_that_has_begun_is_protected() {
         let handshakes = Handshakes::new(1);
-        let slot = handshakes.enter().await;
+        let permit = handshakes.enter().await;
         let began = Instant::now();
         let mut newcomer = Box::pin(handshakes.enter());
         assert!(newcomer.as_mut().now_or_never().is_none());
         handshakes.evicted(EVICTION_DELAY).await;
         assert!(began.elapsed() >= EVICTION_DELAY);
-        drop(slot);
+        drop(permit);
         assert!(newcomer.now_or_never().is_some());
     }
 
@@ -264,7 +265,7 @@ mod tests {
         let mut newcomer = Box::pin(handshakes.enter());
         assert!(newcomer.as_mut().now_or_never().is_none());
         drop(finished);
-        let _slot = newcomer.now_or_never().expect("there is a free slot");
+        let _permit = newcomer.now_or_never().expect("there is a free permit");
         assert!(handshakes.evicted(Duration::ZERO).now_or_never().is_none());
     }
 }

@@ -35,11 +35,11 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub struct ConnectionPool {
     max: usize,
-    permits: Mutex<Slots>,
+    permits: Mutex<Permits>,
 }
 
 #[derive(Debug, Default)]
-struct Slots {
+struct Permits {
     /// The number of open connections. It exceeds the maximum until the evicted connections have
     /// closed.
     open: usize,
@@ -56,7 +56,7 @@ struct Proven {
     activity: Arc<Activity>,
 }
 
-impl Slots {
+impl Permits {
     /// Removes the connection that must close for a new one from this source.
     fn take_victim(&mut self, source: Option<IpAddr>) -> Option<Arc<CloseSignal>> {
         let own = source.and_then(|source| self.by_source.get(&source)).map_or(0, BTreeMap::len);
