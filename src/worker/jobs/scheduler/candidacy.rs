@@ -11,6 +11,7 @@ use portwarden_proto::{ms, v1};
 use super::avoidance::{Places, excluding};
 use super::backlog::Backlog;
 use super::election::{Candidate, LeaseCache, Precedence};
+use super::round::StoreHealth;
 use super::state::{Scheduler, lease_ttl};
 use super::window::Shape;
 use crate::error::Result;
@@ -39,7 +40,7 @@ impl Scheduler {
         backlog: &mut Backlog,
         lookups: &mut Lookups,
     ) -> Result<Option<Candidate>> {
-        if self.is_store_lost {
+        if self.observed.store == StoreHealth::Lost {
             return Ok(None);
         }
 

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::avoidance::record_outage;
 use super::backlog::{Backlog, Backlogs};
 use super::candidacy::Lookups;
+use super::round::StoreHealth;
 use super::state::{ROUND_INTERVAL, Scheduler, lease_ttl};
 use crate::cluster::Cluster;
 use crate::error::Result;
@@ -134,9 +135,10 @@ impl Scheduler {
         }
 
         // A read-only mount would otherwise cause no error until a job has its grant.
-        self.observed.is_disk_suspect |=
-            is_audit && access(&self.service.store.dir, Access::WRITE_OK).is_err();
-        if self.observed.is_disk_suspect {
+        if is_audit && access(&self.service.store.dir, Access::WRITE_OK).is_err() {
+            self.observed.store.mark_suspect();
+        }
+        if !self.observed.store.is_usable() {
             self.check_store();
         }
         Ok(())
@@ -147,10 +149,13 @@ impl Scheduler {
         let checked = store.ids().and_then(|_| store.check_writable());
 
         // A full disk is full for a standby too, and still takes the records of stops and ends.
-        self.is_store_lost = checked.as_ref().is_err_and(|error| !is_full(error));
-        match checked {
-            Ok(()) => self.observed.is_disk_suspect = false,
-            Err(error) => self.report(&error.into()),
+        self.observed.store = match &checked {
+            Ok(()) => StoreHealth::Usable,
+            Err(error) if is_full(error) => StoreHealth::Suspect,
+            Err(_) => StoreHealth::Lost,
+        };
+        if let Err(error) = checked {
+            self.report(&error.into());
         }
     }
 
@@ -183,7 +188,7 @@ impl Scheduler {
         }
         self.observed.lease.take_if(|id| !self.leases.contains_key(id));
 
-        if self.is_store_lost {
+        if self.observed.store == StoreHealth::Lost {
             return self.give_up_lease(backlogs).await;
         }
 

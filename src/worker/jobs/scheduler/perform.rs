@@ -328,7 +328,9 @@ impl Scheduler {
     pub fn complete(&mut self, backlogs: &mut Backlogs, sent: Sent) -> Result {
         let Sent { id, worker, action, error } = sent;
         self.observed.busy.remove(&in_flight(&worker, &action));
-        self.observed.is_disk_suspect |= error.is_some();
+        if error.is_some() {
+            self.observed.store.mark_suspect();
+        }
 
         let Some(backlog) = backlogs.get_mut(&id) else { return Ok(()) };
         let is_probe = matches!(action, Action::Probe);

@@ -47,6 +47,30 @@ pub(super) fn in_flight(worker: &str, action: &Action) -> InFlight {
     (worker.into(), grant)
 }
 
+/// Whether this machine can use the state directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoreHealth {
+    Usable,
+    /// No job is requested or started until a probe of the directory has succeeded.
+    Suspect,
+    /// Like `Suspect`, but the probe has failed with an error that other machines may not have. The
+    /// scheduler gives up its lease, so that a standby takes over.
+    Lost,
+}
+
+impl StoreHealth {
+    pub fn is_usable(self) -> bool {
+        self == StoreHealth::Usable
+    }
+
+    /// Causes a probe of the directory. A lost one stays lost until then.
+    pub fn mark_suspect(&mut self) {
+        if self.is_usable() {
+            *self = StoreHealth::Suspect;
+        }
+    }
+}
+
 /// The observations that concern all submissions.
 pub(super) struct Observed {
     pub now: Instant,
@@ -59,8 +83,7 @@ pub(super) struct Observed {
     pub queue: Option<Queue>,
     /// The number of the user's requests that no backlog tracks, at the last audit.
     pub other_requests: usize,
-    /// No job is requested or started until a probe of the disk has succeeded.
-    pub is_disk_suspect: bool,
+    pub store: StoreHealth,
     pub busy: BTreeSet<InFlight>,
     pub outages: BTreeMap<Needs, Outages>,
     /// The shapes whose dry run has recently failed.
@@ -76,7 +99,7 @@ impl Observed {
             held: Held::new(),
             queue: None,
             other_requests: 0,
-            is_disk_suspect: false,
+            store: StoreHealth::Usable,
             busy: BTreeSet::new(),
             outages: BTreeMap::new(),
             unfit: Vec::new(),
@@ -285,7 +308,7 @@ impl Planner<'_> {
         let placement = confined.as_ref().or(submission.spec.claim().placement.as_ref());
         let waits = !backlog.waiting().is_empty();
         let places =
-            if waits && !observed.is_disk_suspect { avoidance.restrict(placement) } else { None };
+            if waits && observed.store.is_usable() { avoidance.restrict(placement) } else { None };
 
         if let Some(lease) = &backlog.requests.lease
             && (lease.is_gone || places.as_ref() != Some(&lease.places))
@@ -300,7 +323,7 @@ impl Planner<'_> {
 
         // A `run` or a hold of the user may keep the name for ever, so `--wait` applies.
         self.time_out(backlog, &backlog.blocked, observed.now);
-        if observed.is_disk_suspect {
+        if !observed.store.is_usable() {
             self.time_out(backlog, &backlog.unsent, observed.now);
         } else if waits && backlog.readiness() == Readiness::Ready {
             self.explain_obstacles(backlog, &avoidance, places.is_some());
@@ -396,7 +419,7 @@ impl Planner<'_> {
             && held.phase() == v1::Phase::Reserved
             && cause.is_none()
             && ranks.iter().all(|name| observed.held.contains_key(name))
-            && !observed.is_disk_suspect
+            && observed.store.is_usable()
             && avoidance.allows(held, observed.now_ms);
         if !is_usable {
             self.push(backlog, Step::GiveBack(index, held.clone().into()));

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::backlog::{Backlog, Needs, SuspensionCause};
-use super::round::Observed;
+use super::round::{Observed, StoreHealth};
 use super::service::Service;
 use crate::cluster::Cluster;
 use crate::error::{JobError, Result};
@@ -36,9 +36,7 @@ pub(super) struct Scheduler {
     pub caller: String,
     /// The leases that this process renews: its own, and those of the requests.
     pub leases: BTreeMap<u64, Holding>,
-    /// This machine cannot use the state directory, although others may. The scheduler has no lease
-    /// meanwhile, so that a standby takes over.
-    pub is_store_lost: bool,
+    /// Times the absence of the state directory, to tell a deletion from a remount.
     pub store_missing_since: Option<Instant>,
     /// The ids of the submissions that this scheduler can never serve.
     pub foreign: BTreeSet<String>,
@@ -74,11 +72,10 @@ impl Scheduler {
             client,
             prefix,
             courier,
-            observed: Observed { is_disk_suspect: true, ..Observed::at(now, now_ms()) },
+            observed: Observed { store: StoreHealth::Suspect, ..Observed::at(now, now_ms()) },
             cluster: None,
             caller: String::new(),
             leases: BTreeMap::new(),
-            is_store_lost: false,
             store_missing_since: None,
             foreign: BTreeSet::new(),
             reached: BTreeMap::new(),
@@ -117,7 +114,9 @@ impl Scheduler {
             _ => return Err(error),
         };
 
-        self.observed.is_disk_suspect |= cause == SuspensionCause::Disk;
+        if cause == SuspensionCause::Disk {
+            self.observed.store.mark_suspect();
+        }
         backlog.suspend(cause, Instant::now());
         self.report(&error);
         Ok(())

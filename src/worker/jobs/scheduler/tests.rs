@@ -112,7 +112,7 @@ impl Scene {
             [worker, "local"] => spec.local.push(worker.into()),
             [worker, "unconfirmed"] => backlog.unconfirmed.extend([worker.into()]),
             ["audit"] => observed.queue = Some(observed.queue.take().unwrap_or_default()),
-            ["full", "disk"] => observed.is_disk_suspect = true,
+            ["full", "disk"] => observed.store.mark_suspect(),
             ["unreadable"] => backlog.suspend(SuspensionCause::Disk, observed.now),
             ["suspended"] => backlog.suspend(SuspensionCause::Refusal, observed.now),
             ["lease", "gone"] => backlog.requests.lease.as_mut().unwrap().is_gone = true,
