@@ -329,10 +329,9 @@ impl View {
 
         let (start, exit_code) =
             if waits { (None, None) } else { (record.start(), record.exit_code()) };
-        // Only the job's own `run` records an exit code, and with it the true time of the end.
         let until_ms = match record.state() {
             State::Running => unconfirmed.is_none().then(now_ms),
-            _ => record.exit_code().map(|_| record.at_ms),
+            _ => record.exited_at_ms(),
         };
         let mut ranks = Vec::new();
         if let Some(first) = start
@@ -472,6 +471,16 @@ mod tests {
         assert_eq!(status(&ended, None).elapsed_ms, None);
         let exited = running().exited(State::Interrupted, "", Some(143));
         assert!(status(&exited, None).elapsed_ms.is_some());
+    }
+
+    #[test]
+    fn wait_of_a_requeued_job_is_no_run_time() {
+        let requeued = running().continued("time limit", Some(124));
+        let timed_out = requeued.exited(State::Failed, "not granted within --wait", Some(5));
+        assert_eq!(status(&timed_out, None).elapsed_ms, None);
+
+        let restarted = timed_out.retried(7).in_state(State::Running);
+        assert!(status(&restarted.exited(State::Failed, "", Some(5)), None).elapsed_ms.is_some());
     }
 
     #[test]

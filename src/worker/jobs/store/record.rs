@@ -79,6 +79,9 @@ pub(crate) struct Ended {
     /// `run` may still add it.
     exit_code: Option<u8>,
     stop_requested: bool,
+    /// The job has ended while it waited for a further attempt, so `start` had ended earlier.
+    #[serde(default)]
+    was_requeued: bool,
 }
 
 /// The latest `jobs --retry` of a job.
@@ -134,7 +137,10 @@ impl Stage {
     /// Returns the stage for another state, with the same start. A job that was asked to stop never
     /// waits again.
     fn change_to(&self, state: State, exit_code: Option<u8>, stop_requested: bool) -> Stage {
-        let ended = Ended { start: self.start().cloned(), exit_code, stop_requested };
+        let was_requeued = matches!(self, Stage::Requeued { .. })
+            || self.ended().is_some_and(|ended| ended.was_requeued);
+        let ended = Ended { start: self.start().cloned(), exit_code, stop_requested, was_requeued };
+
         match state {
             State::Waiting | State::Interrupted if stop_requested => Stage::Stopped(ended),
             State::Waiting => match ended.start {
@@ -227,6 +233,16 @@ impl Record {
             Stage::Requeued { exit_code, .. } => *exit_code,
             other => other.ended()?.exit_code,
         }
+    }
+
+    /// The Unix time at which the program of an ended job has exited, if this version has it.
+    ///
+    /// The job's own `run` records that time with the exit code. The code of a job that has failed
+    /// in the queue is from the scheduler.
+    pub(crate) fn exited_at_ms(&self) -> Option<u64> {
+        let ended = self.stage.ended()?;
+        let has_run = ended.start.is_some() && !ended.was_requeued;
+        (has_run && ended.exit_code.is_some()).then_some(self.at_ms)
     }
 
     pub fn stop_requested(&self) -> bool {
