@@ -208,13 +208,15 @@ fn streak<'a>(trials: impl DoubleEndedIterator<Item = &'a Trial<'a>>) -> Vec<Tri
 
 /// The Unix time of the next probe after a [`streak`].
 ///
-/// A probe is recognised by the pause before its start. Half of the delay suffices, because the
-/// scheduler's clock may be ahead of the worker's.
+/// A probe starts on an avoided place, after a pause. Without the pause, the job was already
+/// starting when the avoidance began. Half of the delay suffices, because the scheduler's clock may
+/// be ahead of the worker's.
 fn next_probe_ms(streak: &[Trial<'_>]) -> u64 {
     let mut delay_ms = PROBE_DELAY_MS;
     let mut last_end_ms: u64 = 0;
     for (earlier, trial) in streak.iter().rev().enumerate() {
-        if earlier >= CONSECUTIVE_FAILURES && trial.start.at_ms >= last_end_ms + delay_ms / 2 {
+        let is_probe = trial.start.was_avoided && trial.start.at_ms >= last_end_ms + delay_ms / 2;
+        if earlier >= CONSECUTIVE_FAILURES && is_probe {
             delay_ms = PROBE_DELAY_MAX_MS.min(2 * delay_ms);
         }
         last_end_ms = last_end_ms.max(trial.failed_at_ms.unwrap_or(0));
@@ -265,7 +267,7 @@ mod tests {
     use super::*;
 
     /// Parses a job such as `w:0,1=fail`. A failure takes half a second, except for a `slow` or a
-    /// `late` one.
+    /// `late` one. A `probe` fails on an avoided place.
     fn record(at_ms: u64, job: &str) -> Record {
         let (place, result) = job.split_once('=').unwrap();
         let (worker, gpus) = place.split_once(':').unwrap_or((place, ""));
@@ -274,6 +276,7 @@ mod tests {
         let held = v1::Allocation { worker: worker.into(), gpus, ..Default::default() };
         let mut start = Start::new(&held, own_runner().unwrap()).unwrap();
         start.at_ms = at_ms;
+        start.was_avoided = result == "probe";
 
         let (state, run_ms) = match result {
             "ok" => (State::Succeeded, 500),
@@ -336,8 +339,16 @@ mod tests {
             assert_eq!(avoided(&records)[0].probe_at_ms, due_ms);
 
             // The worker's clock is a second behind.
-            records.push(record(due_ms - 1000, "w:1=fail"));
+            records.push(record(due_ms - 1000, "w:1=probe"));
         }
+    }
+
+    #[test]
+    fn failures_that_are_far_apart_are_no_probes() {
+        let mut records = (0..9).map(|hour| record(hour * 3_600_000, "w:1=fail")).collect_vec();
+        let last_end_ms = records[8].at_ms;
+        records.push(record(last_end_ms, "w:0=ok"));
+        assert_eq!(avoided(&records)[0].probe_at_ms, last_end_ms + PROBE_DELAY_MS);
     }
 
     #[test]

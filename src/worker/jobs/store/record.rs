@@ -344,6 +344,9 @@ pub struct Start {
     pub(crate) ports: Vec<v1::Port>,
     /// With `--nodes`, this is the start of the first rank, and these are those of the others.
     pub(crate) others: Vec<Start>,
+    /// The job's array avoided this place at the time of the start.
+    #[serde(default)]
+    pub(crate) was_avoided: bool,
 }
 
 impl Start {
@@ -361,6 +364,7 @@ impl Start {
             address: held.address.clone(),
             ports: held.ports.clone(),
             others: Vec::new(),
+            was_avoided: false,
         })
     }
 

@@ -74,8 +74,8 @@ impl Submission {
         Ok(Submission { dir: dir.into(), spec, jobs: BTreeMap::new(), avoided })
     }
 
-    /// Changes the avoided places. Only `portwarden jobs` needs the file, so a failure to write it
-    /// is only logged.
+    /// Changes the avoided places. The file informs `portwarden jobs`, and lets a runner mark its
+    /// start as a probe. The avoidance works without it, so a failure to write it is only logged.
     pub(crate) fn set_avoided(&mut self, avoided: Vec<FailingPlace>) {
         if self.avoided != avoided
             && let Err(error) = files::replace(&self.dir.join(AVOIDED), &avoided)

@@ -69,6 +69,8 @@ impl Submission {
             let mut start = Start::new(grant.allocation(), machine.runner()?)?;
             let Some(others) = self.other_ranks(&start.uid, version)? else { return Ok(false) };
             start.others = others;
+            start.was_avoided =
+                self.avoided.iter().any(|place| place.contains(&start.worker, &start.gpus));
 
             // Each rank of a gang has a file of its own for this.
             if self.spec.nodes().is_none() {
