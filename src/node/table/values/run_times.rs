@@ -64,11 +64,11 @@ impl RunTimes {
     /// The third longest job decides, because two may be outliers. For example, jobs of 90, 80, 20
     /// and five times 2 hours give 1.5 * 20 = 30 hours. With at most six records or GPUs the second
     /// longest decides, and with at most three the longest, so one round of jobs is enough.
-    pub(crate) fn estimate(&self, started: Millis, slots: usize) -> Millis {
-        let rank = self.0.len().min(slots).div_ceil(3);
+    pub(crate) fn estimate(&self, started: Millis, devices: usize) -> Millis {
+        let outliers = self.0.len().min(devices).saturating_sub(1) / 3;
         let recent = self.0.iter().filter(|job| !job.is_expired(started));
-        let mut longest = recent.map(EndedJob::with_margin).k_largest(rank);
-        longest.nth(rank.saturating_sub(1)).unwrap_or_default()
+        let mut longest = recent.map(EndedJob::with_margin).k_largest(outliers + 1);
+        longest.nth(outliers).unwrap_or_default()
     }
 
     pub(crate) fn is_valid(&self, now: Millis) -> bool {
