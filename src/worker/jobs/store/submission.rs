@@ -4,7 +4,7 @@
 //! spec.json       the settings, which never change
 //! context.json    the environment, the umask and the limits
 //! script          the copy of `--script`
-//! avoided.json    the places that the array avoids, for display
+//! avoided.json    the places that the array avoids
 //! scheduler-2     the second scheduler that has served the submission
 //! directory-gpu2  the proof that gpu2 has the working directory
 //! records/7.1     job 7 waits again, because ssh has failed
