@@ -6,7 +6,7 @@ info:
   license:
     name: Apache-2.0
   description: |-
-    The API of portwarden as JSON over HTTP. Any node accepts every request. `docs/guides/http.md` has examples.
+    The API of portwarden as JSON over HTTP. Any voter accepts every request. `docs/guides/http.md` has examples.
 
     - 64-bit numbers are strings. Requests can use numbers instead.
     - Descriptions have the names of the proto files: `confirm_within_ms` is the property `confirmWithinMs`.
@@ -26,7 +26,7 @@ tags:
     An instance is anything that needs ports: a container, a process, a replica of a service. The normal path is
     Allocate before the instance starts, Confirm once it listens, and Release after it has ended.
 
-    A client can send every call to any node. The node forwards writes to the leader, and answers most reads itself.
+    A client can send every call to any voter. That node forwards writes to the leader, and answers most reads itself.
 
     Deadlines: a node reads the deadline from the header `grpc-timeout`. The default is 10 s, the maximum 60 s. A
     request can have 1 MiB, a response 4 MiB.

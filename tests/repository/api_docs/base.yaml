@@ -5,7 +5,7 @@ info:
   version: v1
   license: {name: Apache-2.0}
   description: |-
-    The API of portwarden as JSON over HTTP. Any node accepts every request. `docs/guides/http.md` has examples.
+    The API of portwarden as JSON over HTTP. Any voter accepts every request. `docs/guides/http.md` has examples.
 
     - 64-bit numbers are strings. Requests can use numbers instead.
     - Descriptions have the names of the proto files: `confirm_within_ms` is the property `confirmWithinMs`.
