@@ -3,11 +3,10 @@
 //! openraft produces a request whenever it is asked for one, and the peer client sends it. This
 //! module decides when openraft is asked:
 //!
-//! - While a request is in flight, openraft is not asked for the next one. So new entries
-//!   accumulate, and share a request.
-//! - If the response takes longer than [`PIPELINE_DELAY`], openraft is asked anyway, up to
-//!   [`IN_FLIGHT_MAX_BYTES`] in flight. The limit matters because HTTP/2 cannot end or reset a
-//!   request that waits for the flow-control window.
+//! - Entries are sent at once, because the proposer has already batched their commands.
+//! - openraft is not asked while [`IN_FLIGHT_MAX_REQUESTS`] or [`IN_FLIGHT_MAX_BYTES`] are in
+//!   flight. So the entries for a slow follower accumulate, and share a request. The limits also
+//!   matter because HTTP/2 cannot end or reset a request that waits for the flow-control window.
 //! - Under load, new entries follow a commit at once, and they carry the new commit index too. So a
 //!   request without entries waits for up to [`COMMIT_DELAY`], and is dropped if entries follow.
 //!   This halves the number of messages.
@@ -30,8 +29,9 @@ use super::types::{Entry, EntryPayload, TypeConfig};
 
 /// How long a request that only announces a new commit index waits for entries that can carry it.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
-/// If the last request has had no response for this time, openraft is asked for another one.
-const PIPELINE_DELAY: Duration = Duration::from_millis(5);
+/// Maximum number of requests without a response. That is enough for one request with each entry
+/// that the proposer has in flight, and one with each commit index.
+const IN_FLIGHT_MAX_REQUESTS: usize = 64;
 /// Maximum size of the entries in flight, after which openraft is not asked for more. The
 /// follower's HTTP/2 window has room for this and for one more read of the log.
 const IN_FLIGHT_MAX_BYTES: usize = 3 << 20;
@@ -78,27 +78,24 @@ fn bytes(request: &Request) -> usize {
 }
 
 impl InFlight {
-    /// The time from which openraft can be asked for the next request. `None`: now.
-    fn next_request_at(&self) -> Option<Instant> {
-        self.sent.back().map(|latest| latest.at + PIPELINE_DELAY)
-    }
-
-    /// Asks openraft for the next request if the rules allow it.
-    fn poll_next_request(&mut self, cx: &mut Context<'_>) -> Pull {
+    /// Asks openraft for the next request if the limits allow it.
+    fn poll_next_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<Request>> {
         self.sender = Some(cx.waker().clone());
-        let waits_until = self.next_request_at().filter(|at| *at > Instant::now());
-        let is_full = self.bytes >= IN_FLIGHT_MAX_BYTES;
-        let Some(requests) = &mut self.requests else { return Pull::Next(Poll::Ready(None)) };
+        let Some(requests) = &mut self.requests else { return Poll::Ready(None) };
+
+        let is_full =
+            self.sent.len() >= IN_FLIGHT_MAX_REQUESTS || self.bytes >= IN_FLIGHT_MAX_BYTES;
         let ends = requests.size_hint().1 == Some(0);
-        self.waits = !ends && (is_full || waits_until.is_some());
+        self.waits = is_full && !ends;
         if self.waits {
-            return Pull::Wait(if is_full { None } else { waits_until });
+            return Poll::Pending;
         }
+
         let next = requests.poll_next_unpin(cx);
         if let Poll::Ready(None) = next {
             self.requests = None;
         }
-        Pull::Next(next)
+        next
     }
 
     fn send(&mut self, request: &Request) {
@@ -145,12 +142,6 @@ impl Drop for Flow {
     }
 }
 
-enum Pull {
-    /// The sender must wait until this time at most. `None`: until a response arrives.
-    Wait(Option<Instant>),
-    Next(Poll<Option<Request>>),
-}
-
 /// Applies the rules of this module to openraft's requests. Returns the requests to send, and the
 /// [`Flow`] for their responses. The requests end when the `Flow` is dropped.
 pub(super) fn paced(
@@ -163,33 +154,24 @@ pub(super) fn paced(
     // A request without entries is held for `COMMIT_DELAY`, and any later request replaces it.
     let mut held: Option<Request> = None;
     let mut held_for = Box::pin(sleep(COMMIT_DELAY));
-    let mut pause = Box::pin(sleep(PIPELINE_DELAY));
     let sent = stream::poll_fn(move |cx| {
         let next = loop {
-            let pull = guard(&in_flight).poll_next_request(cx);
-            match pull {
-                Pull::Next(Poll::Ready(Some(request))) if request.entries.is_empty() => {
+            let polled = guard(&in_flight).poll_next_request(cx);
+            match polled {
+                Poll::Ready(Some(request)) if request.entries.is_empty() => {
                     if held.replace(request).is_none() {
                         held_for.as_mut().reset(Instant::now() + COMMIT_DELAY);
                     }
                 }
-                Pull::Next(Poll::Ready(Some(request))) => {
+                Poll::Ready(Some(request)) => {
                     held = None;
                     break Some(request);
                 }
-                Pull::Next(Poll::Ready(None)) => match held.take() {
+                Poll::Ready(None) => match held.take() {
                     Some(request) => break Some(request),
                     None => return Poll::Ready(None),
                 },
-                Pull::Next(Poll::Pending) | Pull::Wait(None) => break None,
-                Pull::Wait(Some(until)) => {
-                    if pause.deadline() != until {
-                        pause.as_mut().reset(until);
-                    }
-                    if pause.as_mut().poll(cx).is_pending() {
-                        break None;
-                    }
-                }
+                Poll::Pending => break None,
             }
         };
 
@@ -257,24 +239,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn next_request_waits_for_the_response_or_for_a_timeout() {
-        let (asks, requests) = mpsc::unbounded_channel();
-        let (mut sent, flow) = paced(UnboundedReceiverStream::new(requests));
-        for index in 0..4 {
-            asks.send(request(0, index, 1)).unwrap();
+    async fn requests_are_sent_at_once_up_to_their_limit() {
+        let (mut sent, flow) = paced(stream::iter((0..).map(|index| request(0, index, 1))));
+        for _ in 0..IN_FLIGHT_MAX_REQUESTS {
+            assert!(sent.next().now_or_never().is_some());
         }
-        assert!(sent.next().now_or_never().is_some());
-        assert!(sent.next().now_or_never().is_none(), "an answer is due");
+        assert!(sent.next().now_or_never().is_none());
+
         flow.on_response().unwrap();
         assert!(sent.next().now_or_never().is_some());
-        let began = Instant::now();
-        assert!(sent.next().await.is_some(), "its answer takes long");
-        assert_eq!(began.elapsed(), PIPELINE_DELAY);
-        // A stream that has only one request ends without a wait.
-        drop(asks);
-        let (mut one, _flow) = paced(stream::iter([request(0, 0, 1)]));
-        assert!(one.next().now_or_never().is_some());
-        assert!(matches!(one.next().now_or_never(), Some(None)));
     }
 
     #[tokio::test(start_paused = true)]
@@ -299,7 +272,7 @@ mod tests {
         for _ in 0..2 {
             sent.next().await.unwrap();
         }
-        let next = tokio::time::timeout(1000 * PIPELINE_DELAY, sent.next()).await;
+        let next = tokio::time::timeout(Duration::from_secs(5), sent.next()).await;
         assert!(next.is_err(), "nothing is answered");
         flow.on_response().unwrap();
         assert!(sent.next().await.is_some());
@@ -309,9 +282,12 @@ mod tests {
     async fn requests_end_when_the_flow_is_dropped() {
         let (asks, requests) = mpsc::unbounded_channel();
         let (mut sent, flow) = paced(UnboundedReceiverStream::new(requests));
-        asks.send(request(0, 0, 1)).unwrap();
-        assert!(sent.next().await.is_some());
-        asks.send(request(0, 1, 1)).unwrap();
+        for index in 0..=IN_FLIGHT_MAX_REQUESTS {
+            asks.send(request(0, index as u64, 1)).unwrap();
+        }
+        for _ in 0..IN_FLIGHT_MAX_REQUESTS {
+            assert!(sent.next().await.is_some());
+        }
         let next = tokio::spawn(async move { sent.next().await });
         tokio::task::yield_now().await;
         drop(flow);

@@ -1,7 +1,8 @@
 //! The proposer packs the commands of many clients into few Raft log entries.
 //!
 //! Each log entry costs every node one message and one disk flush, whether it carries one command
-//! or 512. So the proposer batches:
+//! or 512. Under a light [`Load`] that cost does not matter, and each command is proposed at once.
+//! Otherwise the proposer batches:
 //!
 //! - While no entry is in flight, a command is proposed at once.
 //! - While an entry is in flight, new commands wait in two bounded queues, the urgent lane and the
@@ -9,7 +10,7 @@
 //!   [`ENTRY_COMMANDS_MAX`] commands and [`ENTRY_WEIGHT_MAX_BYTES`].
 //! - A further entry starts before that answer if the waiting commands fill an entry, or if
 //!   [`PIPELINE_DELAY`] has passed since the last entry was proposed. At most [`IN_FLIGHT_MAX`]
-//!   entries are in flight.
+//!   such entries are in flight.
 //! - Clients often send the next command as soon as the last one is answered. An entry waits
 //!   briefly for them if that has paid off recently: see [`BatchDelay`].
 //!
@@ -60,8 +61,11 @@ const ENTRY_WEIGHT_MAX_BYTES: usize = 1 << 20;
 /// The first normal group is added even if the last urgent group has already filled the entry.
 const NORMAL_SHARE_COMMANDS: usize = ENTRY_COMMANDS_MAX / 8;
 const NORMAL_SHARE_WEIGHT_BYTES: usize = ENTRY_WEIGHT_MAX_BYTES / 8;
-/// Maximum number of entries that are proposed and not yet answered.
+/// Maximum number of batched entries that are proposed and not yet answered.
 const IN_FLIGHT_MAX: usize = 4;
+/// The same limit for the entries of a light load, which needs about this many at a round trip of
+/// 60 ms. They count separately, so that the first commands of a burst do not delay the others.
+const UNBATCHED_IN_FLIGHT_MAX: usize = 28;
 /// How long an entry that is not full waits for the answer to the entries before it.
 const PIPELINE_DELAY: Duration = Duration::from_millis(5);
 
@@ -283,13 +287,44 @@ fn is_urgent(command: &Command) -> bool {
     command.properties().lane == portwarden_table::Lane::Urgent
 }
 
+/// A leaky bucket that measures the rate of proposed commands.
+///
+/// Each command adds 2 ms to the bucket, which drains in real time. The load is light while the
+/// bucket has at most 32 ms. So batching begins above 500 commands a second, or after a burst of
+/// more than 16.
+struct Load {
+    empty_at: Instant,
+}
+
+impl Load {
+    const PER_COMMAND: Duration = Duration::from_millis(2);
+    const LIGHT_MAX: Duration = Duration::from_millis(32);
+    /// The load is light again within this time after a flood.
+    const CAPACITY: Duration = Duration::from_millis(500);
+
+    fn add(&mut self, commands: usize) {
+        let level = self.level() + Load::PER_COMMAND * commands as u32;
+        self.empty_at = Instant::now() + level.min(Load::CAPACITY);
+    }
+
+    fn level(&self) -> Duration {
+        self.empty_at.saturating_duration_since(Instant::now())
+    }
+
+    fn is_light(&self) -> bool {
+        self.level() <= Load::LIGHT_MAX
+    }
+}
+
 /// Limits the entries in flight, and decides when the next one may start.
 struct InFlight {
     permits: Arc<Semaphore>,
+    unbatched_permits: Arc<Semaphore>,
     rooms: [Arc<Semaphore>; 2],
     entry_full: Arc<Notify>,
-    /// When the last entry was proposed.
+    /// When the last batched entry was proposed.
     latest: Instant,
+    load: Load,
 }
 
 impl InFlight {
@@ -297,9 +332,11 @@ impl InFlight {
         let Proposer { urgent, normal, entry_full, .. } = proposer;
         InFlight {
             permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            unbatched_permits: Arc::new(Semaphore::new(UNBATCHED_IN_FLIGHT_MAX)),
             rooms: [urgent.room.clone(), normal.room.clone()],
             entry_full: entry_full.clone(),
             latest: Instant::now(),
+            load: Load { empty_at: Instant::now() },
         }
     }
 
@@ -310,7 +347,7 @@ impl InFlight {
         }
     }
 
-    /// The number of entries in flight.
+    /// The number of batched entries in flight.
     fn count(&self) -> usize {
         IN_FLIGHT_MAX - self.permits.available_permits()
     }
@@ -322,13 +359,19 @@ impl InFlight {
     }
 
     /// Waits until the next entry may be proposed. The entry counts as in flight until the returned
-    /// permit is dropped. The wait ends when one of these is true, and fewer than [`IN_FLIGHT_MAX`]
-    /// entries are in flight:
+    /// permit is dropped. Under a light load there is no wait. Otherwise it ends when one of these
+    /// is true, and fewer than [`IN_FLIGHT_MAX`] batched entries are in flight:
     ///
-    /// - all earlier entries are answered;
+    /// - all of them are answered;
     /// - the waiting commands fill an entry;
-    /// - [`PIPELINE_DELAY`] has passed since the last entry was proposed.
+    /// - [`PIPELINE_DELAY`] has passed since the last one was proposed.
     async fn permit(&mut self) -> Option<OwnedSemaphorePermit> {
+        if self.load.is_light()
+            && let Ok(permit) = self.unbatched_permits.clone().try_acquire_owned()
+        {
+            return Some(permit);
+        }
+
         tokio::select! {
             _ = self.permits.acquire_many(IN_FLIGHT_MAX as u32) => {} // all entries are answered
             () = self.full() => {}
@@ -459,8 +502,8 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
         }
 
         // With no other entry in flight, wait for the commands that `batch_delay` expects.
-        let alone = in_flight.count() == 1;
-        if alone && let Some((commands, until)) = batch_delay.expected() {
+        let may_wait = in_flight.count() == 1 && !in_flight.load.is_light();
+        if may_wait && let Some((commands, until)) = batch_delay.expected() {
             let all = already_waiting + commands;
             if entry.has_room() && entry.commands.len() < all {
                 let expected = all - entry.commands.len();
@@ -472,6 +515,7 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
             continue;
         }
 
+        in_flight.load.add(entry.commands.len());
         several_callers = entry.groups.len() > 1;
         metrics::histogram!("portwarden_entry_commands").record(entry.commands.len() as f64);
         let raft = raft.clone();
@@ -643,9 +687,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn entries_start_at_once_while_the_load_is_light() {
+        let (proposer, _lanes) = Proposer::with_lanes();
+        let mut in_flight = InFlight::new(&proposer);
+        let mut permits = Vec::new();
+        while let Some(permit) = in_flight.permit().now_or_never() {
+            permits.push(permit);
+            in_flight.load.add(1);
+            tokio::time::advance(Load::PER_COMMAND).await;
+        }
+        assert_eq!(permits.len(), UNBATCHED_IN_FLIGHT_MAX + 1, "the first batch does not wait");
+
+        drop(permits.remove(0));
+        in_flight.load.add(LANE_COMMANDS_MAX);
+        assert!(in_flight.permit().now_or_never().is_none());
+
+        tokio::time::advance(Load::CAPACITY).await;
+        assert!(in_flight.load.is_light());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn entry_waits_for_previous_answer_unless_full_or_late() {
         let (proposer, _lanes) = Proposer::with_lanes();
         let mut in_flight = InFlight::new(&proposer);
+        in_flight.load.add(ENTRY_COMMANDS_MAX);
         let first = in_flight.permit().now_or_never().flatten().expect("nothing is in flight");
         assert!(in_flight.permit().now_or_never().is_none());
         drop(first);

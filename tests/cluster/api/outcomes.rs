@@ -415,13 +415,15 @@ fn leader_without_a_majority_responds_at_the_deadline() {
     for at in others {
         cluster.pause(at);
     }
-    const CALLS: usize = 12;
+    // The calls arrive one by one and outnumber the entries in flight, so some expire in the queue.
+    const CALLS: u64 = 48;
     let within = Duration::from_millis(1500);
     let answers = block_on(async {
         let client = NodeClient::to(&cluster, leader);
         let calls = (0..CALLS).map(|i| {
             let mut client = client.clone();
             async move {
+                tokio::time::sleep(Duration::from_millis(5 * i)).await;
                 let began = Instant::now();
                 let answer = allocate(&mut client, &format!("i{i}"), within).await;
                 (format!("i{i}"), answer, began.elapsed())
