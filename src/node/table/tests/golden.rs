@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use super::*;
 
 /// The feature levels of the releases. Their recordings are never overwritten.
-const RELEASED_LEVELS: &[u32] = &[];
+const RELEASED_LEVELS: &[u32] = &[9];
 
 /// The file with the recording of a level.
 fn recorded(level: u32) -> PathBuf {
@@ -488,6 +488,47 @@ fn slots_on_a_lost_worker(now: u64) -> Vec<Command> {
     ]
 }
 
+/// A replacement stops the server on a lost worker only once it is confirmed and healthy. The table
+/// is empty.
+fn replacement() -> Vec<Command> {
+    let (old, new) = (Token(3), Token(6));
+    let identity = Some(golden_identity("b-9"));
+    let replica =
+        |name, worker| [Claim { slot: Some(instance("va")), ..claim(name, worker).count(1) }];
+    vec![
+        register("v1", WorkerSpec { identity, ..spec(&[("service", 48000, 48003)], &[]) }),
+        register("v2", spec(&[("service", 49000, 49003)], &[])),
+        allocate(&replica("va.old", "v1")),
+        confirm("va.old", old, 0),
+        lose("v1"),
+        allocate(&replica("va.new", "v2")),
+        set_health("va.new", new, Some("loading")),
+        confirm("va.new", new, 0),
+        set_health("va.new", new, None),
+    ]
+}
+
+/// After a job of 20 hours, a request reserves behind a holder until that is 30 hours old. The
+/// table is empty.
+fn horizon() -> Vec<Command> {
+    let job = |name, gpus| submit(&[claim(name, "z1").gpus_alone(gpus)], waiting(LeaseId(1)));
+    let hours = |count: u64| Millis(count * 3_600_000);
+    let tick =
+        |from, to| Command::Tick { from: hours(from), elapsed: hours(to - from), under: LEADER };
+    vec![
+        grant_lease(10_000),
+        register("z1", machine(&[(2, "L4", 24)])),
+        job("za", 1),
+        tick(0, 20),
+        force_now("za", "done"),
+        job("zb", 1),
+        tick(20, 49),
+        job("zc", 2),
+        job("zd", 1),
+        tick(49, 51),
+    ]
+}
+
 fn golden_identity(boot: &str) -> WorkerIdentity {
     let (machine_id, boot_id) = ("m-1".into(), boot.into());
     WorkerIdentity { machine_id, boot_id, namespace: 4026531840, cookie: 0 }
@@ -529,6 +570,9 @@ fn play(level: u32) -> String {
     state = state.restored(Millis(0));
     played += &play_group(&mut state, "a silent worker after a restore", vec![lose("s1")]);
     played += &play_group(&mut state, "its first report", vec![find("s1")]);
+
+    played += &play_group(&mut State::at_level(level), "a replacement", replacement());
+    played += &play_group(&mut State::at_level(level), "the horizon", horizon());
     played
 }
 
