@@ -80,7 +80,7 @@ spec:
                 matchLabels: {app: portwarden}
       containers:
         - name: portwarden
-          image: portwarden:0.6.0-dev
+          image: portwarden:0.6.0
           args:
             - serve
             - --data-dir=/var/lib/portwarden
