@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Buf as _;
 use futures::future::join_all;
+use futures::{StreamExt as _, stream};
 use portwarden_client::ClientTls;
 use portwarden_proto::v1;
 use portwarden_runner::cluster::{Cluster, client_runtime};
@@ -265,6 +266,8 @@ async fn send_input(mut stream: impl AsyncRead + AsyncWrite + Unpin, input: Vec<
 #[test]
 fn random_input_does_no_harm() {
     const INPUTS: usize = 100;
+    // A node closes handshakes that stall, as they do behind 100 others on a busy machine.
+    const CONCURRENT_HANDSHAKES: usize = 8;
     let mut random = seeded_random();
 
     let clients = client_runtime();
@@ -294,12 +297,12 @@ fn random_input_does_no_harm() {
         let tls = ClientTls::load(certificates.path("ca.crt"), Some(own(name)));
         let tls = tls.expect("valid certificates");
         let inputs: Vec<_> = (0..INPUTS).map(|_| input(&mut random)).collect();
-        let sent = inputs.into_iter().map(|input| async {
+        let sent = stream::iter(inputs).for_each_concurrent(CONCURRENT_HANDSHAKES, |input| async {
             let tcp = TcpStream::connect(&address).await.expect("the node listens");
             send_input(tcp, input.clone()).await;
             send_input(connect_with_tls(&address, &tls).await, input).await;
         });
-        clients.block_on(join_all(sent));
+        clients.block_on(sent);
     }
     cluster.assert_running();
     tls::call(&cluster, &certificates.flags("admin"), "status --check").ok();
