@@ -251,6 +251,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn stream_at_its_limit_ends_without_a_response() {
+        let requests = (0..IN_FLIGHT_MAX_REQUESTS).map(|index| request(0, index as u64, 1));
+        let (sent, _flow) = paced(stream::iter(requests));
+        assert_eq!(sent.count().now_or_never(), Some(IN_FLIGHT_MAX_REQUESTS));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn no_request_is_produced_beyond_the_bytes_in_flight() {
         let large = |index| {
             let spec = portwarden_table::WorkerSpec {
