@@ -63,8 +63,8 @@ const NORMAL_SHARE_COMMANDS: usize = ENTRY_COMMANDS_MAX / 8;
 const NORMAL_SHARE_WEIGHT_BYTES: usize = ENTRY_WEIGHT_MAX_BYTES / 8;
 /// Maximum number of batched entries that are proposed and not yet answered.
 const IN_FLIGHT_MAX: usize = 4;
-/// The same limit for the entries of a light load, which needs about this many at a round trip of
-/// 60 ms. They count separately, so that the first commands of a burst do not delay the others.
+/// Maximum number of unbatched entries in flight. 500 commands a second need about this many at a
+/// round trip of 60 ms. The limits are separate, so the start of a burst does not delay its rest.
 const UNBATCHED_IN_FLIGHT_MAX: usize = 28;
 /// How long an entry that is not full waits for the answer to the entries before it.
 const PIPELINE_DELAY: Duration = Duration::from_millis(5);
@@ -501,7 +501,7 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
             entry.add(group);
         }
 
-        // With no other entry in flight, wait for the commands that `batch_delay` expects.
+        // Under load, the only batch in flight waits for the commands that `batch_delay` expects.
         let may_wait = in_flight.count() == 1 && !in_flight.load.is_light();
         if may_wait && let Some((commands, until)) = batch_delay.expected() {
             let all = already_waiting + commands;

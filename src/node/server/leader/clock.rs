@@ -29,7 +29,7 @@ use portwarden_raft::RaftInstant;
 /// A longer time without a new acknowledgement of a quorum is an outage. It tolerates one lost
 /// heartbeat.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The service for which a single acknowledgement stands: the usual interval of heartbeats.
+/// The clock advances by at least this time between two outages. It is one heartbeat interval.
 const SERVICE_MIN: Duration = Duration::from_millis(150);
 /// How long the clock stops after a refused keepalive, so that its client can retry.
 const OVERLOAD_DELAY: Duration = Duration::from_millis(500);
