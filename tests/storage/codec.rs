@@ -1,8 +1,8 @@
 //! The format on disk and between peers: golden bytes, round trips, and damaged input.
 //!
 //! `golden.txt` has a line for each example: its name, and its bytes in hexadecimal. The encoding
-//! is derived, so even a reordered field changes the format. The golden bytes make such a change
-//! visible (decision 5).
+//! is derived, so even a reordered field changes the format. A released value must keep its bytes
+//! (decision 5), so an update of the file only adds lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -36,13 +36,21 @@ fn golden_bytes_are_unchanged() {
         .iter()
         .map(|(name, bytes)| format!("{name} {:02x}\n", bytes.iter().format("")))
         .join("");
+    let golden = std::fs::read_to_string(path).unwrap();
+
+    for recorded in golden.lines() {
+        let (name, _) = recorded.split_once(' ').unwrap();
+        assert!(
+            lines.lines().contains(&recorded),
+            "the bytes of {name} have changed (decision 5); only if no release has this example, \
+             delete its line from {path}, and run `{UPDATE_COMMAND}`"
+        );
+    }
+
     if examples::is_updating() {
         std::fs::write(path, &lines).unwrap();
-    }
-    let golden = std::fs::read_to_string(path).unwrap();
-    for pair in lines.lines().zip_longest(golden.lines()) {
-        let (now, before) = pair.left_and_right();
-        assert_eq!(now, before, "if you intend this change, run `{UPDATE_COMMAND}` (decision 5)");
+    } else {
+        assert!(lines == golden, "there are new examples: run `{UPDATE_COMMAND}`");
     }
 }
 

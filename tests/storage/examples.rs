@@ -143,7 +143,7 @@ pub fn payloads() -> Vec<(String, Payload)> {
         ("entry-membership".into(), Payload::Membership(membership())),
         ("entry-callers".into(), Payload::Batch(with_callers)),
     ];
-    // Each kind has its own numbers, so that a new example renames few others.
+    // An example after the others of its kind renames none of them.
     let mut counts = BTreeMap::new();
     for command in commands {
         let count = counts.entry(command.kind()).or_insert(0);
