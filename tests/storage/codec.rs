@@ -32,7 +32,7 @@ fn decode(blocks: &[Vec<u8>]) -> Result<State, CodecError> {
 #[test]
 fn golden_bytes_are_unchanged() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/storage/golden.txt");
-    let lines = ENCODED
+    let current = ENCODED
         .iter()
         .map(|(name, bytes)| format!("{name} {:02x}\n", bytes.iter().format("")))
         .join("");
@@ -41,16 +41,16 @@ fn golden_bytes_are_unchanged() {
     for recorded in golden.lines() {
         let (name, _) = recorded.split_once(' ').unwrap();
         assert!(
-            lines.lines().contains(&recorded),
-            "the bytes of {name} have changed (decision 5); only if no release has this example, \
-             delete its line from {path}, and run `{UPDATE_COMMAND}`"
+            current.lines().contains(&recorded),
+            "the bytes of {name} have changed, which decision 5 forbids after a release; if the \
+             example is unreleased, delete its line from {path}, and run `{UPDATE_COMMAND}`"
         );
     }
 
     if examples::is_updating() {
-        std::fs::write(path, &lines).unwrap();
+        std::fs::write(path, &current).unwrap();
     } else {
-        assert!(lines == golden, "there are new examples: run `{UPDATE_COMMAND}`");
+        assert!(current == golden, "there are new examples: run `{UPDATE_COMMAND}`");
     }
 }
 

@@ -143,7 +143,7 @@ pub fn payloads() -> Vec<(String, Payload)> {
         ("entry-membership".into(), Payload::Membership(membership())),
         ("entry-callers".into(), Payload::Batch(with_callers)),
     ];
-    // An example after the others of its kind renames none of them.
+    // Recorded names must not change, so add a new example after the others of its kind.
     let mut counts = BTreeMap::new();
     for command in commands {
         let count = counts.entry(command.kind()).or_insert(0);
