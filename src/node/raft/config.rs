@@ -13,9 +13,12 @@ pub const PEER_MESSAGE_MAX_BYTES: usize = portwarden_storage::ENTRY_MAX_BYTES + 
 /// Maximum size of a request without log entries, in bytes. The request of a client, which a node
 /// can forward, has at most 1 MiB.
 pub const CALL_MAX_BYTES: usize = 2 << 20;
+/// Maximum number of entries that the server's proposer has in flight. At a round trip of 60 ms,
+/// 500 unbatched commands a second need about this many.
+pub const ENTRIES_IN_FLIGHT_MAX: usize = 32;
 
 /// Interval of the leader's heartbeats.
-const HEARTBEAT_MS: u64 = 150;
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
 /// Range of the random election timeout. A follower waits for the maximum, which is the leader's
 /// lease, and then for a random time from this range. So a leader that stops is replaced after 1.2
 /// to 1.6 s.
@@ -38,7 +41,7 @@ pub fn raft_config(snapshot_every_entries: u64) -> Result<Arc<Config>, String> {
 
     let config = Config {
         cluster_name: "portwarden".into(),
-        heartbeat_interval: HEARTBEAT_MS,
+        heartbeat_interval: HEARTBEAT_INTERVAL.as_millis() as u64,
         election_timeout_min: *ELECTION_MS.start(),
         election_timeout_max: *ELECTION_MS.end(),
         // A member that was disconnected must not force an election when it reconnects.

@@ -23,6 +23,7 @@ use openraft::raft::AppendEntriesRequest;
 use portwarden_util::guard;
 use tokio::time::{Instant, sleep};
 
+use super::config::ENTRIES_IN_FLIGHT_MAX;
 use super::log::READ_BYTES;
 use super::peer_client::STREAM_WINDOW_BYTES;
 use super::types::{Entry, EntryPayload, TypeConfig};
@@ -31,7 +32,7 @@ use super::types::{Entry, EntryPayload, TypeConfig};
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// Maximum number of requests without a response. That is enough for one request with each entry
 /// that the proposer has in flight, and one with each commit index.
-const IN_FLIGHT_MAX_REQUESTS: usize = 64;
+const IN_FLIGHT_MAX_REQUESTS: usize = 2 * ENTRIES_IN_FLIGHT_MAX;
 /// Maximum size of the entries in flight, after which openraft is not asked for more. The
 /// follower's HTTP/2 window has room for this and for one more read of the log.
 const IN_FLIGHT_MAX_BYTES: usize = 3 << 20;

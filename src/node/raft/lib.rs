@@ -49,7 +49,10 @@ mod types;
 pub use backup::{
     Backup, RESTORED_INDEX, RestoreError, predecessor, restore, restore_into, salvage, write_backup,
 };
-pub use config::{CALL_MAX_BYTES, LEADER_LEASE, PEER_MESSAGE_MAX_BYTES, raft_config};
+pub use config::{
+    CALL_MAX_BYTES, ENTRIES_IN_FLIGHT_MAX, HEARTBEAT_INTERVAL, LEADER_LEASE,
+    PEER_MESSAGE_MAX_BYTES, raft_config,
+};
 #[doc(hidden)]
 pub use convert::reread_entry;
 pub use convert::{position, read_log_id, read_progress, wire_progress};

@@ -36,7 +36,7 @@ use fail::fail_point;
 use futures::future::join_all;
 use itertools::Itertools as _;
 use portwarden_identity::Principal;
-use portwarden_raft::{Batch, BatchReply, Raft};
+use portwarden_raft::{Batch, BatchReply, ENTRIES_IN_FLIGHT_MAX, Raft};
 use portwarden_storage::codec::Callers;
 use portwarden_table::{Applied, Command, Specs};
 use portwarden_util::guard;
@@ -63,9 +63,9 @@ const NORMAL_SHARE_COMMANDS: usize = ENTRY_COMMANDS_MAX / 8;
 const NORMAL_SHARE_WEIGHT_BYTES: usize = ENTRY_WEIGHT_MAX_BYTES / 8;
 /// Maximum number of batched entries that are proposed and not yet answered.
 const IN_FLIGHT_MAX: usize = 4;
-/// Maximum number of unbatched entries in flight. 500 commands a second need about this many at a
-/// round trip of 60 ms. The limits are separate, so the start of a burst does not delay its rest.
-const UNBATCHED_IN_FLIGHT_MAX: usize = 28;
+/// Maximum number of unbatched entries in flight. The limits are separate, so the start of a burst
+/// does not delay its rest.
+const UNBATCHED_IN_FLIGHT_MAX: usize = ENTRIES_IN_FLIGHT_MAX - IN_FLIGHT_MAX;
 /// How long an entry that is not full waits for the answer to the entries before it.
 const PIPELINE_DELAY: Duration = Duration::from_millis(5);
 

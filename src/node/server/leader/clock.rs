@@ -24,13 +24,13 @@
 use std::time::Duration;
 
 use openraft::async_runtime::Instant as _;
-use portwarden_raft::RaftInstant;
+use portwarden_raft::{HEARTBEAT_INTERVAL, RaftInstant};
 
 /// A longer time without a new acknowledgement of a quorum is an outage. It tolerates one lost
 /// heartbeat.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The clock advances by at least this time between two outages. It is one heartbeat interval.
-const SERVICE_MIN: Duration = Duration::from_millis(150);
+/// The clock advances by at least this time between two outages.
+const SERVICE_MIN: Duration = HEARTBEAT_INTERVAL;
 /// How long the clock stops after a refused keepalive, so that its client can retry.
 const OVERLOAD_DELAY: Duration = Duration::from_millis(500);
 
