@@ -39,7 +39,7 @@ use portwarden_identity::Principal;
 use portwarden_raft::{Batch, BatchReply, ENTRIES_IN_FLIGHT_MAX, Raft};
 use portwarden_storage::codec::Callers;
 use portwarden_table::{Applied, Command, Specs};
-use portwarden_util::guard;
+use portwarden_util::{TokenBucket, guard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -287,32 +287,27 @@ fn is_urgent(command: &Command) -> bool {
     command.properties().lane == portwarden_table::Lane::Urgent
 }
 
-/// A leaky bucket that measures the rate of proposed commands.
-///
-/// Each command adds 2 ms to the bucket, which drains in real time. The load is light while the
-/// bucket has at most 32 ms. So batching begins above 500 commands a second, or after a burst of
-/// more than 16.
-struct Load {
-    empty_at: Instant,
-}
+/// The rate of proposed commands. The load is light up to 500 commands a second, with bursts of 16.
+struct Load(TokenBucket);
 
 impl Load {
-    const PER_COMMAND: Duration = Duration::from_millis(2);
-    const LIGHT_MAX: Duration = Duration::from_millis(32);
+    const COMMAND_INTERVAL: Duration = Duration::from_millis(2);
+    const BURST_COMMANDS: u32 = 16;
     /// The load is light again within this time after a flood.
-    const CAPACITY: Duration = Duration::from_millis(500);
+    const RECOVERY_DELAY: Duration = Duration::from_millis(500);
 
-    fn add(&mut self, commands: usize) {
-        let level = self.level() + Load::PER_COMMAND * commands as u32;
-        self.empty_at = Instant::now() + level.min(Load::CAPACITY);
+    fn new() -> Load {
+        let refill_time = Load::COMMAND_INTERVAL * Load::BURST_COMMANDS;
+        Load(TokenBucket::new(Load::BURST_COMMANDS.into(), refill_time))
     }
 
-    fn level(&self) -> Duration {
-        self.empty_at.saturating_duration_since(Instant::now())
+    fn add(&mut self, commands: usize) {
+        self.0.take(commands);
+        self.0.refill_within(Load::RECOVERY_DELAY);
     }
 
     fn is_light(&self) -> bool {
-        self.level() <= Load::LIGHT_MAX
+        self.0.debt().is_zero()
     }
 }
 
@@ -336,7 +331,7 @@ impl InFlight {
             rooms: [urgent.room.clone(), normal.room.clone()],
             entry_full: entry_full.clone(),
             latest: Instant::now(),
-            load: Load { empty_at: Instant::now() },
+            load: Load::new(),
         }
     }
 
@@ -694,7 +689,7 @@ mod tests {
         while let Some(permit) = in_flight.permit().now_or_never() {
             permits.push(permit);
             in_flight.load.add(1);
-            tokio::time::advance(Load::PER_COMMAND).await;
+            tokio::time::advance(Load::COMMAND_INTERVAL).await;
         }
         assert_eq!(permits.len(), UNBATCHED_IN_FLIGHT_MAX + 1, "the first batch does not wait");
 
@@ -702,7 +697,7 @@ mod tests {
         in_flight.load.add(LANE_COMMANDS_MAX);
         assert!(in_flight.permit().now_or_never().is_none());
 
-        tokio::time::advance(Load::CAPACITY).await;
+        tokio::time::advance(Load::RECOVERY_DELAY).await;
         assert!(in_flight.load.is_light());
     }
 

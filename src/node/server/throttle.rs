@@ -65,7 +65,7 @@ impl Throttle {
     pub(crate) fn refusal(&self, caller: &Principal, command: &Command) -> Option<CallError> {
         let name = caller.is_limited_to_own().then_some(&caller.name)?;
         let debt = |buckets: &Mutex<BTreeMap<Arc<str>, TokenBucket>>| {
-            Some(guard(buckets).get_mut(name)?.take(0)).filter(|debt| !debt.is_zero())
+            Some(guard(buckets).get(name)?.debt()).filter(|debt| !debt.is_zero())
         };
 
         let allocates = matches!(command, Command::Allocate { .. });
