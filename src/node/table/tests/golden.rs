@@ -3,16 +3,14 @@
 //!
 //! Nodes of different versions apply the same log. If a digest changes here, the tables of such
 //! nodes would differ. So a change of `apply` needs a new feature level, with a new recording.
-//! Never overwrite the recording of a released level. To write the one of an unreleased level, run
-//! `UPDATE_GOLDENFILES=1 cargo test -p portwarden-table golden`.
+//! [`UPDATE_COMMAND`] never overwrites a recording (decision 5).
 
 use std::fmt::Write;
 use std::path::PathBuf;
 
 use super::*;
 
-/// The feature levels of the releases. Their recordings are never overwritten.
-const RELEASED_LEVELS: &[u32] = &[9];
+const UPDATE_COMMAND: &str = "UPDATE_GOLDENFILES=1 cargo test -p portwarden-table golden";
 
 /// The file with the recording of a level.
 fn recorded(level: u32) -> PathBuf {
@@ -594,13 +592,21 @@ fn play_group(state: &mut State, group: &str, commands: Vec<Command>) -> String 
 fn golden_levels_are_unchanged() {
     for level in FEATURE_LEVEL_MIN..=FEATURE_LEVEL {
         let (played, path) = (play(level), recorded(level));
-        if !RELEASED_LEVELS.contains(&level) && std::env::var_os("UPDATE_GOLDENFILES").is_some() {
+        if !path.exists() {
+            let is_updating = std::env::var_os("UPDATE_GOLDENFILES").is_some();
+            assert!(is_updating, "feature level {level} has no recording: run `{UPDATE_COMMAND}`");
             std::fs::write(&path, &played).unwrap();
         }
+
         let recorded = std::fs::read_to_string(&path).unwrap();
+        let problem = format!(
+            "the behavior of feature level {level} has changed; if CHANGELOG.md lists it as \
+             released, add a new level; otherwise delete {}, and run `{UPDATE_COMMAND}`",
+            path.display()
+        );
         for (now, then) in played.lines().zip(recorded.lines()) {
-            assert_eq!(now, then, "the behavior of feature level {level} has changed");
+            assert_eq!(now, then, "{problem}");
         }
-        assert_eq!(played, recorded);
+        assert_eq!(played.len(), recorded.len(), "{problem}");
     }
 }
