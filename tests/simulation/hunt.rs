@@ -18,6 +18,7 @@ use portwarden_planted::{ALL, Bug, CHOSEN};
 use portwarden_util::guard;
 
 use crate::entropy::real_now;
+use crate::plan::Plan;
 use crate::runner::{self, Args};
 
 /// The bugs that the simulation rarely or never finds, each with a filter for the tests to try
@@ -43,7 +44,7 @@ const FILTERED_TESTS: &[&str] = &["--test=cluster", "--test=slow"];
 
 /// The search for a bug tries this many seeds. Unlike a limit on time, a count gives the same
 /// result on a slow machine.
-const SEEDS_MAX: u64 = 20;
+const SEEDS_MAX: usize = 20;
 
 /// The search for a bug fails after this many runs of the simulation without a result.
 const CRASHES_MAX: usize = 5;
@@ -52,8 +53,7 @@ const CRASHES_MAX: usize = 5;
 #[derive(Debug, clap::Parser)]
 #[command(name = "scripts/planted")]
 pub struct HuntArgs {
-    /// Search only for these bugs, separated by commas; `NAME:SEED` tries that seed before 1, 2, 3
-    /// and so on
+    /// Search only for these bugs, separated by commas; `NAME:SEED` tries that seed first
     #[arg(long, value_delimiter = ',', value_parser = parse_bug)]
     bugs: Vec<ChosenBug>,
     /// Time after which the search for a bug starts no further seed, in seconds [default: a fixed
@@ -161,16 +161,30 @@ fn search(args: &HuntArgs, chosen: &ChosenBug, clean_seeds: &Mutex<BTreeSet<u64>
     let test = |test_args: &[&str], run| cargo_test(test_args, chosen.variable(run));
 
     let began = real_now();
-    let is_in_budget = |seed: &u64| match args.budget {
+    let is_in_budget = |tried: usize| match args.budget {
         Some(seconds) => real_now() < began + Duration::from_secs(seconds),
-        None => *seed <= SEEDS_MAX,
+        None => tried < SEEDS_MAX,
     };
-    let seeds = chosen.known_seed.into_iter().chain((1..).take_while(is_in_budget));
+    let seeds = (1..)
+        .filter(|seed| has_phase_for(&Plan::of(*seed, args.seconds), chosen.bug))
+        .enumerate()
+        .map_while(|(tried, seed)| is_in_budget(tried).then_some(seed));
+    let seeds = chosen.known_seed.into_iter().chain(seeds);
+
     let first = match NOT_SIMULATED.iter().find(|(bug, _)| *bug == chosen.bug) {
         Some((_, filter)) => by_tests(filter, test)?,
         None => by_simulation(seeds, simulate)?,
     };
     if first.is_some() { Ok(first) } else { by_tests("", test) }
+}
+
+/// Returns false if the bug shows only in an optional phase, and the plan omits that phase.
+fn has_phase_for(plan: &Plan, bug: Bug) -> bool {
+    match bug {
+        Bug::RestoreReusesTokens | Bug::UnverifiedNeverLost => plan.restores,
+        Bug::BacklogAbandoned => plan.checks_backlog,
+        _ => true,
+    }
 }
 
 /// Finds a seed that has a violation with the bug, and none without it. `simulate` returns the
