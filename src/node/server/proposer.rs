@@ -9,8 +9,8 @@
 //!   normal lane. When the entry is answered, all waiting commands become the next entry, up to
 //!   [`ENTRY_COMMANDS_MAX`] commands and [`ENTRY_WEIGHT_MAX_BYTES`].
 //! - A further entry starts before that answer if the waiting commands fill an entry, or if
-//!   [`PIPELINE_DELAY`] has passed since the last entry was proposed. At most [`IN_FLIGHT_MAX`]
-//!   such entries are in flight.
+//!   [`PIPELINE_DELAY`] has passed since the last entry was proposed. At most
+//!   [`BATCHED_IN_FLIGHT_MAX`] such entries are in flight.
 //! - Clients often send the next command as soon as the last one is answered. An entry waits
 //!   briefly for them if that has paid off recently: see [`BatchDelay`].
 //!
@@ -62,10 +62,10 @@ const ENTRY_WEIGHT_MAX_BYTES: usize = 1 << 20;
 const NORMAL_SHARE_COMMANDS: usize = ENTRY_COMMANDS_MAX / 8;
 const NORMAL_SHARE_WEIGHT_BYTES: usize = ENTRY_WEIGHT_MAX_BYTES / 8;
 /// Maximum number of batched entries that are proposed and not yet answered.
-const IN_FLIGHT_MAX: usize = 4;
+const BATCHED_IN_FLIGHT_MAX: usize = 4;
 /// Maximum number of unbatched entries in flight. The limits are separate, so the start of a burst
 /// does not delay its rest.
-const UNBATCHED_IN_FLIGHT_MAX: usize = ENTRIES_IN_FLIGHT_MAX - IN_FLIGHT_MAX;
+const UNBATCHED_IN_FLIGHT_MAX: usize = ENTRIES_IN_FLIGHT_MAX - BATCHED_IN_FLIGHT_MAX;
 /// How long an entry that is not full waits for the answer to the entries before it.
 const PIPELINE_DELAY: Duration = Duration::from_millis(5);
 
@@ -326,7 +326,7 @@ impl InFlight {
     fn new(proposer: &Proposer) -> InFlight {
         let Proposer { urgent, normal, entry_full, .. } = proposer;
         InFlight {
-            permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            permits: Arc::new(Semaphore::new(BATCHED_IN_FLIGHT_MAX)),
             unbatched_permits: Arc::new(Semaphore::new(UNBATCHED_IN_FLIGHT_MAX)),
             rooms: [urgent.room.clone(), normal.room.clone()],
             entry_full: entry_full.clone(),
@@ -344,7 +344,7 @@ impl InFlight {
 
     /// The number of batched entries in flight.
     fn count(&self) -> usize {
-        IN_FLIGHT_MAX - self.permits.available_permits()
+        BATCHED_IN_FLIGHT_MAX - self.permits.available_permits()
     }
 
     /// The number of commands that wait to be packed.
@@ -355,7 +355,7 @@ impl InFlight {
 
     /// Waits until the next entry may be proposed. The entry counts as in flight until the returned
     /// permit is dropped. Under a light load there is no wait. Otherwise it ends when one of these
-    /// is true, and fewer than [`IN_FLIGHT_MAX`] batched entries are in flight:
+    /// is true, and fewer than [`BATCHED_IN_FLIGHT_MAX`] batched entries are in flight:
     ///
     /// - all of them are answered;
     /// - the waiting commands fill an entry;
@@ -368,7 +368,8 @@ impl InFlight {
         }
 
         tokio::select! {
-            _ = self.permits.acquire_many(IN_FLIGHT_MAX as u32) => {} // all entries are answered
+            // All permits are free once all entries are answered.
+            _ = self.permits.acquire_many(BATCHED_IN_FLIGHT_MAX as u32) => {}
             () = self.full() => {}
             () = sleep_until(self.latest + PIPELINE_DELAY) => {}
         }
