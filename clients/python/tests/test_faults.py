@@ -133,3 +133,11 @@ def test_links_end_with_the_cluster(tmp_path: Path) -> None:
 
         client.settimeout(READY_TIMEOUT)
         assert client.recv(1) == b""
+
+
+def test_ended_cluster_keeps_its_logs_and_frees_the_preallocated_space(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster:
+        cluster.kill(1)
+
+    assert (tmp_path / "node1.log").read_text()
+    assert sum(path.stat().st_size for path in tmp_path.rglob("*")) < 32 << 20

@@ -82,6 +82,11 @@ class Cluster:
         for reserved in self._reserved:
             reserved.close()
 
+        # pytest keeps the directory for debugging. Most of its size is the space that each node
+        # has preallocated against a full disk, which holds no data.
+        for id in self._peers:
+            Path(self.directory, str(id), "reserve").unlink(missing_ok=True)
+
     def run(self, *command: str) -> Any:
         """Runs a subcommand of `portwarden` for this cluster, and returns its JSON output."""
         arguments = [self._binary, "--output=json", *self.client_flags, *command]
