@@ -94,7 +94,7 @@ struct Lane {
     queue: mpsc::UnboundedSender<Group>,
     /// Each permit admits one command. A command holds its permit from admission until it is packed
     /// into an entry.
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// Commands of one caller that are proposed in the same entry, or not at all.
@@ -123,19 +123,19 @@ fn leave_queue(state: &AtomicU8, verdict: u8) -> bool {
 impl Lane {
     fn new() -> (Lane, mpsc::UnboundedReceiver<Group>) {
         let (queue, queued) = mpsc::unbounded_channel();
-        (Lane { queue, room: Arc::new(Semaphore::new(LANE_COMMANDS_MAX)) }, queued)
+        (Lane { queue, permits: Arc::new(Semaphore::new(LANE_COMMANDS_MAX)) }, queued)
     }
 
     /// Acquires the permits for this many commands, if `reserve` permits remain afterwards.
     fn admit(&self, commands: usize, reserve: usize) -> Option<OwnedSemaphorePermit> {
-        let permits = self.room.clone().try_acquire_many_owned(commands as u32).ok()?;
-        (self.room.available_permits() >= reserve).then_some(permits)
+        let permits = self.permits.clone().try_acquire_many_owned(commands as u32).ok()?;
+        (self.permits.available_permits() >= reserve).then_some(permits)
     }
 }
 
 /// The number of commands that wait in both lanes.
-fn waiting(rooms: [&Semaphore; 2]) -> usize {
-    rooms.map(|room| LANE_COMMANDS_MAX - room.available_permits()).iter().sum()
+fn waiting(lane_permits: [&Semaphore; 2]) -> usize {
+    lane_permits.map(|permits| LANE_COMMANDS_MAX - permits.available_permits()).iter().sum()
 }
 
 impl Proposer {
@@ -236,7 +236,7 @@ impl Proposer {
 
         let stopping = || CallError::NotReady("the node is stopping".into());
         lane.queue.send(group).map_err(|_| stopping())?;
-        if waiting([&self.urgent.room, &self.normal.room]) >= ENTRY_COMMANDS_MAX {
+        if waiting([&self.urgent.permits, &self.normal.permits]) >= ENTRY_COMMANDS_MAX {
             self.entry_full.notify_one();
         }
 
@@ -313,12 +313,12 @@ impl Load {
 
 /// Limits the entries in flight, and decides when the next one may start.
 struct InFlight {
-    permits: Arc<Semaphore>,
+    batched_permits: Arc<Semaphore>,
     unbatched_permits: Arc<Semaphore>,
-    rooms: [Arc<Semaphore>; 2],
+    lane_permits: [Arc<Semaphore>; 2],
     entry_full: Arc<Notify>,
     /// When the last batched entry was proposed.
-    latest: Instant,
+    last_batch_at: Instant,
     load: Load,
 }
 
@@ -326,11 +326,11 @@ impl InFlight {
     fn new(proposer: &Proposer) -> InFlight {
         let Proposer { urgent, normal, entry_full, .. } = proposer;
         InFlight {
-            permits: Arc::new(Semaphore::new(BATCHED_IN_FLIGHT_MAX)),
+            batched_permits: Arc::new(Semaphore::new(BATCHED_IN_FLIGHT_MAX)),
             unbatched_permits: Arc::new(Semaphore::new(UNBATCHED_IN_FLIGHT_MAX)),
-            rooms: [urgent.room.clone(), normal.room.clone()],
+            lane_permits: [urgent.permits.clone(), normal.permits.clone()],
             entry_full: entry_full.clone(),
-            latest: Instant::now(),
+            last_batch_at: Instant::now(),
             load: Load::new(),
         }
     }
@@ -343,13 +343,13 @@ impl InFlight {
     }
 
     /// The number of batched entries in flight.
-    fn count(&self) -> usize {
-        BATCHED_IN_FLIGHT_MAX - self.permits.available_permits()
+    fn batched_count(&self) -> usize {
+        BATCHED_IN_FLIGHT_MAX - self.batched_permits.available_permits()
     }
 
     /// The number of commands that wait to be packed.
     fn waiting(&self) -> usize {
-        let [urgent, normal] = &self.rooms;
+        let [urgent, normal] = &self.lane_permits;
         waiting([urgent, normal])
     }
 
@@ -369,12 +369,12 @@ impl InFlight {
 
         tokio::select! {
             // All permits are free once all entries are answered.
-            _ = self.permits.acquire_many(BATCHED_IN_FLIGHT_MAX as u32) => {}
+            _ = self.batched_permits.acquire_many(BATCHED_IN_FLIGHT_MAX as u32) => {}
             () = self.full() => {}
-            () = sleep_until(self.latest + PIPELINE_DELAY) => {}
+            () = sleep_until(self.last_batch_at + PIPELINE_DELAY) => {}
         }
-        let permit = self.permits.clone().acquire_owned().await.ok();
-        self.latest = Instant::now();
+        let permit = self.batched_permits.clone().acquire_owned().await.ok();
+        self.last_batch_at = Instant::now();
         permit
     }
 }
@@ -480,10 +480,10 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
     let mut batch_delay = BatchDelay::new();
     let mut several_callers = false;
     while let Some(first) = lanes.next().await {
-        let idle = in_flight.count() == 0;
+        let idle = in_flight.batched_count() == 0;
         // Commands that arrive during this wait join the same entry.
         let Some(permit) = in_flight.permit().await else { return };
-        // If no entry was in flight, the waiting commands may come from the clients that
+        // If no batch was in flight, the waiting commands may come from the clients that
         // `batch_delay` expects. They must not be counted both as waiting and as expected.
         let already_waiting = if idle { 0 } else { in_flight.waiting() };
         if several_callers {
@@ -498,7 +498,7 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
         }
 
         // Under load, the only batch in flight waits for the commands that `batch_delay` expects.
-        let may_wait = in_flight.count() == 1 && !in_flight.load.is_light();
+        let may_wait = in_flight.batched_count() == 1 && !in_flight.load.is_light();
         if may_wait && let Some((commands, until)) = batch_delay.expected() {
             let all = already_waiting + commands;
             if entry.has_room() && entry.commands.len() < all {
