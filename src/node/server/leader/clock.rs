@@ -18,7 +18,7 @@
 //! # Slow clusters
 //!
 //! If acknowledgements arrive only every 600 ms, each gap looks like an outage, although the
-//! cluster serves. So the service between two outages counts as at least [`SERVICE_MIN`]. The clock
+//! cluster serves. So the clock advances by at least [`HEARTBEAT_INTERVAL`] between two outages. It
 //! then runs at a quarter of its speed, and a lease lasts for as many heartbeats as usual.
 
 use std::time::Duration;
@@ -29,8 +29,6 @@ use portwarden_raft::{HEARTBEAT_INTERVAL, RaftInstant};
 /// A longer time without a new acknowledgement of a quorum is an outage. It tolerates one lost
 /// heartbeat.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The clock advances by at least this time between two outages.
-const SERVICE_MIN: Duration = HEARTBEAT_INTERVAL;
 /// How long the clock stops after a refused keepalive, so that its client can retry.
 const OVERLOAD_DELAY: Duration = Duration::from_millis(500);
 
@@ -43,8 +41,8 @@ pub(super) struct Clock {
     sent_at: RaftInstant,
     /// When the clock received that acknowledgement.
     acknowledged_at: RaftInstant,
-    /// The clock's time at the end of the last outage, plus [`SERVICE_MIN`]. The next outage does
-    /// not stop the clock before this time.
+    /// The clock's time at the end of the last outage, plus [`HEARTBEAT_INTERVAL`]. The next outage
+    /// does not stop the clock before this time.
     runs_until: Duration,
 }
 
@@ -81,7 +79,7 @@ impl Clock {
         let now = RaftInstant::now();
         if self.is_interrupted(now) {
             self.counted += self.pending(now);
-            self.runs_until = self.counted + SERVICE_MIN;
+            self.runs_until = self.counted + HEARTBEAT_INTERVAL;
             self.settled_until = self.settled_until.max(now);
         }
         self.counted += sent_at.saturating_duration_since(self.settled_until);
@@ -158,7 +156,7 @@ mod tests {
                 let timer_start = clock.read().latest;
                 clock.advance(RaftInstant::now() - round_trip);
 
-                assert_eq!(clock.read().earliest, round * SERVICE_MIN);
+                assert_eq!(clock.read().earliest, round * HEARTBEAT_INTERVAL);
                 assert_eq!(clock.read().earliest, timer_start, "a new timer has lost no time");
             }
         }
