@@ -82,8 +82,8 @@ class Cluster:
         for reserved in self._reserved:
             reserved.close()
 
-        # pytest keeps the directory for debugging. Most of its size is the space that each node
-        # has preallocated against a full disk, which holds no data.
+        # pytest keeps the directory for debugging. Most of its size is each node's reserve file,
+        # which only preallocates disk space and holds no data.
         for id in self._peers:
             Path(self.directory, str(id), "reserve").unlink(missing_ok=True)
 
