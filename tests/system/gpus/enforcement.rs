@@ -117,7 +117,10 @@ fn separate_agent_serves_callers_without_an_identity_and_outlasts_its_cluster() 
     let serve = "portwarden serve --id 1 --data-dir /var/n --initial-cluster 1=127.0.0.1:7701";
     let agent = "portwarden agent --worker w --address 127.0.0.1 --range a=20001-20003 --enforce";
     let [mut node, mut first] = [serve, agent].map(|line| machine.spawn_program("root", line));
-    machine.wait_for_output("carol", PROBE, "");
+    // The probe binds ports, and a port that is in use when the enforcement begins stays open.
+    machine.wait_for_status("carol", "ports are enforced");
+    assert_eq!(machine.output("carol", PROBE), "");
+
     let mut job = start_job(&machine, "alice", "a", "--worker w --gpu 0");
     let submit = "portwarden submit s --worker w --gpu 1 --label portwarden/user=bob";
     machine.output("bob", &format!("cd; {submit} -- sh -c '{PROBE} >seen'"));
