@@ -26,7 +26,7 @@ use crate::cli::CliOutput;
 use crate::cluster::Cluster;
 use crate::network::{Host, Network};
 use crate::spawned::Spawned;
-use crate::wait::{wait_for, wait_within};
+use crate::wait::{WAIT_MAX, poll_within, wait_for, wait_within};
 
 /// `up` prints this text once the machine can be used.
 const IS_UP: &str = "To add another";
@@ -124,13 +124,32 @@ impl Machine {
 
     /// Repeats a shell command until it succeeds with this output.
     pub fn wait_for_output(&self, user: &str, line: &str, expected: &str) {
-        let is_expected = |ran: CliOutput| ran.code() == 0 && ran.stdout().trim() == expected;
-        wait_for(line, || is_expected(self.sh(user, line)).then_some(()));
+        let is_expected = |ran: &CliOutput| ran.code() == 0 && ran.stdout().trim() == expected;
+        self.repeat_until(user, line, expected, is_expected);
     }
 
     /// Waits until the status that this user sees contains `text`.
     pub fn wait_for_status(&self, user: &str, text: &str) {
-        wait_for(text, || self.cli(user, "status -o json").stdout().contains(text).then_some(()));
+        let has_text = |ran: &CliOutput| ran.stdout().contains(text);
+        self.repeat_until(user, "portwarden status -o json", text, has_text);
+    }
+
+    /// Repeats a shell command until `is_done` accepts its result. Panics after [`WAIT_MAX`], with
+    /// `what` and the last result in the message.
+    fn repeat_until(
+        &self,
+        user: &str,
+        line: &str,
+        what: &str,
+        is_done: impl Fn(&CliOutput) -> bool,
+    ) {
+        let mut last = String::new();
+        let done = poll_within(WAIT_MAX, || {
+            let ran = self.sh(user, line);
+            last = format!("{:?}", ran.output);
+            is_done(&ran).then_some(())
+        });
+        assert!(done.is_some(), "waited {WAIT_MAX:?} for {what:?} from `{line}`; last: {last}");
     }
 
     /// Starts a program, and writes its pid on the machine to `/tmp/USER`.
