@@ -90,7 +90,7 @@ pub struct Machine {
     ports: BTreeSet<u32>,
     /// These ports were in use when they became managed. Anybody can bind one of them until it is
     /// granted.
-    open_ports: BTreeSet<u32>,
+    pub open_ports: BTreeSet<u32>,
     /// The last grant of these ports was private. A server can outlive its grant, so a port stays
     /// here while it is in use.
     private_ports: BTreeSet<u32>,

@@ -21,6 +21,9 @@ use crate::protocol::{CONTAINER_CGROUPS_MAX, Request, VisibleGpus};
 use crate::rule::Rule;
 use crate::store;
 
+/// Maximum number of open ports that the notice names. Each login shows the notice.
+const NAMED_PORTS_MAX: usize = 3;
+
 pub struct Grant {
     pub held: Arc<v1::Allocation>,
     /// `None` if the account is unknown.
@@ -332,5 +335,27 @@ fn notice(machine: &Machine) -> String {
     for (index, _) in machine.gpus().filter(|(_, gpu)| gpu.is_some_and(|gpu| gpu.drives_display)) {
         text += &format!("GPU {index} is not enforced, because it drives a display\n");
     }
+
+    for port in machine.open_ports.iter().take(NAMED_PORTS_MAX) {
+        text += &format!("port {port} was already in use, so it is not enforced until its grant\n");
+    }
+    let others = machine.open_ports.len().saturating_sub(NAMED_PORTS_MAX);
+    if others > 0 {
+        text += &format!("the same applies to {others} more of the ports\n");
+    }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notice_names_only_the_first_open_ports() {
+        let mut machine = Machine::default();
+        machine.open_ports.extend(20000..24000);
+        let text = notice(&machine);
+        assert!(text.contains("port 20002 ") && !text.contains("port 20003 "), "{text}");
+        assert!(text.contains(" 3997 more "), "{text}");
+    }
 }

@@ -275,8 +275,13 @@ fn turning_it_on_takes_nothing_from_running_programs() {
     assert_eq!(job.sh(PROBE), "gpu1 gpu3 20001 20002 20003");
     assert_eq!(machine.output("bob", PROBE), "gpu2 gpu3 20002 20003");
     machine.wait_for_status("bob", "GPU 2 is not enforced, because it drives a display");
+    let note = "port 20003 was already in use";
+    machine.wait_for_status("bob", note);
+
     machine.output("bob", "portwarden run --port http=20003 --wait 60s -- true");
     assert_eq!(machine.output("carol", "probe 20003"), "", "a grant ends the exception");
+    let has_note = || machine.output("bob", "portwarden status -o json").contains(note);
+    wait_for("the end of the note", || (!has_note()).then_some(()));
 }
 
 #[test]
