@@ -3,7 +3,7 @@
 
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 
@@ -29,6 +29,17 @@ pub fn child_of(pid: u32) -> u32 {
             .collect::<String>();
         children.split_whitespace().next()?.parse().ok()
     })
+}
+
+/// Waits until a file contains a pid. In `server & echo $! >FILE`, the server can be ready first.
+pub fn wait_for_pid(file: &Path) -> u32 {
+    wait_for("a pid", || std::fs::read_to_string(file).ok()?.trim().parse().ok())
+}
+
+/// Waits until the wrappers of a process, such as `ip netns exec`, have executed this program.
+pub fn wait_for_exec(pid: u32, program: &str) {
+    let name = || std::fs::read_to_string(format!("/proc/{pid}/comm")).expect("the process exists");
+    wait_for(program, || (name().trim_end() == program).then_some(()));
 }
 
 /// A running child process, and the files with its output. Dropping it kills the process. If the

@@ -12,7 +12,7 @@ use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::port;
 use portwarden_runner::spawned::{
     Spawned, child_of, foreign_listener, is_free, is_listened_on, is_running, send, server,
-    tcp_socket,
+    tcp_socket, wait_for_pid,
 };
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{
@@ -203,8 +203,7 @@ fn daemon_is_stopped_before_its_port_is_released() {
     let mut run = run_program(&cluster, "a", &flags, &["sh", "-c", &script]);
     let at = port(&wait_until_bound(&cluster, "a"));
     wait_for("the daemon to listen", || is_listened_on(at).then_some(()));
-    let daemon = std::fs::read_to_string(&daemon).expect("it was started");
-    let daemon: u32 = daemon.trim().parse().expect("a pid");
+    let daemon = wait_for_pid(&daemon);
     std::fs::write(&go, "").expect("the directory is there");
     assert_eq!(run.ended(), 9, "{}", run.stderr());
     run.wait_for_stderr("stopping its orphaned child processes");

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::{assert_unique, port, ports};
 use portwarden_runner::spawned::{
-    Spawned, foreign_listener, is_listened_on, is_running, send, server, tcp_socket,
+    Spawned, foreign_listener, is_listened_on, is_running, send, server, tcp_socket, wait_for_pid,
 };
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{
@@ -216,8 +216,7 @@ fn orphaned_process_keeps_its_port_until_it_ends() {
     ];
     let mut run = Spawned::cli(&cluster, &args);
     wait_until_bound(&cluster, "a");
-    let survivor: u32 =
-        std::fs::read_to_string(&pid).expect("it is written").trim().parse().expect("a pid");
+    let survivor = wait_for_pid(&pid);
     run.kill();
     wait_for("the allocation to linger", || {
         Some(get(&cluster, "a")?).filter(|a| a["phase"] == "LINGERING")

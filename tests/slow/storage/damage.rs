@@ -292,6 +292,12 @@ fn leader_exits_if_a_member_needs_its_damaged_snapshot() {
     let log = test.cluster.log(leader);
     assert!(log.contains("a snapshot that a member needs is damaged"), "{log}");
     test.cluster.spawn(leader);
+
+    // Without a snapshot, the new member serves the empty table, which the history lacks.
+    wait_for("the new member to install a snapshot", || {
+        let installed = test.cluster.metric(joins, "portwarden_snapshots_installed_total")?;
+        (installed > 0.0).then_some(())
+    });
     for at in [leader, joins] {
         wait_for("the node to have the latest table", || {
             test.check_copy(at).filter(|revision| *revision >= test.newest().0)

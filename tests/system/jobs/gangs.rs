@@ -18,8 +18,8 @@ const RANK: &str = r#"
 trap 'echo "saved $NODE_RANK" >>events; exit 3' TERM
 trap 'echo interrupted; exit 130' INT
 echo $PPID >run-$NODE_RANK
-echo "started $NODE_RANK" >>events
 echo "on $(cat /etc/machine-id) with $MASTER_ADDR:$MASTER_PORT over $GLOO_SOCKET_IFNAME"
+echo "started $NODE_RANK" >>events
 until [ -s exit-$NODE_RANK ]; do sleep 0.1; done
 exit $(cat exit-$NODE_RANK)
 "#;

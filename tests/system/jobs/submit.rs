@@ -42,7 +42,9 @@ fn array_avoids_a_faulty_gpu_while_another_one_works_and_stops_after_max_fails()
 
     // The faulty GPU is now the last one that fits.
     machine.cli("root", "worker quarantine w1 --gpu 1").ok();
-    wait_within(Duration::from_secs(180), "--max-fails", || (count("waiting") == 0).then_some(()));
+    wait_within(Duration::from_secs(180), "all jobs to end, except the one on GPU 1", || {
+        (count("failed") + count("stopped") == 99).then_some(())
+    });
     assert!(count("failed") >= 50 && count("stopped") > 0 && count("running") == 1);
     assert!(!notes().contains("GPU 0"));
     assert!(text(&machine.jobs("alice", "sweep-100")[0]["reason"]).contains("--max-fails 50"));

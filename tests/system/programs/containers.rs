@@ -11,7 +11,7 @@ use portwarden_runner::json::port;
 use portwarden_runner::network::{Host, Network};
 use portwarden_runner::remote::RemoteHost;
 use portwarden_runner::spawned::{
-    Spawned, as_child, foreign_listener, free_ports, is_child, server,
+    Spawned, as_child, foreign_listener, free_ports, is_child, server, wait_for_exec,
 };
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{
@@ -112,7 +112,9 @@ fn port_proxy_belongs_to_its_container() {
     let main = |host: &Host| {
         let mut command = host.command("sleep");
         command.arg("1000");
-        Spawned::start(&cluster, "the program of a container".into(), command)
+        let program = Spawned::start(&cluster, "the program of a container".into(), command);
+        wait_for_exec(program.pid(), "sleep");
+        program
     };
     let (own, _others) = (main(&container), main(&other));
     let program = cluster.dir().join("docker-proxy");

@@ -13,7 +13,7 @@ use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::port;
 use portwarden_runner::spawned::{
     Spawned, as_child, child_of, foreign_listener, free_ports, is_child, is_listened_on,
-    is_running, send, server,
+    is_running, send, server, wait_for_pid,
 };
 use portwarden_runner::wait::{WAIT_MAX, wait_for, wait_within};
 use portwarden_runner::worker::{get, run_server, wait_until_bound, worker_here};
@@ -88,8 +88,7 @@ fn next_run_waits_for_leftover_processes() {
     let script = format!("setsid {} & echo $! > {}; wait", server().join(" "), pid.display());
     let mut killed = run(&cluster, "a", &LONG_LEASE, &["sh", "-c", &script]);
     let before = wait_until_bound(&cluster, "a");
-    let survivor: u32 =
-        fs::read_to_string(&pid).expect("it is written").trim().parse().expect("a pid");
+    let survivor = wait_for_pid(&pid);
     killed.kill();
     let mut successor = run_server(&cluster, "a", &["--ports", "1"]);
     successor.wait_for_stderr(&format!("has left this behind: process {survivor}"));

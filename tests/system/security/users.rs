@@ -6,7 +6,7 @@ use portwarden_probes::start_ticks;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::machine::Machine;
 use portwarden_runner::network::{Host, Network};
-use portwarden_runner::spawned::Spawned;
+use portwarden_runner::spawned::{Spawned, wait_for_exec};
 use portwarden_runner::wait::wait_for;
 use serde_json::{Value, json};
 
@@ -191,8 +191,7 @@ fn only_the_owner_adopts_a_process_through_the_api() {
     };
     let own =
         Spawned::start(&machine.files, "sleep".into(), machine.command("bob", "exec sleep 300"));
-    let name = || std::fs::read_to_string(format!("/proc/{}/comm", own.pid())).unwrap();
-    wait_for("the process of bob", || (name() == "sleep\n").then_some(()));
+    wait_for_exec(own.pid(), "sleep");
     let mut attempts =
         vec![(pid, "it belongs to unix:alice"), (own.pid(), "listens on port 20000")];
     wait_for("the refusals", || {
