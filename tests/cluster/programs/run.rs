@@ -79,6 +79,8 @@ fn port_with_closing_connections_is_replaced_if_there_is_another() {
         // The side that closes first keeps the connection in TIME_WAIT.
         drop(listener.accept().expect("it connects"));
         assert_eq!(client.read(&mut [0]).expect("the server closes the connection"), 0);
+        // A child of a parallel test keeps a copy of the listener open until its `exec`.
+        rustix::net::shutdown(&listener, rustix::net::Shutdown::Both).expect("it listens");
     };
     let port_of_program = |flags: &[&str]| {
         let mut run = run_program(&cluster, "a", flags, &["echo", "{port}"]);
@@ -168,17 +170,18 @@ fn program_that_lost_its_port_is_restarted_on_the_next() {
     let cluster = Cluster::start(1);
     let first = worker_here(&cluster, 4);
     // At its first start the program waits until another process has taken the port, and fails.
-    let started = cluster.dir().join("started");
+    let (started, taken) = (cluster.dir().join("started"), cluster.dir().join("taken"));
     let server = server().join(" ");
     let script = format!(
-        "if [ ! -e {0} ]; then touch {0}; \
-         while ! grep -q $(printf :%04X $PORT) /proc/net/tcp; do sleep 0.02; done; exit 1; fi; \
+        "if [ ! -e {0} ]; then touch {0}; until [ -e {1} ]; do sleep 0.02; done; exit 1; fi; \
          exec {server}",
-        started.display()
+        started.display(),
+        taken.display()
     );
     let mut run = run_program(&cluster, "a", &["--ports", "1"], &["sh", "-c", &script]);
     wait_for("the program to be started", || started.exists().then_some(()));
     let _listener = foreign_listener(first);
+    std::fs::write(taken, "").expect("the directory is there");
     let allocation = wait_until_bound(&cluster, "a");
     assert_eq!(port(&allocation), first + 1, "{}", run.stderr());
     run.wait_for_stderr(&format!("starting the program again, because port {first} is in use"));

@@ -536,7 +536,9 @@ fn job_has_the_context_of_its_shell_or_is_refused() {
             ),
         )
         .ok();
-    let limits = machine.sh("alice", "cat /proc/$(pgrep -f 'internal [s]chedule')/limits").stdout();
+    // Until its `exec`, a child of the scheduler has the same command line.
+    let scheduler = machine.output("alice", "pgrep --oldest --full 'internal [s]chedule'");
+    let limits = machine.output("alice", &format!("cat /proc/{scheduler}/limits"));
     assert!(limits.contains("Max cpu time") && !limits.contains(" 999 "), "{limits}");
     let show = "--gpus 1 -- sh -c 'echo $HOST $PORT $PORTWARDEN_X $(umask) $(ulimit -n) $(nice)'";
     let shell = "umask 27; ulimit -Sn 300; export HOST=:: PORT=80 PORTWARDEN_X=x; portwarden";
