@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from fake import LOST_REQUEST, LOST_RESPONSE, Answer, Fake, problem, reason, running
@@ -379,11 +380,20 @@ def test_allocate_waits_for_a_closing_port(node: Fake, pw: Client) -> None:
     assert others == [first, first]
 
 
-def test_wait_for_a_closing_port_ends_with_the_timeout(node: Fake) -> None:
-    node.answers["Allocator/Allocate"].extend([closing()] * 999)
-    with Client(node.url, timeout=1) as pw, pytest.raises(NoCapacity) as refused:
+def test_wait_for_a_closing_port_ends_with_the_timeout(
+    node: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def attempts() -> int:
+        return node.methods().count("Allocate")
+
+    # Each attempt advances the clock by 100 s, so the deadline cuts none of them short.
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 100 * attempts())
+    monkeypatch.setattr("portwarden_client._core.time", clock)
+    node.answers["Allocator/Allocate"].extend([closing()] * 9)
+    with Client(node.url, timeout=250) as pw, pytest.raises(NoCapacity) as refused:
         pw.allocate(Claim("web", [Ports(number=40007)]))
     assert refused.value.retry_after
+    assert attempts() == 3
 
 
 def test_allocate_does_not_wait_for_the_port_of_another_instance(node: Fake, pw: Client) -> None:

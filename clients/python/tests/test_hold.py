@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
+import threading
 import time
 import warnings
 
@@ -136,15 +137,18 @@ def test_environment_is_that_of_portwarden_run(node: Fake, pw: Client) -> None:
 
 
 def test_lease_is_renewed_until_the_end_of_the_block(node: Fake, pw: Client) -> None:
+    earlier_threads = set(threading.enumerate())
     with pw.lease(ttl=TTL) as lease, pw.lease(ttl=TTL) as other:
         other._due = lease._due
         node.answers["Leases/KeepAlive"].append(LOST_REQUEST)
         assert not lease.lost.wait(1.5 * TTL)
+        new_threads = set(threading.enumerate()) - earlier_threads
+        [keeper] = [thread for thread in new_threads if thread.name == "portwarden"]
+
     renewals = [request["ids"] for method, request in node.requests if method.endswith("KeepAlive")]
     assert ["2", "3"] in renewals, "leases that are due share a request"
-    count = len(node.requests)
-    time.sleep(TTL / 2)
-    assert len(node.requests) == count
+    keeper.join(60)
+    assert not keeper.is_alive()
 
 
 def test_lost_is_set_when_the_cluster_has_ended_the_lease(node: Fake, pw: Client) -> None:
@@ -156,12 +160,11 @@ def test_lost_is_set_when_the_cluster_has_ended_the_lease(node: Fake, pw: Client
 
 
 def test_lost_is_set_when_no_renewal_succeeds_in_time(node: Fake, pw: Client) -> None:
+    node.answers["Leases/KeepAlive"].extend([reason("unavailable", "NOT_READY")] * 999)
     before = time.monotonic()
     with pw.lease(ttl=TTL) as lease:
-        after = time.monotonic()
-        node.answers["Leases/KeepAlive"].extend([reason("unavailable", "NOT_READY")] * 999)
-        assert lease.lost.wait(5 * TTL)
-        assert before + TTL <= time.monotonic() < after + 1.5 * TTL
+        assert lease.lost.wait(1.5 * TTL)
+        assert before + TTL <= time.monotonic()
 
 
 @pytest.mark.parametrize("has_agent", [False, True])

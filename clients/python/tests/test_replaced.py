@@ -29,7 +29,7 @@ def test_old_cluster_is_refused_at_the_address_of_its_successor(tmp_path: Path) 
         cluster.wait_until_healthy()
         cluster.run("worker", "verify", "w")
 
-        with connect() as pw:
+        with connect(READY_TIMEOUT) as pw, pytest.MonkeyPatch.context() as patch:
             pw.allocate(Claim("first", worker="w", ports=[Ports(count=1)]))
             cluster.kill(1)
             shutil.rmtree(data)
@@ -38,6 +38,10 @@ def test_old_cluster_is_refused_at_the_address_of_its_successor(tmp_path: Path) 
             # The command line has used the successor too, and would refuse this cluster.
             with Client(cluster.endpoints, timeout=READY_TIMEOUT) as unaware:
                 unaware.allocations()
+
+            # A retry that the deadline cuts short would have an unknown outcome.
+            for pause in ("PAUSE_MIN", "PAUSE_MAX"):
+                patch.setattr(f"portwarden_client._endpoints.{pause}", 10 * READY_TIMEOUT)
             with pytest.raises(Unavailable, match=f"replaced cluster {old_id}"):
                 pw.allocate(Claim("second", worker="w", ports=[Ports(count=1)]))
 

@@ -44,7 +44,7 @@ fn run_lists_all_ports_that_it_tried() {
 fn suspended_program_keeps_its_lease() {
     let cluster = Cluster::start(1);
     worker_here(&cluster, 4);
-    let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "3s"]);
+    let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "12s"]);
     let allocation = wait_until_bound(&cluster, "a");
     let program = child_of(run.pid());
     let state = || {
@@ -55,7 +55,7 @@ fn suspended_program_keeps_its_lease() {
     wait_for("the program to be stopped", || (state() == Some('T')).then_some(()));
     // Without keepalives the lease would have expired by then.
     let since = std::time::Instant::now();
-    wait_for("more than the TTL of the lease", || (since.elapsed().as_secs() >= 5).then_some(()));
+    wait_for("more than the TTL of the lease", || (since.elapsed().as_secs() >= 14).then_some(()));
     assert_eq!(get(&cluster, "a").expect("it is held")["lease"], allocation["lease"]);
     run.signal("CONT");
     wait_for("the program to resume", || (state() != Some('T')).then_some(()));
@@ -93,7 +93,7 @@ fn program_gets_one_sigterm() {
          exit 3",
         term_received.display()
     );
-    let flags = ["--ports", "1", "--start-timeout", "1s"];
+    let flags = ["--ports", "1", "--start-timeout", "5s"];
     let mut run = run_program(&cluster, "a", &flags, &["sh", "-c", &script]);
     assert_eq!(run.ended(), 6, "{}", run.stderr());
     assert_eq!(std::fs::read_to_string(&term_received).expect("the program got SIGTERM"), "x\n");

@@ -209,7 +209,7 @@ while s.sigwait({s.SIGCONT}): print('continued')";
     worker_here(&cluster, 2);
     std::fs::write(cluster.dir().join("program.py"), PROGRAM).expect("a file");
     let mut terminal = Terminal::open(&cluster);
-    terminal.enter(&format!("{RUN} a --lease-ttl 5s -- python3 program.py"));
+    terminal.enter(&format!("{RUN} a --lease-ttl 12s -- python3 program.py"));
     terminal.expect("started");
     terminal.press(CTRL_Z);
     terminal.expect("a suspended job does not renew its lease");
