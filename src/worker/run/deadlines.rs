@@ -181,7 +181,14 @@ pub async fn torchrun_timeout(
         Some(time) => time,
         None => {
             let quotas = timeout(QUOTA_TIMEOUT, client.quotas(&held.owner)).await;
-            let (default, owners) = quotas.ok().and_then(Result::ok).unwrap_or_default();
+            let (default, owners) = quotas.ok().and_then(Result::ok).unwrap_or_else(|| {
+                warn!(
+                    "cannot read the quota, so {TORCHRUN_VARIABLE} is set to the default grace of \
+                     {}; set it yourself if torchrun needs more time to save",
+                    Millis(limits::GRACE_DEFAULT_MS)
+                );
+                Default::default()
+            });
             let own = owners.first().and_then(|owner| owner.quota?.max_grace_ms);
             Duration::from_millis(own.or(default.max_grace_ms).unwrap_or(limits::GRACE_DEFAULT_MS))
         }
