@@ -1,5 +1,5 @@
 //! A disk in memory for simulations. It survives a crash of its node, and then contains only the
-//! flushed writes. Simulations can also make it slow or let it fail.
+//! flushed writes. Simulations can also make it slow, or let it hang or fail.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,6 +15,9 @@ use tokio::time::{Instant, timeout_at};
 use super::chunks;
 use super::codec::{self, Ballot, Position};
 use super::disk::{COMMITTED, Changes, Disk, Key, Pairs, VOTE};
+
+/// The latency of a disk that hangs: a year, which is longer than any simulation.
+const HANG_DELAY: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Clones share the same disk.
 #[derive(Debug, Clone, Default)]
@@ -101,6 +104,16 @@ impl SimulatedDisk {
     /// Returns the duration of a flush.
     pub fn latency(&self) -> Duration {
         *self.state().latency.borrow()
+    }
+
+    /// Lets every flush hang, also after a crash, until [`SimulatedDisk::set_latency`] repairs the
+    /// disk.
+    pub fn hang(&self) {
+        self.set_latency(HANG_DELAY);
+    }
+
+    pub fn hangs(&self) -> bool {
+        self.latency() == HANG_DELAY
     }
 
     /// Waits for the duration of a flush that begins now.
