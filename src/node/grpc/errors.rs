@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_proto::{CLUSTER_FACT, DOMAIN, Precondition, REPLACED_FACT, Reason};
-use portwarden_server::leader::membership::NotChanged;
+use portwarden_server::membership::NotChanged;
 use portwarden_server::{CallError, Node, RETRY_AFTER};
 use portwarden_table::{
     Allocation, InstanceName, Invalid, Lack, PortUnavailable, Refusal, ReleaseReason, Request,

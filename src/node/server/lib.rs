@@ -6,8 +6,8 @@
 //!    call to the leader over a shared connection.
 //! 2. A write enters the [`proposer`], which batches it into the Raft log. The caller gets its
 //!    result once this node has applied the log entry.
-//! 3. A linearizable read joins a [round](self::reads) that confirms this node's leadership for
-//!    many readers at once.
+//! 3. A linearizable read joins a [round](self::requests::reads) that confirms this node's
+//!    leadership for many readers at once.
 //!
 //! Every node serves stale reads ([`Node::read_stale`]), watches ([`watch`]), status and backups
 //! from its own copy of the table. The module [`outcome`] defines which error a caller gets if a
@@ -25,53 +25,32 @@
 //! `storage` crates. So a simulation can run many nodes in one thread.
 
 mod authority;
-mod avoided;
-pub mod backups;
-mod bootstrap;
-mod certificates;
-mod compaction;
-mod config;
-mod credentials;
-mod critical_task;
-mod departures;
-mod event_weight;
-mod follower_reads;
-pub mod formation;
-mod forward;
+mod common;
 mod health;
 pub mod history;
-mod last_change;
 pub mod leader;
-mod lost_workers;
-pub mod messages;
-mod moves;
+pub mod membership;
 mod node;
-mod observers;
-mod outcome;
-mod probe;
-mod proposer;
-mod reads;
-mod start;
-mod start_error;
+mod replica;
+mod requests;
 mod status;
-pub mod telemetry;
 #[cfg(test)]
 mod tests;
-mod throttle;
-mod ticks;
-mod wall_clock;
-pub mod watch;
 
 pub use portwarden_history::Retention;
 pub use portwarden_raft::{NodeId, Table};
 
-pub use self::authority::CertifyError;
-pub use self::certificates::why_refused;
-pub use self::config::{BackupPlan, ClusterStart, Lifecycle, NodeConfig, Upkeep};
-pub use self::credentials::{Credentials, CredentialsError};
+pub use self::authority::credentials::{Credentials, CredentialsError};
+pub use self::authority::signing::CertifyError;
+pub use self::common::config::{BackupPlan, ClusterStart, Lifecycle, NodeConfig, Upkeep};
+pub use self::common::messages;
+pub use self::common::outcome::{CallError, ForwardError, RETRY_AFTER};
+pub use self::common::start_error::{BootstrapError, StartError};
+pub use self::common::wall_clock::{backdate_entries, entry_time, wall_clock};
 pub use self::health::digests::DISAGREES_EXIT;
+pub use self::membership::formation;
 pub use self::node::{Deadline, LocalCalls, Node};
-pub use self::outcome::{CallError, ForwardError, RETRY_AFTER};
-pub use self::proposer::Written;
-pub use self::start_error::{BootstrapError, StartError};
-pub use self::wall_clock::{backdate_entries, entry_time, wall_clock};
+pub use self::requests::certificates::why_refused;
+pub use self::requests::proposer::Written;
+pub use self::requests::{backups, watch};
+pub use self::status::telemetry;

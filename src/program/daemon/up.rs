@@ -4,7 +4,7 @@
 //! and `agent`. The command also writes `client.toml`, so that other commands need no flags either.
 //!
 //! The first machine bootstraps a cluster. It listens on loopback, or with `--address` on a real
-//! address, and always uses TLS (`src/node/server/credentials.rs`). Local users connect to a Unix
+//! address, and always uses TLS (`src/node/server/authority/credentials.rs`). Local users connect to a Unix
 //! socket instead (`up/socket.rs`).
 //!
 //! Further machines join it with a join token (`join.rs`). With a token for workers, they run no

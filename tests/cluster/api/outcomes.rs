@@ -1,4 +1,4 @@
-//! Tests the table of `src/node/server/outcome.rs`, row by row: which failures mean "not done", and
+//! Tests the table of `src/node/server/common/outcome.rs`, row by row: which failures mean "not done", and
 //! which mean "outcome unknown".
 //!
 //! Most tests run three nodes in this process and inject failures at failpoints. Each call is a
@@ -23,7 +23,7 @@ use portwarden_runner::cluster::Cluster;
 use portwarden_runner::random::number_from_env;
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::wire::{NodeClient, block_on, claim, reason, spec};
-use portwarden_server::leader::membership::NotChanged;
+use portwarden_server::membership::NotChanged;
 use portwarden_server::{CallError, ClusterStart, Lifecycle, NodeConfig, Upkeep};
 use portwarden_table::WorkerName;
 use prost::Message as _;

@@ -11,7 +11,7 @@ use portwarden_runner::members::{is_voter, member, member_ids, spawn_at_port, st
 use portwarden_runner::spawned::Spawned;
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::wire::block_on;
-use portwarden_server::leader::membership::MEMBERS_MAX;
+use portwarden_server::membership::MEMBERS_MAX;
 use portwarden_table::FEATURE_LEVEL;
 use serde_json::Value;
 use tokio::net::TcpListener;

@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use portwarden_proto::{methods, v1};
 use portwarden_server::Deadline;
-use portwarden_server::leader::membership::MemberChange;
+use portwarden_server::membership::MemberChange;
 use portwarden_table::{Invalid, Millis, WorkerName};
 use tokio_stream::wrappers::ReceiverStream;
 

@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::digests::{Taken, from_proto};
 use crate::Node;
-use crate::probe::PROBE_TIMEOUT;
+use crate::membership::probe::PROBE_TIMEOUT;
 
 /// Time after which a check starts if more than the cluster clock has changed, even if there were
 /// too few entries.

@@ -1,5 +1,5 @@
-//! The tasks that measure the disk space of this node and of its peers. [`super::disk_space`] has
-//! the rules.
+//! The tasks that measure the disk space of this node and of its peers.
+//! [`crate::requests::disk_space`] has the rules.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use metrics::gauge;
 use portwarden_util::spawn_blocking;
 use tokio::time::Instant;
 
-use super::disk_space::DiskSpace;
 use crate::Node;
-use crate::probe::PROBE_TIMEOUT;
-use crate::ticks::ticks;
+use crate::common::ticks::ticks;
+use crate::membership::probe::PROBE_TIMEOUT;
+use crate::requests::disk_space::DiskSpace;
 
 /// How often a node checks its own disk.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -16,7 +16,7 @@ use portwarden_storage::LogStore;
 use tracing::{info, warn};
 
 use crate::Node;
-use crate::ticks::ticks;
+use crate::common::ticks::ticks;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The disk counts as stalled if it has accepted nothing for this long.

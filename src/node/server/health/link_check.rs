@@ -20,8 +20,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use tracing::warn;
 
-use crate::leader::membership_view::MembershipView;
-use crate::ticks::ticks;
+use crate::common::ticks::ticks;
+use crate::membership::view::MembershipView;
 use crate::{Node, NodeId};
 
 /// The interval of the probes, and also their timeout.

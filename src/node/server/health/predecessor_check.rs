@@ -8,7 +8,7 @@ use portwarden_listener::tls::{id_of, unverified_chain};
 use portwarden_table::PredecessorNode;
 
 use crate::Node;
-use crate::ticks::ticks;
+use crate::common::ticks::ticks;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

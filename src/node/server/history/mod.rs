@@ -40,8 +40,9 @@ use self::clock::StepDetector;
 pub(crate) use self::copier::copy_missing;
 use self::pending::Pending;
 pub use self::record::{decode_record, owner_tag, record_of};
-use crate::last_change::changes_more_than_clock;
-use crate::{CallError, Deadline, Node, NodeConfig, wall_clock};
+use crate::common::wall_clock::wall_clock;
+use crate::replica::last_change::changes_more_than_clock;
+use crate::{CallError, Deadline, Node, NodeConfig};
 
 /// The name of the store in the data directory.
 const FILE: &str = "history.redb";

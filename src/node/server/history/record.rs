@@ -9,7 +9,7 @@ use portwarden_table::{Allocation, Cause, Holder, Millis, Ports, ReleaseReason, 
 use prost::Message as _;
 use prost::bytes::Bytes;
 
-use crate::messages::{held_gpu, labels, stop_message};
+use crate::common::messages::{held_gpu, labels, stop_message};
 
 /// With these causes, the cluster has noticed an end that nobody reported.
 const INFERRED_CAUSES: [Cause; 4] =

@@ -14,7 +14,8 @@ use tracing::{error, info};
 
 use super::History;
 use super::record::Ended;
-use crate::{Node, wall_clock};
+use crate::Node;
+use crate::common::wall_clock::wall_clock;
 
 /// How long the writer collects changes, unless a reader waits for them.
 const WRITE_DELAY: Duration = Duration::from_secs(1);

@@ -32,7 +32,7 @@ use tracing::{info, warn};
 use self::evidence::SampleContext;
 pub use self::evidence::{Drift, GpuUse, InUse, Sample};
 use super::timer_queue::millis;
-use crate::outcome::CallError;
+use crate::common::outcome::CallError;
 use crate::{Deadline, Node};
 
 /// Timeout of a proposal. If it fails, the next sample leads to the same command again.

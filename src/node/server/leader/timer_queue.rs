@@ -13,8 +13,8 @@ use portwarden_table::{
 use portwarden_util::guard;
 
 use super::clock::Clock;
-use crate::config::Lifecycle;
-use crate::outcome::CallError;
+use crate::common::config::Lifecycle;
+use crate::common::outcome::CallError;
 
 /// How long an allocation can linger or have a stop mark until waiting requests no longer count on
 /// its end. It begins after the grace of the stop.

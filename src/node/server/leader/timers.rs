@@ -36,8 +36,8 @@ use tracing::{debug, info, warn};
 
 use super::clock::Reading;
 use super::timer_queue::{Renewal, TimerKey, Timers};
-use crate::outcome::CallError;
-use crate::ticks::ticks;
+use crate::common::outcome::CallError;
+use crate::common::ticks::ticks;
 use crate::{Deadline, Node};
 
 /// How often the leader advances its clock, and checks for expired timers.

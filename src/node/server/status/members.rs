@@ -7,8 +7,8 @@ use portwarden_proto::peer::connection_attempt::Outcome;
 use portwarden_proto::{peer, v1};
 
 use super::connections::Connections;
+use super::lag::LAG_PROBLEM_ENTRIES;
 use super::machines::{DownMember, LostWorker, Machines};
-use crate::health::lag::LAG_PROBLEM_ENTRIES;
 
 /// The evidence about the members.
 pub(super) struct Survey<'a> {

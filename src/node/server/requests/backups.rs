@@ -1,0 +1,246 @@
+//! Backups of the whole table: on request as a stream, and on a schedule as files.
+//!
+//! A backup contains this node's own copy of the table at one moment. Taking the copy costs O(1),
+//! and writing it does not delay other work.
+//!
+//! A scheduled backup is written under a temporary name, and renamed once it is complete and on
+//! disk. Only then are the oldest backups deleted. If the table has not changed since the last
+//! backup, none is written.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use fail::fail_point;
+use metrics::{counter, gauge};
+use portwarden_raft::{self as raft, Table};
+use portwarden_table::Revision;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tracing::{error, info};
+
+use crate::common::config::BackupPlan;
+use crate::common::ticks::ticks;
+use crate::{CallError, Node, RETRY_AFTER};
+
+/// Size of one piece of a streamed backup.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Maximum number of pieces that wait for the reader.
+const CHUNKS_AHEAD: usize = 4;
+/// Maximum number of backups that clients read at the same time. Each uses a thread, and keeps its
+/// copy of the table in memory.
+pub(crate) const READ_AT_ONCE_MAX: usize = 4;
+/// A streamed backup is cancelled if its reader takes no piece for this long.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The pieces of a streamed backup. An error ends the stream.
+pub type Pieces = mpsc::Receiver<io::Result<Vec<u8>>>;
+
+/// Writes a backup into a channel, piece by piece. It runs on a thread that may block. Writing
+/// fails if the reader has gone or takes no piece for [`SEND_TIMEOUT`].
+struct ChunkWriter {
+    piece: Vec<u8>,
+    out: mpsc::Sender<io::Result<Vec<u8>>>,
+}
+
+impl ChunkWriter {
+    fn send(&mut self) -> io::Result<()> {
+        let piece = std::mem::take(&mut self.piece);
+        let sent = Handle::current().block_on(timeout(SEND_TIMEOUT, self.out.send(Ok(piece))));
+        let unread = || format!("no piece was read for {SEND_TIMEOUT:?}");
+        sent.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, unread()))?
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl Write for ChunkWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.piece.extend_from_slice(bytes);
+        if self.piece.len() >= CHUNK_BYTES {
+            self.send()?;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.piece.is_empty() { Ok(()) } else { self.send() }
+    }
+}
+
+impl Node {
+    /// Starts a backup of this node's current table, and with `history` of its history up to that
+    /// revision. Fails if too many backups are being read.
+    pub fn backup(&self, history: Option<Revision>) -> Result<(Arc<Table>, Pieces), CallError> {
+        let Ok(permit) = self.inner.readers.backups.clone().try_acquire_owned() else {
+            return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
+        };
+
+        let table = self.table();
+        let written = table.clone();
+        let source = self.history().clone();
+        let (out, pieces) = mpsc::channel(CHUNKS_AHEAD);
+        let broken = out.clone();
+        let writing = spawn_blocking(move || {
+            let _permit = permit;
+            fail_point!("backup-write");
+            let mut writer = ChunkWriter { piece: Vec::new(), out };
+            let batches = history.into_iter().flat_map(|last| source.batches(last));
+            raft::write_backup(&written, batches, &mut writer).and_then(|()| writer.flush())
+        });
+
+        // A write error must reach the reader. A stream that simply ended would look like a
+        // complete backup.
+        tokio::spawn(async move {
+            let written = writing.await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
+            if let Err(error) = written {
+                let _ = broken.send(Err(error)).await; // fails if the reader has gone
+            }
+        });
+        Ok((table, pieces))
+    }
+}
+
+/// How often a starting node checks whether it can write its first backup.
+const START_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const PREFIX: &str = "portwarden-";
+const SUFFIX: &str = ".backup";
+
+/// Writes a backup file. The file gets its final name once it is complete.
+fn write_one(dir: &Path, table: &Table, cluster: &str) -> io::Result<PathBuf> {
+    std::fs::create_dir_all(dir)?;
+    let mut temp = tempfile::Builder::new().prefix(".part-").tempfile_in(dir)?;
+    {
+        let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, temp.as_file_mut());
+        raft::write_backup(table, std::iter::empty(), &mut out)?;
+        out.flush()?;
+    }
+    temp.as_file().sync_all()?;
+    // The file names sort in the order of the revisions.
+    let name = format!("{PREFIX}{cluster}-{:020}{SUFFIX}", table.state.revision.0);
+    let path = dir.join(name);
+    temp.persist(&path).map_err(|error| error.error)?;
+    std::fs::File::open(dir)?.sync_all()?;
+    Ok(path)
+}
+
+/// Deletes the oldest backups of this cluster, and keeps the newest `keep`. Other files are not
+/// touched.
+fn retain(dir: &Path, cluster: &str, keep: usize) -> io::Result<()> {
+    let prefix = format!("{PREFIX}{cluster}-");
+    let mut names: Vec<_> = std::fs::read_dir(dir)?
+        .filter_map(|item| item.ok()?.file_name().into_string().ok())
+        .filter(|name| name.starts_with(&prefix) && name.ends_with(SUFFIX))
+        .collect();
+    names.sort();
+    for name in names.iter().take(names.len().saturating_sub(keep)) {
+        std::fs::remove_file(dir.join(name))?;
+    }
+    Ok(())
+}
+
+/// Writes scheduled backups while Raft runs.
+pub(crate) async fn run(node: Node, plan: BackupPlan) {
+    let id = node.id().to_string();
+    let mut every = ticks(plan.every);
+    let mut last: Option<Revision> = None;
+
+    while node.runs() {
+        every.tick().await;
+        let table: Arc<Table> = node.table();
+        // A starting node may still have an empty or outdated table. It checks again soon, because
+        // the regular interval would delay its first backup by a whole period.
+        let is_complete = node.has_recovered() && table.applied.is_some();
+        let cluster = if is_complete { node.inner.cluster.get() } else { None };
+        let Some(cluster) = cluster.map(String::from) else {
+            every.reset_after(START_CHECK_INTERVAL);
+            continue;
+        };
+        let revision = table.state.revision;
+        if last == Some(revision) {
+            continue;
+        }
+
+        let BackupPlan { dir, keep, .. } = plan.clone();
+        let written = spawn_blocking(move || {
+            let path = write_one(&dir, &table, &cluster)?;
+            retain(&dir, &cluster, keep)?;
+            Ok::<_, io::Error>(path)
+        });
+
+        let result = match written.await.map_err(io::Error::other).flatten() {
+            Ok(path) => {
+                info!(path = %path.display(), %revision, "wrote a backup");
+                gauge!("portwarden_backup_revision", "node" => id.clone()).set(revision.0 as f64);
+                last = Some(revision);
+                "ok"
+            }
+            Err(error) => {
+                error!(dir = %plan.dir.display(), %error, "cannot write a backup");
+                "failed"
+            }
+        };
+        counter!("portwarden_backups_total", "result" => result).increment(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_backup_is_cancelled() {
+        let (out, mut pieces) = mpsc::channel(1);
+        let writing = spawn_blocking(move || {
+            let mut writer = ChunkWriter { piece: Vec::new(), out };
+            loop {
+                if let Err(error) = writer.write_all(&[0; CHUNK_BYTES]) {
+                    return error.kind();
+                }
+            }
+        });
+        // A slow reader is tolerated.
+        for _ in 0..10 {
+            assert_eq!(pieces.recv().await.unwrap().unwrap().len(), CHUNK_BYTES);
+            tokio::time::advance(SEND_TIMEOUT / 3).await;
+        }
+        assert!(!writing.is_finished());
+        while !writing.is_finished() {
+            tokio::time::advance(SEND_TIMEOUT).await;
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(writing.await.unwrap(), io::ErrorKind::TimedOut);
+    }
+
+    #[test]
+    fn only_old_backups_of_this_cluster_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut table = Table::default();
+        std::fs::write(dir.path().join("portwarden-other-00000000000000000001.backup"), "")
+            .unwrap();
+        std::fs::write(dir.path().join("notes"), "").unwrap();
+        for revision in 1..=4 {
+            table.state = portwarden_table::make::empty_at(revision);
+            let path = write_one(dir.path(), &table, "c").unwrap();
+            let read = portwarden_raft::Backup::read(&path).unwrap();
+            assert_eq!(read.state, table.state);
+            retain(dir.path(), "c", 2).unwrap();
+        }
+        let mut names: Vec<_> = std::fs::read_dir(dir.path())
+            .unwrap()
+            .map(|item| item.unwrap().file_name().into_string().unwrap())
+            .collect();
+        names.sort();
+        assert_eq!(
+            names,
+            [
+                "notes",
+                "portwarden-c-00000000000000000003.backup",
+                "portwarden-c-00000000000000000004.backup",
+                "portwarden-other-00000000000000000001.backup",
+            ]
+        );
+    }
+}

@@ -1,0 +1,583 @@
+//! The cluster status, as any node can report it, even without a leader or a quorum.
+//!
+//! - **A healthy status rests on fresh evidence.** Each member has responded during the request,
+//!   has contact with the leader, and has opened a new connection to each other member. Missing
+//!   evidence is a problem.
+//! - **One cause is one problem.** A dead machine is not reported again for its worker, its
+//!   allocations or its replication.
+
+pub(crate) mod avoided;
+mod connections;
+mod lag;
+pub(crate) mod lost_workers;
+mod machines;
+mod members;
+pub(crate) mod table_stats;
+pub mod telemetry;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use itertools::Itertools as _;
+use portwarden_proto::{peer, v1};
+use portwarden_raft::{Member, Membership, NodeId};
+use portwarden_table::{FEATURE_LEVEL, Request, Sizing, State};
+use tokio::time::Instant;
+
+use self::connections::Connections;
+use self::machines::{LostWorker, Machines};
+use self::members::Survey;
+use self::table_stats::TableStats;
+use crate::common::wall_clock::wall_clock;
+use crate::membership::machines::name_of;
+use crate::membership::probe::PROBE_TIMEOUT;
+use crate::{Deadline, Node};
+
+/// Time limit for the new connections. It is generous, so that a busy cluster counts as healthy.
+const CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long before its expiry the status mentions a certificate.
+const EXPIRY_NOTICE_DAYS: u64 = 30;
+/// The status mentions clocks that differ by more than this.
+const CLOCK_SKEW_NOTICE_MS: u64 = 60_000;
+/// A request that has waited for longer is a problem. The alert `PortwardenRequestWaits` has the
+/// same limit.
+const LONG_WAIT: Duration = Duration::from_secs(6 * 3600);
+/// Maximum number of accounts that the status names because they have filled their part of the
+/// table.
+const ACCOUNTS_NAMED_MAX: usize = 8;
+const DAY_MS: u64 = 24 * 3600 * 1000;
+const TWO_VOTERS: &str =
+    "two voters tolerate no failure, because a majority needs both; add a third one";
+
+impl Node {
+    /// Probes every member and reports the result. The fields about the caller stay empty.
+    pub async fn status(&self, deadline: Deadline) -> v1::StatusResponse {
+        let membership = self.inner.metrics().membership_config;
+        let voters: Vec<NodeId> = membership.membership().voter_ids().collect();
+        let configs = membership.membership().get_joint_config();
+        let (answers, connections) = self.survey(membership.membership(), deadline).await;
+        let stats = self.table_stats().await;
+        let table = self.inner.view.table();
+
+        let term = answers.iter().flat_map(|a| &a.2).map(|a| a.term).max().unwrap_or(0);
+        let (leader, of_leadership) = leadership(self.id(), &answers, configs);
+        let of_leader = answer_of(&answers, find_leader(&answers));
+        let members = member_messages(&table.state, &answers, leader, &voters);
+
+        let survey = Survey {
+            members: members.iter().zip(answers.iter().map(|a| a.2.as_ref())).collect(),
+            of_leader,
+            connections: &connections,
+        };
+        let machines =
+            Machines { state: &table.state, members: &members, has_leader: leader.is_some() };
+        let mut lost = self.silent_workers(&table.state, &stats, of_leader);
+
+        let mut problems = Vec::new();
+        if !survey.is_split_by_certificates() {
+            problems.extend(of_leadership);
+        }
+        problems.extend(survey.problems(&machines, &mut lost));
+        if configs.len() > 1 {
+            problems.push("the membership is being changed (joint configuration)".into());
+        }
+        if problems.is_empty() {
+            problems.extend(survey.missing_evidence());
+        }
+
+        let mut of_table = lost.iter().map(|lost| machines.worker_problem(lost)).collect_vec();
+        of_table.extend(self.table_problems(&table.state, &stats, of_leader));
+
+        let mut notes = notes(self.inner.tls.get().is_some(), &answers);
+        if voters.len() == 2 {
+            notes.push(TWO_VOTERS.into());
+        }
+        notes.extend(self.inner.avoided.notes(&table.state, wall_clock()));
+
+        v1::StatusResponse {
+            cluster_id: self.inner.cluster.get().unwrap_or_default().to_string(),
+            leader: leader.unwrap_or(0),
+            revision: table.state.revision.0,
+            problems: problems.into_iter().chain(of_table.clone()).unique().collect(),
+            table_problems: of_table,
+            notes,
+            members,
+            node: self.id(),
+            term,
+            workers: table.state.worker_count() as u64,
+            allocations: table.state.allocation_count() as u64,
+            load: Some(stats.load),
+            feature_level: table.state.feature_level,
+            sizing: sizing_message(&table.state),
+            version: env!("CARGO_PKG_VERSION").into(),
+            caller: String::new(),
+            caller_role: String::new(),
+        }
+    }
+
+    async fn survey<'a>(
+        &self,
+        members: &'a Membership,
+        deadline: Deadline,
+    ) -> (Vec<Answer<'a>>, Connections) {
+        let mut answers = self.ask_all(members, deadline).await;
+        let mut connections = self.check_connections(&answers, deadline).await;
+
+        // A member that accepts all new connections was only slow, and gets a second chance.
+        if answers.iter().any(|(.., answer)| answer.is_none()) && connections.have_all_succeeded() {
+            answers = self.ask_all(members, deadline).await;
+            connections = self.check_connections(&answers, deadline).await;
+        }
+        (answers, connections)
+    }
+
+    async fn ask_all<'a>(&self, members: &'a Membership, deadline: Deadline) -> Vec<Answer<'a>> {
+        let timeout = PROBE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let asked = members
+            .nodes()
+            .map(|(id, member)| async move { (*id, member, self.ask(*id, member, timeout).await) });
+        join_all(asked).await
+    }
+
+    /// Lets the members that have responded try new connections. The probe has made them reload
+    /// their certificate files.
+    async fn check_connections(&self, answers: &Answers<'_>, deadline: Deadline) -> Connections {
+        // A silent member is a problem in any case, and must not delay the status for long.
+        let left = deadline.saturating_duration_since(Instant::now());
+        let timeout = if answers.iter().all(|(.., answer)| answer.is_some()) {
+            CONNECTIONS_TIMEOUT.min(left * 7 / 8)
+        } else {
+            PROBE_TIMEOUT.min(left / 2)
+        };
+
+        let mut checks = Vec::new();
+        for &(id, member, _) in answers.iter().filter(|(.., answer)| answer.is_some()) {
+            checks.push(
+                async move { Some((id, self.ask_for_connections(id, member, timeout).await?)) },
+            );
+        }
+        Connections(join_all(checks).await.into_iter().flatten().collect())
+    }
+
+    /// Returns the members with their states, as in the status.
+    pub async fn probe_members(&self, deadline: Deadline) -> v1::ListMembersResponse {
+        let membership = self.inner.metrics().membership_config;
+        let membership = membership.membership();
+        let answers = self.ask_all(membership, deadline).await;
+
+        let voters: Vec<NodeId> = membership.voter_ids().collect();
+        let (leader, _) = leadership(self.id(), &answers, membership.get_joint_config());
+        let members = member_messages(&self.table().state, &answers, leader, &voters);
+        v1::ListMembersResponse { members, ..self.membership() }
+    }
+
+    /// Returns the members as the membership lists them, without contacting them.
+    pub fn membership(&self) -> v1::ListMembersResponse {
+        let membership = self.inner.metrics().membership_config;
+        let voters: Vec<NodeId> = membership.membership().voter_ids().collect();
+        let cluster_id = self.inner.cluster.get().unwrap_or_default().to_string();
+        self.with_state(|state| {
+            let members = membership
+                .nodes()
+                .map(|(id, member)| member_message(state, *id, member, voters.contains(id)));
+            v1::ListMembersResponse {
+                cluster_id,
+                members: members.collect(),
+                sizing: sizing_message(state),
+                caller: String::new(),
+            }
+        })
+    }
+
+    /// Returns the first lost workers. It omits those whose agents report why they cannot sample.
+    fn silent_workers<'a>(
+        &self,
+        state: &'a State,
+        stats: &TableStats,
+        of_leader: Option<&peer::ProbeResponse>,
+    ) -> Vec<LostWorker<'a>> {
+        let unsampled = of_leader.map_or(&[][..], |leader| &leader.unsampled_workers);
+        let silent = stats.lost.iter().filter(|name| !unsampled.contains(&name.to_string()));
+        let workers = silent.filter_map(|name| {
+            let lost_for = self.inner.lost_workers.lost_for(name);
+            Some(LostWorker { worker: state.worker(name)?, lost_for })
+        });
+        workers.collect()
+    }
+
+    /// Describes the problems of ports, GPUs, allocations and accounts. None of them makes the
+    /// restart of a node unsafe.
+    fn table_problems(
+        &self,
+        state: &State,
+        stats: &TableStats,
+        of_leader: Option<&peer::ProbeResponse>,
+    ) -> Vec<String> {
+        let mut problems = stats.problems();
+        let level = state.feature_level;
+        if level < FEATURE_LEVEL && self.inner.is_bootstrapped() {
+            problems.push(format!(
+                "the cluster has feature level {level}, and this version supports {FEATURE_LEVEL}: \
+                 once all members run it, raise the level with `portwarden member \
+                 set-feature-level {FEATURE_LEVEL}`"
+            ));
+        }
+
+        problems.extend(queue_problem(state));
+        problems.extend(state.full_accounts().take(ACCOUNTS_NAMED_MAX));
+        problems.extend(self.inner.throttle.problems());
+        if let Some(leader) = of_leader {
+            problems.extend_from_slice(&leader.problems);
+        }
+        problems.into_iter().unique().collect()
+    }
+}
+
+/// Returns the request that has waited for longest, and for how long.
+pub(crate) fn oldest_request(state: &State) -> Option<(&Request, Duration)> {
+    let oldest = state.requests().next()?;
+    Some((oldest, Duration::from_millis(wall_clock().0.saturating_sub(oldest.requested_at.0))))
+}
+
+/// Describes a request that has waited for too long.
+fn queue_problem(state: &State) -> Option<String> {
+    let (request, age) = oldest_request(state).filter(|(_, age)| *age > LONG_WAIT)?;
+    let name = request.name();
+    let hours = age.as_secs() / 3600;
+    Some(format!("{name} has waited in the queue for {hours} h; `portwarden queue` shows why"))
+}
+
+/// Returns what is known about a member without contacting it.
+fn member_message(state: &State, id: NodeId, member: &Member, is_voter: bool) -> v1::Member {
+    let pending = member.incarnation.is_empty();
+    v1::Member {
+        id,
+        name: name_of(state.certificates(), member).into(),
+        role: if is_voter { "voter" } else { "learner" }.into(),
+        endpoint: member.client.clone(),
+        peer_endpoint: member.peer.clone(),
+        pending,
+        // The leader can promote such a learner automatically.
+        spare: state.sizing().is_some() && !is_voter && !pending,
+        ..Default::default()
+    }
+}
+
+fn sizing_message(state: &State) -> Option<v1::Sizing> {
+    let Sizing { voters, replace_after } = state.sizing()?;
+    Some(v1::Sizing { voters, replace_after_ms: replace_after.0 })
+}
+
+/// A member with its response, if there is one.
+type Answer<'a> = (NodeId, &'a Member, Option<peer::ProbeResponse>);
+type Answers<'a> = [Answer<'a>];
+
+fn answer_of<'a>(answers: &'a Answers<'_>, id: Option<NodeId>) -> Option<&'a peer::ProbeResponse> {
+    let (.., answer) = answers.iter().find(|(member, ..)| id == Some(*member))?;
+    answer.as_ref()
+}
+
+/// Returns the latest leader, because a deposed one may still consider itself the leader. Within
+/// one term, a node with a higher id can depose another one.
+fn find_leader(answers: &Answers<'_>) -> Option<NodeId> {
+    answers
+        .iter()
+        .filter_map(|(id, _, answer)| answer.as_ref().map(|a| (a, *id)))
+        .filter(|(answer, _)| answer.state == "leader")
+        .max_by_key(|(answer, id)| (answer.term, *id))
+        .map(|(_, id)| id)
+}
+
+/// Describes each member by its record and its response to the probe.
+fn member_messages(
+    state: &State,
+    answers: &Answers<'_>,
+    leader: Option<NodeId>,
+    voters: &[NodeId],
+) -> Vec<v1::Member> {
+    let furthest = answers.iter().flat_map(|a| &a.2).map(|a| a.last_log).max().unwrap_or(0);
+    let of_leader = answer_of(answers, leader);
+
+    let mut members = Vec::new();
+    for &(id, member, ref answer) in answers {
+        let applied = answer.as_ref().map_or(0, |a| a.applied);
+        members.push(v1::Member {
+            state: match answer.as_ref().map(|a| a.state.as_str()) {
+                None => "unreachable",
+                Some("leader") if leader == Some(id) => "leader",
+                Some("candidate") => "candidate",
+                Some(_) => "follower",
+            }
+            .into(),
+            // A node that was restarted may have a new client address that is not in the
+            // membership yet.
+            endpoint: match answer {
+                Some(answer) if !answer.client_endpoint.is_empty() => {
+                    answer.client_endpoint.clone()
+                }
+                _ => member.client.clone(),
+            },
+            applied,
+            lag: furthest.saturating_sub(applied),
+            version: answer.as_ref().map(|a| a.version.clone()).unwrap_or_default(),
+            replaced_in_ms: of_leader.and_then(|leader| leader.replaced_in_ms.get(&id).copied()),
+            ..member_message(state, id, member, voters.contains(&id))
+        });
+    }
+    members
+}
+
+/// Describes missing TLS, certificates that expire soon, an upgrade that is not complete, clocks
+/// that differ, histories that are incomplete, and harmless drift.
+fn notes(has_tls: bool, answers: &Answers<'_>) -> Vec<String> {
+    let now_ms = wall_clock().0;
+    let answered = || answers.iter().filter_map(|(id, _, answer)| Some((*id, answer.as_ref()?)));
+    let mut notes = Vec::new();
+
+    if !has_tls {
+        let no_tls = "the nodes do not use TLS: everybody who reaches them can change the cluster";
+        notes.push(no_tls.into());
+    }
+    for (id, answer) in answered() {
+        notes.extend(expiry_note(id, answer.certificate_expires_at_ms, now_ms));
+    }
+
+    let versions = answered().map(|(_, answer)| answer.version.as_str());
+    let versions: BTreeSet<_> = versions.filter(|version| !version.is_empty()).collect();
+    if versions.len() > 1 {
+        notes.push(format!("members run different versions: {}", versions.iter().join(", ")));
+    }
+
+    notes.extend(clock_note(answers));
+    notes.extend(answered().filter_map(|(id, answer)| history_note(id, answer)));
+    notes.extend(answered().flat_map(|(_, answer)| answer.notes.iter().cloned()));
+    notes
+}
+
+fn history_note(id: NodeId, state: &peer::ProbeResponse) -> Option<String> {
+    match state.history_error.as_str() {
+        "" => state
+            .copies_history
+            .then(|| format!("member {id} is still copying the history from the voters")),
+        error => Some(format!("member {id} cannot write its history: {error}")),
+    }
+}
+
+/// Describes the two members whose clocks differ most, if that is too much.
+fn clock_note(answers: &Answers<'_>) -> Option<String> {
+    let clocks = answers.iter().filter_map(|(id, _, answer)| Some((answer.as_ref()?.clock_ms, id)));
+    let known = clocks.filter(|(clock_ms, _)| *clock_ms != 0);
+    let ((earliest_ms, behind), (latest_ms, ahead)) = known.minmax().into_option()?;
+    let skew_ms = latest_ms - earliest_ms;
+    (skew_ms > CLOCK_SKEW_NOTICE_MS).then(|| {
+        format!(
+            "the clock of member {ahead} is {} s ahead of that of member {behind}; synchronize \
+             them, because tokens and certificates expire by these clocks",
+            skew_ms / 1000
+        )
+    })
+}
+
+/// Describes the certificate of a member if it expires soon. An `expires_at_ms` of 0 means that
+/// there is none.
+fn expiry_note(id: NodeId, expires_at_ms: u64, now_ms: u64) -> Option<String> {
+    let when = match expires_at_ms.saturating_sub(now_ms) / DAY_MS {
+        _ if expires_at_ms == 0 => return None,
+        0 | 1 => "has expired, or expires within 2 days".into(),
+        days if days < EXPIRY_NOTICE_DAYS => format!("expires in {days} days"),
+        _ => return None,
+    };
+    Some(format!("the certificate of member {id} {when}; replace its files, without a restart"))
+}
+
+/// Describes a sign that the cluster has a leader with a majority. The response of that leader
+/// itself overrides those of its followers.
+fn sign_of_leader(answers: &Answers<'_>) -> Option<String> {
+    answers.iter().find_map(|(id, _, answer)| {
+        let answer = answer.as_ref()?;
+        match answer.live_leader {
+            Some(0) => None,
+            Some(leader) if leader == *id => {
+                Some(format!("member {id} reports that it leads a majority"))
+            }
+            Some(leader) if has_responded(answers, leader) => None,
+            Some(leader) => {
+                Some(format!("member {id} has just had a heartbeat from leader {leader}"))
+            }
+            None => {
+                (answer.state == "leader").then(|| format!("member {id} reports that it leads"))
+            }
+        }
+    })
+}
+
+fn has_responded(answers: &Answers<'_>, member: NodeId) -> bool {
+    answers.iter().any(|(id, _, answer)| *id == member && answer.is_some())
+}
+
+/// Returns the leader that the status of the node `own` shows, and the problem if that node reaches
+/// no majority or no leader. Its own links may be the cause, so the reports of the others count
+/// too.
+///
+/// `configs` contains the voters. During a membership change there are two sets, and each needs a
+/// majority.
+fn leadership(
+    own: NodeId,
+    answers: &Answers<'_>,
+    configs: &[BTreeSet<NodeId>],
+) -> (Option<NodeId>, Option<String>) {
+    if answers.is_empty() {
+        let problem = "the cluster has not begun: waiting for all nodes of --initial-cluster";
+        return (None, Some(problem.into()));
+    }
+
+    let count = |voters: &BTreeSet<NodeId>| {
+        (voters.iter().filter(|id| has_responded(answers, **id)).count(), voters.len())
+    };
+    let lacking = configs.iter().map(count).find(|(live, voters)| live * 2 <= *voters);
+    let leader = find_leader(answers);
+    if lacking.is_none() && leader.is_some() {
+        return (leader, None);
+    }
+
+    if let Some(sign) = sign_of_leader(answers) {
+        let seen = match lacking {
+            Some((live, voters)) => format!("reaches only {live} of {voters} voters"),
+            None => "reaches no leader".into(),
+        };
+        let problem = format!(
+            "member {own} {seen}, but {sign}; the cluster may still serve, so check the links of \
+             member {own}"
+        );
+        return (leader, Some(problem));
+    }
+
+    let problem = match lacking {
+        Some((live, voters)) => format!(
+            "no quorum: {live} of {voters} voters can be reached; this is the view of member \
+             {own}, so first check that it is not partitioned. Then start the others at their \
+             recorded addresses, because a new address needs a quorum. Use `portwarden recover` \
+             only if they are lost permanently"
+        ),
+        None => "no leader: no reachable member reports one; an election may be in progress".into(),
+    };
+    (None, Some(problem))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the leader and the problem in the status of member 1. Each voter reports a live
+    /// leader, or does not respond.
+    fn seen_by_first(leads: NodeId, reports: &[Option<NodeId>]) -> (Option<NodeId>, String) {
+        let member = Member::default();
+        let answer = |id, live_leader| peer::ProbeResponse {
+            state: if id == leads { "leader" } else { "follower" }.into(),
+            live_leader: Some(live_leader),
+            ..Default::default()
+        };
+        let answers: Vec<_> = (1..)
+            .zip(reports)
+            .map(|(id, report)| (id, &member, report.map(|leader| answer(id, leader))))
+            .collect();
+
+        let voters = answers.iter().map(|(id, ..)| *id).collect();
+        let (leader, problem) = leadership(1, &answers, &[voters]);
+        (leader, problem.unwrap_or_default())
+    }
+
+    #[test]
+    fn cut_link_to_the_leader_is_no_election() {
+        let (_, problem) = seen_by_first(3, &[Some(0), Some(3), None]);
+        assert!(
+            problem.contains("but member 2 has just had a heartbeat from leader 3"),
+            "{problem}"
+        );
+
+        let (_, problem) = seen_by_first(3, &[Some(0), Some(0), None]);
+        assert!(problem.starts_with("no leader"), "{problem}");
+    }
+
+    #[test]
+    fn hub_that_leads_has_a_quorum() {
+        let (leader, problem) = seen_by_first(2, &[Some(2), Some(2), None, None, None]);
+        assert_eq!(leader, Some(2));
+        assert!(problem.contains("2 of 5 voters, but member 2 reports that it leads"), "{problem}");
+        assert!(!problem.contains("recover"), "{problem}");
+    }
+
+    #[test]
+    fn leader_without_a_quorum_is_not_shown() {
+        let (leader, problem) = seen_by_first(2, &[Some(2), Some(0), None, None, None]);
+        assert_eq!(leader, None);
+        assert!(problem.starts_with("no quorum: 2 of 5"), "{problem}");
+    }
+
+    /// Otherwise `status --check --members` would fail between two steps of an upgrade.
+    #[test]
+    fn different_versions_are_a_note() {
+        let member = Member::default();
+        let answer =
+            |version: &str| peer::ProbeResponse { version: version.into(), ..Default::default() };
+        let notes_of = |second| {
+            let answers = [Some(answer("0.1.0")), Some(answer(second)), None];
+            let answers: Vec<_> =
+                (1..).zip(answers).map(|(id, answer)| (id, &member, answer)).collect();
+            notes(true, &answers)
+        };
+        assert_eq!(notes_of("0.1.0"), Vec::<String>::new());
+        assert_eq!(notes_of("0.2.0"), ["members run different versions: 0.1.0, 0.2.0"]);
+    }
+
+    #[test]
+    fn clocks_are_mentioned_if_they_differ_by_more_than_a_minute() {
+        let member = Member::default();
+        let note = |clocks_ms: [u64; 3]| {
+            let answer = |clock_ms| Some(peer::ProbeResponse { clock_ms, ..Default::default() });
+            let answers = (1..).zip(clocks_ms).map(|(id, ms)| (id, &member, answer(ms)));
+            notes(true, &answers.collect_vec()).concat()
+        };
+        assert_eq!(note([DAY_MS, DAY_MS + 60_000, 0]), "", "a node that is starting sends 0");
+        let text = note([DAY_MS + 1, DAY_MS + 60_001, DAY_MS]);
+        assert!(text.contains("member 2 is 60 s ahead of that of member 3"), "{text}");
+    }
+
+    #[test]
+    fn long_wait_and_overdue_holder_are_problems() {
+        use portwarden_table::make::{self, Ask as _, ORIGIN};
+        use portwarden_table::{LeaseId, Millis, Origin, Token, apply};
+        let job = |name| [make::claim(name, "w").gpus_alone(1)];
+        let problems = |waited: Duration, last: &[_]| {
+            let at = Millis(wall_clock().0 - waited.as_millis() as u64);
+            let first = [
+                make::grant_lease(10_000),
+                make::register("w", make::spec(&[], &[80])),
+                make::allocate(&job("a")),
+                make::submit(&job("b"), make::waiting(LeaseId(1))),
+                make::stop("a", Token(3), ""),
+            ];
+            let mut state = State::default();
+            for command in first.iter().chain(last) {
+                apply(&mut state, &Origin { at, ..ORIGIN }, command).0.outcome.unwrap();
+            }
+            queue_problem(&state).into_iter().chain(TableStats::of(&state).problems()).join("\n")
+        };
+        assert_eq!(problems(LONG_WAIT / 2, &[]), "");
+        assert!(problems(LONG_WAIT * 2, &[]).starts_with("b has waited in the queue for "));
+        let text = problems(Duration::ZERO, &[make::mark_overdue("a", Token(3))]);
+        assert!(text.starts_with("a of @anonymous on worker w was asked to end"), "{text}");
+    }
+
+    #[test]
+    fn certificate_is_mentioned_in_its_last_30_days() {
+        let now = 1000 * DAY_MS;
+        let note = |expires_at_ms| expiry_note(2, expires_at_ms, now).unwrap_or_default();
+        assert!(note(now + 2 * DAY_MS).contains("member 2 expires in 2 days"));
+        assert!(note(now + 30 * DAY_MS - 1).contains("expires in 29 days"));
+        assert_eq!(note(now + 30 * DAY_MS), "");
+        assert!(note(now - DAY_MS).contains("member 2 has expired"));
+        assert_eq!(note(0), "", "the member does not use TLS");
+    }
+}
