@@ -43,6 +43,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fail::fail_point;
+use futures::Stream;
 use futures::future::{LocalBoxFuture, join_all};
 use portwarden_listener::connections::{Kind, tcp_incoming};
 use portwarden_listener::tls::NodeTls;
@@ -52,9 +53,11 @@ use portwarden_raft::{
 };
 use portwarden_storage::{DataDir, Proposal, StoreError};
 use portwarden_util::guard;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::server::Connected;
 use tracing::{error, info, warn};
 
 use self::decision::{NodeState, Report, Reports, Step, after_accepting, before_accepting};
@@ -86,29 +89,48 @@ pub fn find_cluster(
 ) -> LocalBoxFuture<'_, Result<NodeConfig, StartError>> {
     Box::pin(async move {
         let data = DataDir::open(&config.data_dir, 0)?;
-        let has_taken_part = data.node_id() != 0 && !data.is_pristine()?;
-        let found = match data.proposal() {
-            // A node takes part in Raft only after all nodes have accepted the proposal.
-            Some(_) if has_taken_part => begin(&data),
-            _ => {
-                let finder = ClusterFinder::new(&config, seeds, &data, client_port, tls.clone());
-                let (stop, stopped) = oneshot::channel::<()>();
-                let server = tokio::spawn(serve(finder.shown.clone(), listener, tls, stopped));
-                let found = finder.run().await;
-
-                finder.network.close();
-                finder.joining.close();
-                let _ = stop.send(());
-                let _ = timeout(STOP_TIMEOUT, server).await;
-                found
-            }
-        };
-        data.close().await;
-
-        let Found { id, own_peer, entry } = found?;
-        let advertise = client_address(&config, &own_peer, client_port);
-        Ok(NodeConfig { id, entry, advertise_peer: own_peer, advertise, ..config })
+        let server = tls.as_ref().map(|tls| tls.server.clone());
+        let incoming = tcp_incoming(listener, Kind::Peer, server);
+        find_cluster_with(config, seeds, client_port, data, incoming, Dial::tcp(tls)).await
     })
+}
+
+/// Like [`find_cluster`], but with an open data directory, any stream of incoming connections, and
+/// any way to connect to peers. A simulation replaces all three.
+pub async fn find_cluster_with<Io, E>(
+    config: NodeConfig,
+    seeds: &Seeds,
+    client_port: u16,
+    data: DataDir,
+    incoming: impl Stream<Item = Result<Io, E>> + Send + 'static,
+    dial: Dial,
+) -> Result<NodeConfig, StartError>
+where
+    Io: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
+{
+    let has_taken_part = data.node_id() != 0 && !data.is_pristine()?;
+    let found = match data.proposal() {
+        // A node takes part in Raft only after all nodes have accepted the proposal.
+        Some(_) if has_taken_part => begin(&data),
+        _ => {
+            let finder = ClusterFinder::new(&config, seeds, &data, client_port, &dial);
+            let (stop, stopped) = oneshot::channel::<()>();
+            let server = tokio::spawn(serve(finder.shown.clone(), incoming, stopped));
+            let found = finder.run().await;
+
+            finder.network.close();
+            finder.joining.close();
+            let _ = stop.send(());
+            let _ = timeout(STOP_TIMEOUT, server).await;
+            found
+        }
+    };
+    data.close().await;
+
+    let Found { id, own_peer, entry } = found?;
+    let advertise = client_address(&config, &own_peer, client_port);
+    Ok(NodeConfig { id, entry, advertise_peer: own_peer, advertise, ..config })
 }
 
 /// The cluster of this node, and the node's place in it.
@@ -138,13 +160,14 @@ fn client_address(config: &NodeConfig, own_peer: &str, client_port: u16) -> Stri
 }
 
 /// Reports the state of this node to the others, until `stopped`.
-async fn serve(
+async fn serve<Io, E>(
     node: WaitingNode,
-    listener: TcpListener,
-    tls: Option<NodeTls>,
+    incoming: impl Stream<Item = Result<Io, E>>,
     stopped: oneshot::Receiver<()>,
-) {
-    let incoming = tcp_incoming(listener, Kind::Peer, tls.map(|tls| tls.server));
+) where
+    Io: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
+{
     let service = PeerServer::new(node).max_decoding_message_size(CALL_MAX_BYTES);
     let stopped = async {
         let _ = stopped.await;
@@ -175,7 +198,7 @@ impl<'a> ClusterFinder<'a> {
         seeds: &'a Seeds,
         data: &'a DataDir,
         client_port: u16,
-        tls: Option<NodeTls>,
+        dial: &Dial,
     ) -> ClusterFinder<'a> {
         let local = LocalIdentity {
             node_id: 0,
@@ -191,8 +214,7 @@ impl<'a> ClusterFinder<'a> {
         };
 
         let joining = LocalIdentity { node_id: data.node_id(), ..local.clone() };
-        let connect =
-            |local| PeerNetwork::new(local, ClusterCell::default(), Dial::tcp(tls.clone()));
+        let connect = |local| PeerNetwork::new(local, ClusterCell::default(), dial.clone());
         let (network, joining) = (connect(local), connect(joining));
         ClusterFinder { config, seeds, data, client_port, network, joining, shown }
     }
