@@ -18,6 +18,7 @@ use portwarden_grpc::WebAccess;
 use portwarden_grpc::startup::Server;
 use portwarden_harness::caller::Endpoints;
 use portwarden_raft::{self as raft, Dial, NodeId};
+use portwarden_server::formation::find_cluster_with;
 use portwarden_server::{ClusterStart, Lifecycle, Node, NodeConfig, Retention, Upkeep};
 use portwarden_storage::{DataDir, SimulatedDisk};
 use portwarden_table::Sizing;
@@ -25,6 +26,7 @@ use tokio::sync::Notify;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::invariants::NodeView;
 use crate::world::{HostId, Net, World};
 
 /// The reason with which the process of a node ends after a request to stop.
@@ -70,7 +72,8 @@ pub struct NodeSlot {
     /// The first disk, if the node has lost it. Its acknowledged entries were on this disk.
     lost: Option<SimulatedDisk>,
     dir: PathBuf,
-    entry: ClusterStart,
+    /// How its process gets into the cluster.
+    pub entry: ClusterStart,
     /// The running server, once it has started.
     node: Rc<RefCell<Option<Node>>>,
     /// Asks the process to stop.
@@ -354,6 +357,20 @@ impl Cluster {
         leads.max().map(|(_, at)| at)
     }
 
+    /// The states of all nodes that run and are not paused, for the invariants.
+    pub fn views(&self, world: &World) -> Vec<NodeView> {
+        self.nodes
+            .iter()
+            .filter(|slot| slot.state == NodeState::Runs && !world.is_paused(slot.host))
+            .filter_map(|slot| NodeView::of(slot.id, slot.process, slot.node()?, slot.disk.clone()))
+            .collect()
+    }
+
+    /// The [`NodeSlot::first_disk`] of each node.
+    pub fn first_disks(&self) -> BTreeMap<NodeId, SimulatedDisk> {
+        self.nodes.iter().map(|slot| (slot.id, slot.first_disk())).collect()
+    }
+
     /// Starts the process of a node. From now on clients reach it on its present machine.
     pub fn start(&mut self, world: &mut World, at: usize) {
         self.started += 1;
@@ -416,14 +433,16 @@ async fn serve(
     shown: Rc<RefCell<Option<Node>>>,
     stop: Rc<Notify>,
 ) -> String {
+    let config = match find_cluster(&net, host, config, &disk).await {
+        Ok(config) => config,
+        Err(error) => return error.to_string(),
+    };
     let data = match DataDir::simulated(&config.data_dir, config.id, disk) {
         Ok(data) => data,
         Err(error) => return error.to_string(),
     };
     let (peers, clients) = (net.listen(host, PEER_PORT), net.listen(host, CLIENT_PORT));
-    let own = net.clone();
-    let dial = Dial::by(move |endpoint| channel(&own, host, &endpoint));
-    let node = match Node::start_with(config, data, peers, dial).await {
+    let node = match Node::start_with(config, data, peers, dial(&net, host)).await {
         Ok(node) => node,
         Err(error) => return error.to_string(),
     };
@@ -443,6 +462,30 @@ async fn serve(
     }
     server.stop().await;
     STOPPED.into()
+}
+
+/// Waits until a node with `--expect` has found its cluster. Other nodes keep their settings.
+async fn find_cluster(
+    net: &Net,
+    host: HostId,
+    config: NodeConfig,
+    disk: &SimulatedDisk,
+) -> anyhow::Result<NodeConfig> {
+    let ClusterStart::Find(seeds) = config.entry.clone() else { return Ok(config) };
+    let expected_id = config.id;
+
+    let data = DataDir::simulated(&config.data_dir, 0, disk.clone())?;
+    let peers = net.listen(host, PEER_PORT);
+    let found =
+        find_cluster_with(config, &seeds, CLIENT_PORT, data, peers, dial(net, host)).await?;
+
+    assert_eq!(found.id, expected_id, "the cluster has chosen another id than the test");
+    Ok(found)
+}
+
+fn dial(net: &Net, from: HostId) -> Dial {
+    let net = net.clone();
+    Dial::by(move |endpoint| channel(&net, from, &endpoint))
 }
 
 /// Waits until the node is removed from the cluster, and 2 s longer, as `portwarden serve` does.

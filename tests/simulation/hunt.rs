@@ -17,6 +17,7 @@ use clap::Parser as _;
 use portwarden_planted::{ALL, Bug, CHOSEN};
 use portwarden_util::guard;
 
+use crate::HUNT_ARGUMENTS;
 use crate::entropy::real_now;
 use crate::plan::Plan;
 use crate::runner::{self, Args};
@@ -40,7 +41,7 @@ const NOT_SIMULATED: [(Bug, &str); 11] = [
 /// The test targets that run for a bug that no seed finds, as an argument of `cargo test`.
 const OTHER_TESTS: &str = "--lib";
 /// These targets take too long as a whole, so they run only with a filter.
-const FILTERED_TESTS: &[&str] = &["--test=cluster", "--test=slow"];
+const FILTERED_TESTS: &[&str] = &["--test=cluster", "--test=slow", "--test=simulation"];
 
 /// The search for a bug tries this many seeds. Unlike a limit on time, a count gives the same
 /// result on a slow machine.
@@ -230,10 +231,10 @@ fn by_tests(filter: &str, test: impl Fn(&[&str], Run) -> Result<String, String>)
     Ok(None)
 }
 
-/// The names in the lines `test NAME ... RESULT`.
+/// The names in the lines `test NAME ... RESULT`. This program pads the names of its tests.
 fn tests_with_result<'a>(output: &'a str, result: &'a str) -> impl Iterator<Item = &'a str> {
     let results = output.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... "));
-    results.filter(move |(_, found)| *found == result).map(|(name, _)| name)
+    results.filter(move |(_, found)| *found == result).map(|(name, _)| name.trim_end())
 }
 
 /// Runs [`OTHER_TESTS`] with a bug, and returns their output. Fails if they do not start.
@@ -245,6 +246,7 @@ fn cargo_test(test_args: &[&str], bug: &str) -> Result<String, String> {
         .arg("--")
         .args(test_args)
         .env(CHOSEN, bug)
+        .env_remove(HUNT_ARGUMENTS)
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("cargo cannot start: {error}"))?;
@@ -284,6 +286,7 @@ pub fn test_by_tests() {
     let no_match = "running 0 tests\ntest result: ok. 0 passed; 0 failed";
     for (together, alone, control, is_caught) in [
         (failed, failed, ok, true),
+        ("test a    ... FAILED", failed, ok, true),
         (ok, failed, ok, false),
         (no_match, failed, ok, false),
         (failed, ok, ok, false),

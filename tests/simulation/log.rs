@@ -12,6 +12,7 @@
 use std::{fmt, io};
 
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -24,6 +25,11 @@ pub fn print(filter: Targets, unseen: bool) {
     let out = move || -> Box<dyn io::Write> {
         if unseen { Box::new(io::sink()) } else { Box::new(io::stderr()) }
     };
+    write_to(filter, out);
+}
+
+/// Writes the selected log lines of this process to `out` from now on.
+pub fn write_to(filter: Targets, out: impl for<'a> MakeWriter<'a> + Send + Sync + 'static) {
     let lines =
         tracing_subscriber::fmt::layer().with_writer(out).with_ansi(false).with_timer(TimeAndHost);
     let subscriber = tracing_subscriber::registry().with(filter).with(lines);

@@ -27,6 +27,7 @@
 //! | [`background`] | membership changes and reboots, which take a while |
 //! | [`invariants`] | the checks after each step |
 //! | [`runner`] | many seeds, each in its own process |
+//! | [`scenario`] | the scripts in `tests/scenarios`, which choose their faults themselves |
 //! | [`hunt`] | the search for planted bugs |
 //!
 //! Each seed runs in its own process, because libraries keep counters and caches for the whole
@@ -52,6 +53,7 @@ mod plan;
 mod restore;
 mod run;
 mod runner;
+mod scenario;
 mod sim;
 mod site;
 mod spares;
@@ -77,6 +79,10 @@ const HUNT_ARGUMENTS: &str = "PORTWARDEN_HUNT";
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if let Some(script) = std::env::var_os(scenario::SCRIPT) {
+        scenario::run_script(script.as_ref());
+    }
+
     // The child processes of `scripts/planted` inherit its variable too, so this one has priority.
     let Ok(arguments) = std::env::var(ARGUMENTS) else { return without_simulation() };
     let args =
@@ -128,6 +134,7 @@ fn run_tests() -> ExitCode {
     };
     let arguments = Arguments::from_args();
     let mut trials: Vec<_> = TESTS.iter().map(trial).collect();
+    trials.extend(scenario::trials());
     if arguments.ignored || arguments.include_ignored {
         trials.push(trial(&SLOW_TEST).with_ignored_flag(true));
     }

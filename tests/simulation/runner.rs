@@ -77,8 +77,6 @@ pub struct Summary {
 
 /// Executes one run, prints its [`Summary`], and ends the process.
 pub fn run_one(args: &Args, seed: u64) -> ExitCode {
-    // SAFETY: a system call without preconditions.
-    unsafe { libc::alarm(RUN_MAX_SECONDS) };
     if let Some(filter) = &args.log {
         log::print(filter.clone(), args.unseen);
     }
@@ -86,9 +84,7 @@ pub fn run_one(args: &Args, seed: u64) -> ExitCode {
     // The paths in the run must not depend on the process, so it only uses relative ones.
     std::env::set_current_dir(dir.path()).expect("a directory that was just made");
     let began = entropy::processor_time();
-    entropy::start_simulation(seed);
-    portwarden_util::disable_blocking_threads();
-    portwarden_storage::set_exit_handler(world::exit);
+    simulate_this_process(seed);
     let plan = Plan::of(seed, args.seconds);
     let (nodes, faults) = (plan.nodes, plan.faults.len());
     let outcome = run::run(plan, Path::new("."), command_of(args, seed)).expect("a history");
@@ -123,7 +119,16 @@ pub fn run_one(args: &Args, seed: u64) -> ExitCode {
     std::process::exit(0)
 }
 
-fn data_dir() -> tempfile::TempDir {
+/// Replaces the clock, the random numbers, the blocking threads and the exit of this process.
+pub fn simulate_this_process(seed: u64) {
+    // SAFETY: a system call without preconditions.
+    unsafe { libc::alarm(RUN_MAX_SECONDS) };
+    entropy::start_simulation(seed);
+    portwarden_util::disable_blocking_threads();
+    portwarden_storage::set_exit_handler(world::exit);
+}
+
+pub fn data_dir() -> tempfile::TempDir {
     let made = tempfile::tempdir_in(MEMORY).or_else(|_| tempfile::tempdir());
     made.expect("a directory for the data of the nodes")
 }

@@ -14,14 +14,14 @@ use portwarden_client::{Client, Options};
 use portwarden_harness::caller::Endpoints;
 use portwarden_harness::history::{Record, Recorder};
 use portwarden_server::DISAGREES_EXIT;
-use portwarden_storage::{FATAL_EXIT, SimulatedDisk};
+use portwarden_storage::FATAL_EXIT;
 use portwarden_table::State;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
 use crate::background::Pending;
 use crate::cluster::{Cluster, Connector, NodeSlot, NodeState, STOPPED};
-use crate::invariants::{Invariants, NodeView};
+use crate::invariants::Invariants;
 use crate::plan::Plan;
 use crate::site::{self, Site};
 use crate::trace::Trace;
@@ -311,15 +311,8 @@ impl Sim {
         if !self.checks_invariants {
             return Ok(());
         }
-        let disks: BTreeMap<u64, SimulatedDisk> =
-            self.cluster.nodes.iter().map(|slot| (slot.id, slot.first_disk())).collect();
-        let views: Vec<NodeView> = self
-            .cluster
-            .nodes
-            .iter()
-            .filter(|slot| slot.state == NodeState::Runs && !self.world.is_paused(slot.host))
-            .filter_map(|slot| NodeView::of(slot.id, slot.process, slot.node()?, slot.disk.clone()))
-            .collect();
+        let disks = self.cluster.first_disks();
+        let views = self.cluster.views(&self.world);
         let mut trace_lines = Vec::new();
         let checked = self
             .invariants

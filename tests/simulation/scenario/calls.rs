@@ -1,0 +1,275 @@
+//! The lines of a script that call the API. Like a command of the CLI, each uses a new client.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use goldenscript::Context;
+use itertools::Itertools as _;
+use portwarden_client::ClientError;
+use portwarden_proto::v1;
+use portwarden_proto::v1::allocator_client::AllocatorClient;
+use portwarden_runner::wire::{claim, reason, spec};
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+
+use super::state::{Scenario, Task};
+use super::{Outcome, abort};
+
+/// The worker of all allocations. Its ports begin at 40000.
+pub const WORKER: &str = "w";
+pub const LAST_PORT: u32 = 49_999;
+
+#[derive(goldenscript::Command)]
+pub enum Call {
+    /// Registers the worker `w`, in a cluster that began with `stopped=true`.
+    RegisterWorker,
+    /// Allocates one port. A repetition is a retry, unless it has another `uid`.
+    Allocate(String, #[arg(key = "uid")] Option<String>),
+    /// Releases an allocation with the token of its last grant.
+    Release(String),
+    Get(String, #[arg(key = "stale", optional)] bool),
+    /// Prints the names of all allocations.
+    List(#[arg(key = "stale", optional)] bool),
+
+    /// Fails with the problems of the cluster, like `status --check`.
+    Status,
+    /// Fails unless the gRPC health check of a node passes, which has the rule of `/readyz`.
+    Ready(String),
+    /// Prints the members. It omits which of them leads, because the seed decides an election.
+    MemberList,
+    /// Adds a member, and creates its machine. `start` or `join` then starts it.
+    MemberAdd(String),
+    MemberPromote(String),
+    MemberRemove(String, #[arg(key = "force", optional)] bool),
+    MemberSize {
+        #[arg(key)]
+        voters: Option<u32>,
+        #[arg(key)]
+        replace_after: Option<humantime::Duration>,
+    },
+    TransferLeader(String),
+}
+
+impl Scenario {
+    pub fn call(&mut self, line: &goldenscript::Command, context: &Context) -> Outcome {
+        let call = Call::try_from(line).unwrap_or_else(|error| abort(error));
+        let node = context.prefix.as_deref();
+        let task = if context.tags.contains("once") {
+            self.send_once(call, node.unwrap_or_else(|| abort("[once] needs a prefix")))
+        } else {
+            self.send(call, node)
+        };
+
+        if context.tags.contains("background") {
+            self.background.push((line.to_string(), task));
+            return Ok(String::new());
+        }
+        self.wait_for_task(task)
+    }
+
+    /// Starts a call through the client library.
+    fn send(&mut self, call: Call, node: Option<&str>) -> Task<Outcome> {
+        let (client, grants) = (self.client(node), self.grants.clone());
+        match call {
+            Call::RegisterWorker => self
+                .spawn_change(async move { client.worker_register(WORKER, spec(LAST_PORT)).await }),
+            Call::Allocate(name, uid) => self.spawn(async move {
+                let granted = client.submit(allocate_request(&name, uid)).await;
+                Ok(grants.record(granted.map_err(describe_error)?))
+            }),
+            Call::Release(name) => {
+                self.spawn_change(async move { client.release(&name, grants.token(&name)).await })
+            }
+            Call::Get(name, stale) => self.spawn(async move {
+                let found = client.get(&name, read_options(stale)).await;
+                Ok(grants.compare(found.map_err(describe_error)?))
+            }),
+            Call::List(stale) => self.spawn(async move {
+                let request = v1::ListRequest { read: read_options(stale), ..Default::default() };
+                let held = client.list(request).await.map_err(describe_error)?.items;
+                Ok(format!("allocations: [{}]", held.iter().map(|held| &held.name).join(", ")))
+            }),
+
+            Call::Status => self.spawn(async move {
+                describe_health(&client.status().await.map_err(describe_error)?)
+            }),
+            Call::Ready(name) => self.check_ready(name),
+            Call::MemberList => self.spawn(async move {
+                let members = client.members().await.map_err(describe_error)?;
+                Ok(members.iter().map(describe_member).join("\n"))
+            }),
+            Call::MemberAdd(name) => {
+                let at = self.find_or_add(&name, None);
+                let slot = &self.cluster.nodes[at];
+                let (id, peer, endpoint) = (slot.id, slot.peer(), slot.client());
+                self.spawn_change(async move { client.member_add(id, &peer, &endpoint).await })
+            }
+            Call::MemberPromote(name) => {
+                let id = self.id(&name);
+                self.spawn_change(async move { client.member_promote(id).await })
+            }
+            Call::MemberRemove(name, force) => {
+                let id = self.id(&name);
+                self.spawn_change(async move { client.member_remove(id, force).await })
+            }
+            Call::MemberSize { voters, replace_after } => {
+                let replace_after = replace_after.map(Into::into);
+                self.spawn_change(async move { client.set_sizing(voters, replace_after).await })
+            }
+            Call::TransferLeader(name) => {
+                let id = self.id(&name);
+                self.spawn_change(async move { client.transfer_leader(id).await })
+            }
+        }
+    }
+
+    /// Starts a call that prints nothing if it succeeds.
+    pub fn spawn_change<T>(
+        &self,
+        change: impl Future<Output = Result<T, ClientError>> + 'static,
+    ) -> Task<Outcome> {
+        self.spawn(async { change.await.map(|_| String::new()).map_err(describe_error) })
+    }
+
+    /// Starts a single attempt at one node.
+    fn send_once(&self, call: Call, node: &str) -> Task<Outcome> {
+        let mut allocator = AllocatorClient::new(self.channel(node));
+        let grants = self.grants.clone();
+        match call {
+            Call::Allocate(name, uid) => {
+                let request = self.request(allocate_request(&name, uid));
+                self.spawn(async move {
+                    let granted = allocator.allocate(request).await.map_err(describe_status)?;
+                    Ok(grants.record(granted.into_inner()))
+                })
+            }
+            Call::Get(name, stale) => {
+                let request = self.request(v1::GetRequest { name, read: read_options(stale) });
+                self.spawn(async move {
+                    let found = allocator.get(request).await.map_err(describe_status)?;
+                    Ok(grants.compare(found.into_inner()))
+                })
+            }
+            _ => abort("this call does not support [once]"),
+        }
+    }
+
+    fn check_ready(&self, name: String) -> Task<Outcome> {
+        let mut health = HealthClient::new(self.channel(&name));
+        let request = self.request(HealthCheckRequest::default());
+        self.spawn(async move {
+            match health.check(request).await.map(|response| response.get_ref().status()) {
+                Ok(ServingStatus::Serving) => Ok(format!("{name} is ready")),
+                Ok(_) => Err(format!("{name} is not ready")),
+                Err(_) => Err(format!("{name} does not respond")),
+            }
+        })
+    }
+
+    pub fn channel(&self, node: &str) -> Channel {
+        let (_, channel) = self.connect(Some(node)).remove(0);
+        channel
+    }
+
+    pub fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(self.timeout);
+        request
+    }
+}
+
+/// The last acknowledged grant of each name. A token is a revision, which an unrelated edit can
+/// change. So scripts print no tokens, and this type compares them. Clones share the grants.
+#[derive(Clone, Default)]
+pub struct Grants(Rc<RefCell<BTreeMap<String, v1::Allocation>>>);
+
+impl Grants {
+    pub fn token(&self, name: &str) -> u64 {
+        self.0.borrow().get(name).unwrap_or_else(|| abort(format!("{name} was not granted"))).token
+    }
+
+    fn record(&self, mut response: v1::AllocateResponse) -> String {
+        let granted = response.allocations.remove(0);
+        let text = describe_allocation(&granted);
+        match self.0.borrow_mut().insert(granted.name.clone(), granted.clone()) {
+            None => text,
+            Some(last) if last == granted => format!("{text}, as before"),
+            Some(last) if last.token < granted.token => format!("{text}, with a higher token"),
+            Some(_) => format!("{text}, changed without a higher token"),
+        }
+    }
+
+    fn compare(&self, response: v1::GetResponse) -> String {
+        let found = response.allocation.expect("the allocation");
+        let text = describe_allocation(&found);
+        match self.0.borrow().get(&found.name) {
+            Some(last) if last.token != found.token => format!("{text}, with another token"),
+            _ => text,
+        }
+    }
+}
+
+fn allocate_request(name: &str, uid: Option<String>) -> v1::AllocateRequest {
+    let mut claim = claim(name, WORKER, 1);
+    if let Some(uid) = uid {
+        claim.uid = uid;
+    }
+    v1::AllocateRequest { claims: vec![claim], ..Default::default() }
+}
+
+fn read_options(stale: bool) -> Option<v1::ReadOptions> {
+    stale.then_some(v1::ReadOptions { stale, min_revision: 0 })
+}
+
+fn describe_allocation(held: &v1::Allocation) -> String {
+    let mut ports = held.ports.iter().map(|port| port.number);
+    format!("{} has port {}", held.name, ports.join(", "))
+}
+
+fn describe_health(status: &v1::StatusResponse) -> Outcome {
+    if status.problems.is_empty() {
+        return Ok("healthy".into());
+    }
+    let leader = if status.leader == 0 { "without" } else { "with" };
+    Err(format!("unhealthy, {leader} a leader\n- {}", status.problems.join("\n- ")))
+}
+
+fn describe_member(member: &v1::Member) -> String {
+    let mut text = format!("n{} {}", member.id, member.role);
+    for (applies, remark) in [
+        (member.spare, ", spare"),
+        (member.pending, ", pending"),
+        (member.state == "unreachable", ", unreachable"),
+        (member.replaced_in_ms.is_some(), ", to be replaced"),
+    ] {
+        if applies {
+            text.push_str(remark);
+        }
+    }
+    text
+}
+
+/// Only a refusal keeps its message. The other messages depend on the timing of the last attempt,
+/// so they only go to the transcript.
+pub fn describe_error(error: ClientError) -> String {
+    eprintln!("the call has failed: {error}");
+    match &error {
+        ClientError::Refused(refused) => format!("{:?}: {error}", refused.status.code()),
+        ClientError::Unavailable { .. } => "not done".into(),
+        ClientError::OutcomeUnknown { .. } => "outcome unknown".into(),
+        ClientError::Endpoint { .. } => abort(error),
+    }
+}
+
+/// Returns the code and the reason, on which a client decides whether it may retry.
+pub fn describe_status(status: Status) -> String {
+    eprintln!("the call has failed: {}", status.message());
+    match reason(&status) {
+        Some(reason) => format!("{:?} ({})", status.code(), reason.as_str_name()),
+        None => format!("{:?}", status.code()),
+    }
+}
