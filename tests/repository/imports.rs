@@ -1,5 +1,5 @@
 //! Checks that no import cycle within a crate has more than three files, and that the imports
-//! between the layers of `table` and of `jobs` run one way.
+//! between the layers of `table`, `server` and `jobs` run one way.
 //!
 //! A file imports another one if it names an item that the other one defines, in a `use` or in a
 //! path such as `crate::a::b`. A re-export is followed to the definition. Tests, comments and `mod`
@@ -33,6 +33,21 @@ const TABLE_LAYERS: &[&str] = &[
     "testing",
 ];
 
+/// Like [`TABLE_LAYERS`], for `src/node/server`.
+const SERVER_LAYERS: &[&str] = &[
+    "common",
+    "replica",
+    "history",
+    "requests",
+    "membership",
+    "authority",
+    "leader",
+    "health",
+    "status",
+    "node",
+    "lib",
+];
+
 /// Like [`TABLE_LAYERS`], for `src/worker/jobs`.
 const JOBS_LAYERS: &[&str] = &[
     "files",
@@ -58,7 +73,11 @@ fn import_cycles_are_small() {
 fn imports_between_layers_run_one_way() {
     let sources = product_sources();
     let imports = imports(&sources);
-    for (directory, layers) in [("node/table/", TABLE_LAYERS), ("worker/jobs/", JOBS_LAYERS)] {
+    for (directory, layers) in [
+        ("node/table/", TABLE_LAYERS),
+        ("node/server/", SERVER_LAYERS),
+        ("worker/jobs/", JOBS_LAYERS),
+    ] {
         let problems = layer_problems(&imports, directory, layers);
         assert!(problems.is_empty(), "see src/{directory}lib.rs for the layers: {problems:#?}");
     }

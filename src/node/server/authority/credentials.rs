@@ -13,6 +13,7 @@
 //! because the cluster binds it to the node.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -28,9 +29,10 @@ use rcgen::KeyPair;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::signing::{CA_DIR, Certified};
-use crate::Node;
+use super::signing::{CA_DIR, Certified, request_certificates};
 use crate::common::wall_clock::wall_clock;
+use crate::membership::view::MembershipView;
+use crate::replica::Replica;
 
 /// The directories for the files, in the data directory.
 const DIRS: [&str; 2] = [CA_DIR, "tls"];
@@ -230,11 +232,11 @@ impl Credentials {
     ///
     /// This begins before the node takes part in Raft. If it has moved, the others can only connect
     /// to it after its certificate was replaced.
-    pub async fn maintain(self, node: Node) {
-        let host = host_of(&node.inner.config.advertise_peer);
+    pub(crate) async fn maintain(self, replica: Arc<Replica>, peer_address: String) {
+        let host = host_of(&peer_address);
         let mut reported = String::new();
-        while node.runs() {
-            if let Err(error) = self.check(&node, host).await {
+        while replica.runs() {
+            if let Err(error) = self.check(&replica, host).await {
                 let text = error.to_string();
                 if text != reported {
                     warn!("cannot replace the certificates of this machine yet: {text}");
@@ -245,16 +247,16 @@ impl Credentials {
         }
     }
 
-    async fn check(&self, node: &Node, host: &str) -> Result<()> {
+    async fn check(&self, replica: &Replica, host: &str) -> Result<()> {
         // A machine with the key of the CA signs its own certificates. It takes their name from the
         // old certificate; if that file is lost, it must ask the other voters.
         if self.has_ca_key() && self.has_certificates() {
             return self.renew("", host);
         }
-        if !node.is_voter() && !self.are_due(host) {
+        if !MembershipView::of(replica).is_voter() && !self.are_due(host) {
             return Ok(());
         }
-        let signed = node.request_certificates(&self.request(host)?).await;
+        let signed = request_certificates(replica, &self.request(host)?).await;
         let Certified { certificates, ca_key } = signed.map_err(CredentialsError::NotSigned)?;
         self.store(&certificates)?;
         let Some(key) = ca_key else { return Ok(()) };

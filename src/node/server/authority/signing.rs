@@ -11,6 +11,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_identity::Role;
@@ -26,11 +27,15 @@ use tonic::Status;
 use tracing::warn;
 
 use crate::common::wall_clock::wall_clock;
-use crate::membership::changes::{MEMBERS_MAX, NotChanged};
-use crate::{Deadline, Node, NodeId};
+use crate::membership::view::MembershipView;
+use crate::membership::{MEMBERS_MAX, NotChanged};
+use crate::replica::Replica;
+use crate::requests::access_tokens::token_caller;
+use crate::requests::{CertificateCheck, Reader, Writer};
+use crate::{Deadline, NodeId};
 
 /// The directory for `ca.crt` and `ca.key` in the data directory.
-pub(crate) const CA_DIR: &str = "ca";
+pub(super) const CA_DIR: &str = "ca";
 
 /// How long another node can take to sign certificates.
 const CERTIFY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,14 +69,29 @@ pub enum CertifyError {
 }
 
 /// The certificates of a machine, and the key of the CA if this node is a voter.
-pub(crate) struct Certified {
+pub(super) struct Certified {
     pub certificates: MachineCertificates,
     pub ca_key: Option<String>,
 }
 
-impl Node {
-    fn ca_dir(&self) -> PathBuf {
-        self.inner.config.data_dir.join(CA_DIR)
+/// Signs certificates with the key in the data directory.
+pub(crate) struct Authority {
+    ca_dir: PathBuf,
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    writer: Arc<Writer>,
+    certificates: Arc<CertificateCheck>,
+}
+
+impl Authority {
+    pub fn new(
+        data_dir: &Path,
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        writer: Arc<Writer>,
+        certificates: Arc<CertificateCheck>,
+    ) -> Authority {
+        Authority { ca_dir: data_dir.join(CA_DIR), replica, reader, writer, certificates }
     }
 
     /// Runs `use_ca` with the CA of the cluster.
@@ -79,7 +99,7 @@ impl Node {
         &self,
         use_ca: impl FnOnce(CertificateAuthority) -> Result<T, SigningError> + Send + 'static,
     ) -> Result<T, CertifyError> {
-        let (dir, id) = (self.ca_dir(), self.id());
+        let (dir, id) = (self.ca_dir.clone(), self.replica.id());
         let used = spawn_blocking(move || Ok(use_ca(load(&dir, id)?)?));
         used.await.unwrap_or(Err(CertifyError::NoKey(id)))
     }
@@ -111,18 +131,18 @@ impl Node {
         token: &TokenHash,
         deadline: Deadline,
     ) -> Result<MachineCertificates, CertifyError> {
-        let state = &self.read(deadline).await.map_err(NotChanged::Call)?.state;
+        let state = &self.reader.read(deadline).await.map_err(NotChanged::Call)?.state;
         if let Some((name, request)) = find_recorded(state.certificates(), machine, request) {
             return self.certify(name, &request).await;
         }
 
-        let token = self.token_caller(token).filter(|caller| caller.role == Role::Join);
+        let token = token_caller(&self.replica, token).filter(|caller| caller.role == Role::Join);
         let token = token.ok_or(CertifyError::NoToken)?;
-        if self.inner.certificates.lacks_records(state) {
+        if self.certificates.lacks_records(state) {
             return Err(CertifyError::NoRecords);
         }
         let worker = token.name.starts_with(WORKER_JOIN_TOKENS).then(|| machine.to_string());
-        if worker.is_none() && self.membership_view().members().len() >= MEMBERS_MAX {
+        if worker.is_none() && MembershipView::of(&self.replica).members().len() >= MEMBERS_MAX {
             return Err(NotChanged::TooMany.into());
         }
 
@@ -141,12 +161,9 @@ impl Node {
                 join_token: Some(token.name.clone()),
                 ..CertificateRecord::default()
             };
-            self.write(
-                Command::RecordCertificates { records: vec![record] },
-                Some(&token),
-                deadline,
-            )
-            .await?;
+            let command = Command::RecordCertificates { records: vec![record] };
+            let written = self.writer.propose_as(command, Some(&token), deadline).await;
+            written.map_err(NotChanged::from)?.applied.outcome.map_err(NotChanged::from)?;
         }
 
         warn!(
@@ -160,7 +177,7 @@ impl Node {
 
     /// Signs new certificates for a member that renews its own. They keep `name`, the name in its
     /// current certificate. A voter also gets the key of the CA.
-    pub(crate) async fn handle_certify(
+    pub async fn handle_certify(
         &self,
         request: peer::CertifyRequest,
         name: &str,
@@ -177,52 +194,47 @@ impl Node {
             })?;
 
         let ca_key = if is_voter {
-            fs::read_to_string(self.ca_dir().join("ca.key"))
+            fs::read_to_string(self.ca_dir.join("ca.key"))
                 .map_err(|error| Status::unavailable(format!("cannot read the key: {error}")))?
         } else {
             String::new()
         };
         Ok(peer::CertifyResponse { ca, node, admin, ca_key })
     }
+}
 
-    /// Asks the voters for new certificates of this machine, one after the other. `Err` has the
-    /// reason of each.
-    pub(crate) async fn request_certificates(
-        &self,
-        request: &MachineRequest,
-    ) -> Result<Certified, String> {
-        let membership = self.inner.metrics().membership_config;
-        let membership = membership.membership();
+/// Asks the voters for new certificates of this machine, one after the other. `Err` has the
+/// reason of each.
+pub(super) async fn request_certificates(
+    replica: &Replica,
+    request: &MachineRequest,
+) -> Result<Certified, String> {
+    let membership = replica.metrics().membership_config;
+    let membership = membership.membership();
 
-        let mut reasons = Vec::new();
-        for id in membership.voter_ids().filter(|id| *id != self.id()) {
-            let Some(member) = membership.get_node(&id) else { continue };
-            let request = peer::CertifyRequest {
-                header: None,
-                node: request.node.clone().into(),
-                admin: request.client.clone().into(),
-                host: request.host.clone(),
-            };
-            match self.inner.network.certify(id, &member.peer, request, CERTIFY_TIMEOUT).await {
-                Ok(peer::CertifyResponse { ca, node, admin, ca_key }) => {
-                    let certificates = MachineCertificates { ca, node, client: admin };
-                    let ca_key = Some(ca_key).filter(|key| !key.is_empty());
-                    return Ok(Certified { certificates, ca_key });
-                }
-                Err(why) => reasons.push(why),
+    let mut reasons = Vec::new();
+    for id in membership.voter_ids().filter(|id| *id != replica.id()) {
+        let Some(member) = membership.get_node(&id) else { continue };
+        let request = peer::CertifyRequest {
+            header: None,
+            node: request.node.clone().into(),
+            admin: request.client.clone().into(),
+            host: request.host.clone(),
+        };
+        match replica.network.certify(id, &member.peer, request, CERTIFY_TIMEOUT).await {
+            Ok(peer::CertifyResponse { ca, node, admin, ca_key }) => {
+                let certificates = MachineCertificates { ca, node, client: admin };
+                let ca_key = Some(ca_key).filter(|key| !key.is_empty());
+                return Ok(Certified { certificates, ca_key });
             }
+            Err(why) => reasons.push(why),
         }
-
-        if reasons.is_empty() {
-            return Err("there is no other voter".into());
-        }
-        Err(reasons.join("; "))
     }
 
-    /// Returns whether this node is a voter, as far as it knows.
-    pub(crate) fn is_voter(&self) -> bool {
-        self.membership_view().voters().contains(&self.id())
+    if reasons.is_empty() {
+        return Err("there is no other voter".into());
     }
+    Err(reasons.join("; "))
 }
 
 /// Finds the record with the keys of a request. Returns its name, and the request with the recorded

@@ -24,6 +24,10 @@ use std::time::Duration;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 pub use portwarden_raft::ForwardError;
 use portwarden_raft::{NodeId, TypeConfig};
+use tokio::time::Instant;
+
+/// When the caller stops waiting for its result, on tokio's clock.
+pub type Deadline = Instant;
 
 /// Why a call has no result. For each variant except `Unknown`, nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -25,6 +25,7 @@
 //!   of disk space. After a check, the leader pauses ten times as long as its own digest took.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::counter;
@@ -32,9 +33,11 @@ use portwarden_raft::{CommandAt, NodeId};
 use portwarden_table::{Checkpoint, Command, Revision};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::digests::{Taken, from_proto};
-use crate::Node;
-use crate::membership::probe::PROBE_TIMEOUT;
+use super::digests::{Digests, Taken, from_proto};
+use crate::membership::probe::{PROBE_TIMEOUT, Prober};
+use crate::replica::Replica;
+use crate::replica::last_change::LastChange;
+use crate::requests::Writer;
 
 /// Time after which a check starts if more than the cluster clock has changed, even if there were
 /// too few entries.
@@ -52,102 +55,127 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// The leader pauses this many times as long as its own digest took.
 const REST_FACTOR: u32 = 10;
 
-/// Starts checks while this node leads: after `every_entries` applied entries, or after
-/// [`CHECKPOINT_INTERVAL`].
-pub(crate) async fn run(node: Node, every_entries: u64) {
-    let mut last = Instant::now();
-    let mut rest = Duration::ZERO;
-    while node.runs() {
-        sleep(CHECK_INTERVAL).await;
-        if node.leads().is_none() || last.elapsed() < rest || node.refuses_growth().is_some() {
-            continue;
-        }
+/// The leader's side of the checks.
+pub(crate) struct ConsistencyCheck {
+    replica: Arc<Replica>,
+    writer: Arc<Writer>,
+    prober: Arc<Prober>,
+    digests: Digests,
+    last_change: Arc<LastChange>,
+}
 
-        let table = node.table();
-        let latest = node.inner.health.consistency.latest();
-        let checked = latest.map_or(Revision(0), |taken| taken.revision);
-        if checked == table.state.revision {
-            continue;
-        }
-
-        let applied = table.applied.map_or(0, |at| at.index);
-        let entries = applied.saturating_sub(latest.map_or(0, |taken| taken.at.0));
-        let has_changed = node.inner.last_change.revision() > checked;
-        if entries < every_entries && (last.elapsed() < CHECKPOINT_INTERVAL || !has_changed) {
-            continue;
-        }
-
-        drop(table);
-        match round(&node, latest.map(|taken| taken.at)).await {
-            Ok(hashing) => rest = hashing * REST_FACTOR,
-            Err(why) => tracing::info!(why, "cannot complete a consistency check"),
-        }
-        last = Instant::now();
+impl ConsistencyCheck {
+    pub fn new(
+        replica: Arc<Replica>,
+        writer: Arc<Writer>,
+        prober: Arc<Prober>,
+        digests: Digests,
+        last_change: Arc<LastChange>,
+    ) -> ConsistencyCheck {
+        ConsistencyCheck { replica, writer, prober, digests, last_change }
     }
-}
 
-/// Runs one check. Returns how long this node's own digest took. Fails if this node stops leading.
-async fn round(node: &Node, before: Option<CommandAt>) -> Result<Duration, String> {
-    let propose = async |checkpoint| {
-        let deadline = Instant::now() + PROPOSE_TIMEOUT;
-        let done = node.propose(Command::Checkpoint(checkpoint), deadline).await;
-        done.map_err(|error| error.to_string())
-    };
-
-    propose(Checkpoint::Take).await?;
-    let began = Instant::now();
-    let mut latest = node.inner.health.consistency.subscribe();
-    let newer = |taken: &Option<Taken>| taken.map(|taken| taken.at) > before;
-    let own = match timeout(DIGEST_TIMEOUT, latest.wait_for(newer)).await {
-        Ok(Ok(taken)) => taken.ok_or("no digest")?,
-        _ => return Err("this node's own digest was not ready in time".into()),
-    };
-    let hashing = began.elapsed();
-
-    let wait = MAJORITY_TIMEOUT.max(hashing * REST_FACTOR);
-    let extra_wait = STRAGGLER_TIMEOUT.max(hashing);
-    let Taken { at: (entry, command), revision, digest } =
-        collect_digests(node, own, wait, extra_wait).await;
-    propose(Checkpoint::Compare { entry, command, revision, digest }).await?;
-    Ok(hashing)
-}
-
-/// Collects the digests of the voters for the point of `own`. Returns the one of the majority, or
-/// `own` if there is no majority within `wait`. Once there is a majority, it waits up to
-/// `extra_wait` for the other voters, to report those that differ.
-async fn collect_digests(node: &Node, own: Taken, wait: Duration, extra_wait: Duration) -> Taken {
-    let mut deadline = Instant::now() + wait;
-    // The digests are kept across rounds of probes, because a node that has responded may be
-    // unreachable later.
-    let mut votes = BTreeMap::from([(node.id(), own)]);
-    loop {
-        let membership = node.inner.metrics().membership_config;
-        let voters: Vec<_> = membership.membership().voter_ids().collect();
-        let answers = node.probe_others(PROBE_TIMEOUT).await.into_iter();
-        for (id, answer) in answers.filter(|(id, _)| voters.contains(id)) {
-            let taken = answer.and_then(|answer| from_proto(&answer));
-            votes.extend(taken.filter(|taken| taken.at == own.at).map(|taken| (id, taken)));
-        }
-        votes.retain(|id, _| *id == node.id() || voters.contains(id));
-
-        let now = Instant::now();
-        let most = majority(&votes, voters.len());
-        if most.is_some() {
-            deadline = deadline.min(now + extra_wait);
-        }
-
-        let complete = voters.iter().all(|id| votes.contains_key(id));
-        let late = now >= deadline;
-        match most {
-            Some(most) if complete || late => {
-                report_differences(&votes, most);
-                return most;
+    /// Starts checks while this node leads: after `every_entries` applied entries, or after
+    /// [`CHECKPOINT_INTERVAL`].
+    pub async fn run(self, every_entries: u64) {
+        let mut last = Instant::now();
+        let mut rest = Duration::ZERO;
+        while self.replica.runs() {
+            sleep(CHECK_INTERVAL).await;
+            if self.replica.leads().is_none()
+                || last.elapsed() < rest
+                || self.writer.refuses_growth().is_some()
+            {
+                continue;
             }
-            None if late => {
-                report_differences(&votes, own);
-                return own;
+
+            let table = self.replica.table();
+            let latest = self.digests.latest();
+            let checked = latest.map_or(Revision(0), |taken| taken.revision);
+            if checked == table.state.revision {
+                continue;
             }
-            _ => sleep(CHECK_INTERVAL).await,
+
+            let applied = table.applied.map_or(0, |at| at.index);
+            let entries = applied.saturating_sub(latest.map_or(0, |taken| taken.at.0));
+            let has_changed = self.last_change.revision() > checked;
+            if entries < every_entries && (last.elapsed() < CHECKPOINT_INTERVAL || !has_changed) {
+                continue;
+            }
+
+            drop(table);
+            match self.round(latest.map(|taken| taken.at)).await {
+                Ok(hashing) => rest = hashing * REST_FACTOR,
+                Err(why) => tracing::info!(why, "cannot complete a consistency check"),
+            }
+            last = Instant::now();
+        }
+    }
+
+    /// Runs one check. Returns how long this node's own digest took. Fails if this node stops
+    /// leading.
+    async fn round(&self, before: Option<CommandAt>) -> Result<Duration, String> {
+        let propose = async |checkpoint| {
+            let deadline = Instant::now() + PROPOSE_TIMEOUT;
+            let done = self.writer.propose(Command::Checkpoint(checkpoint), deadline).await;
+            done.map_err(|error| error.to_string())
+        };
+
+        propose(Checkpoint::Take).await?;
+        let began = Instant::now();
+        let mut latest = self.digests.subscribe();
+        let newer = |taken: &Option<Taken>| taken.map(|taken| taken.at) > before;
+        let own = match timeout(DIGEST_TIMEOUT, latest.wait_for(newer)).await {
+            Ok(Ok(taken)) => taken.ok_or("no digest")?,
+            _ => return Err("this node's own digest was not ready in time".into()),
+        };
+        let hashing = began.elapsed();
+
+        let wait = MAJORITY_TIMEOUT.max(hashing * REST_FACTOR);
+        let extra_wait = STRAGGLER_TIMEOUT.max(hashing);
+        let Taken { at: (entry, command), revision, digest } =
+            self.collect_digests(own, wait, extra_wait).await;
+        propose(Checkpoint::Compare { entry, command, revision, digest }).await?;
+        Ok(hashing)
+    }
+
+    /// Collects the digests of the voters for the point of `own`. Returns the one of the majority,
+    /// or `own` if there is no majority within `wait`. Once there is a majority, it waits up to
+    /// `extra_wait` for the other voters, to report those that differ.
+    async fn collect_digests(&self, own: Taken, wait: Duration, extra_wait: Duration) -> Taken {
+        let mut deadline = Instant::now() + wait;
+        // The digests are kept across rounds of probes, because a node that has responded may be
+        // unreachable later.
+        let mut votes = BTreeMap::from([(self.replica.id(), own)]);
+        loop {
+            let membership = self.replica.metrics().membership_config;
+            let voters: Vec<_> = membership.membership().voter_ids().collect();
+            let answers = self.prober.probe_others(PROBE_TIMEOUT).await.into_iter();
+            for (id, answer) in answers.filter(|(id, _)| voters.contains(id)) {
+                let taken = answer.and_then(|answer| from_proto(&answer));
+                votes.extend(taken.filter(|taken| taken.at == own.at).map(|taken| (id, taken)));
+            }
+            votes.retain(|id, _| *id == self.replica.id() || voters.contains(id));
+
+            let now = Instant::now();
+            let most = majority(&votes, voters.len());
+            if most.is_some() {
+                deadline = deadline.min(now + extra_wait);
+            }
+
+            let complete = voters.iter().all(|id| votes.contains_key(id));
+            let late = now >= deadline;
+            match most {
+                Some(most) if complete || late => {
+                    report_differences(&votes, most);
+                    return most;
+                }
+                None if late => {
+                    report_differences(&votes, own);
+                    return own;
+                }
+                _ => sleep(CHECK_INTERVAL).await,
+            }
         }
     }
 }

@@ -108,7 +108,7 @@ impl DigestQueue {
 
 /// The consistency check of one replica. It observes all applied commands. Clones share it.
 #[derive(Clone)]
-pub(crate) struct ConsistencyCheck(Arc<Shared>);
+pub(crate) struct Digests(Arc<Shared>);
 
 struct Shared {
     node: NodeId,
@@ -119,9 +119,9 @@ struct Shared {
     began: Instant,
 }
 
-impl ConsistencyCheck {
+impl Digests {
     /// Reads the marker file, so it blocks on the disk.
-    pub fn new(node: NodeId, data_dir: &Path) -> ConsistencyCheck {
+    pub fn new(node: NodeId, data_dir: &Path) -> Digests {
         let (latest, _) = watch::channel(None);
         let marker = data_dir.join(MARKER_FILE);
         let why = std::fs::read_to_string(&marker).ok();
@@ -135,7 +135,7 @@ impl ConsistencyCheck {
         show_differed(node, why.is_some());
         let digests = Mutex::default();
         let began = Instant::now();
-        ConsistencyCheck(Arc::new(Shared { node, digests, latest, marker, has_marker, began }))
+        Digests(Arc::new(Shared { node, digests, latest, marker, has_marker, began }))
     }
 
     /// The last digest that this node has computed.
@@ -232,7 +232,7 @@ fn write_marker(marker: &Path, why: &str) {
     let _ = written.recv_timeout(MARKER_TIMEOUT);
 }
 
-impl ApplyObserver for ConsistencyCheck {
+impl ApplyObserver for Digests {
     fn applied(&self, _: &Origin, _: &Command, _: &Applied, _: &[Event]) {}
 
     fn checkpoint(&self, at: CommandAt, checkpoint: &Checkpoint, state: &State) {
@@ -321,10 +321,10 @@ mod tests {
             assert!(all.lines().any(|shown| shown == line), "{line} is not in {all}");
         };
         let dir = tempfile::tempdir().unwrap();
-        let consistency = ConsistencyCheck::new(1, dir.path());
+        let consistency = Digests::new(1, dir.path());
         differed(0);
         write_marker(&consistency.0.marker, "it ends");
-        let consistency = ConsistencyCheck::new(1, dir.path());
+        let consistency = Digests::new(1, dir.path());
         differed(1);
         consistency.on_verdict(Verdict::Agrees(Revision(5)));
         differed(1);
@@ -336,7 +336,7 @@ mod tests {
         while consistency.0.marker.exists() {
             sleep(Duration::from_millis(1)).await;
         }
-        drop(ConsistencyCheck::new(1, dir.path()));
+        drop(Digests::new(1, dir.path()));
         differed(0);
     }
 }

@@ -1,16 +1,17 @@
 //! The tasks that measure the disk space of this node and of its peers.
 //! [`crate::requests::disk_space`] has the rules.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::gauge;
 use portwarden_util::spawn_blocking;
 use tokio::time::Instant;
 
-use crate::Node;
 use crate::common::ticks::ticks;
-use crate::membership::probe::PROBE_TIMEOUT;
-use crate::requests::disk_space::DiskSpace;
+use crate::membership::probe::{PROBE_TIMEOUT, Prober};
+use crate::replica::Replica;
+use crate::requests::disk_space::{DiskSpace, Space};
 
 /// How often a node checks its own disk.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -21,14 +22,14 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Checks the node's own disk while Raft runs.
-pub(crate) async fn run(node: Node) {
-    let id = node.id().to_string();
+pub(crate) async fn run(replica: Arc<Replica>, space: Space) {
+    let id = replica.id().to_string();
     let mut every = ticks(CHECK_INTERVAL);
-    while node.runs() {
+    while replica.runs() {
         every.tick().await;
-        let space = node.inner.health.space.clone();
-        let _ = spawn_blocking(move || space.check()).await; // it logs errors itself
-        if let Some(room) = node.inner.health.space.own() {
+        let checked = space.clone();
+        let _ = spawn_blocking(move || checked.check()).await; // it logs errors itself
+        if let Some(room) = space.own() {
             gauge!("portwarden_low_space", "node" => id.clone()).set(f64::from(u8::from(room.low)));
             gauge!("portwarden_disk_free_bytes", "node" => id.clone()).set(room.free_bytes as f64);
         }
@@ -36,13 +37,13 @@ pub(crate) async fn run(node: Node) {
 }
 
 /// Probes the disk space of the other members while this node leads.
-pub(crate) async fn probe_others(node: Node) {
+pub(crate) async fn probe_others(replica: Arc<Replica>, prober: Arc<Prober>, space: Space) {
     let mut every = ticks(LEADER_CHECK_INTERVAL);
     let mut probed_at: Option<Instant> = None;
-    while node.runs() {
+    while replica.runs() {
         every.tick().await;
-        if node.leads().is_none() {
-            node.inner.health.space.stop_probing();
+        if replica.leads().is_none() {
+            space.stop_probing();
             probed_at = None;
             continue;
         }
@@ -52,12 +53,12 @@ pub(crate) async fn probe_others(node: Node) {
 
         let now = Instant::now();
         probed_at = Some(now);
-        node.inner.health.space.start_probing(now);
-        for (id, answer) in node.probe_others(PROBE_TIMEOUT).await {
+        space.start_probing(now);
+        for (id, answer) in prober.probe_others(PROBE_TIMEOUT).await {
             // Without a new response, the last one counts until it is too old.
             if let Some(answer) = answer {
                 let room = DiskSpace { free_bytes: answer.free_bytes, low: answer.low_space };
-                node.inner.health.space.record(id, room);
+                space.record(id, room);
             }
         }
     }

@@ -9,25 +9,28 @@
 //! this node must switch to another node, and no election is needed.
 
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::gauge;
 use portwarden_storage::LogStore;
 use tracing::{info, warn};
 
-use crate::Node;
 use crate::common::ticks::ticks;
+use crate::membership::Membership;
+use crate::membership::view::MembershipView;
+use crate::replica::Replica;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The disk counts as stalled if it has accepted nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Watches the disk while Raft runs.
-pub(crate) async fn run(node: Node, log: LogStore) {
-    let id = node.id().to_string();
+pub(crate) async fn run(replica: Arc<Replica>, membership: Arc<Membership>, log: LogStore) {
+    let id = replica.id().to_string();
     let mut every = ticks(CHECK_INTERVAL);
     let mut stalled = false;
-    while node.runs() {
+    while replica.runs() {
         every.tick().await;
         let waits = log.oldest_pending_write_age();
         gauge!("portwarden_log_waits_seconds", "node" => id.clone()).set(waits.as_secs_f64());
@@ -37,21 +40,21 @@ pub(crate) async fn run(node: Node, log: LogStore) {
             (true, false) => info!("the disk accepts log entries again"),
             _ => {}
         }
-        if log.is_overloaded() && successor_is_ahead(&node) {
-            node.hand_over().await;
+        if log.is_overloaded() && successor_is_ahead(&replica) {
+            membership.hand_over().await;
         }
     }
 }
 
 /// Describes the disk of this node if it is stalled.
-pub(crate) fn problem(node: &Node) -> Option<String> {
-    let waits = node.log().ok()?.oldest_pending_write_age();
+pub(crate) fn problem(replica: &Replica) -> Option<String> {
+    let waits = replica.data.log().ok()?.oldest_pending_write_age();
     (waits >= STALL_TIMEOUT).then(|| {
         format!(
             "the disk of member {} hangs: a write to {} has waited for {} s; check its host, or \
              replace the node",
-            node.id(),
-            node.inner.config.data_dir.display(),
+            replica.id(),
+            replica.data.path().display(),
             waits.as_secs()
         )
     })
@@ -59,9 +62,9 @@ pub(crate) fn problem(node: &Node) -> Option<String> {
 
 /// Returns whether the possible successor has entries on its disk that this node lacks. If not, the
 /// other disks are stalled too, and a transfer does not help.
-fn successor_is_ahead(node: &Node) -> bool {
-    let membership_view = node.membership_view();
+fn successor_is_ahead(replica: &Replica) -> bool {
+    let membership_view = MembershipView::of(replica);
     membership_view.successors().next().is_some_and(|(_, next)| {
-        membership_view.acknowledged(next) > membership_view.acknowledged(node.id())
+        membership_view.acknowledged(next) > membership_view.acknowledged(replica.id())
     })
 }

@@ -18,6 +18,7 @@
 //! the leader is paused or its host is unreachable, there is no such sign. Then the election
 //! timeout applies as usual.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
@@ -26,7 +27,7 @@ use portwarden_raft::Vote;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::Node;
+use crate::replica::Replica;
 
 /// How often a follower checks the leader if nothing else indicates a failure.
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
@@ -36,8 +37,8 @@ const ELECTION_INTERVAL: Duration = Duration::from_millis(50);
 const ATTEMPTS: u32 = 8;
 
 /// Checks the leader while this node runs.
-pub(crate) async fn watch(node: Node) {
-    let network = &node.inner.network;
+pub(crate) async fn watch(replica: Arc<Replica>) {
+    let network = &replica.network;
     let mut logged = None;
     loop {
         tokio::select! {
@@ -46,20 +47,20 @@ pub(crate) async fn watch(node: Node) {
             () = sleep(CHECK_INTERVAL) => {}
         }
         network.check_removed();
-        start_election_if_failed(&node, &mut logged).await;
+        start_election_if_failed(&replica, &mut logged).await;
     }
 }
 
 /// Starts an election if the leader's process has ended. Does nothing if this node follows no
 /// leader. The message about the leader is logged only once per vote, because without a majority
 /// the node keeps the old leader.
-async fn start_election_if_failed(node: &Node, logged: &mut Option<Vote>) {
-    let raft = &node.inner.raft;
+async fn start_election_if_failed(replica: &Replica, logged: &mut Option<Vote>) {
+    let raft = &replica.raft;
     let seen = raft.metrics().borrow_watched().clone();
-    let Some(leader) = seen.current_leader.filter(|leader| *leader != node.id()) else { return };
+    let Some(leader) = seen.current_leader.filter(|leader| *leader != replica.id()) else { return };
     let membership = seen.membership_config.membership();
     let Some(member) = membership.get_node(&leader) else { return };
-    if !node.inner.network.has_process_ended(leader, &member.peer).await {
+    if !replica.network.has_process_ended(leader, &member.peer).await {
         return;
     }
 
@@ -78,10 +79,10 @@ async fn start_election_if_failed(node: &Node, logged: &mut Option<Vote>) {
 
     // The remaining voters start their elections one after the other, in the order of their ids.
     let voters = || membership.voter_ids().filter(|id| *id != leader);
-    if !voters().any(|id| id == node.id()) {
+    if !voters().any(|id| id == replica.id()) {
         return;
     }
-    let before = voters().filter(|id| *id < node.id()).count() as u32;
+    let before = voters().filter(|id| *id < replica.id()).count() as u32;
     sleep(ELECTION_INTERVAL * before).await;
 
     for _ in 0..ATTEMPTS {

@@ -15,14 +15,17 @@
 //! leadership to one of them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tracing::warn;
 
+use crate::NodeId;
 use crate::common::ticks::ticks;
+use crate::membership::Membership;
 use crate::membership::view::MembershipView;
-use crate::{Node, NodeId};
+use crate::replica::Replica;
 
 /// The interval of the probes, and also their timeout.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,20 +44,20 @@ impl Reports {
 }
 
 /// Checks the links of this node while Raft runs.
-pub(crate) async fn run(node: Node) {
+pub(crate) async fn run(replica: Arc<Replica>, membership: Arc<Membership>) {
     let mut every = ticks(CHECK_INTERVAL);
     let mut had_successor = false;
-    while node.runs() {
+    while replica.runs() {
         every.tick().await;
-        let reports = probe_voters(&node).await;
-        let view = node.membership_view();
-        suspend_without_responses(&node, &view, &reports);
+        let reports = probe_voters(&replica).await;
+        let view = membership.view();
+        suspend_without_responses(&replica, &view, &reports);
         // The transfer needs two consecutive rounds, because the reports about a restarted node are
         // outdated in the first.
         match better_connected_successor(&view, &reports) {
             Some(successor) if had_successor => {
                 warn!(successor, "a majority cannot call this leader; transferring leadership");
-                node.hand_over_to(successor).await;
+                membership.hand_over_to(successor).await;
                 had_successor = false;
             }
             successor => had_successor = successor.is_some(),
@@ -63,11 +66,11 @@ pub(crate) async fn run(node: Node) {
 }
 
 /// Probes the other voters, and returns their reports together with that of this node.
-async fn probe_voters(node: &Node) -> Reports {
-    let network = &node.inner.network;
-    let view = &node.membership_view();
+async fn probe_voters(replica: &Replica) -> Reports {
+    let network = &replica.network;
+    let view = &MembershipView::of(replica);
     let mut silent: BTreeSet<NodeId> = view.voters();
-    silent.remove(&node.id());
+    silent.remove(&replica.id());
     let probes = silent.iter().copied().map(|id| async move {
         let address = &view.member(id).ok()?.peer;
         let response = network.check_link(id, address, CHECK_INTERVAL).await?;
@@ -76,16 +79,17 @@ async fn probe_voters(node: &Node) -> Reports {
     let mut reports = Reports(join_all(probes).await.into_iter().flatten().collect());
     silent.retain(|id| !reports.0.contains_key(id));
     network.links().record_round(&silent);
-    reports.0.insert(node.id(), network.links().broken());
+    reports.0.insert(replica.id(), network.links().broken());
     reports
 }
 
 /// Suspends the replication while this leader gets neither acknowledgements nor responses to probes
 /// from a majority.
-fn suspend_without_responses(node: &Node, view: &MembershipView, reports: &Reports) {
-    let has_responses = view.has_leader() || view.is_majority(|id| reports.can_call(node.id(), id));
+fn suspend_without_responses(replica: &Replica, view: &MembershipView, reports: &Reports) {
+    let has_responses =
+        view.has_leader() || view.is_majority(|id| reports.can_call(replica.id(), id));
     let term = (view.leads().is_ok() && !has_responses).then(|| view.term());
-    let before = node.inner.network.suspend_replication(term);
+    let before = replica.network.suspend_replication(term);
     if term.is_some() && before != term {
         warn!("this leader gets no responses from a majority; suspending its heartbeats");
     }

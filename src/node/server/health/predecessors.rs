@@ -1,10 +1,9 @@
 //! The findings about replaced clusters that are still running (decision 35).
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::Mutex;
 use std::time::Duration;
 
-use portwarden_raft::{NodeId, RESTORED_INDEX, TableView};
-use portwarden_table::Predecessor;
+use portwarden_raft::NodeId;
 use portwarden_util::guard;
 use tokio::time::Instant;
 
@@ -13,8 +12,6 @@ const REFUSAL_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(crate) struct Predecessors {
-    /// A copy from the table, so that requests do not need its lock.
-    recorded: OnceLock<Arc<[Predecessor]>>,
     /// The cluster id and the peer address of each old node that has responded to the last check.
     alive: Mutex<Vec<(String, String)>>,
     /// The last time at which a client has listed the cluster of this node as replaced.
@@ -22,22 +19,6 @@ pub(crate) struct Predecessors {
 }
 
 impl Predecessors {
-    /// Returns `None` while the table is empty, because the snapshot with the predecessors may
-    /// still arrive. A successor also returns `None` until it has had a quorum: one node that was
-    /// restored by mistake must not lock clients out of the old cluster.
-    pub fn recorded(&self, view: &TableView) -> Option<&[Predecessor]> {
-        if let Some(recorded) = self.recorded.get() {
-            return Some(recorded);
-        }
-
-        let found = view.with_table(|table| {
-            let predecessors = table.state.predecessors();
-            let had_quorum = table.applied?.index() > RESTORED_INDEX;
-            (had_quorum || predecessors.is_empty()).then(|| predecessors.clone())
-        })?;
-        Some(self.recorded.get_or_init(|| found))
-    }
-
     pub fn set_alive(&self, alive: Vec<(String, String)>) {
         *guard(&self.alive) = alive;
     }

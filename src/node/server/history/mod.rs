@@ -40,9 +40,10 @@ use self::clock::StepDetector;
 pub(crate) use self::copier::copy_missing;
 use self::pending::Pending;
 pub use self::record::{decode_record, owner_tag, record_of};
+use crate::common::config::NodeConfig;
+use crate::common::outcome::{CallError, Deadline};
 use crate::common::wall_clock::wall_clock;
 use crate::replica::last_change::changes_more_than_clock;
-use crate::{CallError, Deadline, Node, NodeConfig};
 
 /// The name of the store in the data directory.
 const FILE: &str = "history.redb";
@@ -194,12 +195,6 @@ impl History {
 
     fn note_loss(&self) {
         self.losses.send_modify(|count| *count += 1);
-    }
-}
-
-impl Node {
-    pub fn history(&self) -> &Arc<History> {
-        &self.inner.history
     }
 }
 

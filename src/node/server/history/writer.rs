@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use metrics::gauge;
 use portwarden_history::{Error, Record, Span, Store, is_damage};
+use portwarden_raft::PeerNetwork;
 use portwarden_storage::free_bytes;
 use portwarden_util::{guard, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
@@ -14,7 +15,6 @@ use tracing::{error, info};
 
 use super::History;
 use super::record::Ended;
-use crate::Node;
 use crate::common::wall_clock::wall_clock;
 
 /// How long the writer collects changes, unless a reader waits for them.
@@ -29,7 +29,7 @@ const FREE_MIN_BYTES: u64 = 64 << 20;
 
 impl History {
     /// Writes the history until the node stops, and then closes the store.
-    pub(crate) async fn write_pending(self: Arc<History>, node: Node) {
+    pub(crate) async fn write_pending(self: Arc<History>, network: PeerNetwork) {
         let mut open_at = Instant::now();
         loop {
             let last = guard(&self.pending).last_revision();
@@ -47,7 +47,7 @@ impl History {
 
             tokio::select! {
                 () = self.wait_until_due() => {}
-                () = node.inner.network.closed() => break,
+                () = network.closed() => break,
             }
         }
 

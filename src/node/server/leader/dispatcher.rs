@@ -13,7 +13,8 @@ use portwarden_table::{Applied, Command, Event, Origin, State};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::Node;
+use crate::replica::Replica;
+use crate::requests::Writer;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed proposal, and between the checks of a follower whose table has work left.
@@ -38,14 +39,14 @@ impl ApplyObserver for Backlog {
 }
 
 /// Runs until Raft ends.
-pub(crate) async fn run(node: Node, backlog: Arc<Backlog>) {
+pub(crate) async fn run(replica: Arc<Replica>, writer: Arc<Writer>, backlog: Arc<Backlog>) {
     let dispatch = async {
         loop {
-            while node.with_state(State::needs_dispatch) {
+            while replica.with_state(State::needs_dispatch) {
                 let deadline = Instant::now() + PROPOSE_TIMEOUT;
-                if node.leads().is_none()
+                if replica.leads().is_none()
                     || planted::is(Bug::BacklogAbandoned)
-                    || node.propose(Command::Dispatch, deadline).await.is_err()
+                    || writer.propose(Command::Dispatch, deadline).await.is_err()
                 {
                     sleep(PAUSE).await;
                 }
@@ -56,7 +57,7 @@ pub(crate) async fn run(node: Node, backlog: Arc<Backlog>) {
 
     tokio::select! {
         biased;
-        _ = node.raft_ended() => {}
+        _ = replica.raft_ended() => {}
         () = dispatch => {}
     }
 }

@@ -17,6 +17,7 @@ pub(crate) mod samples;
 mod tests;
 mod usage;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -31,9 +32,12 @@ use tracing::{info, warn};
 
 use self::evidence::SampleContext;
 pub use self::evidence::{Drift, GpuUse, InUse, Sample};
-use super::timer_queue::millis;
-use crate::common::outcome::CallError;
-use crate::{Deadline, Node};
+use self::samples::Samples;
+use super::timer_queue::{Timers, millis};
+use crate::common::config::Lifecycle;
+use crate::common::outcome::{CallError, Deadline};
+use crate::replica::Replica;
+use crate::requests::{Reader, Writer};
 
 /// Timeout of a proposal. If it fails, the next sample leads to the same command again.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,17 +73,37 @@ fn describe(identity: Option<&WorkerIdentity>) -> String {
     identity.map_or("a worker without an agent".into(), WorkerIdentity::to_string)
 }
 
-impl Node {
+pub(crate) struct Sweeper {
+    lifecycle: Lifecycle,
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    writer: Arc<Writer>,
+    timers: Timers,
+    samples: Samples,
+}
+
+impl Sweeper {
+    pub fn new(
+        lifecycle: Lifecycle,
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        writer: Arc<Writer>,
+        timers: Timers,
+        samples: Samples,
+    ) -> Sweeper {
+        Sweeper { lifecycle, replica, reader, writer, timers, samples }
+    }
+
     /// Returns the usage of the GPUs of a worker in `state`. Only the leader has any.
     pub fn usage(&self, state: &State, worker: &Worker) -> v1::WorkerUsage {
-        let last = self.inner.leader.sweeper.sweeps().measurement(&worker.name);
-        usage::of_worker(state, worker, last.as_deref(), self.worker_lost_after())
+        let last = self.samples.sweeps().measurement(&worker.name);
+        usage::of_worker(state, worker, last.as_deref(), self.lifecycle.worker_lost_after)
     }
 
     /// Returns the agent's reasons if a worker lacks GPUs that have never worked. Only the leader
     /// has them.
     pub fn why_gpus_are_missing(&self, worker: &WorkerName) -> Option<String> {
-        self.inner.leader.sweeper.sweeps().why_gpus_are_missing(worker)
+        self.samples.sweeps().why_gpus_are_missing(worker)
     }
 
     /// Accepts a sample of an agent. Works only on the leader. The commands that follow from the
@@ -95,7 +119,7 @@ impl Node {
 
         // A linearizable read proves that this node still leads. An agent must not keep reporting
         // to a deposed leader.
-        let state = &self.read(deadline).await?.state;
+        let state = &self.reader.read(deadline).await?.state;
         let Some(worker) = state.worker(&sample.worker) else {
             counted("unknown_worker");
             return Err(ReportError::NoWorker(sample.worker));
@@ -112,12 +136,11 @@ impl Node {
         // the table lacks. The table's identity counts.
         let sample = Sample { identity: own.clone(), ..sample };
 
-        let under =
-            self.inner.leader.timers.leader().ok_or(CallError::NotLeader { leader: None })?;
-        let lifecycle = &self.inner.config.lifecycle;
+        let under = self.timers.leader().ok_or(CallError::NotLeader { leader: None })?;
+        let lifecycle = &self.lifecycle;
         let now = Instant::now();
         let context = SampleContext { state, worker, sample: &sample, lifecycle, under, now };
-        let evaluated = self.inner.leader.sweeper.sweeps().evaluate(context);
+        let evaluated = self.samples.sweeps().evaluate(context);
         counted(if evaluated.is_ok() { "counted" } else { "ignored" });
         let ignored = evaluated.as_ref().err().copied();
 
@@ -127,7 +150,7 @@ impl Node {
         // An agent without samples would miss foreign ports and failed GPUs, so its worker gets no
         // new allocations.
         if !sample.has_failed() {
-            let can_be_ready = self.inner.leader.timers.agent_reported(worker);
+            let can_be_ready = self.timers.agent_reported(worker);
             let was_silent = match worker.phase {
                 WorkerPhase::Unverified => {
                     state.allocations_on(worker, None).any(|held| held.observed.worker_lost)
@@ -157,13 +180,14 @@ impl Node {
         boot_id: &str,
     ) -> Result<(), CallError> {
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
-        self.route(deadline).await?;
-        let state = &self.read(deadline).await?.state;
+        self.replica.route(deadline).await?;
+        let state = &self.reader.read(deadline).await?.state;
         let identity = state.worker(&worker).and_then(|worker| worker.spec.identity.as_ref());
         if identity.is_some_and(|identity| identity.boot_id != boot_id) {
-            let by = Actor::Leader(self.leads().ok_or(CallError::NotLeader { leader: None })?);
+            let by =
+                Actor::Leader(self.replica.leads().ok_or(CallError::NotLeader { leader: None })?);
             let lost = Command::SetWorkerPhase { name: worker, phase: WorkerPhase::Lost, by };
-            self.propose(lost, deadline).await?;
+            self.writer.propose(lost, deadline).await?;
         }
         Ok(())
     }
@@ -173,19 +197,20 @@ impl Node {
         if commands.is_empty() {
             return;
         }
-        self.inner.leader.sweeper.sweeps().set_proposing(&worker, true);
-        let node = self.clone();
+        self.samples.sweeps().set_proposing(&worker, true);
+        let writer = self.writer.clone();
+        let samples = self.samples.clone();
         tokio::spawn(async move {
-            join_all(commands.into_iter().map(|command| propose(&node, command))).await;
-            node.inner.leader.sweeper.sweeps().set_proposing(&worker, false);
+            join_all(commands.into_iter().map(|command| propose(&writer, command))).await;
+            samples.sweeps().set_proposing(&worker, false);
         });
     }
 }
 
 /// Proposes one command, and logs the result.
-async fn propose(node: &Node, command: Command) {
+async fn propose(writer: &Writer, command: Command) {
     let kind = command.kind();
-    let written = node.inner.proposer.propose(command, Instant::now() + PROPOSE_TIMEOUT).await;
+    let written = writer.propose(command, Instant::now() + PROPOSE_TIMEOUT).await;
     match written.map(|written| written.applied) {
         Ok(Applied { outcome: Ok(_), revision }) => {
             info!(kind, %revision, "applied a change proven by agent reports");

@@ -9,36 +9,39 @@
 //! - A tick with an unknown outcome is repeated unchanged. The table applies it once.
 //! - Time during which no rule needs the clock does not count.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_table::{Applied, Command, Leader, Outcome, State};
 use tokio::time::sleep;
 
-use super::timer_queue::millis;
-use crate::Node;
+use super::timer_queue::{Timers, millis};
+use super::timers::read_clock;
+use crate::replica::Replica;
+use crate::requests::Writer;
 
 /// How often the leader checks whether a tick is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs until Raft ends.
-pub(crate) async fn run(node: Node) {
-    while node.runs() {
-        if let Some(under) = node.inner.leader.timers.leader() {
-            advance(&node, under).await;
+pub(crate) async fn run(replica: Arc<Replica>, writer: Arc<Writer>, timers: Timers) {
+    while replica.runs() {
+        if let Some(under) = timers.leader() {
+            advance(&replica, &writer, &timers, under).await;
         }
         sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Proposes ticks for as long as this term lasts and the table needs them.
-async fn advance(node: &Node, under: Leader) {
-    let mut from = node.with_state(State::clock).now;
-    let Some(start) = node.read_clock(under) else { return };
+async fn advance(replica: &Replica, writer: &Writer, timers: &Timers, under: Leader) {
+    let mut from = replica.with_state(State::clock).now;
+    let Some(start) = read_clock(replica, timers, under) else { return };
     let mut counted_until = start.latest;
     let mut applied_at = start.latest;
 
-    while let Some(time) = node.read_clock(under)
-        && let Some(interval) = node.with_state(State::tick_interval)
+    while let Some(time) = read_clock(replica, timers, under)
+        && let Some(interval) = replica.with_state(State::tick_interval)
     {
         let elapsed = millis(time.earliest.saturating_sub(counted_until));
         if elapsed < interval || time.earliest < applied_at {
@@ -47,9 +50,9 @@ async fn advance(node: &Node, under: Leader) {
         }
 
         let applied =
-            node.propose_until_applied(Command::Tick { from, elapsed, under }, under).await;
+            writer.propose_until_applied(Command::Tick { from, elapsed, under }, under).await;
         let Some(Applied { outcome: Ok(Outcome::Clock(now)), .. }) = applied else { return };
-        let Some(time) = node.read_clock(under) else { return };
+        let Some(time) = read_clock(replica, timers, under) else { return };
         from = now;
         applied_at = time.latest;
         // The fraction of a millisecond is left for the next tick.

@@ -22,6 +22,7 @@
 //! node was the leader at that time, and had applied everything before. A keepalive is refused once
 //! the expiry of its lease has been proposed.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -35,10 +36,13 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::clock::Reading;
+use super::sweeper::samples::Samples;
 use super::timer_queue::{Renewal, TimerKey, Timers};
-use crate::common::outcome::CallError;
+use crate::common::outcome::{CallError, Deadline};
 use crate::common::ticks::ticks;
-use crate::{Deadline, Node};
+use crate::membership::view::MembershipView;
+use crate::replica::Replica;
+use crate::requests::{Reader, Writer};
 
 /// How often the leader advances its clock, and checks for expired timers.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,7 +54,27 @@ const ENDING_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pause between two checks during that wait.
 const ENDING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-impl Node {
+/// Renews leases, and proposes the commands of expired timers.
+pub(crate) struct Expirer {
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    writer: Arc<Writer>,
+    timers: Timers,
+    /// The samples of a term are discarded together with its timers.
+    samples: Samples,
+}
+
+impl Expirer {
+    pub fn new(
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        writer: Arc<Writer>,
+        timers: Timers,
+        samples: Samples,
+    ) -> Expirer {
+        Expirer { replica, reader, writer, timers, samples }
+    }
+
     /// Renews leases, and returns the time to live of each; `None` if a lease has ended or belongs
     /// to another caller. Works only on the leader.
     pub async fn keep_alive(
@@ -59,7 +83,7 @@ impl Node {
         caller: Option<&Principal>,
         deadline: Deadline,
     ) -> Result<Vec<Option<Millis>>, CallError> {
-        let state = &self.read_urgently(deadline).await?.state;
+        let state = &self.reader.read_urgently(deadline).await?.state;
 
         // For the caller, the lease of another caller does not exist.
         let find = |id: &LeaseId| {
@@ -69,7 +93,7 @@ impl Node {
 
         // Renew all leases before the first wait below, so that one lease cannot delay the others.
         for lease in ids.iter().filter_map(find) {
-            self.inner.leader.timers.renew(lease);
+            self.timers.renew(lease);
         }
 
         let until = Instant::now() + ENDING_TIMEOUT;
@@ -93,7 +117,7 @@ impl Node {
     /// Renews one lease. If it is about to end, waits for the outcome until this time at most.
     async fn renew(&self, lease: &Lease, until: Instant) -> Result<Option<Millis>, CallError> {
         loop {
-            match self.inner.leader.timers.renew(lease) {
+            match self.timers.renew(lease) {
                 Renewal::Renewed => return Ok(Some(lease.ttl)),
                 Renewal::Retry => return Err(CallError::NotLeader { leader: None }),
                 Renewal::Ending if Instant::now() >= until => return Ok(None),
@@ -102,29 +126,98 @@ impl Node {
         }
     }
 
-    /// Advances the leader's clock, and reads it. Returns `None` if this term has ended.
-    pub(super) fn read_clock(&self, under: Leader) -> Option<Reading> {
-        let view = self.membership_view();
-        if view.leads().is_err() || view.term() != under.term {
-            return None;
-        }
-        let sent_at = if view.is_only_voter() || planted::is(Bug::OutageCounts) {
-            Some(RaftInstant::now())
-        } else {
-            view.metrics.last_quorum_acked.map(|at| at.into_inner())
-        };
+    /// Runs the timers while this node leads, until Raft ends.
+    pub async fn run(self: Arc<Self>) {
+        let mut every = ticks(TICK_INTERVAL);
 
-        let mut timers = self.inner.leader.timers.timers();
-        let clock = timers.clock(under)?;
-        if let Some(sent_at) = sent_at {
-            clock.advance(sent_at);
+        while self.replica.runs() {
+            every.tick().await;
+
+            let timed_term = self.timers.leader();
+            let leads = self.replica.leads();
+            if leads != timed_term {
+                self.timers.timers().end();
+                self.samples.end();
+                if let Some(leader) = leads {
+                    self.begin(leader).await;
+                }
+                continue;
+            }
+
+            let is_running =
+                leads.and_then(|under| read_clock(&self.replica, &self.timers, under)).is_some();
+            if is_running && self.timers.timers().is_due() {
+                self.propose_due().await;
+            }
         }
-        Some(clock.read())
+    }
+
+    /// Starts all timers with their full duration, once this leader has applied all entries of
+    /// earlier terms.
+    async fn begin(&self, leader: Leader) {
+        if self.reader.read(Instant::now() + PROPOSE_TIMEOUT).await.is_err()
+            || self.replica.leads() != Some(leader)
+        {
+            return;
+        }
+        self.timers.timers().begin(leader);
+        // The table is read after events began to arrive, so each object is in the table or in an
+        // event.
+        let table = self.replica.table();
+        self.timers.timers().catch_up(&table.state);
+        info!(
+            %leader,
+            leases = table.state.lease_count(),
+            unconfirmed = table.state.phase_count(Phase::Reserved),
+            "this node leads: all timers start with their full duration"
+        );
+    }
+
+    /// Proposes the commands of all expired timers, after a quorum has confirmed that this node
+    /// still leads.
+    async fn propose_due(&self) {
+        let Ok(table) = self.reader.read_urgently(Instant::now() + PROPOSE_TIMEOUT).await else {
+            return;
+        };
+        let mut due = self.timers.timers().take_due();
+        due.retain(|(key, _)| !self.timers.timers().extend_if_away(key, &table.state));
+        drop(table);
+
+        join_all(due.into_iter().map(|(key, command)| self.propose_expiry(key, command))).await;
+    }
+
+    /// Proposes the command of one expired timer, and settles the timer with the result.
+    async fn propose_expiry(&self, key: TimerKey, command: Command) {
+        if planted::is(Bug::ExpiryOutsideLog) && matches!(key, TimerKey::Lease(_)) {
+            return self.apply_outside_log(command).await;
+        }
+
+        let by = Instant::now() + PROPOSE_TIMEOUT;
+        let written = self.writer.propose(command.clone(), by).await;
+        let answer = written.map(|written| written.applied);
+
+        match &answer {
+            Ok(Applied { outcome: Ok(Outcome::Stopping(Some(held))), .. }) => {
+                let name = held.name();
+                let worker = &held.worker;
+                let owner = &held.owner;
+                warn!(%name, %worker, %owner, "allocation has not ended in time");
+            }
+            Ok(Applied { outcome: Ok(_), revision }) => {
+                info!(?key, %revision, "timer ran out");
+            }
+            Ok(Applied { outcome: Err(why), .. }) => {
+                debug!(?key, %why, "timer ran out, but the table has changed");
+            }
+            Err(why) => warn!(?key, %why, "timer ran out, but the command could not be proposed"),
+        }
+
+        self.timers.timers().settle(&key, &command, &answer);
     }
 
     /// Implements the planted bug [`Bug::ExpiryOutsideLog`].
     async fn apply_outside_log(&self, command: Command) {
-        let applied = self.inner.raft.with_state_machine(move |machine| {
+        let applied = self.replica.raft.with_state_machine(move |machine| {
             machine.apply_outside_log(&command);
             Box::pin(std::future::ready(()))
         });
@@ -132,100 +225,34 @@ impl Node {
     }
 }
 
+/// Advances the leader's clock, and reads it. Returns `None` if this term has ended.
+pub(super) fn read_clock(replica: &Replica, timers: &Timers, under: Leader) -> Option<Reading> {
+    let view = MembershipView::of(replica);
+    if view.leads().is_err() || view.term() != under.term {
+        return None;
+    }
+    let sent_at = if view.is_only_voter() || planted::is(Bug::OutageCounts) {
+        Some(RaftInstant::now())
+    } else {
+        view.metrics.last_quorum_acked.map(|at| at.into_inner())
+    };
+
+    let mut timers = timers.timers();
+    let clock = timers.clock(under)?;
+    if let Some(sent_at) = sent_at {
+        clock.advance(sent_at);
+    }
+    Some(clock.read())
+}
+
 /// Advances the leader's clock until Raft ends. The readers of the clock wait for their proposals,
 /// so without this task a slow commit would look like an outage.
-pub(crate) async fn run_clock(node: Node) {
+pub(crate) async fn run_clock(replica: Arc<Replica>, timers: Timers) {
     let mut every = ticks(TICK_INTERVAL);
-    while node.runs() {
+    while replica.runs() {
         every.tick().await;
-        if let Some(under) = node.inner.leader.timers.leader() {
-            node.read_clock(under);
+        if let Some(under) = timers.leader() {
+            read_clock(&replica, &timers, under);
         }
     }
-}
-
-/// Runs the timers while this node leads, until Raft ends.
-pub(crate) async fn run(node: Node) {
-    let mut every = ticks(TICK_INTERVAL);
-    let timers = node.inner.leader.timers.clone();
-
-    while node.runs() {
-        every.tick().await;
-
-        let timed_term = timers.leader();
-        let leads = node.leads();
-        if leads != timed_term {
-            timers.timers().end();
-            node.inner.leader.sweeper.end();
-            if let Some(leader) = leads {
-                begin(&node, &timers, leader).await;
-            }
-            continue;
-        }
-
-        let is_running = leads.and_then(|under| node.read_clock(under)).is_some();
-        if is_running && timers.timers().is_due() {
-            propose_due(&node, &timers).await;
-        }
-    }
-}
-
-/// Starts all timers with their full duration, once this leader has applied all entries of earlier
-/// terms.
-async fn begin(node: &Node, timers: &Timers, leader: Leader) {
-    if node.read(Instant::now() + PROPOSE_TIMEOUT).await.is_err() || node.leads() != Some(leader) {
-        return;
-    }
-    timers.timers().begin(leader);
-    // The table is read after events began to arrive, so each object is in the table or in an
-    // event.
-    let table = node.table();
-    timers.timers().catch_up(&table.state);
-    info!(
-        %leader,
-        leases = table.state.lease_count(),
-        unconfirmed = table.state.phase_count(Phase::Reserved),
-        "this node leads: all timers start with their full duration"
-    );
-}
-
-/// Proposes the commands of all expired timers, after a quorum has confirmed that this node still
-/// leads.
-async fn propose_due(node: &Node, timers: &Timers) {
-    let Ok(table) = node.read_urgently(Instant::now() + PROPOSE_TIMEOUT).await else { return };
-    let mut due = timers.timers().take_due();
-    due.retain(|(key, _)| !timers.timers().extend_if_away(key, &table.state));
-    drop(table);
-
-    join_all(due.into_iter().map(|(key, command)| propose_expiry(node, timers, key, command)))
-        .await;
-}
-
-/// Proposes the command of one expired timer, and settles the timer with the result.
-async fn propose_expiry(node: &Node, timers: &Timers, key: TimerKey, command: Command) {
-    if planted::is(Bug::ExpiryOutsideLog) && matches!(key, TimerKey::Lease(_)) {
-        return node.apply_outside_log(command).await;
-    }
-
-    let by = Instant::now() + PROPOSE_TIMEOUT;
-    let written = node.propose(command.clone(), by).await;
-    let answer = written.map(|written| written.applied);
-
-    match &answer {
-        Ok(Applied { outcome: Ok(Outcome::Stopping(Some(held))), .. }) => {
-            let name = held.name();
-            let worker = &held.worker;
-            let owner = &held.owner;
-            warn!(%name, %worker, %owner, "allocation has not ended in time");
-        }
-        Ok(Applied { outcome: Ok(_), revision }) => {
-            info!(?key, %revision, "timer ran out");
-        }
-        Ok(Applied { outcome: Err(why), .. }) => {
-            debug!(?key, %why, "timer ran out, but the table has changed");
-        }
-        Err(why) => warn!(?key, %why, "timer ran out, but the command could not be proposed"),
-    }
-
-    timers.timers().settle(&key, &command, &answer);
 }

@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use portwarden_proto::peer;
 use portwarden_raft::{JoinError, Member, NodeId, PeerNetwork, Raft};
 use portwarden_storage::Proposal;
@@ -28,8 +29,9 @@ use portwarden_table::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::common::config::NodeConfig;
+use crate::common::config::{ClusterStart, NodeConfig};
 use crate::common::start_error::{BootstrapError, StartError};
+use crate::replica::Replica;
 
 /// Pause between two rounds of probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
@@ -45,8 +47,75 @@ const ASKS_PER_REPORT: u32 = 5;
 /// Timeout of a request to join. The response comes once a majority has the change in its log.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Creates the cluster if this node is responsible for that, or waits until the node is part of
+/// one. Then stores the cluster's id. After an error, the process must exit.
+pub(crate) async fn enter_cluster(
+    config: &NodeConfig,
+    replica: &Replica,
+) -> Result<(), StartError> {
+    tokio::select! {
+        entered = bootstrap_or_wait(config, replica) => entered,
+        why = replica.refused() => Err(StartError::Refused { id: replica.id(), why }),
+    }
+}
+
+async fn bootstrap_or_wait(config: &NodeConfig, replica: &Replica) -> Result<(), StartError> {
+    let Replica { data, cluster, raft, network, .. } = replica;
+    let begun = raft.is_initialized().await.map_err(|e| StartError::Raft(e.to_string()))?;
+    let listed = config.entry.initial_cluster();
+    let proposal = data.proposal();
+
+    if !begun && listed.keys().next() == Some(&config.id) {
+        // An earlier attempt may have stopped in the middle. Its cluster id is used again.
+        let agreed = proposal.as_ref().map(|proposal| proposal.cluster_id().to_string());
+        let id = data.cluster_id().or(agreed);
+        let id = id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
+        let own = data.incarnation();
+        create_cluster(config, raft, network, &id, own, proposal.as_ref()).await?;
+    }
+
+    let mut watching = std::pin::pin!(async {
+        match &config.entry {
+            ClusterStart::Resume | ClusterStart::Find(_) => std::future::pending().await,
+            ClusterStart::Create(listed) => {
+                wait_for_leader(config, listed, network, proposal.as_ref()).await;
+                Ok(())
+            }
+            ClusterStart::Join(peer) => join(config, &config.advertise_peer, peer, network).await,
+        }
+    });
+
+    // The node is part of a cluster once its log has a membership.
+    let mut asking = true;
+    let mut metrics = raft.metrics();
+    loop {
+        let membership = metrics.borrow_watched().membership_config.clone();
+        if let Some((_, member)) = membership.nodes().next() {
+            data.set_cluster_id(&member.cluster_id)?;
+            cluster.set(&member.cluster_id)?;
+            if begun {
+                let members = membership.nodes().map(|(id, m)| (*id, m.peer.clone()));
+                warn_if_list_differs(config, members);
+            }
+            return Ok(());
+        }
+
+        tokio::select! {
+            changed = metrics.changed() => {
+                changed.map_err(|_| StartError::Raft("it stopped".into()))?;
+            }
+            // Peers refuse a node that has lost its disk. It must notice this even if no leader
+            // contacts it.
+            asked = &mut watching, if asking => {
+                asked?;
+                asking = false;
+            }
+        }
+    }
+}
+
 /// Creates the cluster, once all other listed nodes are ready.
-pub(crate) async fn create_cluster(
+async fn create_cluster(
     config: &NodeConfig,
     raft: &Raft,
     network: &PeerNetwork,
@@ -147,7 +216,7 @@ fn check_certificates(members: &BTreeMap<NodeId, Member>) -> Result<(), Bootstra
 
 /// Probes the other listed nodes, so that the network layer notices if one refuses this node. Logs
 /// the missing nodes and those with another list. Never returns.
-pub(crate) async fn wait_for_leader(
+async fn wait_for_leader(
     config: &NodeConfig,
     ours: &BTreeMap<NodeId, String>,
     network: &PeerNetwork,
@@ -237,10 +306,7 @@ fn check(
 
 /// Logs a warning if `--initial-cluster` differs from the membership of the existing cluster. The
 /// list is then ignored.
-pub(crate) fn warn_if_list_differs(
-    config: &NodeConfig,
-    members: impl Iterator<Item = (NodeId, String)>,
-) {
+fn warn_if_list_differs(config: &NodeConfig, members: impl Iterator<Item = (NodeId, String)>) {
     let theirs: BTreeMap<_, _> = members.collect();
     let ours = config.entry.initial_cluster();
     if !theirs.is_empty() && !ours.is_empty() && theirs != ours {

@@ -20,6 +20,7 @@
 //!   write. Each change is idempotent: a change that is already done succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -28,19 +29,20 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, ServerState};
 use portwarden_identity::CertificateId;
 use portwarden_proto::peer;
-use portwarden_raft::{Member, NodeId};
+use portwarden_raft::{Member, NodeId, PeerNetwork};
 use portwarden_table::{Command, Invalid, Millis, Refusal, Sizing};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 use tracing::{info, warn};
 
+use super::Membership;
 use super::bootstrap;
-pub use super::member_change::{MEMBERS_MAX, MemberChange, NotChanged, PROMOTE_LAG_MAX_ENTRIES};
+use super::member_change::{MEMBERS_MAX, MemberChange, NotChanged, PROMOTE_LAG_MAX_ENTRIES};
 use super::probe::PROBE_TIMEOUT;
 use super::view::{CONTACT_TIMEOUT, MembershipView};
 use crate::common::outcome::{CallError, write_error};
 use crate::common::ticks::ticks;
-use crate::{Deadline, Node, why_refused};
+use crate::{Deadline, why_refused};
 
 /// How often the leader checks the membership for unfinished changes and incomplete records.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -73,7 +75,7 @@ const NOTIFY_ATTEMPTS: u32 = 10;
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(300);
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Node {
+impl Membership {
     /// Changes the membership. Works only on the leader. A change that is already done succeeds. If
     /// another change is in progress, this one waits for up to [`CONCURRENT_CHANGE_TIMEOUT`], and
     /// is then decided on the new membership.
@@ -98,11 +100,11 @@ impl Node {
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         // A linearizable read proves that this node leads and has the newest membership.
-        self.read(deadline).await?;
+        self.reader.read(deadline).await?;
 
         match change.clone() {
             MemberChange::Add { id, peer, client, incarnation, certificate } => {
-                let cluster_id = self.inner.cluster.get().unwrap_or_default().into();
+                let cluster_id = self.replica.cluster_id().unwrap_or_default().into();
                 let begins_at_level = 0;
                 let fingerprint =
                     self.certificates().record(&certificate).and_then(|held| held.node);
@@ -128,7 +130,7 @@ impl Node {
     }
 
     async fn add(&self, id: NodeId, member: Member, deadline: Deadline) -> Result<(), NotChanged> {
-        let membership_view = self.membership_view();
+        let membership_view = self.view();
         let certificate = &member.certificate;
         let has_same = |(other, held): &(NodeId, &Member)| {
             // The same certificate at the same address is allowed: the node has lost its data
@@ -145,7 +147,7 @@ impl Node {
             return self.add_again(&membership_view, id, held, &member, deadline).await;
         }
 
-        if self.table().state.member_incarnation(id).is_some() {
+        if self.replica.table().state.member_incarnation(id).is_some() {
             return Err(NotChanged::IdUsed(id));
         }
         if membership_view.members().len() >= MEMBERS_MAX {
@@ -208,7 +210,7 @@ impl Node {
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         let at = membership_view.at();
-        match timeout_at(deadline, self.wait_for_raft(|now| now.last_applied >= at)).await {
+        match timeout_at(deadline, self.replica.wait_for_raft(|now| now.last_applied >= at)).await {
             Ok(true) => Ok(()),
             _ => Err(CallError::Unknown("the membership is not committed yet".into()).into()),
         }
@@ -216,7 +218,7 @@ impl Node {
 
     async fn promote(&self, id: NodeId, deadline: Deadline) -> Result<(), NotChanged> {
         loop {
-            let membership_view = self.membership_view();
+            let membership_view = self.view();
             let member = membership_view.member(id)?;
             if membership_view.voters().contains(&id) && !membership_view.is_joint() {
                 return Ok(());
@@ -251,9 +253,9 @@ impl Node {
     }
 
     async fn remove(&self, id: NodeId, force: bool, deadline: Deadline) -> Result<(), NotChanged> {
-        let membership_view = self.membership_view();
+        let membership_view = self.view();
         let Ok(member) = membership_view.member(id) else {
-            return match self.table().state.member_incarnation(id) {
+            return match self.replica.table().state.member_incarnation(id) {
                 Some(_) => Ok(()),
                 None => Err(NotChanged::NoMember(id)),
             };
@@ -269,7 +271,7 @@ impl Node {
             self.keeps_majority(id, &left, deadline).await?;
         }
 
-        if id == self.id() {
+        if id == self.replica.id() {
             // This leader cannot remove itself. It transfers the leadership, and the client retries
             // at the next leader.
             let to = self.successor(deadline).await?;
@@ -284,14 +286,14 @@ impl Node {
             ChangeMembers::RemoveNodes([id].into())
         };
         self.change(&membership_view, change, deadline).await?;
-        tokio::spawn(notify_removed(self.clone(), id, member));
+        tokio::spawn(notify_removed(self.replica.network.clone(), id, member));
         Ok(())
     }
 
     async fn transfer(&self, id: NodeId, deadline: Deadline) -> Result<(), NotChanged> {
-        let membership_view = self.membership_view();
+        let membership_view = self.view();
         membership_view.member(id)?;
-        if id == self.id() {
+        if id == self.replica.id() {
             return Ok(());
         }
         if !membership_view.voters().contains(&id) {
@@ -310,7 +312,7 @@ impl Node {
 
         info!(to = id, "transferring leadership at an operator's request");
         self.hand_over_to(id).await;
-        let led = self.wait_for_raft(|now| now.current_leader == Some(id));
+        let led = self.replica.wait_for_raft(|now| now.current_leader == Some(id));
         match timeout_at(deadline, led).await {
             Ok(_) => Ok(()),
             Err(_) => Err(CallError::Unknown("the member did not take over in time".into()).into()),
@@ -326,11 +328,11 @@ impl Node {
     }
 
     pub(crate) async fn hand_over_to(&self, successor: NodeId) {
-        if let Err(e) = self.inner.raft.trigger().transfer_leader(successor).await {
+        if let Err(e) = self.replica.raft.trigger().transfer_leader(successor).await {
             warn!(successor, error = %e, "cannot transfer leadership");
             return;
         }
-        let handed_over = self.wait_for_raft(|now| now.state != ServerState::Leader);
+        let handed_over = self.replica.wait_for_raft(|now| now.state != ServerState::Leader);
         if timeout(TRANSFER_TIMEOUT, handed_over).await.is_err() {
             warn!(successor, "the successor did not take over in time; an election follows");
         }
@@ -338,20 +340,20 @@ impl Node {
 
     /// Returns whether a member responds now. A member that has just died may still count as live.
     pub(super) async fn answers(&self, id: NodeId) -> bool {
-        let membership_view = self.membership_view();
+        let membership_view = self.view();
         let Ok(member) = membership_view.member(id) else { return false };
-        let answer = self.ask(id, member, PROBE_TIMEOUT).await;
+        let answer = self.prober.ask(id, member, PROBE_TIMEOUT).await;
         // A node that is still starting responds without an incarnation.
         answer.is_some_and(|answer| !answer.incarnation.is_empty())
     }
 
     /// Returns the voter that should lead after this node. Waits until one has caught up.
     async fn successor(&self, deadline: Deadline) -> Result<NodeId, NotChanged> {
-        successor(|| self.membership_view(), |id| self.answers(id), deadline).await
+        successor(|| self.view(), |id| self.answers(id), deadline).await
     }
 
     async fn raise_level(&self, level: u32, deadline: Deadline) -> Result<(), NotChanged> {
-        let held = self.table().state.feature_level;
+        let held = self.replica.table().state.feature_level;
         // If the level is already reached, no entry may be written: members of an older build could
         // not read it.
         if level == held {
@@ -361,17 +363,17 @@ impl Node {
             return Err(Refusal::FeatureLevelPassed { asked: level, held }.into());
         }
 
-        let Ok(_lock) = self.inner.leader.change_lock.try_lock() else {
+        let Ok(_lock) = self.change_lock.try_lock() else {
             return Err(NotChanged::UnderWay);
         };
-        let membership_view = self.membership_view();
+        let membership_view = self.view();
         let levels = membership_view.members().into_iter().map(|(id, member)| async move {
-            let answer = self.ask(id, member, PROBE_TIMEOUT).await;
+            let answer = self.prober.ask(id, member, PROBE_TIMEOUT).await;
             (id, answer.map(|answer| answer.feature_level_max))
         });
         all_support(level, join_all(levels).await)?;
 
-        let raised = self.propose(Command::SetFeatureLevel { level }, deadline).await?;
+        let raised = self.writer.propose(Command::SetFeatureLevel { level }, deadline).await?;
         raised.applied.outcome.map(drop).map_err(NotChanged::from)
     }
 
@@ -382,7 +384,7 @@ impl Node {
         replace_after: Option<Millis>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        let held = self.table().state.sizing();
+        let held = self.replica.table().state.sizing();
         let Some(voters) = voters.or(held.map(|held| held.voters)) else {
             let why = "set, because the cluster does not keep its size yet";
             return Err(Refusal::Invalid(Invalid::new("voters", "", why)).into());
@@ -391,7 +393,8 @@ impl Node {
         let replace_after = replace_after.unwrap_or(Sizing::REPLACE_AFTER);
         let sizing = Sizing { voters, replace_after };
         sizing.validate().map_err(Refusal::Invalid)?;
-        let set = self.propose(Command::SetSizing { sizing, initial: false }, deadline).await?;
+        let set =
+            self.writer.propose(Command::SetSizing { sizing, initial: false }, deadline).await?;
         set.applied.outcome.map(drop).map_err(NotChanged::from)
     }
 
@@ -417,7 +420,7 @@ impl Node {
 
     /// Returns whether the cluster maintains its number of voters automatically.
     fn keeps_size(&self) -> bool {
-        self.inner.view.with_table(|table| table.state.sizing().is_some())
+        self.replica.view.with_table(|table| table.state.sizing().is_some())
     }
 
     /// Returns whether a new node runs at the address of this member, which is unreachable: it has
@@ -427,9 +430,9 @@ impl Node {
         if !self.keeps_size() || new.incarnation.is_empty() || held.peer != new.peer {
             return false;
         }
-        let answer = self.inner.network.probe_address(&new.peer, PROBE_TIMEOUT).await;
+        let answer = self.replica.network.probe_address(&new.peer, PROBE_TIMEOUT).await;
         let is_gone = async {
-            while self.membership_view().is_live(old) {
+            while self.view().is_live(old) {
                 sleep(CATCH_UP_POLL_INTERVAL).await;
             }
         };
@@ -445,7 +448,7 @@ impl Node {
         left: &BTreeSet<NodeId>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        keeps_majority(|| self.membership_view(), without, left, deadline).await?;
+        keeps_majority(|| self.view(), without, left, deadline).await?;
         let answers = join_all(left.iter().map(|id| self.answers(*id))).await;
         let live = answers.into_iter().filter(|answers| *answers).count();
         if live * 2 > left.len() {
@@ -464,23 +467,23 @@ impl Node {
         id: NodeId,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        let state = &self.read(deadline).await?.state;
-        let membership_view = self.membership_view();
-        let is_other_voter = id != self.id() && membership_view.voters().contains(&id);
+        let state = &self.reader.read(deadline).await?.state;
+        let membership_view = self.view();
+        let is_other_voter = id != self.replica.id() && membership_view.voters().contains(&id);
         if !is_other_voter {
             return Ok(());
         }
 
         let member = membership_view.member(id)?;
-        self.history().flush(state.revision, deadline).await?;
+        self.history.flush(state.revision, deadline).await?;
         // A leader without a usable store lacks everything.
-        let missing = self.missing_history(state.revision).await;
+        let missing = self.history.missing(state.revision).await;
         let missing = missing.unwrap_or_else(|_| vec![1..=state.revision.0]);
         if missing.is_empty() || self.stays_unreachable(id, deadline).await {
             return Ok(());
         }
 
-        let copy = self.copy_history_from(id, &member.peer, missing);
+        let copy = self.history.copy_from(&self.replica, id, &member.peer, missing);
         let copied = timeout_at(deadline - RESPONSE_MARGIN, copy).await;
         let copied = copied.unwrap_or_else(|_| Err("the copy is still in progress".into()));
         copied.map_err(|why| NotChanged::HistoryNotCopied { id, why })
@@ -495,7 +498,7 @@ impl Node {
             }
         };
         let limit = SILENCE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
-        timeout(limit, responds).await.is_err() && !self.membership_view().is_live(id)
+        timeout(limit, responds).await.is_err() && !self.view().is_live(id)
     }
 
     /// Makes one change, provided that the membership is still the one in `membership_view`. A
@@ -506,7 +509,7 @@ impl Node {
         change: ChangeMembers<NodeId, Member>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        let Ok(_lock) = self.inner.leader.change_lock.try_lock() else {
+        let Ok(_lock) = self.change_lock.try_lock() else {
             return Err(NotChanged::UnderWay);
         };
         if membership_view.is_joint() {
@@ -515,7 +518,7 @@ impl Node {
 
         let retain = matches!(change, ChangeMembers::ReplaceAllVoters(_));
         let asked =
-            self.inner.raft.change_membership_if(change, retain, membership_view.preconditions());
+            self.replica.raft.change_membership_if(change, retain, membership_view.preconditions());
         let Ok(answer) = timeout_at(deadline, asked).await else {
             let why = "the deadline passed while the membership was being changed";
             return Err(CallError::Unknown(why.into()).into());
@@ -524,7 +527,7 @@ impl Node {
 
         // A change of the voters takes two log entries. If the membership has changed, the first
         // one may have been written.
-        if self.membership_view().at() != membership_view.at() {
+        if self.view().at() != membership_view.at() {
             return Err(CallError::Unknown(format!("the change has started: {error}")).into());
         }
         match error {
@@ -543,7 +546,7 @@ impl Node {
         deadline: Deadline,
         last_logged: &mut Option<Instant>,
     ) {
-        let Ok(_lock) = self.inner.leader.change_lock.try_lock() else { return };
+        let Ok(_lock) = self.change_lock.try_lock() else { return };
         let log_now = last_logged.is_none_or(|last_logged| last_logged.elapsed() > LOG_INTERVAL);
         if log_now {
             info!("finishing a membership change of an earlier leader");
@@ -551,7 +554,7 @@ impl Node {
         }
 
         let nothing_more = ChangeMembers::AddVoterIds(BTreeSet::new());
-        let asked = self.inner.raft.change_membership_if(
+        let asked = self.replica.raft.change_membership_if(
             nothing_more,
             membership_view.is_replacing(),
             membership_view.preconditions(),
@@ -580,14 +583,14 @@ impl Node {
         check_join_addresses(&peer, &client)?;
 
         let deadline = Instant::now() + JOIN_REQUEST_TIMEOUT;
-        if let Some(leader) = self.route(deadline).await.map_err(not_now)? {
-            let membership_view = self.membership_view();
+        if let Some(leader) = self.replica.route(deadline).await.map_err(not_now)? {
+            let membership_view = self.view();
             let leader_peer = membership_view.member(leader).map_err(not_now)?.peer.clone();
             return Ok(peer::JoinResponse { leader_peer, id: 0 });
         }
 
         if let Some(certificate) = certificate
-            && !self.confirm_certificate(certificate, deadline).await.map_err(not_now)?
+            && !self.certificates.confirm(certificate, deadline).await.map_err(not_now)?
         {
             return Err(Status::failed_precondition(why_refused(certificate)));
         }
@@ -599,7 +602,7 @@ impl Node {
             id => id,
         };
 
-        let level = self.table().state.feature_level;
+        let level = self.replica.table().state.feature_level;
         let known = feature_level_max;
         if known < level {
             let why = format!(
@@ -613,7 +616,7 @@ impl Node {
             self.check_certificate_at(id, &peer, certificate).await?;
         }
 
-        let held = self.membership_view().member(id).ok().cloned();
+        let held = self.view().member(id).ok().cloned();
         if let Some(held) = held.filter(|held| held.incarnation == incarnation && held.peer != peer)
         {
             self.check_move(id, &held.peer, &peer, &header.from_session).await?;
@@ -644,7 +647,7 @@ impl Node {
         peer: &str,
         certificate: &str,
     ) -> Result<(), Status> {
-        let shown = self.inner.network.certificate_of(id, peer).await.map_err(not_now)?;
+        let shown = self.replica.network.certificate_of(id, peer).await.map_err(not_now)?;
         if shown != certificate {
             let why = format!(
                 "{peer} shows the certificate {shown}, and node {id} joins with the certificate \
@@ -658,7 +661,7 @@ impl Node {
     /// Chooses the id of a node that joins without one. A node that retries its request gets the
     /// same id. So does the node at an address that an operator has added.
     fn id_for(&self, incarnation: &str, peer: &str) -> NodeId {
-        let membership_view = self.membership_view();
+        let membership_view = self.view();
         let members = membership_view.members();
         let is_own = |member: &Member| {
             member.incarnation == incarnation
@@ -667,7 +670,7 @@ impl Node {
         if let Some((id, _)) = members.iter().find(|(_, member)| is_own(member)) {
             return *id;
         }
-        let table = self.table();
+        let table = self.replica.table();
         let used = table.state.members().map(|(id, _)| id).chain(members.keys().copied());
         let used: BTreeSet<_> = used.collect();
         let next = used.last().map_or(1, |last| last.saturating_add(1));
@@ -682,19 +685,19 @@ impl Node {
     /// stops before this entry is committed, the next leader does not have the entry, and never
     /// contacts the node.
     async fn join_again_if_lost(&self, membership_view: &MembershipView) {
-        let id = self.id();
+        let id = self.replica.id();
         let Ok(own) = membership_view.member(id) else { return };
         if membership_view.voters().contains(&id) || membership_view.has_leader() {
             return;
         }
         // The table has every member whose addition was committed.
-        if self.inner.view.with_table(|table| table.state.member_incarnation(id).is_some()) {
+        if self.replica.view.with_table(|table| table.state.member_incarnation(id).is_some()) {
             return;
         }
 
         let members = membership_view.members();
         for (_, member) in members.into_iter().filter(|(other, _)| *other != id) {
-            let (config, network) = (&self.inner.config, &self.inner.network);
+            let (config, network) = (&self.config, &self.replica.network);
             let join = bootstrap::join(config, &own.peer, &member.peer, network);
             match timeout(REJOIN_TIMEOUT, join).await {
                 Ok(Ok(())) => return,
@@ -722,10 +725,10 @@ impl Node {
             membership_view.members().into_iter().filter(|(_, member)| all || !is_complete(member));
 
         let asked = asked.map(|(id, member)| async move {
-            let answer = self.ask(id, member, PROBE_TIMEOUT).await?;
+            let answer = self.prober.ask(id, member, PROBE_TIMEOUT).await?;
             let certificate = if member.certificate.is_empty() {
                 // If this fails, the next round retries.
-                self.inner.network.certificate_of(id, &member.peer).await.unwrap_or_default()
+                self.replica.network.certificate_of(id, &member.peer).await.unwrap_or_default()
             } else {
                 String::new()
             };
@@ -851,23 +854,23 @@ async fn successor<Answer: Future<Output = bool>>(
 
 /// Runs on every node. On the leader, it finishes joint configurations, and keeps the records of
 /// the members up to date. On a learner, it retries a request to join that was lost.
-pub(crate) async fn maintain(node: Node) {
+pub(crate) async fn maintain(membership: Arc<Membership>) {
     let mut every = ticks(CHECK_INTERVAL);
     let mut last_logged = None;
     let mut last_asked_all: Option<Instant> = None;
     let mut shared_logged: Option<Instant> = None;
 
-    while node.runs() {
+    while membership.replica.runs() {
         every.tick().await;
-        let membership_view = node.membership_view();
+        let membership_view = membership.view();
         if membership_view.leads().is_err() {
-            node.join_again_if_lost(&membership_view).await;
+            membership.join_again_if_lost(&membership_view).await;
             continue;
         }
 
         let deadline = Instant::now() + AUTOMATIC_CHANGE_TIMEOUT;
         if membership_view.is_joint() {
-            node.finish_change(&membership_view, deadline, &mut last_logged).await;
+            membership.finish_change(&membership_view, deadline, &mut last_logged).await;
             continue;
         }
         last_logged = None;
@@ -876,7 +879,7 @@ pub(crate) async fn maintain(node: Node) {
         if all {
             last_asked_all = Some(Instant::now());
         }
-        let mut outdated = node.outdated(&membership_view, all).await;
+        let mut outdated = membership.outdated(&membership_view, all).await;
         let shared = remove_shared_certificates(&membership_view.members(), &mut outdated);
         if !shared.is_empty() && shared_logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) {
             shared_logged = Some(Instant::now());
@@ -889,23 +892,26 @@ pub(crate) async fn maintain(node: Node) {
 
         if !outdated.is_empty() {
             let ids: Vec<_> = outdated.keys().copied().collect();
-            match node.change(&membership_view, ChangeMembers::SetNodes(outdated), deadline).await {
+            match membership
+                .change(&membership_view, ChangeMembers::SetNodes(outdated), deadline)
+                .await
+            {
                 Ok(()) => info!(?ids, "members have joined or have new client addresses"),
                 Err(error) => warn!(?ids, %error, "cannot update the records of members yet"),
             }
         }
 
-        if let Err(error) = node.maintain_machines(deadline).await {
+        if let Err(error) = membership.maintain_machines(deadline).await {
             tracing::debug!(%error, "cannot update the certificates of machines yet");
         }
     }
 }
 
 /// Notifies a node that it was removed, so that it stops at once.
-async fn notify_removed(node: Node, id: NodeId, member: Member) {
+async fn notify_removed(network: PeerNetwork, id: NodeId, member: Member) {
     for _ in 0..NOTIFY_ATTEMPTS {
         let request = peer::ProbeRequest { removed: true, ..Default::default() };
-        match node.inner.network.probe(id, &member.peer, request, NOTIFY_TIMEOUT).await {
+        match network.probe(id, &member.peer, request, NOTIFY_TIMEOUT).await {
             Ok(_) => return,
             Err(why) => tracing::debug!(id, why, "cannot notify a removed member yet"),
         }

@@ -3,8 +3,8 @@
 //!
 //! A removal takes several log entries, and can be interrupted. Each step is idempotent, so a retry
 //! finishes it. A member leaves before its certificates are revoked, because the change of the
-//! membership may need its vote. If it joins again in between, [`Node::maintain_machines`] removes
-//! it again.
+//! membership may need its vote. If it joins again in between, [`Membership::maintain_machines`]
+//! removes it again.
 //!
 //! Only an operator's removal revokes certificates. A member that the leader replaces keeps them,
 //! because programs on its machine may still hold allocations.
@@ -22,10 +22,11 @@ use portwarden_table::{
 };
 use tracing::{info, warn};
 
+use super::Membership;
 use super::member_change::{MemberChange, NotChanged};
 use super::probe::PROBE_TIMEOUT;
 use crate::common::wall_clock::wall_clock;
-use crate::{CallError, Deadline, Node};
+use crate::{CallError, Deadline};
 
 /// The client that has requested a change, for its events.
 type Caller<'a> = Option<&'a Arc<Principal>>;
@@ -51,7 +52,7 @@ fn interrupted(error: NotChanged) -> NotChanged {
     }
 }
 
-impl Node {
+impl Membership {
     /// Removes a member, and revokes the certificates that the cluster has issued to it.
     pub async fn remove_member(
         &self,
@@ -80,9 +81,9 @@ impl Node {
         caller: Caller<'_>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        let state = &self.read(deadline).await?.state;
+        let state = &self.reader.read(deadline).await?.state;
         let certificates = state.certificates();
-        let membership_view = self.membership_view();
+        let membership_view = self.view();
         let mut members = membership_view.members();
         members.retain(|_, member| name_of(certificates, member) == name.as_str());
         if let Some(id) = members.keys().next()
@@ -141,8 +142,8 @@ impl Node {
     ) -> Result<bool, NotChanged> {
         let revoke = Command::RevokeCertificates { name: name.clone() };
         // A new leader may not have applied the latest membership yet.
-        self.read(deadline).await?;
-        let membership_view = self.membership_view();
+        self.reader.read(deadline).await?;
+        let membership_view = self.view();
         for (id, member) in membership_view.members() {
             if member.certificate == *name {
                 self.change_members(MemberChange::Remove { id, force: false }, deadline).await?;
@@ -160,10 +161,10 @@ impl Node {
     /// Takes the next step that the certificates require, if there is one.
     pub(super) async fn maintain_machines(&self, deadline: Deadline) -> Result<(), NotChanged> {
         let now = wall_clock();
-        let (lacks_records, expired) = self.inner.view.with_table(|table| {
+        let (lacks_records, expired) = self.replica.view.with_table(|table| {
             let mut tokens = table.state.access_tokens().for_joining();
             let expired = tokens.find(|token| token.expires_at.is_some_and(|at| at <= now));
-            (self.inner.certificates.lacks_records(&table.state), expired.cloned())
+            (self.certificates.lacks_records(&table.state), expired.cloned())
         });
 
         if let Some(token) = expired {
@@ -177,7 +178,7 @@ impl Node {
 
         if self.refused_member().is_some() {
             // A new leader may not have applied the record of a member yet.
-            self.read(deadline).await?;
+            self.reader.read(deadline).await?;
             if let Some(id) = self.refused_member() {
                 self.change_members(MemberChange::Remove { id, force: false }, deadline).await?;
                 warn!(id, "removed a member whose certificate the cluster does not accept");
@@ -188,9 +189,9 @@ impl Node {
 
     /// Records the certificates of all members, once each of them has reported them.
     async fn record_members(&self, deadline: Deadline) -> Result<(), NotChanged> {
-        let membership_view = self.membership_view();
+        let membership_view = self.view();
         let asked = membership_view.members().into_iter().map(|(id, member)| async move {
-            let answer = self.ask(id, member, PROBE_TIMEOUT).await;
+            let answer = self.prober.ask(id, member, PROBE_TIMEOUT).await;
             let machine = answer?.machine?;
             if member.certificate.is_empty() {
                 return None;
@@ -215,7 +216,7 @@ impl Node {
     /// Writes the recorded fingerprints of the members into the membership, where their peers check
     /// them.
     async fn copy_fingerprints(&self, deadline: Deadline) -> Result<(), NotChanged> {
-        let (certificates, membership_view) = (self.certificates(), self.membership_view());
+        let (certificates, membership_view) = (self.certificates(), self.view());
         let completed = membership_view.members().into_iter().filter_map(|(id, member)| {
             let fingerprint = certificates.record(&member.certificate)?.node;
             (fingerprint != member.fingerprint)
@@ -230,7 +231,7 @@ impl Node {
     }
 
     fn refused_member(&self) -> Option<NodeId> {
-        let (certificates, membership_view) = (self.certificates(), self.membership_view());
+        let (certificates, membership_view) = (self.certificates(), self.view());
         let is_refused = |name: &str| !name.is_empty() && !certificates.accepts_name(name);
         let mut members = membership_view.members().into_iter();
         members.find(|(_, member)| is_refused(&member.certificate)).map(|(id, _)| id)
@@ -238,7 +239,7 @@ impl Node {
 
     /// The certificates in this node's copy of the table.
     pub(crate) fn certificates(&self) -> Certificates {
-        self.inner.view.with_table(|table| table.state.certificates().clone())
+        self.replica.view.with_table(|table| table.state.certificates().clone())
     }
 
     /// Proposes a command. A refusal is an error.
@@ -248,7 +249,6 @@ impl Node {
         caller: Caller<'_>,
         deadline: Deadline,
     ) -> Result<Outcome, NotChanged> {
-        let answer = self.propose_all(vec![command], caller, deadline).await.pop();
-        Ok(answer.expect("one answer to one command")?.applied.outcome?)
+        Ok(self.writer.propose_as(command, caller, deadline).await?.applied.outcome?)
     }
 }

@@ -12,4 +12,67 @@ pub(crate) mod rollback_check;
 pub(crate) mod sizing;
 pub(crate) mod view;
 
-pub use self::changes::{MEMBERS_MAX, MemberChange, NotChanged, PROMOTE_LAG_MAX_ENTRIES};
+use std::sync::{Arc, Mutex};
+
+use portwarden_util::guard;
+
+pub use self::member_change::{MEMBERS_MAX, MemberChange, NotChanged, PROMOTE_LAG_MAX_ENTRIES};
+use self::probe::Prober;
+use self::replacements::Replacements;
+use self::view::MembershipView;
+use crate::common::config::NodeConfig;
+use crate::history::History;
+use crate::replica::Replica;
+use crate::requests::{CertificateCheck, Reader, Writer};
+
+pub(crate) struct Membership {
+    config: Arc<NodeConfig>,
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    writer: Arc<Writer>,
+    prober: Arc<Prober>,
+    certificates: Arc<CertificateCheck>,
+    history: Arc<History>,
+    replacements: Replacements,
+    /// Held while this node changes the membership, so that only one change runs at a time.
+    change_lock: tokio::sync::Mutex<()>,
+    suspicion: Mutex<Option<String>>,
+}
+
+impl Membership {
+    pub fn new(
+        config: Arc<NodeConfig>,
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        writer: Arc<Writer>,
+        prober: Arc<Prober>,
+        certificates: Arc<CertificateCheck>,
+        history: Arc<History>,
+    ) -> Membership {
+        Membership {
+            config,
+            replica,
+            reader,
+            writer,
+            prober,
+            certificates,
+            history,
+            replacements: Replacements::default(),
+            change_lock: Default::default(),
+            suspicion: Mutex::default(),
+        }
+    }
+
+    pub fn view(&self) -> MembershipView {
+        MembershipView::of(&self.replica)
+    }
+
+    pub fn replacements(&self) -> &Replacements {
+        &self.replacements
+    }
+
+    /// The problem for the status while the rollback check keeps this node from voting.
+    pub fn suspicion(&self) -> Option<String> {
+        guard(&self.suspicion).clone()
+    }
+}

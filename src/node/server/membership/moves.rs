@@ -33,6 +33,7 @@
 //! [`PeerNetwork::relocate`]: portwarden_raft::PeerNetwork::relocate
 
 use std::net::ToSocketAddrs as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fail::fail_point;
@@ -45,13 +46,14 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::{info, warn};
 
+use super::Membership;
 use super::bootstrap::try_to_join;
-use super::changes::NotChanged;
+use super::member_change::NotChanged;
 use super::probe::Probed;
 use super::rollback_check;
 use super::view::MembershipView;
 use crate::common::outcome::CallError;
-use crate::{Deadline, Node, NodeId, StartError};
+use crate::{Deadline, NodeId, StartError};
 
 /// How long the leader waits for a response from the old and the new address. Each is asked twice
 /// at most.
@@ -72,14 +74,17 @@ pub(crate) enum Settled {
 
 /// Returns once this node can take part at its peer address. If it has moved, this takes a leader
 /// and a majority of the other voters.
-pub(crate) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, StartError> {
-    let id = node.id();
-    let address = &node.inner.config.advertise_peer;
-    let Some(old) = earlier_address(node, probed).await else { return Ok(Settled::Known) };
+pub(crate) async fn settle(
+    membership: &Arc<Membership>,
+    probed: &Probed,
+) -> Result<Settled, StartError> {
+    let id = membership.replica.id();
+    let address = &membership.config.advertise_peer;
+    let Some(old) = earlier_address(membership, probed).await else { return Ok(Settled::Known) };
 
-    if node.membership_view().is_only_voter() {
-        let other = probe_at(node, id, &old).await;
-        if other.is_some_and(|other| other.session != node.inner.data.session()) {
+    if membership.view().is_only_voter() {
+        let other = probe_at(membership, id, &old).await;
+        if other.is_some_and(|other| other.session != membership.replica.data.session()) {
             let why = still_runs(id, &old);
             return Err(StartError::CannotMove { id, address: address.clone(), why });
         }
@@ -88,13 +93,13 @@ pub(crate) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, Star
 
     info!(from = old, to = address, "this node has moved, and the other voters must record that");
     if planted::is(Bug::MovedNodeVotesEarly) {
-        let node = node.clone();
-        tokio::spawn(async move { wait_until_recorded(&node, &old).await });
+        let membership = membership.clone();
+        tokio::spawn(async move { wait_until_recorded(&membership, &old).await });
         return Ok(Settled::Known);
     }
     tokio::select! {
-        recorded = wait_until_recorded(node, &old) => recorded.map(|()| Settled::Known),
-        why = node.refused() => Err(StartError::Refused { id, why }),
+        recorded = wait_until_recorded(membership, &old) => recorded.map(|()| Settled::Known),
+        why = membership.replica.refused() => Err(StartError::Refused { id, why }),
     }
 }
 
@@ -103,10 +108,10 @@ pub(crate) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, Star
 ///
 /// The latest membership counts: the one in the log of this node, or the one that another voter has
 /// committed.
-async fn earlier_address(node: &Node, probed: &Probed) -> Option<String> {
-    let address = &node.inner.config.advertise_peer;
-    let membership_view = node.membership_view();
-    let own = (membership_view.at(), &membership_view.member(node.id()).ok()?.peer);
+async fn earlier_address(membership: &Membership, probed: &Probed) -> Option<String> {
+    let address = &membership.config.advertise_peer;
+    let membership_view = membership.view();
+    let own = (membership_view.at(), &membership_view.member(membership.replica.id()).ok()?.peer);
     let voters = membership_view.voters();
     let others = probed.iter().filter(|(id, _)| voters.contains(id)).filter_map(|(_, answer)| {
         let answer = answer.as_ref()?;
@@ -130,19 +135,20 @@ async fn is_same_place(first: &str, second: &str) -> bool {
     matches!(&found, Ok([Some(first), Some(second)]) if first.iter().any(|at| second.contains(at)))
 }
 
-async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
-    let address = &node.inner.config.advertise_peer;
+async fn wait_until_recorded(membership: &Membership, old: &str) -> Result<(), StartError> {
+    let address = &membership.config.advertise_peer;
     // If this node's log has the old address, only a voter can report the new one. Otherwise the
     // silence of the voters would look like a committed move.
-    let has_old_record = node.membership_view().member(node.id()).is_ok_and(|own| own.peer == old);
+    let has_old_record =
+        membership.view().member(membership.replica.id()).is_ok_and(|own| own.peer == old);
     let mut logged_at: Option<Instant> = None;
 
     loop {
         // Voters that did not respond before may have seen an entry that this node lacks.
-        let probed = rollback_check::check_once(node).await?;
+        let probed = rollback_check::check_once(membership).await?;
 
-        let is_committed = has_old_record && earlier_address(node, &probed).await.is_none();
-        let recorded = if is_committed { Ok(()) } else { ask_to_record(node).await };
+        let is_committed = has_old_record && earlier_address(membership, &probed).await.is_none();
+        let recorded = if is_committed { Ok(()) } else { ask_to_record(membership).await };
         let why = match recorded {
             Ok(()) => {
                 fail_point!("move-recorded");
@@ -150,7 +156,7 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
                 return Ok(());
             }
             Err(JoinError::Refused(why)) => {
-                let id = node.id();
+                let id = membership.replica.id();
                 let address = address.clone();
                 return Err(StartError::CannotMove { id, address, why });
             }
@@ -173,13 +179,13 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
 }
 
 /// Asks each other member once to record the new address of this node.
-async fn ask_to_record(node: &Node) -> Result<(), JoinError> {
-    let config = &node.inner.config;
-    let membership = node.inner.metrics().membership_config;
+async fn ask_to_record(membership: &Membership) -> Result<(), JoinError> {
+    let config = &membership.config;
+    let members = membership.replica.metrics().membership_config;
     let mut reasons = Vec::new();
-    for (_, member) in membership.nodes().filter(|(id, _)| **id != config.id) {
+    for (_, member) in members.nodes().filter(|(id, _)| **id != config.id) {
         let (client, own) = (&config.advertise, &config.advertise_peer);
-        match try_to_join(client, own, &member.peer, &node.inner.network).await {
+        match try_to_join(client, own, &member.peer, &membership.replica.network).await {
             Ok(_) => return Ok(()),
             Err(JoinError::NotNow(why)) => reasons.push(why),
             Err(refused) => return Err(refused),
@@ -192,14 +198,14 @@ async fn ask_to_record(node: &Node) -> Result<(), JoinError> {
 ///
 /// The node must not serve clients before this returns. A joining machine would read the old
 /// address from the membership, and wait for it forever.
-pub(crate) async fn record_own(node: &Node) {
-    let address = &node.inner.config.advertise_peer;
-    while node.wait_for_raft(|now| now.state == ServerState::Leader).await {
-        let membership_view = node.membership_view();
-        let Ok(own) = membership_view.member(node.id()) else { return };
+pub(crate) async fn record_own(membership: &Membership) {
+    let address = &membership.config.advertise_peer;
+    while membership.replica.wait_for_raft(|now| now.state == ServerState::Leader).await {
+        let membership_view = membership.view();
+        let Ok(own) = membership_view.member(membership.replica.id()) else { return };
         let moved = Member { peer: address.clone(), ..own.clone() };
-        let change = ChangeMembers::SetNodes([(node.id(), moved)].into());
-        match node.change(&membership_view, change, Instant::now() + RECORD_TIMEOUT).await {
+        let change = ChangeMembers::SetNodes([(membership.replica.id(), moved)].into());
+        match membership.change(&membership_view, change, Instant::now() + RECORD_TIMEOUT).await {
             Ok(()) => {
                 info!(from = own.peer, to = address, "this node has moved");
                 return;
@@ -211,8 +217,12 @@ pub(crate) async fn record_own(node: &Node) {
 }
 
 /// The state of the process that responds as this member at the address, if there is one.
-async fn probe_at(node: &Node, id: NodeId, address: &str) -> Option<peer::ProbeResponse> {
-    let ask = || node.inner.network.probe(id, address, Default::default(), PROBE_TIMEOUT);
+async fn probe_at(
+    membership: &Membership,
+    id: NodeId,
+    address: &str,
+) -> Option<peer::ProbeResponse> {
+    let ask = || membership.replica.network.probe(id, address, Default::default(), PROBE_TIMEOUT);
     let answer = match ask().await {
         // The first attempt may have used a connection to an earlier process.
         Err(_) => ask().await,
@@ -228,7 +238,7 @@ fn still_runs(id: NodeId, address: &str) -> String {
     )
 }
 
-impl Node {
+impl Membership {
     /// Checks the request of a member to record its new address `to`. `session` identifies the
     /// process that asks.
     pub(crate) async fn check_move(
@@ -246,7 +256,7 @@ impl Node {
 
         // The entry cuts off the original even if it is never committed, and the cluster may need
         // that one for its majority.
-        let membership_view = self.membership_view();
+        let membership_view = self.view();
         let others = &membership_view.voters() - &[id].into();
         if membership_view.live(&others) * 2 <= membership_view.voters().len() {
             return Err(Status::unavailable("too few of the other voters are live"));
@@ -264,7 +274,7 @@ impl Node {
 
     /// Whether a process has lost an acknowledgement that its member has sent to this node.
     fn is_outdated(&self, id: NodeId, process: &peer::ProbeResponse) -> bool {
-        let Some(acknowledged) = self.inner.network.acknowledged(id) else { return false };
+        let Some(acknowledged) = self.replica.network.acknowledged(id) else { return false };
         rollback_check::is_rolled_back(read_progress(process.progress), acknowledged)
     }
 
@@ -283,7 +293,7 @@ impl Node {
         }
 
         info!(id, to = moved.peer, "a member has moved");
-        let network = &self.inner.network;
+        let network = &self.replica.network;
         let to = (membership_view.leader_id(), moved.peer.clone());
         let before = network.relocate(id, Some(to));
 

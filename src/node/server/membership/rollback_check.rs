@@ -44,8 +44,9 @@ use portwarden_util::guard;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
+use super::Membership;
 use super::probe::{PROBE_TIMEOUT, Probed};
-use crate::{Node, NodeId, StartError};
+use crate::{NodeId, StartError};
 
 /// Maximum number of attempts. The node retries if a member did not respond in time and no leader
 /// was found.
@@ -61,35 +62,35 @@ pub(crate) fn is_rolled_back(own: Option<Progress>, acknowledged: Progress) -> b
 }
 
 /// Like [`check_once`], but retries while a leader may be among the silent members.
-pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
+pub(crate) async fn check(membership: &Membership) -> Result<Probed, StartError> {
     for _ in 1..ATTEMPTS {
         let asked = Instant::now();
-        let probed = check_once(node).await?;
+        let probed = check_once(membership).await?;
 
         let silent = probed.iter().filter(|(_, answer)| answer.is_none()).map(|(id, _)| *id);
-        let has_leader = confirmed_leader(&probed, &other_voters(node)).is_some();
-        if has_leader || have_ended(node, silent).await {
+        let has_leader = confirmed_leader(&probed, &other_voters(membership)).is_some();
+        if has_leader || have_ended(membership, silent).await {
             return Ok(probed);
         }
         // A call can fail at once, for example if the network of this host is not up yet.
         sleep_until(asked + PROBE_TIMEOUT).await;
     }
-    check_once(node).await
+    check_once(membership).await
 }
 
 /// Probes the other members, and returns their last responses. Waits while this node is suspected,
 /// and fails if a leader confirms the rollback.
-pub(crate) async fn check_once(node: &Node) -> Result<Probed, StartError> {
-    let data = &node.inner.data;
-    let own = node.progress();
-    let mut voters = other_voters(node);
+pub(crate) async fn check_once(membership: &Membership) -> Result<Probed, StartError> {
+    let data = &membership.replica.data;
+    let own = membership.replica.progress();
+    let mut voters = other_voters(membership);
     let mut learners = BTreeSet::new();
     // The operator may have put the newest log back.
     let mut stored = data.suspicion()?.filter(|report| is_rolled_back(own, *report));
     let mut log_at = Instant::now();
 
     let probed = loop {
-        let probed = node.probe_others(PROBE_TIMEOUT).await;
+        let probed = membership.prober.probe_others(PROBE_TIMEOUT).await;
         let mut reports = lost_acknowledgements(&probed, own);
         reports.retain(|report| !learners.contains(&report.leader));
 
@@ -101,7 +102,7 @@ pub(crate) async fn check_once(node: &Node) -> Result<Probed, StartError> {
         }
 
         let reporter = suspicion.leader;
-        match is_voter(node, reporter, &voters).await {
+        match is_voter(membership, reporter, &voters).await {
             Some(true) => voters.extend([reporter]),
             Some(false) if confirmed_leader(&probed, &voters).is_none() => {
                 learners.insert(reporter);
@@ -111,23 +112,28 @@ pub(crate) async fn check_once(node: &Node) -> Result<Probed, StartError> {
             Some(false) | None => {}
         }
 
-        match judge(node, confirmed_leader(&probed, &voters), suspicion, &reports).await {
+        match judge(membership, confirmed_leader(&probed, &voters), suspicion, &reports).await {
             Verdict::Confirmed(acknowledged) => {
                 data.store_suspicion(acknowledged)?;
-                let path = node.inner.config.data_dir.clone();
+                let path = membership.config.data_dir.clone();
                 let last = own.map_or(0, |own| own.entry.index);
-                return Err(StartError::OutdatedData { id: node.id(), path, acknowledged, last });
+                return Err(StartError::OutdatedData {
+                    id: membership.replica.id(),
+                    path,
+                    acknowledged,
+                    last,
+                });
             }
             Verdict::Cleared => {
                 info!("the leader has cleared the suspicion of an outdated data directory");
                 break probed;
             }
-            Verdict::Unknown => report_and_pause(node, suspicion, &mut log_at).await?,
+            Verdict::Unknown => report_and_pause(membership, suspicion, &mut log_at).await?,
         }
     };
 
     data.clear_suspicion()?;
-    *guard(&node.inner.recovery.suspicion) = None;
+    *guard(&membership.suspicion) = None;
     Ok(probed)
 }
 
@@ -140,7 +146,7 @@ enum Verdict {
 
 /// Lets the confirmed leader decide about a suspicion. `reports` are those of the latest probes.
 async fn judge(
-    node: &Node,
+    membership: &Membership,
     leader: Option<NodeId>,
     suspicion: Progress,
     reports: &[Progress],
@@ -150,11 +156,12 @@ async fn judge(
         return Verdict::Confirmed(*own);
     }
 
-    let membership_view = node.membership_view();
+    let membership_view = membership.view();
     let Ok(member) = membership_view.member(leader) else { return Verdict::Unknown };
     let request =
         peer::ProbeRequest { entry: wire_progress(suspicion).entry, ..Default::default() };
-    let answer = node.inner.network.probe(leader, &member.peer, request, PROBE_TIMEOUT).await;
+    let answer =
+        membership.replica.network.probe(leader, &member.peer, request, PROBE_TIMEOUT).await;
 
     // Only an entry that the reporter has written shows that the reporter was a leader.
     let is_of_reporter = (suspicion.entry.term, suspicion.entry.node) == suspicion.leader_id();
@@ -168,11 +175,11 @@ async fn judge(
 /// Shows the suspicion in the status and in the log, and waits until the next probe is due. Fails
 /// if the cluster no longer accepts this node.
 async fn report_and_pause(
-    node: &Node,
+    membership: &Membership,
     suspicion: Progress,
     log_at: &mut Instant,
 ) -> Result<(), StartError> {
-    let id = node.id();
+    let id = membership.replica.id();
     let Progress { leader, entry, .. } = suspicion;
     let problem = format!(
         "member {id} may have an outdated data directory, and does not vote: member {leader} has \
@@ -184,29 +191,33 @@ async fn report_and_pause(
         *log_at = Instant::now() + LOG_INTERVAL;
         warn!("{problem}");
     }
-    *guard(&node.inner.recovery.suspicion) = Some(problem);
+    *guard(&membership.suspicion) = Some(problem);
 
     tokio::select! {
         biased;
-        why = node.refused() => Err(StartError::Refused { id, why }),
-        why = node.removed() => Err(StartError::Refused { id, why }),
+        why = membership.replica.refused() => Err(StartError::Refused { id, why }),
+        why = membership.replica.removed() => Err(StartError::Refused { id, why }),
         () = sleep(SUSPECTED_PROBE_INTERVAL) => Ok(()),
     }
 }
 
 /// Whether a member is one of the other `voters`, or one of these reports its promotion. `None` if
 /// too few of them respond.
-async fn is_voter(node: &Node, member: NodeId, voters: &BTreeSet<NodeId>) -> Option<bool> {
+async fn is_voter(
+    membership: &Membership,
+    member: NodeId,
+    voters: &BTreeSet<NodeId>,
+) -> Option<bool> {
     if voters.contains(&member) {
         return Some(true);
     }
 
     let mut denials = 0;
-    let membership_view = node.membership_view();
+    let membership_view = membership.view();
     for id in voters {
         let Ok(voter) = membership_view.member(*id) else { continue };
         let request = peer::ProbeRequest { voter: member, ..Default::default() };
-        match node.inner.network.probe(*id, &voter.peer, request, PROBE_TIMEOUT).await {
+        match membership.replica.network.probe(*id, &voter.peer, request, PROBE_TIMEOUT).await {
             Ok(answer) if !answer.voter_peer.is_empty() => return Some(true),
             Ok(answer) if answer.progress.is_some() => denials += 1,
             Ok(_) | Err(_) => {}
@@ -215,15 +226,15 @@ async fn is_voter(node: &Node, member: NodeId, voters: &BTreeSet<NodeId>) -> Opt
     (denials * 2 > voters.len()).then_some(false)
 }
 
-fn other_voters(node: &Node) -> BTreeSet<NodeId> {
-    &node.membership_view().voters() - &[node.id()].into()
+fn other_voters(membership: &Membership) -> BTreeSet<NodeId> {
+    &membership.view().voters() - &[membership.replica.id()].into()
 }
 
 /// Whether none of these members runs, so that it is useless to ask them again.
-async fn have_ended(node: &Node, ids: impl Iterator<Item = NodeId>) -> bool {
-    let membership_view = node.membership_view();
+async fn have_ended(membership: &Membership, ids: impl Iterator<Item = NodeId>) -> bool {
+    let membership_view = membership.view();
     let ended = ids.map(async |id| match membership_view.member(id) {
-        Ok(member) => node.inner.network.has_process_ended(id, &member.peer).await,
+        Ok(member) => membership.replica.network.has_process_ended(id, &member.peer).await,
         Err(_) => true,
     });
     join_all(ended).await.into_iter().all(|ended| ended)

@@ -27,6 +27,7 @@
 //! again from zero. So a replacement can take longer than the setting, but never less.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -39,11 +40,12 @@ use portwarden_table::{Command, Sizing};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
+use super::Membership;
 use super::changes::AUTOMATIC_CHANGE_TIMEOUT;
 use super::member_change::{NotChanged, PROMOTE_LAG_MAX_ENTRIES};
 use super::replacements::Reported;
 use super::view::MembershipView;
-use crate::{ClusterStart, Node};
+use crate::ClusterStart;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval until a new cluster has its size. It is short, so that the size is set before the
@@ -201,25 +203,26 @@ impl Reported {
 }
 
 /// Runs on every node, and keeps the number of voters while the node leads.
-pub(crate) async fn run(node: Node) {
-    let overdue = gauge!("portwarden_voters_overdue", "node" => node.id().to_string());
+pub(crate) async fn run(membership: Arc<Membership>) {
+    let overdue =
+        gauge!("portwarden_voters_overdue", "node" => membership.replica.id().to_string());
     let mut absences = Absences::default();
-    while node.runs() {
-        let sizing = node.inner.view.with_table(|table| table.state.sizing());
-        let begins = sizing.is_none() && node.inner.config.initial_sizing.is_some();
+    while membership.replica.runs() {
+        let sizing = membership.replica.view.with_table(|table| table.state.sizing());
+        let begins = sizing.is_none() && membership.config.initial_sizing.is_some();
         sleep(if begins { INITIAL_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
 
-        let view = node.membership_view();
+        let view = membership.view();
         if view.leads().is_err() {
             absences = Absences::default();
             overdue.set(0.0);
-            node.inner.leader.replacements.report(Reported::default());
+            membership.replacements.report(Reported::default());
             continue;
         }
 
         absences.update(&view);
         let Some(sizing) = sizing else {
-            node.propose_initial_sizing().await;
+            membership.propose_initial_sizing().await;
             continue;
         };
         if view.is_joint() {
@@ -231,30 +234,30 @@ pub(crate) async fn run(node: Node) {
             Step::Blocked { gone, .. } => gone.len() as f64,
             _ => 0.0,
         });
-        node.inner.leader.replacements.report(Reported::new(sizing, &absences, &view, &step));
-        node.take(step, &view).await;
+        membership.replacements.report(Reported::new(sizing, &absences, &view, &step));
+        membership.take(step, &view).await;
     }
 }
 
-impl Node {
+impl Membership {
     /// Proposes the size from the flags of this node, if the node is one of those that have
     /// bootstrapped the cluster.
     async fn propose_initial_sizing(&self) {
-        let Some(sizing) = self.inner.config.initial_sizing else { return };
-        let agreed = self.inner.data.proposal();
+        let Some(sizing) = self.config.initial_sizing else { return };
+        let agreed = self.replica.data.proposal();
         let is_agreed = agreed.is_some_and(|agreed| {
-            self.inner.cluster.get().is_some_and(|cluster| cluster == agreed.cluster_id())
+            self.replica.cluster_id().is_some_and(|cluster| cluster == agreed.cluster_id())
         });
-        let entry = &self.inner.config.entry;
+        let entry = &self.config.entry;
         // A single voter counts as having bootstrapped the cluster: `portwarden up` may have been
         // restarted before it could propose the size.
-        let is_alone = self.membership_view().is_only_voter();
+        let is_alone = self.view().is_only_voter();
         let has_bootstrapped = is_agreed || is_alone || matches!(entry, ClusterStart::Create(_));
         if !has_bootstrapped {
             return;
         }
         let command = Command::SetSizing { sizing, initial: true };
-        match self.propose(command, Instant::now() + AUTOMATIC_CHANGE_TIMEOUT).await {
+        match self.writer.propose(command, Instant::now() + AUTOMATIC_CHANGE_TIMEOUT).await {
             Ok(_) => info!(%sizing, "the cluster keeps its size"),
             Err(error) => warn!(%error, "cannot set the size of the cluster yet"),
         }
@@ -271,7 +274,7 @@ impl Node {
                 // A member that has just died may still count as live.
                 let live = voters.iter().filter(|id| view.is_live(**id));
                 let answers = join_all(live.map(|id| self.answers(*id))).await;
-                if answers.contains(&false) || self.read(deadline).await.is_err() {
+                if answers.contains(&false) || self.reader.read(deadline).await.is_err() {
                     return;
                 }
                 let kind = if replaced.is_empty() { KINDS[0] } else { KINDS[1] };

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::member_change::NotChanged;
 use crate::common::outcome::CallError;
+use crate::replica::Replica;
 
 /// A follower counts as live if it has responded to the leader within this time. A leader counts as
 /// live if its follower has received a message from it within this time.
@@ -24,6 +25,10 @@ pub(crate) struct MembershipView {
 }
 
 impl MembershipView {
+    pub fn of(replica: &Replica) -> MembershipView {
+        MembershipView { metrics: replica.metrics(), last_led: replica.network.last_led() }
+    }
+
     pub fn members(&self) -> BTreeMap<NodeId, &Member> {
         self.metrics.membership_config.nodes().map(|(id, member)| (*id, member)).collect()
     }
@@ -34,6 +39,11 @@ impl MembershipView {
 
     pub fn voters(&self) -> BTreeSet<NodeId> {
         self.metrics.membership_config.membership().voter_ids().collect()
+    }
+
+    /// Returns whether this node is a voter.
+    pub fn is_voter(&self) -> bool {
+        self.voters().contains(&self.metrics.id)
     }
 
     /// Returns whether the cluster has no other voter than this node.

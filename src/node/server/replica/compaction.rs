@@ -17,25 +17,27 @@
 //! full length. With three nodes, two are then free at any time, which is a majority.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_raft::{Metrics, NodeId};
 use portwarden_storage::LogStore;
 
+use super::Replica;
+use crate::common::config::NodeConfig;
 use crate::common::ticks::ticks;
-use crate::node::{Inner, Node};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Requests snapshots and deletes old log entries while Raft runs.
-pub(crate) async fn run(node: Node, log: LogStore) {
-    let Inner { config, raft, network, .. } = &*node.inner;
+pub(crate) async fn run(replica: Arc<Replica>, config: Arc<NodeConfig>, log: LogStore) {
+    let Replica { raft, network, .. } = &*replica;
     let every_entries = config.snapshot_every;
     let every_bytes = config.upkeep.snapshot_every_bytes;
     let index = |metrics: &Metrics| metrics.snapshot.map(|at| at.index);
     let mut every = ticks(CHECK_INTERVAL);
 
-    let at_start = node.inner.metrics();
+    let at_start = replica.metrics();
     let mut newest = index(&at_start);
     let mut before = None;
     let mut since = 0;
@@ -44,9 +46,9 @@ pub(crate) async fn run(node: Node, log: LogStore) {
     // restart, and when a peer sends a snapshot.
     let mut staggered = false;
 
-    while node.runs() {
+    while replica.runs() {
         every.tick().await;
-        let metrics = node.inner.metrics();
+        let metrics = replica.metrics();
         let appended = log.appended_bytes();
         let now = index(&metrics);
 
@@ -71,7 +73,8 @@ pub(crate) async fn run(node: Node, log: LogStore) {
         }
 
         // Request the next snapshot once the log has grown by a span of bytes or of entries.
-        let shortening = |every| if staggered { 0 } else { shortening(node.id(), &metrics, every) };
+        let shortening =
+            |every| if staggered { 0 } else { shortening(replica.id(), &metrics, every) };
         let span = every_bytes - shortening(every_bytes);
         let entries = shortening(every_entries);
         // Entries that were in the log at the start do not count: all members may have started with

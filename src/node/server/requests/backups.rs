@@ -17,14 +17,16 @@ use metrics::{counter, gauge};
 use portwarden_raft::{self as raft, Table};
 use portwarden_table::Revision;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::{error, info};
 
 use crate::common::config::BackupPlan;
+use crate::common::outcome::{CallError, RETRY_AFTER};
 use crate::common::ticks::ticks;
-use crate::{CallError, Node, RETRY_AFTER};
+use crate::history::History;
+use crate::replica::Replica;
 
 /// Size of one piece of a streamed backup.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -32,7 +34,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS_AHEAD: usize = 4;
 /// Maximum number of backups that clients read at the same time. Each uses a thread, and keeps its
 /// copy of the table in memory.
-pub(crate) const READ_AT_ONCE_MAX: usize = 4;
+const READ_AT_ONCE_MAX: usize = 4;
 /// A streamed backup is cancelled if its reader takes no piece for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -70,17 +72,28 @@ impl Write for ChunkWriter {
     }
 }
 
-impl Node {
+/// The backups that clients read from this node.
+pub(crate) struct BackupStreams {
+    replica: Arc<Replica>,
+    history: Arc<History>,
+    permits: Arc<Semaphore>,
+}
+
+impl BackupStreams {
+    pub fn new(replica: Arc<Replica>, history: Arc<History>) -> BackupStreams {
+        BackupStreams { replica, history, permits: Arc::new(Semaphore::new(READ_AT_ONCE_MAX)) }
+    }
+
     /// Starts a backup of this node's current table, and with `history` of its history up to that
     /// revision. Fails if too many backups are being read.
-    pub fn backup(&self, history: Option<Revision>) -> Result<(Arc<Table>, Pieces), CallError> {
-        let Ok(permit) = self.inner.readers.backups.clone().try_acquire_owned() else {
+    pub fn start(&self, history: Option<Revision>) -> Result<(Arc<Table>, Pieces), CallError> {
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
         };
 
-        let table = self.table();
+        let table = self.replica.table();
         let written = table.clone();
-        let source = self.history().clone();
+        let source = self.history.clone();
         let (out, pieces) = mpsc::channel(CHUNKS_AHEAD);
         let broken = out.clone();
         let writing = spawn_blocking(move || {
@@ -142,18 +155,18 @@ fn retain(dir: &Path, cluster: &str, keep: usize) -> io::Result<()> {
 }
 
 /// Writes scheduled backups while Raft runs.
-pub(crate) async fn run(node: Node, plan: BackupPlan) {
-    let id = node.id().to_string();
+pub(crate) async fn run(replica: Arc<Replica>, plan: BackupPlan) {
+    let id = replica.id().to_string();
     let mut every = ticks(plan.every);
     let mut last: Option<Revision> = None;
 
-    while node.runs() {
+    while replica.runs() {
         every.tick().await;
-        let table: Arc<Table> = node.table();
+        let table: Arc<Table> = replica.table();
         // A starting node may still have an empty or outdated table. It checks again soon, because
         // the regular interval would delay its first backup by a whole period.
-        let is_complete = node.has_recovered() && table.applied.is_some();
-        let cluster = if is_complete { node.inner.cluster.get() } else { None };
+        let is_complete = replica.has_recovered() && table.applied.is_some();
+        let cluster = if is_complete { replica.cluster_id() } else { None };
         let Some(cluster) = cluster.map(String::from) else {
             every.reset_after(START_CHECK_INTERVAL);
             continue;

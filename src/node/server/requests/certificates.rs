@@ -12,10 +12,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use portwarden_identity::CertificateId;
+use portwarden_listener::tls::ServerTls;
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{Applied, Certificates, Command, Event, Origin, State};
 
-use crate::{CallError, Deadline, Node};
+use super::reader::Reader;
+use crate::common::outcome::{CallError, Deadline};
+use crate::replica::Replica;
 
 /// The copy of the certificates in the table. Clones share it.
 #[derive(Clone)]
@@ -38,8 +41,7 @@ impl CertificateCache {
         }))
     }
 
-    /// Returns whether the leader has yet to record the certificates of the members.
-    pub fn lacks_records(&self, state: &State) -> bool {
+    fn lacks_records(&self, state: &State) -> bool {
         self.0.issues && !state.certificates().has_records()
     }
 
@@ -74,41 +76,63 @@ impl ApplyObserver for CertificateCache {
     }
 }
 
-impl Node {
+/// Checks certificates against the cache, and then against the table.
+pub(crate) struct CertificateCheck {
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    cache: CertificateCache,
+    tls: Option<ServerTls>,
+}
+
+impl CertificateCheck {
+    pub fn new(
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        cache: CertificateCache,
+        tls: Option<ServerTls>,
+    ) -> CertificateCheck {
+        CertificateCheck { replica, reader, cache, tls }
+    }
+
+    /// Returns whether the leader has yet to record the certificates of the members.
+    pub fn lacks_records(&self, state: &State) -> bool {
+        self.cache.lacks_records(state)
+    }
+
     /// Returns whether the cluster accepts this certificate, as far as this node has applied the
     /// log.
     pub fn accepts(&self, certificate: &CertificateId) -> bool {
-        let cache = &self.inner.certificates;
+        let cache = &self.cache;
         if cache.accepts(certificate) {
             return true;
         }
-        let (is_accepted, lacks_records) = self.inner.view.with_table(|table| {
+        let (is_accepted, lacks_records) = self.replica.view.with_table(|table| {
             (table.state.certificates().accepts(certificate), cache.lacks_records(&table.state))
         });
         is_accepted && (!lacks_records || self.is_name_of_member(&certificate.name))
     }
 
-    /// Like [`Node::accepts`], on the leader. Before a refusal, and after a restart or an election,
+    /// Like [`Self::accepts`], on the leader. Before a refusal, and after a restart or an election,
     /// the node makes a linearizable read, because its table may be behind.
-    pub async fn confirm_certificate(
+    pub async fn confirm(
         &self,
         certificate: &CertificateId,
         deadline: Deadline,
     ) -> Result<bool, CallError> {
-        if self.has_applied_earlier_terms() && self.accepts(certificate) {
+        if self.replica.has_applied_earlier_terms() && self.accepts(certificate) {
             return Ok(true);
         }
         // Few calls get here. Boxing the read keeps the future of this function small for all other
         // calls.
-        Box::pin(self.read_urgently(deadline)).await?;
+        Box::pin(self.reader.read_urgently(deadline)).await?;
         Ok(self.accepts(certificate))
     }
 
     fn is_name_of_member(&self, name: &str) -> bool {
-        let members = self.inner.metrics().membership_config;
+        let members = self.replica.metrics().membership_config;
         // The node also accepts its own name, which reaches the membership only a moment after it
         // has begun to use TLS.
-        self.inner.tls.get().is_some_and(|own| *own.name() == *name)
+        self.tls.as_ref().is_some_and(|own| *own.name() == *name)
             || members.nodes().any(|(_, member)| member.certificate == name)
     }
 }

@@ -27,29 +27,30 @@ use portwarden_raft::Table;
 use prost::Message as _;
 use tokio::time::{Instant, timeout};
 
-use super::reads::{ROUND_TIMEOUT, Rounds};
+use super::forward::forward;
+use super::read_rounds::{ROUND_TIMEOUT, Rounds};
 use crate::common::outcome::CallError;
-use crate::node::Node;
+use crate::replica::Replica;
 
 /// How long a round waits for this node to apply the read index. A healthy follower needs a few
 /// milliseconds.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Runs the rounds until the node stops.
-pub(crate) async fn run(node: Node, rounds: Rounds) {
-    let follower = &Follower { node: &node, missed_index: AtomicU64::new(0) };
+pub(crate) async fn run(replica: Arc<Replica>, rounds: Rounds) {
+    let follower = &Follower { replica: &replica, missed_index: AtomicU64::new(0) };
     let serve = rounds.serve(move || async move {
         follower.catch_up().await.ok_or(CallError::NotLeader { leader: None })
     });
 
     tokio::select! {
         () = serve => {}
-        () = node.inner.network.closed() => {}
+        () = replica.network.closed() => {}
     }
 }
 
 struct Follower<'a> {
-    node: &'a Node,
+    replica: &'a Replica,
     /// The highest read index that was not applied in time. Until it is, rounds fail at once, and
     /// do not each wait for the timeout.
     missed_index: AtomicU64,
@@ -59,7 +60,7 @@ impl Follower<'_> {
     /// Returns a table with everything that was committed before this call, or `None` if the leader
     /// must answer.
     async fn catch_up(&self) -> Option<Arc<Table>> {
-        let view = &self.node.inner.view;
+        let view = &self.replica.view;
         if !view.with_table(|table| table.has_applied(self.missed_index.load(Ordering::Relaxed))) {
             return None;
         }
@@ -80,12 +81,13 @@ impl Follower<'_> {
     /// lasts.
     async fn request_read_index(&self) -> Option<u64> {
         let deadline = Instant::now() + ROUND_TIMEOUT;
-        let leader = self.node.route(deadline).await.ok()??;
+        let leader = self.replica.route(deadline).await.ok()??;
         let method = methods::NEWEST_REVISION.info.path;
         let request = peer::RevisionRequest { urgent: false }.encode_to_vec().into();
+        let forwarded = forward(self.replica, leader, method, request, None, None, deadline);
         let response = tokio::select! {
-            response = self.node.forward(leader, method, request, None, None, deadline) => response,
-            () = self.node.led_by_another(leader) => return None,
+            response = forwarded => response,
+            () = self.replica.led_by_another(leader) => return None,
         };
         let Ok(Ok(response)) = response else { return None };
         let index = peer::RevisionResponse::decode(response).ok()?.read_index?;

@@ -1,4 +1,4 @@
-//! Calls that peers forward to this node, and the other requests of peers beside Raft.
+//! Forwards calls to the leader, and runs the calls that peers have forwarded.
 //!
 //! A follower forwards a client's call to the leader. If the client stops waiting, the follower
 //! sends a second message that abandons the call.
@@ -12,84 +12,78 @@
 //! be handled. There is no stronger guarantee for their order.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::future::pending;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use fail::fail_point;
-use openraft::async_runtime::WatchReceiver as _;
 use portwarden_identity::{CertificateId, Principal};
 use portwarden_proto::peer;
-use portwarden_raft::{LEADER_LEASE, NodeId, PeerHooks};
+use portwarden_raft::NodeId;
 use portwarden_util::guard;
 use prost::bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
-use crate::common::outcome::ForwardError;
-use crate::node::{Deadline, Inner, LocalCalls, Node};
+use crate::common::outcome::{Deadline, ForwardError};
+use crate::replica::Replica;
 
 /// Maximum number of abandoned calls that are remembered. The oldest is dropped first.
 const ABANDONED_MAX: usize = 16_384;
 /// Maximum duration of a forwarded call, whatever deadline it carries.
 const FORWARDED_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-impl Node {
-    /// Sends a call to a peer, which runs it and does not forward it again. The outer error means
-    /// that there is no response; the inner result is the peer's response.
-    pub async fn forward(
+/// Runs a call that a peer forwarded to this node. The call is never forwarded a second time. The
+/// peer has identified the caller and checked its role.
+#[tonic::async_trait]
+pub trait LocalCalls: Send + Sync + 'static {
+    async fn call(
         &self,
-        to: NodeId,
         method: &str,
         request: Bytes,
-        caller: Option<&Arc<Principal>>,
-        certificate: Option<&CertificateId>,
+        request_id: &str,
+        caller: Option<Arc<Principal>>,
+        certificate: Option<CertificateId>,
         deadline: Deadline,
-    ) -> Result<Result<Bytes, tonic::Status>, ForwardError> {
-        let membership = self.inner.metrics().membership_config;
-        let Some(member) = membership.membership().get_node(&to) else {
-            return Err(ForwardError::NotSent(format!("node {to} is not a member")));
-        };
-        // The response must list the predecessors, or its client could return to one of them.
-        if self.predecessors().is_none() {
-            return Err(ForwardError::NotSent("this node has not received its table yet".into()));
-        }
+    ) -> Result<Bytes, tonic::Status>;
+}
 
-        fail_point!("forward-before-send", |_| Err(ForwardError::NotSent("a failpoint".into())));
-        let certificate = certificate.map(Into::into);
-        let request =
-            peer::ForwardRequest { certificate, ..forwarded(method, request, caller, deadline) };
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let sent = self.inner.network.forward(to, &member.peer, request);
-        let answer = match timeout(remaining, sent).await {
-            Ok(answer) => answer?,
-            Err(_) => return Err(ForwardError::Broken("the deadline passed".into())),
-        };
-
-        fail_point!("forward-answer-lost", |_| Err(ForwardError::Broken("a failpoint".into())));
-        match answer.result {
-            Some(peer::forward_response::Result::Response(bytes)) => Ok(Ok(bytes)),
-            Some(peer::forward_response::Result::Status(status)) => Ok(Err(
-                tonic::Status::with_details(status.code.into(), status.message, status.details),
-            )),
-            None => Err(ForwardError::Broken(format!("node {to} sent an empty response"))),
-        }
+/// Sends a call to a peer, which runs it and does not forward it again. The outer error means
+/// that there is no response; the inner result is the peer's response.
+pub(crate) async fn forward(
+    replica: &Replica,
+    to: NodeId,
+    method: &str,
+    request: Bytes,
+    caller: Option<&Arc<Principal>>,
+    certificate: Option<&CertificateId>,
+    deadline: Deadline,
+) -> Result<Result<Bytes, tonic::Status>, ForwardError> {
+    let membership = replica.metrics().membership_config;
+    let Some(member) = membership.membership().get_node(&to) else {
+        return Err(ForwardError::NotSent(format!("node {to} is not a member")));
+    };
+    // The response must list the predecessors, or its client could return to one of them.
+    if replica.predecessors().is_none() {
+        return Err(ForwardError::NotSent("this node has not received its table yet".into()));
     }
 
-    /// Returns once `leader` has fallen silent and was replaced, so that a call to it is unlikely
-    /// to get a response. Never returns if it transfers its leadership, because it then still
-    /// responds.
-    pub async fn wait_for_failover(&self, leader: NodeId) {
-        // Unlike the full metrics, these do not change with each log entry.
-        let mut metrics = self.inner.raft.server_metrics();
-        while metrics.borrow_watched().current_leader.is_none_or(|current| current == leader) {
-            if metrics.changed().await.is_err() {
-                return pending().await;
-            }
-        }
+    fail_point!("forward-before-send", |_| Err(ForwardError::NotSent("a failpoint".into())));
+    let certificate = certificate.map(Into::into);
+    let request =
+        peer::ForwardRequest { certificate, ..forwarded(method, request, caller, deadline) };
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let sent = replica.network.forward(to, &member.peer, request);
+    let answer = match timeout(remaining, sent).await {
+        Ok(answer) => answer?,
+        Err(_) => return Err(ForwardError::Broken("the deadline passed".into())),
+    };
 
-        if self.inner.network.last_led_by(leader).is_none_or(|at| at.elapsed() < LEADER_LEASE) {
-            pending().await
+    fail_point!("forward-answer-lost", |_| Err(ForwardError::Broken("a failpoint".into())));
+    match answer.result {
+        Some(peer::forward_response::Result::Response(bytes)) => Ok(Ok(bytes)),
+        Some(peer::forward_response::Result::Status(status)) => {
+            Ok(Err(tonic::Status::with_details(status.code.into(), status.message, status.details)))
         }
+        None => Err(ForwardError::Broken(format!("node {to} sent an empty response"))),
     }
 }
 
@@ -175,27 +169,19 @@ impl Drop for Running<'_> {
     }
 }
 
-/// Handles the requests of peers that are not Raft messages.
-pub(crate) struct Hooks {
-    calls: Arc<OnceLock<Arc<dyn LocalCalls>>>,
+/// Receives the calls that peers forward to this node.
+#[derive(Default)]
+pub(crate) struct ForwardedCalls {
+    handler: OnceLock<Arc<dyn LocalCalls>>,
     abandoned: AbandonedCalls,
-    pub node: OnceLock<Weak<Inner>>,
 }
 
-impl Hooks {
-    pub fn new(calls: Arc<OnceLock<Arc<dyn LocalCalls>>>) -> Self {
-        Hooks { calls, abandoned: AbandonedCalls::default(), node: OnceLock::new() }
+impl ForwardedCalls {
+    pub fn set_handler(&self, handler: Arc<dyn LocalCalls>) {
+        let _ = self.handler.set(handler);
     }
 
-    fn node(&self) -> Result<Node, tonic::Status> {
-        let node = self.node.get().and_then(Weak::upgrade).map(|inner| Node { inner });
-        node.ok_or_else(|| tonic::Status::unavailable("this node is starting"))
-    }
-}
-
-#[tonic::async_trait]
-impl PeerHooks for Hooks {
-    async fn forward(
+    pub async fn run(
         &self,
         request: peer::ForwardRequest,
         arrived: Instant,
@@ -208,7 +194,7 @@ impl PeerHooks for Hooks {
 
         tokio::task::yield_now().await;
         let running = self.abandoned.begin(identify(request.header.as_ref(), request.call));
-        let result = match self.calls.get() {
+        let result = match self.handler.get() {
             _ if running.is_none() => {
                 Err(tonic::Status::cancelled("the call was abandoned; nothing was changed"))
             }
@@ -236,43 +222,8 @@ impl PeerHooks for Hooks {
         peer::ForwardResponse { result: Some(result) }
     }
 
-    fn give_up(&self, request: &peer::GiveUpRequest) {
+    pub fn abandon(&self, request: &peer::GiveUpRequest) {
         self.abandoned.add(identify(request.header.as_ref(), request.call));
-    }
-
-    async fn probe(&self, request: peer::ProbeRequest) -> peer::ProbeResponse {
-        match self.node() {
-            Ok(node) => {
-                let has_entry = node.leader_has_entry(request.entry).await;
-                peer::ProbeResponse { has_entry, ..node.own_state() }
-            }
-            // Without an incarnation in the response, the peer probes again.
-            Err(_) => peer::ProbeResponse::default(),
-        }
-    }
-
-    async fn join(
-        &self,
-        request: peer::JoinRequest,
-        certificate: Option<&CertificateId>,
-    ) -> Result<peer::JoinResponse, tonic::Status> {
-        self.node()?.handle_join(request, certificate).await
-    }
-
-    async fn certify(
-        &self,
-        request: peer::CertifyRequest,
-        certificate: &str,
-        is_voter: bool,
-    ) -> Result<peer::CertifyResponse, tonic::Status> {
-        self.node()?.handle_certify(request, certificate, is_voter).await
-    }
-
-    async fn history(
-        &self,
-        request: peer::HistoryRequest,
-    ) -> Result<peer::HistoryResponse, tonic::Status> {
-        self.node()?.export_history(request).await.map_err(tonic::Status::unavailable)
     }
 }
 
@@ -316,11 +267,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn deadline_counts_from_arrival_of_the_call() {
         let due = Arc::new(Due::default());
-        let hooks = Hooks::new(Arc::new(OnceLock::from(due.clone() as Arc<dyn LocalCalls>)));
+        let receiver = ForwardedCalls::default();
+        receiver.set_handler(due.clone());
         let arrived = Instant::now();
         let asked = forwarded("/m", Bytes::new(), None, arrived + Duration::from_secs(5));
         tokio::time::advance(Duration::from_secs(3)).await;
-        hooks.forward(asked, arrived).await;
+        receiver.run(asked, arrived).await;
         assert_eq!(*due.0.lock().unwrap(), Some(arrived + Duration::from_secs(5)));
     }
 
@@ -347,17 +299,18 @@ mod tests {
     #[tokio::test]
     async fn abandoned_call_does_not_run() {
         let calls = Arc::new(Counting::default());
-        let hooks = Hooks::new(Arc::new(OnceLock::from(calls.clone() as Arc<dyn LocalCalls>)));
+        let receiver = ForwardedCalls::default();
+        receiver.set_handler(calls.clone());
         let header = |session: &str| {
             Some(peer::Header { from_session: session.into(), ..Default::default() })
         };
         let forward = |session: &str, call| {
             let now = Instant::now();
             let asked = forwarded("/m", Bytes::new(), None, now + Duration::from_secs(9));
-            hooks.forward(peer::ForwardRequest { header: header(session), call, ..asked }, now)
+            receiver.run(peer::ForwardRequest { header: header(session), call, ..asked }, now)
         };
         let gives_up =
-            async { hooks.give_up(&peer::GiveUpRequest { header: header("a"), call: 7 }) };
+            async { receiver.abandon(&peer::GiveUpRequest { header: header("a"), call: 7 }) };
         let (answer, ()) = futures::join!(forward("a", 7), gives_up);
         let Some(peer::forward_response::Result::Status(status)) = answer.result else {
             panic!("{answer:?}")

@@ -12,10 +12,12 @@ mod lag;
 pub(crate) mod lost_workers;
 mod machines;
 mod members;
+pub(crate) mod own_state;
 pub(crate) mod table_stats;
 pub mod telemetry;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -25,14 +27,19 @@ use portwarden_raft::{Member, Membership, NodeId};
 use portwarden_table::{FEATURE_LEVEL, Request, Sizing, State};
 use tokio::time::Instant;
 
+use self::avoided::AvoidedPlaces;
 use self::connections::Connections;
+use self::lost_workers::LostWorkers;
 use self::machines::{LostWorker, Machines};
 use self::members::Survey;
-use self::table_stats::TableStats;
+use self::own_state::OwnState;
+use self::table_stats::{StatsSource, TableStats};
+use crate::common::outcome::Deadline;
 use crate::common::wall_clock::wall_clock;
 use crate::membership::machines::name_of;
-use crate::membership::probe::PROBE_TIMEOUT;
-use crate::{Deadline, Node};
+use crate::membership::probe::{PROBE_TIMEOUT, Prober};
+use crate::replica::Replica;
+use crate::requests::throttle::Throttle;
 
 /// Time limit for the new connections. It is generous, so that a busy cluster counts as healthy.
 const CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(4);
@@ -50,18 +57,30 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 const TWO_VOTERS: &str =
     "two voters tolerate no failure, because a majority needs both; add a third one";
 
-impl Node {
+/// Assembles the status from the responses of the members, and from this node's table.
+pub(crate) struct StatusReporter {
+    pub replica: Arc<Replica>,
+    pub prober: Arc<Prober>,
+    pub own_state: Arc<OwnState>,
+    pub stats: Arc<StatsSource>,
+    pub avoided: Arc<AvoidedPlaces>,
+    pub lost_workers: Arc<LostWorkers>,
+    pub throttle: Arc<Throttle>,
+    pub has_tls: bool,
+}
+
+impl StatusReporter {
     /// Probes every member and reports the result. The fields about the caller stay empty.
     pub async fn status(&self, deadline: Deadline) -> v1::StatusResponse {
-        let membership = self.inner.metrics().membership_config;
+        let membership = self.replica.metrics().membership_config;
         let voters: Vec<NodeId> = membership.membership().voter_ids().collect();
         let configs = membership.membership().get_joint_config();
         let (answers, connections) = self.survey(membership.membership(), deadline).await;
-        let stats = self.table_stats().await;
-        let table = self.inner.view.table();
+        let stats = self.stats.current().await;
+        let table = self.replica.view.table();
 
         let term = answers.iter().flat_map(|a| &a.2).map(|a| a.term).max().unwrap_or(0);
-        let (leader, of_leadership) = leadership(self.id(), &answers, configs);
+        let (leader, of_leadership) = leadership(self.replica.id(), &answers, configs);
         let of_leader = answer_of(&answers, find_leader(&answers));
         let members = member_messages(&table.state, &answers, leader, &voters);
 
@@ -89,21 +108,21 @@ impl Node {
         let mut of_table = lost.iter().map(|lost| machines.worker_problem(lost)).collect_vec();
         of_table.extend(self.table_problems(&table.state, &stats, of_leader));
 
-        let mut notes = notes(self.inner.tls.get().is_some(), &answers);
+        let mut notes = notes(self.has_tls, &answers);
         if voters.len() == 2 {
             notes.push(TWO_VOTERS.into());
         }
-        notes.extend(self.inner.avoided.notes(&table.state, wall_clock()));
+        notes.extend(self.avoided.notes(&table.state, wall_clock()));
 
         v1::StatusResponse {
-            cluster_id: self.inner.cluster.get().unwrap_or_default().to_string(),
+            cluster_id: self.replica.cluster_id().unwrap_or_default().to_string(),
             leader: leader.unwrap_or(0),
             revision: table.state.revision.0,
             problems: problems.into_iter().chain(of_table.clone()).unique().collect(),
             table_problems: of_table,
             notes,
             members,
-            node: self.id(),
+            node: self.replica.id(),
             term,
             workers: table.state.worker_count() as u64,
             allocations: table.state.allocation_count() as u64,
@@ -134,9 +153,14 @@ impl Node {
 
     async fn ask_all<'a>(&self, members: &'a Membership, deadline: Deadline) -> Vec<Answer<'a>> {
         let timeout = PROBE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
-        let asked = members
-            .nodes()
-            .map(|(id, member)| async move { (*id, member, self.ask(*id, member, timeout).await) });
+        let asked = members.nodes().map(|(id, member)| async move {
+            let answer = if *id == self.replica.id() {
+                Some(self.own_state.report())
+            } else {
+                self.prober.ask(*id, member, timeout).await
+            };
+            (*id, member, answer)
+        });
         join_all(asked).await
     }
 
@@ -153,31 +177,31 @@ impl Node {
 
         let mut checks = Vec::new();
         for &(id, member, _) in answers.iter().filter(|(.., answer)| answer.is_some()) {
-            checks.push(
-                async move { Some((id, self.ask_for_connections(id, member, timeout).await?)) },
-            );
+            checks.push(async move {
+                Some((id, self.prober.ask_for_connections(id, member, timeout).await?))
+            });
         }
         Connections(join_all(checks).await.into_iter().flatten().collect())
     }
 
     /// Returns the members with their states, as in the status.
     pub async fn probe_members(&self, deadline: Deadline) -> v1::ListMembersResponse {
-        let membership = self.inner.metrics().membership_config;
+        let membership = self.replica.metrics().membership_config;
         let membership = membership.membership();
         let answers = self.ask_all(membership, deadline).await;
 
         let voters: Vec<NodeId> = membership.voter_ids().collect();
-        let (leader, _) = leadership(self.id(), &answers, membership.get_joint_config());
-        let members = member_messages(&self.table().state, &answers, leader, &voters);
+        let (leader, _) = leadership(self.replica.id(), &answers, membership.get_joint_config());
+        let members = member_messages(&self.replica.table().state, &answers, leader, &voters);
         v1::ListMembersResponse { members, ..self.membership() }
     }
 
     /// Returns the members as the membership lists them, without contacting them.
     pub fn membership(&self) -> v1::ListMembersResponse {
-        let membership = self.inner.metrics().membership_config;
+        let membership = self.replica.metrics().membership_config;
         let voters: Vec<NodeId> = membership.membership().voter_ids().collect();
-        let cluster_id = self.inner.cluster.get().unwrap_or_default().to_string();
-        self.with_state(|state| {
+        let cluster_id = self.replica.cluster_id().unwrap_or_default().to_string();
+        self.replica.with_state(|state| {
             let members = membership
                 .nodes()
                 .map(|(id, member)| member_message(state, *id, member, voters.contains(id)));
@@ -200,7 +224,7 @@ impl Node {
         let unsampled = of_leader.map_or(&[][..], |leader| &leader.unsampled_workers);
         let silent = stats.lost.iter().filter(|name| !unsampled.contains(&name.to_string()));
         let workers = silent.filter_map(|name| {
-            let lost_for = self.inner.lost_workers.lost_for(name);
+            let lost_for = self.lost_workers.lost_for(name);
             Some(LostWorker { worker: state.worker(name)?, lost_for })
         });
         workers.collect()
@@ -216,7 +240,7 @@ impl Node {
     ) -> Vec<String> {
         let mut problems = stats.problems();
         let level = state.feature_level;
-        if level < FEATURE_LEVEL && self.inner.is_bootstrapped() {
+        if level < FEATURE_LEVEL && self.replica.is_bootstrapped() {
             problems.push(format!(
                 "the cluster has feature level {level}, and this version supports {FEATURE_LEVEL}: \
                  once all members run it, raise the level with `portwarden member \
@@ -226,7 +250,7 @@ impl Node {
 
         problems.extend(queue_problem(state));
         problems.extend(state.full_accounts().take(ACCOUNTS_NAMED_MAX));
-        problems.extend(self.inner.throttle.problems());
+        problems.extend(self.throttle.problems());
         if let Some(leader) = of_leader {
             problems.extend_from_slice(&leader.problems);
         }

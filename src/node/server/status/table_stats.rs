@@ -5,6 +5,7 @@
 //! of workers. Concurrent callers share one result. For a large table, a result is valid for
 //! [`LARGE_TABLE_TTL`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::gauge;
@@ -15,6 +16,9 @@ use portwarden_table::{
 use portwarden_util::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+
+use crate::replica::Replica;
+use crate::replica::last_change::LastChange;
 
 /// With more workers than this, the table counts as large.
 const SMALL_WORKERS: usize = 1000;
@@ -255,15 +259,32 @@ fn overdue_problems(state: &State) -> Vec<String> {
     problems
 }
 
+/// Provides the statistics of this node's own copy of the table.
+pub(crate) struct StatsSource {
+    replica: Arc<Replica>,
+    last_change: Arc<LastChange>,
+    cache: StatsCache,
+}
+
+impl StatsSource {
+    pub fn new(replica: Arc<Replica>, last_change: Arc<LastChange>) -> StatsSource {
+        StatsSource { replica, last_change, cache: StatsCache::default() }
+    }
+
+    pub async fn current(&self) -> TableStats {
+        self.cache.of(|| (self.replica.table().state.clone(), self.last_change.revision())).await
+    }
+}
+
 /// The newest statistics, and when they were counted.
 #[derive(Default)]
-pub(crate) struct StatsCache(Mutex<(TableStats, Option<Instant>)>);
+struct StatsCache(Mutex<(TableStats, Option<Instant>)>);
 
 impl StatsCache {
     /// Returns statistics of the table that `now` returns with its last change. A caller that
     /// arrives while they are being counted waits, and then shares the result if the table has not
     /// changed.
-    pub async fn of(&self, now: impl FnOnce() -> (State, Revision)) -> TableStats {
+    async fn of(&self, now: impl FnOnce() -> (State, Revision)) -> TableStats {
         let mut newest = self.0.lock().await;
         let (known, at) = &*newest;
         let (state, last_change) = now();

@@ -24,9 +24,12 @@ use portwarden_util::guard;
 
 use super::lag::Lags;
 use super::oldest_request;
-use crate::Node;
+use super::table_stats::StatsSource;
+use crate::common::config::BackupPlan;
 use crate::common::ticks::ticks;
 use crate::membership::sizing;
+use crate::membership::view::MembershipView;
+use crate::replica::Replica;
 
 /// How often gauges are updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -421,8 +424,8 @@ impl ApplyObserver for ApplyMetrics {
 }
 
 /// Updates the gauges while Raft runs.
-pub(crate) async fn report(node: Node) {
-    let id = node.id().to_string();
+pub(crate) async fn report(replica: Arc<Replica>, backups: Option<BackupPlan>) {
+    let id = replica.id().to_string();
     for name in [
         "portwarden_checkpoint_revision",
         "portwarden_low_space",
@@ -431,26 +434,25 @@ pub(crate) async fn report(node: Node) {
     ] {
         gauge!(name, "node" => id.clone()).set(0.0);
     }
-    let backups = node.inner.config.backups.as_ref();
     let backup_seconds = backups.map_or(0.0, |plan| plan.every.as_secs_f64());
     gauge!("portwarden_backup_every_seconds", "node" => id.clone()).set(backup_seconds);
 
     let mut every = ticks(REPORT_INTERVAL);
     let mut lags = Lags::default();
-    let mut shown = BTreeSet::from([node.id()]);
+    let mut shown = BTreeSet::from([replica.id()]);
     loop {
         every.tick().await;
-        let raft = node.inner.metrics();
+        let raft = replica.metrics();
         if raft.running_state.is_err() {
             return;
         }
 
-        let table = node.table();
+        let table = replica.table();
         let oldest = oldest_request(&table.state);
         let applied = raft.last_applied.map_or(0, |id| id.index());
         for (name, value) in [
             ("portwarden_is_leader", u64::from(raft.state == ServerState::Leader)),
-            ("portwarden_has_leader", u64::from(node.membership_view().has_leader())),
+            ("portwarden_has_leader", u64::from(MembershipView::of(&replica).has_leader())),
             ("portwarden_term", raft.current_term),
             ("portwarden_log_last_index", raft.last_log_index.unwrap_or(0)),
             ("portwarden_log_applied_index", applied),
@@ -507,12 +509,12 @@ fn show_lag(raft: &Metrics, lags: &mut Lags, shown: &mut BTreeSet<NodeId>) {
 }
 
 /// Updates the metrics with the statistics of the table while Raft runs.
-pub(crate) async fn report_table_stats(node: Node) {
-    let id = node.id().to_string();
+pub(crate) async fn report_table_stats(replica: Arc<Replica>, stats: Arc<StatsSource>) {
+    let id = replica.id().to_string();
     let mut every = ticks(TABLE_STATS_INTERVAL);
-    while node.runs() {
+    while replica.runs() {
         every.tick().await;
-        node.table_stats().await.show(&id);
+        stats.current().await.show(&id);
     }
 }
 

@@ -96,7 +96,7 @@ use portwarden_table::{
 };
 use tokio::time::Instant;
 
-use crate::Lifecycle;
+use crate::common::config::Lifecycle;
 
 /// Consecutive samples that prove that a process has ended, or that the ports of a failed start are
 /// closed.

@@ -30,8 +30,8 @@ use portwarden_util::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
+use super::Sweeper;
 use super::usage::{IDLE_MARK_DELAY, Measurement, Measurements};
-use crate::Node;
 
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// In a large cluster, the leader also pauses this many times as long as a review took.
@@ -143,21 +143,22 @@ fn gpu_holders(state: &State) -> Vec<Arc<Allocation>> {
 }
 
 /// Reviews the idle GPUs while this node leads, until Raft ends.
-pub(crate) async fn run(node: Node) {
+pub(crate) async fn run(sweeper: Arc<Sweeper>) {
+    let Sweeper { lifecycle, replica, writer, timers, samples, .. } = &*sweeper;
     let mut warned = Warned::new();
     let mut reviewed_under = None;
-    while node.runs() {
+    while replica.runs() {
         sleep(REVIEW_INTERVAL).await;
-        let Some(under) = node.inner.leader.timers.leader() else { continue };
+        let Some(under) = timers.leader() else { continue };
         let may_have_warnings = !warned.is_empty() || reviewed_under != Some(under);
         let is_needed = |state: &State| may_have_warnings || state.queue_len() > 0;
-        if !node.with_state(is_needed) {
+        if !replica.with_state(is_needed) {
             continue;
         }
 
         let began = Instant::now();
-        let mut state = node.with_state(State::clone);
-        let samples = node.inner.leader.sweeper.sweeps().measurements(node.worker_lost_after());
+        let mut state = replica.with_state(State::clone);
+        let samples = samples.sweeps().measurements(lifecycle.worker_lost_after);
         let reviewed =
             spawn_blocking(move || (review(&mut state, &samples, &mut warned, under), warned));
         let (commands, still_warned) = match reviewed.await {
@@ -173,8 +174,8 @@ pub(crate) async fn run(node: Node) {
             info!(?command, "acting on idle GPUs");
             match command {
                 // A stop is not retried, because the next sample may show work.
-                Command::StopIdle { .. } => super::propose(&node, command).await,
-                _ => drop(node.propose_until_applied(command, under).await),
+                Command::StopIdle { .. } => super::propose(writer, command).await,
+                _ => drop(writer.propose_until_applied(command, under).await),
             }
         }
         sleep(rest).await;

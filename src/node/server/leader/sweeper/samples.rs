@@ -22,7 +22,7 @@ const UNPROVABLE_NAMED_MAX: usize = 100;
 
 /// The evidence from all samples. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct Sweeper(pub(super) Arc<Mutex<Sweeps>>);
+pub(crate) struct Samples(pub(super) Arc<Mutex<Sweeps>>);
 
 #[derive(Default)]
 pub(crate) struct Sweeps {
@@ -70,7 +70,7 @@ pub(crate) struct Findings {
     pub unsampled_workers: Vec<String>,
 }
 
-impl Sweeper {
+impl Samples {
     pub(super) fn sweeps(&self) -> MutexGuard<'_, Sweeps> {
         guard(&self.0)
     }
@@ -282,7 +282,7 @@ fn why_gpus_are_missing(SampleContext { sample, .. }: SampleContext<'_>) -> Opti
     Some(sample.gpu_problems.iter().take(sample.missing_gpus as usize).join("; "))
 }
 
-impl ApplyObserver for Sweeper {
+impl ApplyObserver for Samples {
     fn applied(&self, _: &Origin, _: &Command, _: &Applied, events: &[Event]) {
         for event in events {
             if let Event::WorkerRemoved(worker) = event {

@@ -44,14 +44,15 @@ pub(super) async fn start_cluster() -> (Node, Vec<Node>, [TempDir; 3]) {
     try_join_all(nodes.iter().map(Node::enter_cluster)).await.unwrap();
     sleep(Duration::from_secs(5)).await;
 
-    let leader = nodes.remove(nodes.iter().position(|node| node.leads().is_some()).unwrap());
+    let leader =
+        nodes.remove(nodes.iter().position(|node| node.parts.replica.leads().is_some()).unwrap());
     (leader, nodes, dirs)
 }
 
 #[tokio::test(start_paused = true)]
 async fn replacement_of_a_silent_leader_is_a_failover() {
     let (leader, followers, _dirs) = start_cluster().await;
-    leader.inner.raft.runtime_config().heartbeat(false);
+    leader.parts.replica.raft.runtime_config().heartbeat(false);
 
     for follower in followers {
         timeout_at(deadline(), follower.wait_for_failover(leader.id())).await.unwrap();
@@ -64,8 +65,9 @@ async fn transfer_of_the_leadership_is_no_failover() {
     let (leader, followers, _dirs) = start_cluster().await;
 
     let failover = timeout_at(deadline(), followers[0].wait_for_failover(leader.id()));
-    let (failover, ()) = tokio::join!(failover, leader.hand_over_to(followers[1].id()));
+    let (failover, ()) =
+        tokio::join!(failover, leader.parts.membership.hand_over_to(followers[1].id()));
 
-    assert!(followers[1].leads().is_some());
+    assert!(followers[1].parts.replica.leads().is_some());
     assert!(failover.is_err(), "calls to the former leader must wait for its response");
 }

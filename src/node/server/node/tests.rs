@@ -90,7 +90,7 @@ async fn only_voter_records_its_new_address_before_its_start_ends() {
 #[tokio::test(start_paused = true)]
 async fn new_leader_refuses_a_certificate_whose_revocation_it_has_not_applied_yet() {
     let (node, _dir) = start_leader().await;
-    let (raft, term) = (&node.inner.raft, node.raft_metrics().current_term);
+    let (raft, term) = (&node.parts.replica.raft, node.raft_metrics().current_term);
     let certificate = CertificateId { name: "gpu1".into(), fingerprint: [1; 32] };
     assert_eq!(node.confirm_certificate(&certificate, deadline()).await, Ok(true));
 
@@ -106,8 +106,10 @@ async fn new_leader_refuses_a_certificate_whose_revocation_it_has_not_applied_ye
     let heartbeat =
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
     let _ = raft.append_entries(heartbeat).await.unwrap();
-    let leads =
-        node.wait_for_raft(|now| now.state == ServerState::Leader && now.current_term > term);
+    let leads = node
+        .parts
+        .replica
+        .wait_for_raft(|now| now.state == ServerState::Leader && now.current_term > term);
     assert!(timeout_at(deadline(), leads).await.unwrap());
 
     assert!(node.accepts(&certificate), "the table lacks the revocation");
@@ -120,16 +122,16 @@ async fn new_leader_refuses_a_certificate_whose_revocation_it_has_not_applied_ye
 #[tokio::test(start_paused = true)]
 async fn entries_of_an_earlier_leader_in_the_same_term_are_not_current() {
     let (node, _dir) = start_leader().await;
-    assert!(node.has_applied_earlier_terms());
+    assert!(node.parts.replica.has_applied_earlier_terms());
 
     let vote = Vote::new_committed(node.raft_metrics().current_term, 2);
     let heartbeat =
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-    node.inner.raft.runtime_config().elect(false);
-    let _ = node.inner.raft.append_entries(heartbeat).await.unwrap();
-    timeout_at(deadline(), node.wait_for_raft(|now| now.vote == vote)).await.unwrap();
+    node.parts.replica.raft.runtime_config().elect(false);
+    let _ = node.parts.replica.raft.append_entries(heartbeat).await.unwrap();
+    timeout_at(deadline(), node.parts.replica.wait_for_raft(|now| now.vote == vote)).await.unwrap();
 
-    assert!(!node.has_applied_earlier_terms());
+    assert!(!node.parts.replica.has_applied_earlier_terms());
 }
 
 /// Grants `a` with this time limit. Returns the moment of the request.
@@ -162,9 +164,9 @@ async fn clock_runs_only_while_it_is_needed_and_does_not_drift() {
     let granted = grant_for(&node, time).await;
 
     sleep(Duration::from_secs(70)).await;
-    let checked = node.inner.health.consistency.latest().unwrap().revision;
+    let checked = node.parts.observers.digests.latest().unwrap().revision;
     sleep(Duration::from_secs(70)).await;
-    let latest = node.inner.health.consistency.latest().unwrap();
+    let latest = node.parts.observers.digests.latest().unwrap();
     assert_eq!(latest.revision, checked, "ticks alone need no consistency check");
     assert_ends_at(&node, granted + time).await;
 }
@@ -177,7 +179,12 @@ async fn tick_with_an_unknown_outcome_counts_once() {
     sleep(Duration::from_secs(5)).await;
     // The state machine is blocked for longer than two attempts take.
     let blocked = sleep(Duration::from_secs(12));
-    node.inner.raft.external_state_machine_request(move |_| Box::pin(blocked)).await.unwrap();
+    node.parts
+        .replica
+        .raft
+        .external_state_machine_request(move |_| Box::pin(blocked))
+        .await
+        .unwrap();
     assert_ends_at(&node, granted + time).await;
 }
 

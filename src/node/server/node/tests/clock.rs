@@ -21,9 +21,9 @@ async fn grant_lease(node: &Node, ttl: Duration) {
 /// with a quorum until the condition holds, up to a minute.
 async fn flap_until(leader: &Node, followers: &[Node], has_ended: fn(&State) -> bool) -> Duration {
     for follower in followers {
-        follower.inner.raft.runtime_config().elect(false);
+        follower.parts.replica.raft.runtime_config().elect(false);
     }
-    let under = leader.leads().unwrap();
+    let under = leader.parts.replica.leads().unwrap();
 
     let mut served = Duration::ZERO;
     for step in (0..32).cycle() {
@@ -33,14 +33,14 @@ async fn flap_until(leader: &Node, followers: &[Node], has_ended: fn(&State) -> 
         let has_quorum = step >= 20;
         // The link check also sets this value, so the test sets it again every millisecond.
         for _ in 0..STEP.as_millis() {
-            leader.inner.network.suspend_replication((!has_quorum).then_some(under.term));
+            leader.parts.replica.network.suspend_replication((!has_quorum).then_some(under.term));
             sleep(Duration::from_millis(1)).await;
         }
         if has_quorum {
             served += STEP;
         }
     }
-    assert_eq!(leader.leads(), Some(under));
+    assert_eq!(leader.parts.replica.leads(), Some(under));
     served
 }
 

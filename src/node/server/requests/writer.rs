@@ -1,0 +1,166 @@
+//! Decides whether a command may enter the log, and passes it to the [proposer](super::proposer).
+//!
+//! The leader refuses a command without proposing it in these cases:
+//!
+//! - The cluster has not reached the feature level of the command.
+//! - The command makes the table grow, and the [disks are nearly full](super::disk_space).
+//! - The account of the caller is [throttled](super::throttle).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use portwarden_identity::Principal;
+use portwarden_table::{Applied, Command, Leader};
+use tokio::time::{Instant, sleep};
+
+use super::disk_space::{self, Space};
+use super::proposer::{Proposer, Written};
+use super::reader::Reader;
+use super::throttle::Throttle;
+use crate::common::outcome::{CallError, Deadline, RETRY_AFTER};
+use crate::replica::Replica;
+
+/// Timeout of one attempt of [`Writer::propose_until_applied`].
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct Writer {
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    proposer: Proposer,
+    throttle: Arc<Throttle>,
+    space: Space,
+}
+
+impl Writer {
+    pub fn new(
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        proposer: Proposer,
+        throttle: Arc<Throttle>,
+        space: Space,
+    ) -> Writer {
+        Writer { replica, reader, proposer, throttle, space }
+    }
+
+    /// Proposes a command, and returns once this node has applied it. Works only on the leader.
+    pub async fn propose(
+        &self,
+        command: Command,
+        deadline: Deadline,
+    ) -> Result<Written, CallError> {
+        if let Some(refused) = self.refuse_above_level(&command) {
+            return Ok(refused);
+        }
+        self.admit(std::slice::from_ref(&command)).into_iter().collect::<Result<(), _>>()?;
+        let written = self.proposer.propose(command, deadline).await?;
+        self.replica.set_recovered();
+        Ok(written)
+    }
+
+    /// Retries an idempotent command of the leader until it is applied. Returns `None` if the term
+    /// ends first.
+    pub async fn propose_until_applied(&self, command: Command, under: Leader) -> Option<Applied> {
+        while self.replica.leads() == Some(under) {
+            match self.propose(command.clone(), Instant::now() + ATTEMPT_TIMEOUT).await {
+                Ok(written) => return Some(written.applied),
+                Err(_) => sleep(RETRY_AFTER).await,
+            }
+        }
+        None
+    }
+
+    /// Like [`Writer::propose_all`], for one command.
+    pub async fn propose_as(
+        &self,
+        command: Command,
+        caller: Option<&Arc<Principal>>,
+        deadline: Deadline,
+    ) -> Result<Written, CallError> {
+        let answer = self.propose_all(vec![command], caller, deadline).await.pop();
+        answer.expect("one answer to one command")
+    }
+
+    /// Proposes many commands of one caller. Returns one result for each, in the same order; urgent
+    /// commands may be applied first.
+    pub async fn propose_all(
+        &self,
+        commands: Vec<Command>,
+        caller: Option<&Arc<Principal>>,
+        deadline: Deadline,
+    ) -> Vec<Result<Written, CallError>> {
+        if let Err(error) = self.wait_for_feature_level(deadline).await {
+            return commands.iter().map(|_| Err(error.clone())).collect();
+        }
+
+        let mut admitted = Vec::with_capacity(commands.len());
+        // The answer for each command that is refused without a proposal.
+        let mut refused = Vec::with_capacity(commands.len());
+        for (verdict, command) in self.admit(&commands).into_iter().zip(commands) {
+            let throttled = caller.and_then(|caller| self.throttle.refusal(caller, &command));
+            let verdict = throttled.map_or(verdict, Err);
+            let answer = verdict.map(|()| self.refuse_above_level(&command)).transpose();
+            if answer.is_none() {
+                admitted.push(command);
+            }
+            refused.push(answer);
+        }
+
+        let proposed = self.proposer.propose_all(admitted, caller, deadline).await;
+        if proposed.iter().any(Result::is_ok) {
+            self.replica.set_recovered();
+        }
+
+        let mut proposed = proposed.into_iter();
+        let mut next = || proposed.next().expect("as many answers as commands");
+        refused.into_iter().map(|answer| answer.unwrap_or_else(&mut next)).collect()
+    }
+
+    /// Waits until a new or restarted leader has applied the entries that may raise its feature
+    /// level. Otherwise it would refuse commands of a level that the cluster has.
+    async fn wait_for_feature_level(&self, deadline: Deadline) -> Result<(), CallError> {
+        let level = || self.replica.with_state(|state| state.feature_level);
+        if !self.replica.has_applied_earlier_terms() && level() < portwarden_table::FEATURE_LEVEL {
+            Box::pin(self.reader.read(deadline)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the refusal of a command whose feature level the cluster has not reached. The
+    /// command must not enter the log, because members with an older version could not decode it.
+    fn refuse_above_level(&self, command: &Command) -> Option<Written> {
+        // Most commands do not need the lock of the table.
+        command.check_level(portwarden_table::FEATURE_LEVEL_MIN).err()?;
+        self.replica.with_state(|state| {
+            let outcome = Err(command.check_level(state.feature_level).err()?);
+            let applied = Applied { revision: state.revision, outcome };
+            Some(Written { applied, specs: Arc::default() })
+        })
+    }
+
+    /// Decides for each command whether there is enough disk space to propose it. Used on the
+    /// leader.
+    fn admit(&self, commands: &[Command]) -> Vec<Result<(), CallError>> {
+        let Some(why) = self.refuses_growth() else { return vec![Ok(()); commands.len()] };
+
+        let state = &self.replica.table().state;
+        let admit = |command| {
+            if !disk_space::grows(command, state) {
+                return Ok(());
+            }
+            metrics::counter!("portwarden_proposals_refused_total", "reason" => "low_space")
+                .increment(1);
+            Err(CallError::LowSpace { why: why.clone(), retry_after: disk_space::RETRY_AFTER })
+        };
+        commands.iter().map(admit).collect()
+    }
+
+    /// Returns why commands that make the table grow are refused now, or `None` if they are not.
+    pub fn refuses_growth(&self) -> Option<String> {
+        if !self.space.any_low() {
+            return None;
+        }
+        let membership = self.replica.metrics().membership_config;
+        let voters: Vec<_> = membership.membership().voter_ids().collect();
+        self.space.refusal(self.replica.id(), &voters)
+    }
+}
