@@ -25,7 +25,7 @@ use crate::runner::{self, Args};
 /// The bugs that the simulation rarely or never finds, each with a filter for the tests to try
 /// first.
 const NOT_SIMULATED: [(Bug, &str); 11] = [
-    (Bug::RecoveredEarly, "restarted_node_refuses_stale_reads"),
+    (Bug::RecoveredEarly, "stale_read_after_restart"),
     (Bug::WipedNodeVotes, "wiped_node_is_refused"),
     (Bug::MoveWithOldSelfAlive, "copy_is_refused_while_the_original_runs"),
     (Bug::SecondReplacementEarly, "leader::sizing::"),

@@ -3,6 +3,5 @@
 mod cli;
 mod discovery;
 mod grpc;
-mod outcomes;
 mod refusals;
 mod tables;

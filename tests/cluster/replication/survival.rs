@@ -2,46 +2,17 @@
 //! nodes.
 
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;
-use portwarden_runner::json::assert_unique;
 
-/// A leader that gets SIGTERM transfers its leadership before it exits with code 0. A client that
-/// writes all the time gets no error.
+/// The scenario `stopped_leader` shows that an orderly stop transfers the leadership.
 #[test]
-fn stopped_leader_transfers_leadership() {
-    let mut cluster = Cluster::start(3);
-    cluster.worker("w", 40999);
-    let leader = cluster.leader();
-    let stopped = AtomicBool::new(false);
-    let endpoints = cluster.endpoints();
-    std::thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            let mut after = 0;
-            for i in 0.. {
-                let name = format!("i{i}");
-                let out = Command::new(binary())
-                    .args(["--endpoints", &endpoints, "allocate", &name, "--worker", "w"])
-                    .args(["--ports", "1"])
-                    .output()
-                    .expect("the CLI runs");
-                assert!(out.status.success(), "{name}: {}", String::from_utf8_lossy(&out.stderr));
-                after += usize::from(stopped.load(Ordering::Acquire));
-                if after == 10 {
-                    return;
-                }
-            }
-        });
-        let code = cluster.terminate(leader);
-        stopped.store(true, Ordering::Release);
-        assert_eq!(code, Some(0));
-        writer.join().expect("the writer");
-    });
-    let log = cluster.log(leader);
-    assert!(log.contains("transferring leadership"), "{log}");
-    assert_unique(&cluster.list());
+fn sigterm_stops_a_node_in_order() {
+    let mut cluster = Cluster::start(1);
+    assert_eq!(cluster.terminate(0), Some(0));
+    let log = cluster.log(0);
+    assert!(log.lines().any(|line| line.ends_with(" stopped")), "{log}");
 }
 
 /// The log of the node goes to a closed pipe, as with `serve … 2>&1 | head`. The node must keep

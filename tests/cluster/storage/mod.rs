@@ -1,3 +1,4 @@
 //! Data directories and backups.
 
+mod backups;
 mod old_data;

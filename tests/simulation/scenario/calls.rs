@@ -9,7 +9,10 @@ use itertools::Itertools as _;
 use portwarden_client::ClientError;
 use portwarden_proto::v1;
 use portwarden_proto::v1::allocator_client::AllocatorClient;
+use portwarden_proto::v1::cluster_client::ClusterClient;
 use portwarden_runner::wire::{claim, reason, spec};
+use prost::Message as _;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_health::pb::HealthCheckRequest;
@@ -27,13 +30,26 @@ pub const LAST_PORT: u32 = 49_999;
 pub enum Call {
     /// Registers the worker `w`, in a cluster that began with `stopped=true`.
     RegisterWorker,
+    /// Prints the phase of `w`.
+    GetWorker,
+    /// Removes the machine of `w`.
+    RemoveMachine,
     /// Allocates one port. A repetition is a retry, unless it has another `uid`.
     Allocate(String, #[arg(key = "uid")] Option<String>),
     /// Releases an allocation with the token of its last grant.
     Release(String),
-    Get(String, #[arg(key = "stale", optional)] bool),
-    /// Prints the names of all allocations.
+    Get {
+        name: String,
+        #[arg(key, optional)]
+        stale: bool,
+        #[arg(key, optional)]
+        min_revision: u64,
+    },
+    /// Prints the names of all allocations. With `[once]` it prints only the first of several, and
+    /// the node from whose table it is.
     List(#[arg(key = "stale", optional)] bool),
+    /// Lets the first node forward an `allocate` to the second one, as if that were the leader.
+    Forward(String, String),
 
     /// Fails with the problems of the cluster, like `status --check`.
     Status,
@@ -77,6 +93,13 @@ impl Scenario {
         match call {
             Call::RegisterWorker => self
                 .spawn_change(async move { client.worker_register(WORKER, spec(LAST_PORT)).await }),
+            Call::GetWorker => self.spawn(async move {
+                let found = client.worker_get(WORKER, None).await.map_err(describe_error)?;
+                Ok(format!("{WORKER} is {:?}", found.worker.expect("the worker").phase()))
+            }),
+            Call::RemoveMachine => {
+                self.spawn_change(async move { client.machine_remove(WORKER, false).await })
+            }
             Call::Allocate(name, uid) => self.spawn(async move {
                 let granted = client.submit(allocate_request(&name, uid)).await;
                 Ok(grants.record(granted.map_err(describe_error)?))
@@ -84,15 +107,17 @@ impl Scenario {
             Call::Release(name) => {
                 self.spawn_change(async move { client.release(&name, grants.token(&name)).await })
             }
-            Call::Get(name, stale) => self.spawn(async move {
-                let found = client.get(&name, read_options(stale)).await;
+            Call::Get { name, stale, min_revision } => self.spawn(async move {
+                let found = client.get(&name, read_options(stale, min_revision)).await;
                 Ok(grants.compare(found.map_err(describe_error)?))
             }),
             Call::List(stale) => self.spawn(async move {
-                let request = v1::ListRequest { read: read_options(stale), ..Default::default() };
+                let request =
+                    v1::ListRequest { read: read_options(stale, 0), ..Default::default() };
                 let held = client.list(request).await.map_err(describe_error)?.items;
                 Ok(format!("allocations: [{}]", held.iter().map(|held| &held.name).join(", ")))
             }),
+            Call::Forward(from, to) => self.forward(&from, &to),
 
             Call::Status => self.spawn(async move {
                 describe_health(&client.status().await.map_err(describe_error)?)
@@ -147,15 +172,49 @@ impl Scenario {
                     Ok(grants.record(granted.into_inner()))
                 })
             }
-            Call::Get(name, stale) => {
-                let request = self.request(v1::GetRequest { name, read: read_options(stale) });
+            Call::Get { name, stale, min_revision } => {
+                let request =
+                    self.request(v1::GetRequest { name, read: read_options(stale, min_revision) });
                 self.spawn(async move {
                     let found = allocator.get(request).await.map_err(describe_status)?;
                     Ok(grants.compare(found.into_inner()))
                 })
             }
+            Call::List(stale) => {
+                let read = read_options(stale, 0);
+                let request =
+                    self.request(v1::ListRequest { read, page_size: 1, ..Default::default() });
+                self.spawn(async move {
+                    let page = allocator.list(request).await.map_err(describe_status)?;
+                    Ok(describe_first_page(page.get_ref()))
+                })
+            }
+            Call::RemoveMachine => {
+                let mut cluster = ClusterClient::new(self.channel(node));
+                let removal = v1::RemoveMemberRequest { name: WORKER.into(), ..Default::default() };
+                let request = self.request(removal);
+                self.spawn(async move {
+                    cluster.remove_member(request).await.map_err(describe_status)?;
+                    Ok(String::new())
+                })
+            }
             _ => abort("this call does not support [once]"),
         }
+    }
+
+    fn forward(&self, from: &str, to: &str) -> Task<Outcome> {
+        let (sender, receiver, timeout) = (self.slot(from), self.id(to), self.timeout);
+        let node = sender.node().expect("a node that runs");
+        let path = "/portwarden.v1.Allocator/Allocate";
+        let claims = vec![claim("forwarded", WORKER, 1)];
+        let request = v1::AllocateRequest { claims, ..Default::default() }.encode_to_vec().into();
+
+        self.spawn_on(sender.host, async move {
+            let deadline = Instant::now() + timeout;
+            let response = node.forward(receiver, path, request, None, None, deadline).await;
+            response.expect("a response").map_err(describe_status)?;
+            Ok(String::new())
+        })
     }
 
     fn check_ready(&self, name: String) -> Task<Outcome> {
@@ -221,13 +280,19 @@ fn allocate_request(name: &str, uid: Option<String>) -> v1::AllocateRequest {
     v1::AllocateRequest { claims: vec![claim], ..Default::default() }
 }
 
-fn read_options(stale: bool) -> Option<v1::ReadOptions> {
-    stale.then_some(v1::ReadOptions { stale, min_revision: 0 })
+fn read_options(stale: bool, min_revision: u64) -> Option<v1::ReadOptions> {
+    Some(v1::ReadOptions { stale, min_revision })
 }
 
 fn describe_allocation(held: &v1::Allocation) -> String {
     let mut ports = held.ports.iter().map(|port| port.number);
     format!("{} has port {}", held.name, ports.join(", "))
+}
+
+/// A page token begins with the id of the node that has read its table.
+fn describe_first_page(page: &v1::ListResponse) -> String {
+    let (id, _) = page.next_page_token.split_once('.').expect("a second page");
+    format!("the first allocation is {}, in the table of n{id}", page.allocations[0].name)
 }
 
 fn describe_health(status: &v1::StatusResponse) -> Outcome {

@@ -1,5 +1,5 @@
-//! Keeps the counters and gauges of each host apart, although all nodes share one process. A counter
-//! continues after a restart.
+//! Keeps the counters and gauges of each host apart, although all nodes share one process. A
+//! counter continues after a restart.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -21,7 +21,7 @@ use crate::world::{Exit, HostId, World};
 /// How long a line may wait for a condition, in simulated time.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The result of a future that runs on the host of the clients.
+/// The result of a future that runs on a simulated host.
 pub type Task<T> = oneshot::Receiver<T>;
 
 pub struct Scenario {
@@ -142,9 +142,18 @@ impl Scenario {
         }
     }
 
+    /// Starts a future on the host of the clients.
     pub fn spawn<T: 'static>(&self, work: impl Future<Output = T> + 'static) -> Task<T> {
+        self.spawn_on(self.client_host, work)
+    }
+
+    pub fn spawn_on<T: 'static>(
+        &self,
+        host: HostId,
+        work: impl Future<Output = T> + 'static,
+    ) -> Task<T> {
         let (sender, task) = oneshot::channel();
-        self.world.spawn(self.client_host, async move {
+        self.world.spawn(host, async move {
             let _ = sender.send(work.await);
         });
         task

@@ -18,6 +18,8 @@ use super::{Outcome, abort};
 
 /// The pause of each client between two writes.
 const WRITE_DELAY: Duration = Duration::from_millis(100);
+/// The clients start one after another, so that their writes do not all share one log entry.
+const START_INTERVAL: Duration = Duration::from_millis(5);
 
 type Write = Result<v1::AllocateResponse, ClientError>;
 
@@ -32,7 +34,9 @@ impl Scenario {
         assert!(self.writers.is_none(), "the writers run already");
         let is_stopping = Rc::new(Cell::new(false));
         let clients = (0..count).map(|_| self.client(context.prefix.as_deref()));
-        let writers = clients.map(|client| write_until(client, is_stopping.clone()));
+        let writers = (0..).zip(clients).map(|(number, client)| {
+            write_until(client, number * START_INTERVAL, is_stopping.clone())
+        });
         let writes = self.spawn(join_all(writers));
         self.writers = Some(Writers { is_stopping, writes });
     }
@@ -61,7 +65,13 @@ impl Scenario {
 }
 
 /// The last write begins after the request to stop, so it also tests the last fault of the script.
-async fn write_until(client: Client, is_stopping: Rc<Cell<bool>>) -> Vec<Write> {
+async fn write_until(
+    client: Client,
+    start_delay: Duration,
+    is_stopping: Rc<Cell<bool>>,
+) -> Vec<Write> {
+    sleep(start_delay).await;
+
     let mut writes = Vec::new();
     loop {
         let is_last = is_stopping.get();

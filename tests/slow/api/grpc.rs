@@ -16,7 +16,7 @@ use portwarden_runner::wait::{WAIT_MAX, wait_for};
 use portwarden_runner::wire::{
     NodeClient, block_on, claim, details, ports, reason, refused, spec, violation,
 };
-use tonic::{Code, Request};
+use tonic::Code;
 
 /// Calls every method on every node. Each change must increase the revision.
 #[test]
@@ -543,97 +543,6 @@ fn all_pages_of_a_listing_have_one_revision() {
         let status = refused(Code::Aborted, client.workers.list(workers("1.1.v")).await);
         assert_eq!(reason(&status), Some(Reason::PageExpired));
     });
-}
-
-#[test]
-fn stale_read_waits_for_its_minimum_revision() {
-    let mut cluster = Cluster::start(3);
-    cluster.worker("w", 40_999);
-    block_on(async {
-        let mut clients = NodeClient::all(&cluster);
-        for round in 0..20 {
-            let name = format!("i{round}");
-            let written = clients[round % 3].allocate(claim(&name, "w", 1)).await.unwrap();
-            for client in &mut clients {
-                let read = Some(v1::ReadOptions { stale: true, min_revision: written.version });
-                let get = v1::GetRequest { name: name.clone(), read };
-                let seen = client.allocator.get(get).await.unwrap().into_inner();
-                assert!(seen.revision >= written.version);
-                assert_eq!(seen.allocation.as_ref(), Some(&written));
-            }
-        }
-        // If the node does not reach the revision before the deadline, the read fails.
-        for client in &mut clients {
-            let read = v1::ReadOptions { stale: true, min_revision: 1 << 40 };
-            assert_read_times_out(client, read, Duration::from_millis(300)).await;
-        }
-    });
-    // Without a quorum, stale reads still work, and linearizable reads fail.
-    let leader = cluster.leader();
-    let alone = (leader + 1) % 3;
-    cluster.kill(leader);
-    cluster.kill((leader + 2) % 3);
-    block_on(async {
-        let mut client = NodeClient::to(&cluster, alone);
-        let read = Some(v1::ReadOptions { stale: true, min_revision: 0 });
-        client.allocator.get(v1::GetRequest { name: "i0".into(), read }).await.unwrap();
-        let linearizable = v1::ReadOptions::default();
-        assert_read_times_out(&mut client, linearizable, Duration::from_secs(1)).await;
-    });
-}
-
-/// The end of its own log does not show a restarted node how far its table was before.
-#[test]
-fn restarted_node_refuses_stale_reads_until_it_has_caught_up() {
-    let mut cluster = Cluster::start_with(3, &["--snapshot-every", "10"]);
-    cluster.worker("w", 40_063);
-    let follower = (cluster.leader() + 1) % 3;
-    let own = cluster.nodes[follower].client();
-    // With this snapshot, the node has applied its whole log as soon as it starts.
-    let mut revision = 1.0;
-    wait_for("a snapshot of the whole log", || {
-        let metric = |name| cluster.metric(follower, name);
-        metric("portwarden_revision").filter(|applied| *applied >= revision)?;
-        let after = metric("portwarden_log_last_index")? - metric("portwarden_snapshot_index")?;
-        if (1.0..10.0).contains(&after) {
-            cluster.cli(&["lease", "grant", "--ttl", "1h"]).ok();
-            revision += 1.0;
-        }
-        (after == 0.0).then_some(())
-    });
-    cluster.kill(follower);
-    cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1"]).ok();
-    cluster.kill_all();
-
-    cluster.spawn(follower);
-    let stale = ["list", "--stale", "-o", "json", "--timeout", "1s"];
-    wait_for("the refusal", || {
-        let read = cluster.cli_at(&own, &stale);
-        assert_ne!(read.code(), 0, "{}", read.stdout());
-        read.stderr().contains("still recovering").then_some(())
-    });
-    cluster.spawn((follower + 1) % 3);
-    cluster.spawn((follower + 2) % 3);
-    let listed = wait_for("a stale read", || cluster.cli_at(&own, &stale).json());
-    assert_eq!(listed[0]["name"], "a");
-}
-
-/// Asserts that the node ends a read of `i0` with an error before the deadline.
-///
-/// The node responds only a tenth of the timeout early. If the response is delayed, the gRPC
-/// library reports `CANCELLED` instead, and this function sends the read again.
-async fn assert_read_times_out(client: &mut NodeClient, read: v1::ReadOptions, timeout: Duration) {
-    let request = v1::GetRequest { name: "i0".into(), read: Some(read) };
-    let began = std::time::Instant::now();
-    let status = loop {
-        let mut get = Request::new(request.clone());
-        get.set_timeout(timeout);
-        let status = client.allocator.get(get).await.unwrap_err();
-        if status.code() != Code::Cancelled || began.elapsed() > WAIT_MAX {
-            break status;
-        }
-    };
-    assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable), "{status:?}");
 }
 
 #[test]

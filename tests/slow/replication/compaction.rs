@@ -1,12 +1,6 @@
-//! Snapshots and log purges under load. The size of the log is limited, and a follower that needs
-//! purged entries gets a snapshot.
+//! Snapshots and purges limit the size of the log on the disk.
 
-use std::process::Command;
-
-use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;
-use portwarden_runner::json::assert_unique;
-use portwarden_runner::spawned::send;
 use portwarden_runner::wait::wait_for;
 use portwarden_storage::LogStore;
 
@@ -18,64 +12,6 @@ fn purged(cluster: &Cluster, at: usize) -> f64 {
 /// The index of the last applied log entry.
 fn applied(cluster: &Cluster, at: usize) -> f64 {
     cluster.metric(at, "portwarden_log_applied_index").unwrap_or(0.0)
-}
-
-#[test]
-fn follower_catches_up_by_snapshot_under_load() {
-    const EVERY: f64 = 300.0;
-    let mut cluster = Cluster::start_with(3, &["--snapshot-every", "300"]);
-    cluster.worker("w", 40_063);
-    cluster.cli(&["allocate", "kept", "--worker", "w", "--ports", "2"]).ok();
-    let leader = cluster.leader();
-    let away = (leader + 1) % 3;
-    let had = wait_for("the follower to apply entries", || {
-        Some(applied(&cluster, away)).filter(|index| *index > 0.0)
-    });
-    cluster.kill(away);
-
-    // Each client sends one request at a time, so each request is at most one log entry.
-    let mut load = Command::new(binary())
-        .args(["--endpoints", &cluster.endpoints(), "bench", "--clients", "4", "--seconds", "60"])
-        .args(["--timeout", "20s", "-o", "json"])
-        .stdout(std::process::Stdio::piped())
-        .spawn()
-        .expect("the load runs");
-    wait_for("the leader to purge entries that the follower needs", || {
-        (purged(&cluster, leader) > had + EVERY).then_some(())
-    });
-    cluster.spawn(away);
-    // The follower must catch up under load.
-    wait_for("a snapshot to be installed", || {
-        cluster.metric(away, "portwarden_snapshots_installed_total").filter(|n| *n > 0.0)
-    });
-    let target = applied(&cluster, leader);
-    wait_for("the follower to catch up", || (applied(&cluster, away) >= target).then_some(()));
-    assert!(load.try_wait().expect("its status").is_none(), "the load was still running");
-    // The log keeps about three times the snapshot interval, and the entries that arrive while a
-    // snapshot is written.
-    let kept = applied(&cluster, leader) - purged(&cluster, leader);
-    assert!(kept < 10.0 * EVERY, "{kept} entries are kept");
-
-    send(load.id(), "INT");
-    let done = load.wait_with_output().expect("the load ends");
-    let report: serde_json::Value = serde_json::from_slice(&done.stdout).expect("JSON");
-    assert_eq!(report["errors"], 0, "{report}");
-    let held = cluster.list();
-    assert_unique(&held);
-    assert!(held.iter().any(|a| a["name"] == "kept"), "{held:?}");
-
-    // The follower has the same table, also after a second crash.
-    let endpoint = cluster.nodes[away].client();
-    let wait_for_same_table = |cluster: &Cluster| {
-        wait_for("the follower to have the same table", || {
-            let stale = cluster.cli_at(&endpoint, &["list", "--stale", "-o", "json"]).json()?;
-            (*stale.as_array()? == cluster.list()).then_some(())
-        });
-    };
-    wait_for_same_table(&cluster);
-    cluster.kill(away);
-    cluster.spawn(away);
-    wait_for_same_table(&cluster);
 }
 
 /// A few large entries must trigger a snapshot too. If only the number of entries counted, the log

@@ -1,7 +1,6 @@
-//! The replicated table while nodes crash, pause or lose their links.
+//! The replicated table in real files and processes. `tests/scenarios/replication` has the tests
+//! of order and time.
 
 mod agreement;
-mod availability;
 mod compaction;
-mod pause;
 mod survival;

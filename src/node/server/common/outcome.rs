@@ -14,7 +14,7 @@
 //! | the connection to the leader broke after the request was sent | [`CallError::Unknown`] for writes | never for writes |
 //! | the deadline passed after the command was proposed | [`CallError::Unknown`] | **never** |
 //!
-//! `tests/cluster/api/outcomes.rs` injects these failures at failpoints.
+//! The scripts in `tests/scenarios/outcomes` cause these failures.
 //!
 //! After [`CallError::Unknown`], the client may retry: the uid or token makes the request
 //! idempotent, and the second response shows the result.
