@@ -297,6 +297,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
+    use crate::testing::eventually;
 
     #[test]
     fn selection_has_only_the_wanted_processes_and_their_ancestors() {
@@ -328,7 +329,13 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let sockets = super::super::sockets::sockets(&[port..=port]).unwrap();
         let inode = sockets.iter().find(|s| s.port == port && !s.udp).unwrap().inode;
-        assert!(owners(&[inode].into(), &seen).of[&inode].contains(&pid));
+        // A scan that runs out of time is partial, and the agent repeats it.
+        eventually(|| {
+            let found = owners(&[inode].into(), &seen);
+            let is_owner = found.of[&inode].contains(&pid);
+            assert!(is_owner || found.is_partial);
+            is_owner.then_some(()).ok_or("the scan is partial")
+        });
     }
 
     #[test]

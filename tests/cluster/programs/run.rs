@@ -16,7 +16,7 @@ use portwarden_runner::spawned::{
 };
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{
-    assert_nothing_left, get, run_program, run_server, wait_until_bound, worker_here,
+    assert_nothing_left, run_program, run_server, wait_until_bound, worker_here,
 };
 
 /// Nomad granted a port that another program on the host used. `portwarden run` binds each port
@@ -108,19 +108,6 @@ fn children_that_run_has_inherited_are_left_alone() {
     let pids: Vec<u32> = run.stdout().lines().map(|pid| pid.parse().expect("a pid")).collect();
     assert_eq!((is_running(pids[0]), is_running(pids[1])), (true, false));
     send(pids[0], "KILL");
-}
-
-/// Another program may already use the ports and the GPU memory.
-#[test]
-fn starting_program_is_stopped_when_its_allocation_is_released() {
-    let cluster = Cluster::start(1);
-    worker_here(&cluster, 1);
-    let flags = ["--ports", "1", "--lease-ttl", "3s", "--on-lease-lost", "keep"];
-    let mut run = run_program(&cluster, "a", &flags, &["sleep", "1000"]);
-    let program = child_of(run.pid());
-    cluster.cli(&["release", "a", "--force", "--reason", "test"]).ok();
-    assert_eq!(run.ended(), 4, "{}", run.stderr());
-    assert!(!is_running(program));
 }
 
 /// An inference engine chose its own second port, and another instance held that port. In
@@ -233,21 +220,6 @@ fn listener_of_another_process_does_not_count_as_the_program() {
     assert_eq!(port(&wait_until_bound(&cluster, "a")), first + 1);
     run.wait_for_stderr(&format!("process {} listens on it", std::process::id()));
     assert_eq!(run.terminate(), 128 + 15);
-}
-
-/// If `run` is killed, the kernel kills its program, and the allocation ends with the lease.
-#[test]
-fn program_ends_with_its_supervisor() {
-    let cluster = Cluster::start(3);
-    worker_here(&cluster, 4);
-    let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "5s"]);
-    let at = port(&wait_until_bound(&cluster, "a"));
-    let program = child_of(run.pid());
-    run.kill();
-    wait_for("the program to die", || (!is_running(program)).then_some(()));
-    assert!(is_free(at));
-    wait_for("the allocation to be released", || get(&cluster, "a").is_none().then_some(()));
-    cluster.cli(&["get", "a"]).refused(3, "expired");
 }
 
 #[test]

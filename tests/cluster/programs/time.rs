@@ -5,7 +5,7 @@ use std::process::Command;
 use portwarden_probes::stand_in::StandIn;
 use portwarden_runner::cli::binary;
 use portwarden_runner::cluster::Cluster;
-use portwarden_runner::gpus::{SURVIVES_SIGTERM, UNUSED_GPU, one_gpu, one_watched_gpu, run_on_gpu};
+use portwarden_runner::gpus::{UNUSED_GPU, one_gpu, one_watched_gpu, run_on_gpu};
 use portwarden_runner::spawned::{Spawned, child_of, is_running, send};
 use portwarden_runner::tls;
 use portwarden_runner::tls::Certificates;
@@ -79,19 +79,6 @@ fn program_saves_through_its_pipe_after_the_notice_and_does_not_succeed() {
     wait_until_bound(&cluster, "job");
     job.signal("TERM");
     assert_eq!((job.ended(), &*job.stdout()), (0, "started\nstop\n"));
-}
-
-#[test]
-fn grace_ends_the_stop_delay_and_the_stop_timeout() {
-    let cluster = one_gpu();
-    cluster.line("quota set --default --max-grace 3s").ok();
-    let flags = "greedy --preemptible --stop-delay 24h --stop-timeout 24h";
-    let mut greedy = run_on_gpu(&cluster, flags, SURVIVES_SIGTERM);
-    greedy.wait_for_stdout("started");
-    let mut next = run_on_gpu(&cluster, "next", "true");
-    assert_eq!((greedy.ended(), next.ended()), (75, 0));
-    assert_eq!(greedy.stdout(), "started\nSIGTERM\n");
-    greedy.wait_for_stderr("the program ended with 137 after SIGKILL");
 }
 
 #[test]

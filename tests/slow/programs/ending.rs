@@ -59,14 +59,21 @@ fn restarted_instance_gets_its_own_port_again() {
 /// `sudo`.
 #[test]
 fn orphan_keeps_the_gpu_while_run_waits_for_it() {
-    let (cluster, _agent, first) = node_with_gpu_agent();
+    let (cluster, agent, first) = node_with_gpu_agent();
     let script = "trap '' TERM; env -i setsid sleep 120 & echo $!; wait";
     let flags = ["run", "a", "--worker=w", "--gpus=1", "--stop-timeout=10m"];
     let mut run = Spawned::cli(&cluster, &[&flags[..], &["--", "sh", "-c", script]].concat());
-    wait_until_bound(&cluster, "a");
+    let before = wait_until_bound(&cluster, "a");
     let orphan = wait_for("the pid of the orphan", || run.stdout().trim().parse().ok());
+
+    // The agent pauses until `run` has made itself the handle, so a stall of `run` does no harm.
+    agent.signal("STOP");
     send(child_of(run.pid()), "KILL");
     run.wait_for_stderr("stopping its orphaned child processes");
+    wait_for("the new handle", || {
+        get(&cluster, "a").filter(|held| held["liveness"] != before["liveness"])
+    });
+    agent.signal("CONT");
 
     // The reports that prove the end of this later process would also have proven that of the
     // program.

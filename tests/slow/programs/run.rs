@@ -5,7 +5,9 @@ use std::process::Command;
 use portwarden_runner::cli::must_run;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::port;
-use portwarden_runner::spawned::{child_of, foreign_listener, is_free, is_listened_on, server};
+use portwarden_runner::spawned::{
+    child_of, foreign_listener, is_free, is_listened_on, is_running, server,
+};
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::{
     assert_nothing_left, get, run_program, run_server, wait_until_bound, worker_here,
@@ -146,7 +148,7 @@ fn program_without_agent_is_stopped_before_its_lease_expires() {
 fn resumed_supervisor_without_lease_stops_its_program() {
     let cluster = Cluster::start(3);
     worker_here(&cluster, 1);
-    let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "5s"]);
+    let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "12s"]);
     let at = port(&wait_until_bound(&cluster, "a"));
     run.signal("STOP");
     wait_for("the lease to end", || get(&cluster, "a").is_none().then_some(()));
@@ -167,4 +169,32 @@ fn forced_release_stops_the_program() {
     assert!(run.stderr().contains("forced out: test"), "{}", run.stderr());
     assert!(is_free(at));
     assert_nothing_left(&cluster);
+}
+
+/// If `run` is killed, the kernel kills its program, and the allocation ends with the lease.
+#[test]
+fn program_ends_with_its_supervisor() {
+    let cluster = Cluster::start(3);
+    worker_here(&cluster, 4);
+    let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "12s"]);
+    let at = port(&wait_until_bound(&cluster, "a"));
+    let program = child_of(run.pid());
+    run.kill();
+    wait_for("the program to die", || (!is_running(program)).then_some(()));
+    assert!(is_free(at));
+    wait_for("the allocation to be released", || get(&cluster, "a").is_none().then_some(()));
+    cluster.cli(&["get", "a"]).refused(3, "expired");
+}
+
+/// Another program may already use the ports and the GPU memory.
+#[test]
+fn starting_program_is_stopped_when_its_allocation_is_released() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 1);
+    let flags = ["--ports", "1", "--lease-ttl", "12s", "--on-lease-lost", "keep"];
+    let mut run = run_program(&cluster, "a", &flags, &["sleep", "1000"]);
+    let program = child_of(run.pid());
+    cluster.cli(&["release", "a", "--force", "--reason", "test"]).ok();
+    assert_eq!(run.ended(), 4, "{}", run.stderr());
+    assert!(!is_running(program));
 }

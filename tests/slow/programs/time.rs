@@ -88,3 +88,17 @@ fn service_in_a_hold_keeps_its_gpu_through_a_crash() {
     cluster.line("stop llm").ok();
     assert_eq!((service.ended(), sweep.ended()), (143, 0));
 }
+
+/// The program has half of the grace to report its SIGTERM, which must outlast a stall.
+#[test]
+fn grace_ends_the_stop_delay_and_the_stop_timeout() {
+    let cluster = one_gpu();
+    cluster.line("quota set --default --max-grace 12s").ok();
+    let flags = "greedy --preemptible --stop-delay 24h --stop-timeout 24h";
+    let mut greedy = run_on_gpu(&cluster, flags, SURVIVES_SIGTERM);
+    greedy.wait_for_stdout("started");
+    let mut next = run_on_gpu(&cluster, "next", "true");
+    assert_eq!((greedy.ended(), next.ended()), (75, 0));
+    assert_eq!(greedy.stdout(), "started\nSIGTERM\n");
+    greedy.wait_for_stderr("the program ended with 137 after SIGKILL");
+}

@@ -16,7 +16,9 @@ use portwarden_runner::spawned::{
     is_running, send, server, wait_for_pid,
 };
 use portwarden_runner::wait::{WAIT_MAX, wait_for, wait_within};
+use portwarden_runner::wire::{NodeClient, block_on, claim, refused};
 use portwarden_runner::worker::{get, run_server, wait_until_bound, worker_here};
+use tonic::Code;
 
 /// A lease that does not expire during a test.
 const LONG_LEASE: [&str; 2] = ["--lease-ttl", "24h"];
@@ -105,15 +107,16 @@ fn next_run_waits_for_leftover_processes() {
 /// portwarden a released port is granted again once the agent of the worker has reported it closed.
 #[test]
 fn nomad_24904() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     let first = worker_here(&cluster, 1);
     let _agent = agent(&cluster);
     let held = cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1", "-o", "json"]).ok();
     let shutting_down = foreign_listener(first);
     cluster.cli(&["release", "a", "--token", &held["token"].to_string()]).ok();
-    let next = ["allocate", "b", "--worker", "w", "--ports", "1"];
-    let impatient = [&next[..], &["--timeout", "2s"]].concat();
-    cluster.cli(&impatient).refused(6, "1 released and not seen closed yet");
+    // The CLI would retry until its timeout, which could cut the last attempt short.
+    let attempt = async { NodeClient::to(&cluster, 0).allocate(claim("b", "w", 1)).await };
+    let refusal = refused(Code::Unavailable, block_on(attempt));
+    assert!(refusal.message().contains("1 released and not seen closed yet"), "{refusal:?}");
     // `run` waits until the port is closed.
     let mut waits = run_server(&cluster, "b", &["--ports", "1"]);
     waits.wait_for_stderr("is number 1 in the queue");
@@ -123,7 +126,7 @@ fn nomad_24904() {
     // `run` has checked that its port is closed, and reports that with the release. So the next
     // allocation need not wait for the agent.
     assert_eq!(waits.terminate(), 128 + 15);
-    cluster.cli(&next).ok();
+    cluster.line("allocate b --worker w --ports 1").ok();
 }
 
 #[test]
