@@ -49,6 +49,9 @@ static OVERDUE: Mutex<Vec<(Key, Weak<AtomicU32>)>> = Mutex::new(Vec::new());
 
 /// Calls `read` with the pid of each process, and returns the results by pid. A process without a
 /// result is unknown: its read has failed, or has not ended within [`READ_TIMEOUT`].
+///
+/// The processes are read from the last to the first, because a new socket usually belongs to a new
+/// process.
 pub fn read_each<'a, T: Send + 'static>(
     processes: impl Iterator<Item = &'a Process>,
     read: impl Fn(u32) -> io::Result<T> + Send + Sync + 'static,
@@ -69,7 +72,6 @@ pub fn read_each<'a, T: Send + 'static>(
         readers.push((key, Arc::downgrade(&current)));
         // If the thread cannot start, its processes are unknown.
         let _ = thread::Builder::new().spawn(move || {
-            // High pids come first, because `run` waits for a program that it has just started.
             pids.into_iter().rev().filter(|pid| !overdue.contains(pid)).try_for_each(|pid| {
                 current.store(pid, Relaxed);
                 sender.send(read(pid).map(|value| (pid, value)))

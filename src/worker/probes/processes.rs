@@ -129,7 +129,7 @@ pub struct Owners {
 /// Finds the processes that have these sockets open. This scans the file descriptors of all
 /// processes.
 pub fn owners(inodes: &BTreeSet<u64>, all: &Processes) -> Owners {
-    let open = read_each(all.iter(), |pid| absent_if(&[GONE, FORBIDDEN], descriptors_of(pid)));
+    let open = read_own_in_any_case(all, |pid| absent_if(&[GONE, FORBIDDEN], descriptors_of(pid)));
     let mut is_partial = open.len() < all.iter().count();
     let mut of: BTreeMap<_, _> = inodes.iter().map(|inode| (*inode, BTreeSet::new())).collect();
     for (pid, descriptors) in open.into_iter().filter_map(|(pid, open)| Some((pid, open?))) {
@@ -139,6 +139,25 @@ pub fn owners(inodes: &BTreeSet<u64>, all: &Processes) -> Owners {
         }
     }
     Owners { of, is_partial }
+}
+
+/// Like [`read_each`], but the descendants of this process get a second timeout if others have used
+/// up the first. So `run` finds the listener of its program, however busy the account is.
+fn read_own_in_any_case<T: Send + 'static>(
+    all: &Processes,
+    read: impl Fn(u32) -> io::Result<T> + Copy + Send + Sync + 'static,
+) -> BTreeMap<u32, T> {
+    let mut results = read_each(all.iter(), read);
+
+    let mut missed = all.descendants(std::process::id());
+    missed.retain(|pid| !results.contains_key(pid));
+    if !missed.is_empty() {
+        #[allow(clippy::redundant_closure, reason = "its type has its own limit of overdue reads")]
+        let read_own = move |pid| read(pid);
+        // The order is reversed, so that a server comes before the workers that it has started.
+        results.extend(read_each(all.select(missed.iter().rev()), read_own));
+    }
+    results
 }
 
 /// Returns an entry for each file descriptor of a process: the inode number if it is a socket. No
@@ -295,6 +314,9 @@ pub fn in_time_namespace() -> bool {
 mod tests {
     use std::net::TcpListener;
     use std::process::{Command, Stdio};
+    use std::sync::Mutex;
+
+    use portwarden_util::guard;
 
     use super::*;
     use crate::testing::eventually;
@@ -335,6 +357,29 @@ mod tests {
             let is_owner = found.of[&inode].contains(&pid);
             assert!(is_owner || found.is_partial);
             is_owner.then_some(()).ok_or("the scan is partial")
+        });
+    }
+
+    #[test]
+    fn own_program_is_read_although_later_processes_use_up_the_time() {
+        const SERVER: u32 = 5_000_000; // above every real pid
+        static GATE: Mutex<()> = Mutex::new(());
+        let _closed = guard(&GATE);
+
+        let process = |pid, parent| Process { pid, parent, ..Process::default() };
+        let workers = (1..10).map(|number| process(SERVER + number, SERVER));
+        let others = (10..20).map(|number| process(SERVER + number, 0));
+        let all = workers.chain(others).chain([process(SERVER, std::process::id())]).collect();
+        let read = |pid| {
+            if pid != SERVER {
+                drop(guard(&GATE));
+            }
+            Ok(())
+        };
+
+        eventually(|| {
+            let known = Vec::from_iter(read_own_in_any_case(&all, read).into_keys());
+            if known == [SERVER] { Ok(()) } else { Err(known) }
         });
     }
 
