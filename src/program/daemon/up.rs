@@ -4,8 +4,8 @@
 //! and `agent`. The command also writes `client.toml`, so that other commands need no flags either.
 //!
 //! The first machine bootstraps a cluster. It listens on loopback, or with `--address` on a real
-//! address, and always uses TLS (`src/node/server/authority/credentials.rs`). Local users connect to a Unix
-//! socket instead (`up/socket.rs`).
+//! address, and always uses TLS (`src/node/server/authority/credentials.rs`). Local users connect
+//! to a Unix socket instead (`up/socket.rs`).
 //!
 //! Further machines join it with a join token (`join.rs`). With a token for workers, they run no
 //! node (`up/worker.rs`). Later starts need no flags, because the data directory has their settings
