@@ -41,6 +41,7 @@ mod findings;
 mod gpu_record;
 mod gpu_report;
 mod idle;
+mod leftover_memory;
 mod memory;
 mod overdue_holds;
 mod register;
@@ -69,6 +70,7 @@ use tracing::{info, warn};
 
 pub use self::error::AgentError;
 use self::idle::IdlePeriods;
+use self::leftover_memory::LeftoverMemory;
 use self::memory::MemoryMeter;
 use self::overdue_holds::OverdueHolds;
 pub use self::register::WorkerOptions;
@@ -118,6 +120,7 @@ pub struct Agent {
     seen_open: Arc<Mutex<SeenOpen>>,
     slow_gpus: Arc<Mutex<SlowGpus>>,
     idle_periods: IdlePeriods,
+    leftover_memory: LeftoverMemory,
     memory: MemoryMeter,
     /// The inquiries in the last response, for the next report.
     inquiries: Vec<v1::Inquiry>,
@@ -166,6 +169,7 @@ impl Agent {
             seen_open: Arc::default(),
             slow_gpus: Arc::default(),
             idle_periods: IdlePeriods::default(),
+            leftover_memory: LeftoverMemory::default(),
             memory: MemoryMeter::default(),
             inquiries: Vec::new(),
             restored_at: None,
@@ -497,6 +501,7 @@ impl Agent {
 
         self.warn_of_exposed_ranges(view, &kernel);
         self.idle_periods.count(&mut report.gpus, view, Instant::now());
+        self.leftover_memory.count(&mut report.gpu_faults, view, &seen);
 
         if let Some((enforcer, spec)) = self.enforcer.as_ref().zip(view.spec()) {
             let observed =

@@ -126,6 +126,18 @@ impl<'a> GpuUsers<'a> {
         (listed + unlisted_desktop_bytes).min(*used_bytes)
     }
 
+    /// The memory that neither the holders nor the residents explain: it has no listed process, or
+    /// one that is older than all holders. Returns `None` if the list may lack processes.
+    pub fn unexplained_bytes(&self, holders: &[&v1::Allocation]) -> Option<u64> {
+        if self.gpu.hides_processes || self.seen.may_miss_gpu_processes {
+            return None;
+        }
+
+        let is_older = |pid: &&u32| holders.iter().all(|held| self.is_older_than(**pid, held));
+        let older = self.strangers.iter().filter(is_older).map(|pid| self.gpu.processes[pid]);
+        Some(older.sum::<u64>() + self.unlisted_bytes())
+    }
+
     /// Describes a process that belongs to no holder.
     pub fn describe(&self, pid: u32) -> v1::ForeignProcess {
         let program = self.seen.gpu_programs.get(&pid).cloned().unwrap_or_default();

@@ -121,6 +121,8 @@ pub struct Seen {
     pub unread_users: BTreeSet<Option<String>>,
     /// `None` if the host has no GPU driver, or if the GPUs cannot be read.
     pub gpus: Option<gpus::Look>,
+    /// This process cannot see all others, so the driver's lists may lack some.
+    pub may_miss_gpu_processes: bool,
     /// The processes on GPUs that could be read, by their pids.
     pub gpu_programs: BTreeMap<u32, GpuProgram>,
     /// The reason for which the GPUs cannot be read.
@@ -357,6 +359,7 @@ impl Host for Linux {
             Ok(gpus) => seen.gpus = gpus,
             Err(error) => seen.gpu_error = Some(error),
         }
+        seen.may_miss_gpu_processes = seen.gpus.is_some() && processes::blind_spot().is_some();
 
         let on_gpus = seen.pids_on_gpus();
         if !(handles.is_empty() && sockets.is_empty() && on_gpus.is_empty()) {

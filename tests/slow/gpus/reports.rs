@@ -1,13 +1,16 @@
 //! The agent reports GPUs that fail, return or are replaced, and a driver that hangs.
 
+use portwarden_probes::processes::blind_spot;
 use portwarden_probes::stand_in::StandIn;
 use portwarden_proto::v1;
 use portwarden_runner::cluster::{Cluster, connect_client};
 use portwarden_runner::gpus::{
-    allocate_gpu, cluster_with_gpus, gpus, wait_for_gpus, wait_for_problem, with_agent,
+    allocate_gpu, cluster_with_gpus, gpus, one_watched_gpu, run_on_gpu, wait_for_gpus,
+    wait_for_problem, with_agent,
 };
 use portwarden_runner::spawned::Spawned;
 use portwarden_runner::wait::wait_for;
+use portwarden_runner::worker::wait_for_reports;
 use serde_json::json;
 
 /// Field failures gpustack-6044 and volcano-1818: a GPU that a foreign process had filled counted
@@ -42,6 +45,34 @@ fn gpustack_6044_and_volcano_1818() {
     index("1").refused(5, "GPU 1, which is quarantined: memory errors");
     cluster.cli(&["worker", "lift", "w", "--gpu", "1"]).ok();
     index("1").ok();
+}
+
+/// Field failure skypilot-9463: a killed job left its memory in use, without a process. The next
+/// job already waits, so no report ever shows the GPU without a holder.
+#[test]
+fn skypilot_9463() {
+    let library = StandIn::new("gpu GPU-a 24576 0\n");
+    let (cluster, _agent) = one_watched_gpu(&library);
+    let job = "echo started; exec sleep 600";
+    let mut first = run_on_gpu(&cluster, "first", job);
+    first.wait_for_stdout("started");
+    let mut second = run_on_gpu(&cluster, "second", job);
+    wait_for("the queue", || cluster.cli(&["queue"]).stdout().contains("second").then_some(()));
+
+    library.shows("gpu GPU-a 24576 22000\n");
+    wait_for_reports(&cluster, 3.0);
+    assert_eq!(gpus(&cluster), json!([[0, "GPU-a", false]]), "it may be the holder's memory");
+
+    first.terminate();
+    second.wait_for_stdout("started");
+    wait_for_reports(&cluster, 3.0);
+    // If this test runs in a container, the memory may belong to a process that the agent misses.
+    let is_withheld = blind_spot().is_none();
+    wait_for_gpus(&cluster, &json!([[0, "GPU-a", is_withheld]]));
+
+    library.shows("gpu GPU-a 24576 0\n");
+    wait_for_gpus(&cluster, &json!([[0, "GPU-a", false]]));
+    second.assert_running();
 }
 
 /// Field failures k8s-device-plugin-414 and pai-4344: a driver that was loaded after the plugin was
