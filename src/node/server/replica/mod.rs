@@ -38,6 +38,18 @@ pub(crate) struct Replica {
     predecessors: OnceLock<Arc<[Predecessor]>>,
 }
 
+// The future of nearly every request holds a replica. So the compiler checks these two traits once,
+// as it does for `Node`, and not again for each future.
+const _: fn(Replica) -> Box<dyn Send + Sync> = |replica| {
+    let Replica { id, raft, view, network, data, cluster, at_start, recovered, predecessors } =
+        replica;
+    Box::new((id, raft, view, network, data, cluster, at_start, recovered, predecessors))
+};
+// SAFETY: all fields are `Send`, or the constant above would not compile.
+unsafe impl Send for Replica {}
+// SAFETY: all fields are `Sync`, or the constant above would not compile.
+unsafe impl Sync for Replica {}
+
 /// The state of the data directory when the node started.
 pub(crate) struct DataAtStart {
     pub is_pristine: bool,
