@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use portwarden_proto::{methods, v1};
 use portwarden_server::Deadline;
-use portwarden_server::membership::MemberChange;
+use portwarden_server::membership::{MemberChange, Requester};
 use portwarden_table::{Invalid, Millis, WorkerName};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -117,8 +117,7 @@ member_change!(AddMember, v1::AddMemberRequest, methods::MEMBER_ADD, |request| {
         id: request.id,
         peer: address("peer", &request.peer)?,
         client: address("client", &request.client)?,
-        incarnation: String::new(),
-        certificate: String::new(),
+        by: Requester::Operator,
     })
 });
 member_change!(PromoteMember, v1::MemberRequest, methods::MEMBER_PROMOTE, |request| {

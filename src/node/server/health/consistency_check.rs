@@ -152,7 +152,7 @@ impl ConsistencyCheck {
             let voters: Vec<_> = membership.membership().voter_ids().collect();
             let answers = self.prober.probe_others(PROBE_TIMEOUT).await.into_iter();
             for (id, answer) in answers.filter(|(id, _)| voters.contains(id)) {
-                let taken = answer.and_then(|answer| from_proto(&answer));
+                let taken = answer.and_then(|answer| from_proto(&answer.details));
                 votes.extend(taken.filter(|taken| taken.at == own.at).map(|taken| (id, taken)));
             }
             votes.retain(|id, _| *id == self.replica.id() || voters.contains(id));

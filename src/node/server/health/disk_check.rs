@@ -9,7 +9,7 @@ use portwarden_util::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::common::ticks::ticks;
-use crate::membership::probe::{PROBE_TIMEOUT, Prober};
+use crate::membership::probe::{PROBE_TIMEOUT, Prober, Report};
 use crate::replica::Replica;
 use crate::requests::disk_space::{DiskSpace, Space};
 
@@ -56,8 +56,8 @@ pub(crate) async fn probe_others(replica: Arc<Replica>, prober: Arc<Prober>, spa
         space.start_probing(now);
         for (id, answer) in prober.probe_others(PROBE_TIMEOUT).await {
             // Without a new response, the last one counts until it is too old.
-            if let Some(answer) = answer {
-                let room = DiskSpace { free_bytes: answer.free_bytes, low: answer.low_space };
+            if let Some(Report { details, .. }) = answer {
+                let room = DiskSpace { free_bytes: details.free_bytes, low: details.low_space };
                 space.record(id, room);
             }
         }

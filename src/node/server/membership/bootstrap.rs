@@ -29,6 +29,7 @@ use portwarden_table::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use super::probe::{Report, Role};
 use crate::common::config::{ClusterStart, NodeConfig};
 use crate::common::start_error::{BootstrapError, StartError};
 use crate::replica::Replica;
@@ -175,14 +176,14 @@ async fn wait_for_members(
             }
 
             let request = peer::ProbeRequest { members: listed(ours), ..Default::default() };
-            match network.probe(*id, addr, request, PROBE_TIMEOUT).await {
-                Ok(answer) if answer.incarnation.is_empty() => {
+            match network.probe(*id, addr, request, PROBE_TIMEOUT).await.map(Report::from) {
+                Ok(Report { role: Role::Starting, .. }) => {
                     missing.push(format!("{id} at {addr}: it is starting"));
                 }
-                Ok(answer) if is_another_node(proposal, *id, &answer) => {
+                Ok(Report { details: answer, .. }) if is_another_node(proposal, *id, &answer) => {
                     missing.push(format!("{id} at {addr}: {LOST}"));
                 }
-                Ok(answer) => {
+                Ok(Report { details: answer, .. }) => {
                     check(config.id, *id, ours, &answer)?;
                     level = level.min(answer.feature_level_max);
                     members.insert(*id, new(&answer.client_endpoint, &answer.incarnation));
@@ -228,14 +229,14 @@ async fn wait_for_leader(
         let others = ours.iter().filter(|(id, _)| **id != config.id);
         let asked = others.map(|(id, addr)| async move {
             let request = peer::ProbeRequest { members: listed(ours), ..Default::default() };
-            match network.probe(*id, addr, request, PROBE_TIMEOUT).await {
-                Ok(answer) if answer.incarnation.is_empty() => {
+            match network.probe(*id, addr, request, PROBE_TIMEOUT).await.map(Report::from) {
+                Ok(Report { role: Role::Starting, .. }) => {
                     Some(format!("{id} at {addr}: it is starting"))
                 }
-                Ok(answer) if is_another_node(proposal, *id, &answer) => {
+                Ok(Report { details: answer, .. }) if is_another_node(proposal, *id, &answer) => {
                     Some(format!("{id} at {addr}: {LOST}"))
                 }
-                Ok(answer) => match check(config.id, *id, ours, &answer) {
+                Ok(Report { details: answer, .. }) => match check(config.id, *id, ours, &answer) {
                     Ok(()) => None,
                     Err(BootstrapError::AlreadyBootstrapped { cluster, .. }) => Some(format!(
                         "{id} at {addr}: it belongs to cluster {cluster} and has not contacted \

@@ -83,11 +83,11 @@ impl Membership {
     ) -> Result<(), NotChanged> {
         let state = &self.reader.read(deadline).await?.state;
         let certificates = state.certificates();
-        let membership_view = self.view();
-        let mut members = membership_view.members();
+        let view = self.view();
+        let mut members = view.members();
         members.retain(|_, member| name_of(certificates, member) == name.as_str());
         if let Some(id) = members.keys().next()
-            && membership_view.voters().iter().all(|id| members.contains_key(id))
+            && view.voters().iter().all(|id| members.contains_key(id))
         {
             return Err(NotChanged::LastVoter(*id));
         }
@@ -143,8 +143,8 @@ impl Membership {
         let revoke = Command::RevokeCertificates { name: name.clone() };
         // A new leader may not have applied the latest membership yet.
         self.reader.read(deadline).await?;
-        let membership_view = self.view();
-        for (id, member) in membership_view.members() {
+        let view = self.view();
+        for (id, member) in view.members() {
             if member.certificate == *name {
                 self.change_members(MemberChange::Remove { id, force: false }, deadline).await?;
             }
@@ -189,10 +189,10 @@ impl Membership {
 
     /// Records the certificates of all members, once each of them has reported them.
     async fn record_members(&self, deadline: Deadline) -> Result<(), NotChanged> {
-        let membership_view = self.view();
-        let asked = membership_view.members().into_iter().map(|(id, member)| async move {
+        let view = self.view();
+        let asked = view.members().into_iter().map(|(id, member)| async move {
             let answer = self.prober.ask(id, member, PROBE_TIMEOUT).await;
-            let machine = answer?.machine?;
+            let machine = answer?.details.machine?;
             if member.certificate.is_empty() {
                 return None;
             }
@@ -216,8 +216,8 @@ impl Membership {
     /// Writes the recorded fingerprints of the members into the membership, where their peers check
     /// them.
     async fn copy_fingerprints(&self, deadline: Deadline) -> Result<(), NotChanged> {
-        let (certificates, membership_view) = (self.certificates(), self.view());
-        let completed = membership_view.members().into_iter().filter_map(|(id, member)| {
+        let (certificates, view) = (self.certificates(), self.view());
+        let completed = view.members().into_iter().filter_map(|(id, member)| {
             let fingerprint = certificates.record(&member.certificate)?.node;
             (fingerprint != member.fingerprint)
                 .then(|| (id, Member { fingerprint, ..member.clone() }))
@@ -227,13 +227,13 @@ impl Membership {
             return Ok(());
         }
 
-        self.change(&membership_view, ChangeMembers::SetNodes(completed), deadline).await
+        self.editor.commit(&view, ChangeMembers::SetNodes(completed), deadline).await
     }
 
     fn refused_member(&self) -> Option<NodeId> {
-        let (certificates, membership_view) = (self.certificates(), self.view());
+        let (certificates, view) = (self.certificates(), self.view());
         let is_refused = |name: &str| !name.is_empty() && !certificates.accepts_name(name);
-        let mut members = membership_view.members().into_iter();
+        let mut members = view.members().into_iter();
         members.find(|(_, member)| is_refused(&member.certificate)).map(|(id, _)| id)
     }
 

@@ -14,9 +14,8 @@ pub const MEMBERS_MAX: usize = 16;
 /// A change that an operator or a joining node requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChange {
-    /// Adds a learner. `incarnation` and `certificate` are empty if an operator adds it before its
-    /// node has joined. `certificate` is also empty without TLS.
-    Add { id: NodeId, peer: String, client: String, incarnation: String, certificate: String },
+    /// Adds a learner, or updates the record of a member.
+    Add { id: NodeId, peer: String, client: String, by: Requester },
     /// Makes a learner a voter.
     Promote { id: NodeId },
     /// Removes a member. With `force`, even if the remaining voters have no live majority, or lack
@@ -29,6 +28,15 @@ pub enum MemberChange {
     /// Sets the number of voters that the leader maintains automatically. A value that is `None`
     /// stays.
     Size { voters: Option<u32>, replace_after: Option<Millis> },
+}
+
+/// The origin of a request to add a member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Requester {
+    /// An operator announces a node. The member is pending until that node joins.
+    Operator,
+    /// The node itself joins. `certificate` is the name in its certificate, if it uses TLS.
+    Node { incarnation: String, certificate: Option<String> },
 }
 
 /// Why the membership was not changed.

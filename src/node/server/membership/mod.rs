@@ -1,9 +1,13 @@
 //! The members of the cluster: how a node enters it, and how the leader changes them.
 
+mod admission;
 pub(crate) mod bootstrap;
-pub(crate) mod changes;
+mod changes;
+mod editor;
 pub mod formation;
+mod joins;
 pub(crate) mod machines;
+pub(crate) mod maintenance;
 pub(crate) mod member_change;
 pub(crate) mod moves;
 pub(crate) mod probe;
@@ -16,7 +20,10 @@ use std::sync::{Arc, Mutex};
 
 use portwarden_util::guard;
 
-pub use self::member_change::{MEMBERS_MAX, MemberChange, NotChanged, PROMOTE_LAG_MAX_ENTRIES};
+use self::editor::Editor;
+pub use self::member_change::{
+    MEMBERS_MAX, MemberChange, NotChanged, PROMOTE_LAG_MAX_ENTRIES, Requester,
+};
 use self::probe::Prober;
 use self::replacements::Replacements;
 use self::view::MembershipView;
@@ -34,8 +41,7 @@ pub(crate) struct Membership {
     certificates: Arc<CertificateCheck>,
     history: Arc<History>,
     replacements: Replacements,
-    /// Held while this node changes the membership, so that only one change runs at a time.
-    change_lock: tokio::sync::Mutex<()>,
+    editor: Editor,
     suspicion: Mutex<Option<String>>,
 }
 
@@ -50,6 +56,7 @@ impl Membership {
         history: Arc<History>,
     ) -> Membership {
         Membership {
+            editor: Editor::new(replica.clone()),
             config,
             replica,
             reader,
@@ -58,7 +65,6 @@ impl Membership {
             certificates,
             history,
             replacements: Replacements::default(),
-            change_lock: Default::default(),
             suspicion: Mutex::default(),
         }
     }

@@ -110,11 +110,11 @@ pub(crate) async fn settle(
 /// committed.
 async fn earlier_address(membership: &Membership, probed: &Probed) -> Option<String> {
     let address = &membership.config.advertise_peer;
-    let membership_view = membership.view();
-    let own = (membership_view.at(), &membership_view.member(membership.replica.id()).ok()?.peer);
-    let voters = membership_view.voters();
+    let view = membership.view();
+    let own = (view.at(), &view.member(membership.replica.id()).ok()?.peer);
+    let voters = view.voters();
     let others = probed.iter().filter(|(id, _)| voters.contains(id)).filter_map(|(_, answer)| {
-        let answer = answer.as_ref()?;
+        let answer = &answer.as_ref()?.details;
         Some((read_log_id(answer.voter_peer_at).ok()?, &answer.voter_peer))
     });
     let (_, recorded) = others.chain([own]).filter(|(_, peer)| !peer.is_empty()).max()?;
@@ -201,11 +201,11 @@ async fn ask_to_record(membership: &Membership) -> Result<(), JoinError> {
 pub(crate) async fn record_own(membership: &Membership) {
     let address = &membership.config.advertise_peer;
     while membership.replica.wait_for_raft(|now| now.state == ServerState::Leader).await {
-        let membership_view = membership.view();
-        let Ok(own) = membership_view.member(membership.replica.id()) else { return };
+        let view = membership.view();
+        let Ok(own) = view.member(membership.replica.id()) else { return };
         let moved = Member { peer: address.clone(), ..own.clone() };
         let change = ChangeMembers::SetNodes([(membership.replica.id(), moved)].into());
-        match membership.change(&membership_view, change, Instant::now() + RECORD_TIMEOUT).await {
+        match membership.editor.commit(&view, change, Instant::now() + RECORD_TIMEOUT).await {
             Ok(()) => {
                 info!(from = own.peer, to = address, "this node has moved");
                 return;
@@ -256,9 +256,9 @@ impl Membership {
 
         // The entry cuts off the original even if it is never committed, and the cluster may need
         // that one for its majority.
-        let membership_view = self.view();
-        let others = &membership_view.voters() - &[id].into();
-        if membership_view.live(&others) * 2 <= membership_view.voters().len() {
+        let view = self.view();
+        let others = &view.voters() - &[id].into();
+        if view.live(&others) * 2 <= view.voters().len() {
             return Err(Status::unavailable("too few of the other voters are live"));
         }
 
@@ -281,7 +281,7 @@ impl Membership {
     /// Writes the new address of a member into the log.
     pub(crate) async fn record_move(
         &self,
-        membership_view: &MembershipView,
+        view: &MembershipView,
         id: NodeId,
         moved: Member,
         deadline: Deadline,
@@ -294,11 +294,11 @@ impl Membership {
 
         info!(id, to = moved.peer, "a member has moved");
         let network = &self.replica.network;
-        let to = (membership_view.leader_id(), moved.peer.clone());
+        let to = (view.leader_id(), moved.peer.clone());
         let before = network.relocate(id, Some(to));
 
         let change = ChangeMembers::SetNodes([(id, moved)].into());
-        let changed = self.change(membership_view, change, deadline).await;
+        let changed = self.editor.commit(view, change, deadline).await;
         if !matches!(changed, Ok(()) | Err(NotChanged::Call(CallError::Unknown(_)))) {
             network.relocate(id, before);
         }

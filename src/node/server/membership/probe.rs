@@ -21,7 +21,43 @@ use crate::replica::Replica;
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The responses of the other members.
-pub(crate) type Probed = Vec<(NodeId, Option<peer::ProbeResponse>)>;
+pub(crate) type Probed = Vec<(NodeId, Option<Report>)>;
+
+/// The role of a node in Raft, according to the node itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// The node is still reading its log.
+    Starting,
+    /// The node is in no cluster yet, or does not accept the caller as a member.
+    Undisclosed,
+    /// Learners are followers too.
+    Follower,
+    Candidate,
+    Leader,
+}
+
+/// The parsed response to a probe.
+#[derive(Debug, Clone)]
+pub(crate) struct Report {
+    pub role: Role,
+    /// The leader with which the node has contact. A leader with a majority names itself.
+    pub live_leader: Option<NodeId>,
+    /// The rest of the response.
+    pub details: peer::ProbeResponse,
+}
+
+impl From<peer::ProbeResponse> for Report {
+    fn from(details: peer::ProbeResponse) -> Report {
+        let role = match details.state.as_str() {
+            "leader" => Role::Leader,
+            "candidate" => Role::Candidate,
+            "follower" => Role::Follower,
+            _ if details.incarnation.is_empty() => Role::Starting,
+            _ => Role::Undisclosed,
+        };
+        Report { role, live_leader: details.live_leader.filter(|id| *id != 0), details }
+    }
+}
 
 pub(crate) struct Prober {
     config: Arc<NodeConfig>,
@@ -43,17 +79,12 @@ impl Prober {
 
     /// Requests the state of a member, or reads it if the member is this node. Returns `None` if
     /// there is no response.
-    pub async fn ask(
-        &self,
-        id: NodeId,
-        member: &Member,
-        timeout: Duration,
-    ) -> Option<peer::ProbeResponse> {
+    pub async fn ask(&self, id: NodeId, member: &Member, timeout: Duration) -> Option<Report> {
         if id == self.replica.id() {
-            return Some(self.own_state());
+            return Some(self.own_state().into());
         }
         let request = peer::ProbeRequest { voter: self.replica.id(), ..Default::default() };
-        self.replica.network.probe(id, &member.peer, request, timeout).await.ok()
+        self.replica.network.probe(id, &member.peer, request, timeout).await.ok().map(Report::from)
     }
 
     /// Makes a member try new connections to all others. Returns `None` if there is no result.

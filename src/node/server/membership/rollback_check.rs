@@ -45,7 +45,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
 use super::Membership;
-use super::probe::{PROBE_TIMEOUT, Probed};
+use super::probe::{PROBE_TIMEOUT, Probed, Report, Role};
 use crate::{NodeId, StartError};
 
 /// Maximum number of attempts. The node retries if a member did not respond in time and no leader
@@ -113,7 +113,7 @@ pub(crate) async fn check_once(membership: &Membership) -> Result<Probed, StartE
         }
 
         match judge(membership, confirmed_leader(&probed, &voters), suspicion, &reports).await {
-            Verdict::Confirmed(acknowledged) => {
+            Finding::Confirmed(acknowledged) => {
                 data.store_suspicion(acknowledged)?;
                 let path = membership.config.data_dir.clone();
                 let last = own.map_or(0, |own| own.entry.index);
@@ -124,11 +124,11 @@ pub(crate) async fn check_once(membership: &Membership) -> Result<Probed, StartE
                     last,
                 });
             }
-            Verdict::Cleared => {
+            Finding::Cleared => {
                 info!("the leader has cleared the suspicion of an outdated data directory");
                 break probed;
             }
-            Verdict::Unknown => report_and_pause(membership, suspicion, &mut log_at).await?,
+            Finding::Unknown => report_and_pause(membership, suspicion, &mut log_at).await?,
         }
     };
 
@@ -137,7 +137,7 @@ pub(crate) async fn check_once(membership: &Membership) -> Result<Probed, StartE
     Ok(probed)
 }
 
-enum Verdict {
+enum Finding {
     /// This node has lost the acknowledgement.
     Confirmed(Progress),
     Cleared,
@@ -150,14 +150,14 @@ async fn judge(
     leader: Option<NodeId>,
     suspicion: Progress,
     reports: &[Progress],
-) -> Verdict {
-    let Some(leader) = leader else { return Verdict::Unknown };
+) -> Finding {
+    let Some(leader) = leader else { return Finding::Unknown };
     if let Some(own) = reports.iter().chain([&suspicion]).find(|report| report.leader == leader) {
-        return Verdict::Confirmed(*own);
+        return Finding::Confirmed(*own);
     }
 
-    let membership_view = membership.view();
-    let Ok(member) = membership_view.member(leader) else { return Verdict::Unknown };
+    let view = membership.view();
+    let Ok(member) = view.member(leader) else { return Finding::Unknown };
     let request =
         peer::ProbeRequest { entry: wire_progress(suspicion).entry, ..Default::default() };
     let answer =
@@ -166,9 +166,9 @@ async fn judge(
     // Only an entry that the reporter has written shows that the reporter was a leader.
     let is_of_reporter = (suspicion.entry.term, suspicion.entry.node) == suspicion.leader_id();
     match answer.ok().and_then(|answer| answer.has_entry) {
-        Some(true) if is_of_reporter => Verdict::Confirmed(suspicion),
-        Some(_) => Verdict::Cleared,
-        None => Verdict::Unknown,
+        Some(true) if is_of_reporter => Finding::Confirmed(suspicion),
+        Some(_) => Finding::Cleared,
+        None => Finding::Unknown,
     }
 }
 
@@ -213,9 +213,9 @@ async fn is_voter(
     }
 
     let mut denials = 0;
-    let membership_view = membership.view();
+    let view = membership.view();
     for id in voters {
-        let Ok(voter) = membership_view.member(*id) else { continue };
+        let Ok(voter) = view.member(*id) else { continue };
         let request = peer::ProbeRequest { voter: member, ..Default::default() };
         match membership.replica.network.probe(*id, &voter.peer, request, PROBE_TIMEOUT).await {
             Ok(answer) if !answer.voter_peer.is_empty() => return Some(true),
@@ -232,8 +232,8 @@ fn other_voters(membership: &Membership) -> BTreeSet<NodeId> {
 
 /// Whether none of these members runs, so that it is useless to ask them again.
 async fn have_ended(membership: &Membership, ids: impl Iterator<Item = NodeId>) -> bool {
-    let membership_view = membership.view();
-    let ended = ids.map(async |id| match membership_view.member(id) {
+    let view = membership.view();
+    let ended = ids.map(async |id| match view.member(id) {
         Ok(member) => membership.replica.network.has_process_ended(id, &member.peer).await,
         Err(_) => true,
     });
@@ -244,7 +244,8 @@ async fn have_ended(membership: &Membership, ids: impl Iterator<Item = NodeId>) 
 /// that it has received itself.
 fn lost_acknowledgements(probed: &Probed, own: Option<Progress>) -> Vec<Progress> {
     let reports = probed.iter().filter_map(|(id, answer)| {
-        read_progress(answer.as_ref()?.last_acknowledgement).filter(|report| report.leader == *id)
+        read_progress(answer.as_ref()?.details.last_acknowledgement)
+            .filter(|report| report.leader == *id)
     });
     reports.filter(|report| is_rolled_back(own, *report)).collect()
 }
@@ -253,14 +254,14 @@ fn lost_acknowledgements(probed: &Probed, own: Option<Progress>) -> Vec<Progress
 /// voter has a later vote.
 fn confirmed_leader(probed: &Probed, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
     let answers = || probed.iter().filter_map(|(id, answer)| Some((*id, answer.as_ref()?)));
-    let vote = |answer: &peer::ProbeResponse| Some(read_progress(answer.progress)?.leader_id());
+    let vote = |answer: &Report| Some(read_progress(answer.details.progress)?.leader_id());
     let votes = || answers().filter(|(id, _)| voters.contains(id)).map(|(_, answer)| vote(answer));
 
     let latest = votes().max()?;
     let (_, leader) = latest?;
     let has_majority = votes().filter(|vote| *vote == latest).count() * 2 > voters.len();
     let (_, answer) = answers().find(|(id, _)| *id == leader)?;
-    (has_majority && answer.state == "leader" && vote(answer) == latest).then_some(leader)
+    (has_majority && answer.role == Role::Leader && vote(answer) == latest).then_some(leader)
 }
 
 #[cfg(test)]
@@ -277,7 +278,7 @@ mod tests {
     fn is_suspected(reporter: NodeId, own: Progress) -> bool {
         let last_acknowledgement = Some(wire_progress(progress((3, 2), (3, 2, 28))));
         let answer = peer::ProbeResponse { last_acknowledgement, ..Default::default() };
-        !lost_acknowledgements(&vec![(reporter, Some(answer))], Some(own)).is_empty()
+        !lost_acknowledgements(&vec![(reporter, Some(answer.into()))], Some(own)).is_empty()
     }
 
     #[test]
@@ -309,7 +310,7 @@ mod tests {
                 progress: Some(wire_progress(progress(vote, (1, 1, 1)))),
                 ..Default::default()
             };
-            let probed = (1..).zip(votes).map(|(id, vote)| (id, Some(answer(id, *vote))));
+            let probed = (1..).zip(votes).map(|(id, vote)| (id, Some(answer(id, *vote).into())));
             confirmed_leader(&probed.collect(), &voters.iter().copied().collect())
         };
         assert_eq!(find(&[1], &[(3, 1)]), Some(1));

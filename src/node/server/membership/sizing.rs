@@ -41,7 +41,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::Membership;
-use super::changes::AUTOMATIC_CHANGE_TIMEOUT;
+use super::editor::AUTOMATIC_CHANGE_TIMEOUT;
 use super::member_change::{NotChanged, PROMOTE_LAG_MAX_ENTRIES};
 use super::replacements::Reported;
 use super::view::MembershipView;
@@ -282,7 +282,7 @@ impl Membership {
             }
         };
 
-        match self.change(view, change, deadline).await {
+        match self.editor.commit(view, change, deadline).await {
             Ok(()) => {
                 counter!("portwarden_automatic_changes_total", "kind" => kind).increment(1);
                 match step {

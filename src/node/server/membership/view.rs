@@ -16,6 +16,8 @@ use crate::replica::Replica;
 /// A follower counts as live if it has responded to the leader within this time. A leader counts as
 /// live if its follower has received a message from it within this time.
 pub(crate) const CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Pause between two views while a change waits for a member.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The membership from the leader's point of view, at one moment.
 pub(crate) struct MembershipView {

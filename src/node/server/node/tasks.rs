@@ -14,7 +14,7 @@ use crate::health::{disk_check, disk_stall, leader_failure, link_check, predeces
 use crate::history::copy_missing;
 use crate::leader::sweeper::idle;
 use crate::leader::{dispatcher, ticker, timers};
-use crate::membership::{changes, sizing};
+use crate::membership::{maintenance, sizing};
 use crate::replica::{Replica, compaction};
 use crate::requests::read_rounds::Rounds;
 use crate::requests::watch::Hub;
@@ -40,7 +40,7 @@ pub(super) fn spawn_required(parts: &Parts, log: LogStore, follower_rounds: Roun
         telemetry::report_table_stats(replica.clone(), status.stats.clone()),
     );
 
-    spawn_critical("membership maintenance", changes::maintain(membership.clone()));
+    spawn_critical("membership maintenance", maintenance::run(membership.clone()));
     spawn_critical("the number of voters", sizing::run(membership.clone()));
     spawn_critical("the leader failure check", leader_failure::watch(replica.clone()));
     spawn_critical("the link check", link_check::run(replica.clone(), membership.clone()));

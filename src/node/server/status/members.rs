@@ -9,11 +9,12 @@ use portwarden_proto::{peer, v1};
 use super::connections::Connections;
 use super::lag::LAG_PROBLEM_ENTRIES;
 use super::machines::{DownMember, LostWorker, Machines};
+use crate::membership::probe::{Report, Role};
 
 /// The evidence about the members.
 pub(super) struct Survey<'a> {
     /// Each member, with its response to the probe.
-    pub members: Vec<(&'a v1::Member, Option<&'a peer::ProbeResponse>)>,
+    pub members: Vec<(&'a v1::Member, Option<&'a Report>)>,
     pub of_leader: Option<&'a peer::ProbeResponse>,
     pub connections: &'a Connections,
 }
@@ -44,7 +45,7 @@ impl Survey<'_> {
                      an empty data directory, --join and a new --id"
                 ));
             } else if let Some(answer) = answer {
-                problems.extend(self.problems_of_running(member, answer));
+                problems.extend(self.problems_of_running(member, &answer.details));
             } else if let Some(down) = self.as_down(member) {
                 problems.push(machines.member_problem(&down, lost));
             }
@@ -64,8 +65,8 @@ impl Survey<'_> {
         let of_member = self.members.iter().find_map(|(member, answer)| {
             let what = match answer {
                 None => "is running, but has not responded in time",
-                Some(answer) if answer.live_leader.is_none() => "is starting",
-                Some(answer) if answer.live_leader == Some(0) => "has had no recent heartbeat",
+                Some(Report { role: Role::Starting | Role::Undisclosed, .. }) => "is starting",
+                Some(Report { live_leader: None, .. }) => "has had no recent heartbeat",
                 Some(_) if self.connections.0.contains_key(&member.id) => return None,
                 Some(_) => "has not checked its connections in time",
             };
@@ -98,7 +99,7 @@ impl Survey<'_> {
     /// problem.
     fn space_problems(&self) -> Vec<String> {
         let low = self.members.iter().filter_map(|(member, answer)| {
-            let free = answer.filter(|answer| answer.low_space)?.free_bytes;
+            let free = answer.filter(|answer| answer.details.low_space)?.details.free_bytes;
             Some(format!(
                 "member {} at {} is low on disk space: {free} bytes free for its data directory",
                 member.id, member.peer_endpoint
@@ -189,11 +190,13 @@ mod tests {
                 ..Default::default()
             });
             let answer = &peer::ProbeResponse {
+                state: "follower".into(),
                 live_leader: Some(1),
                 not_replicating: self.failures.iter().map(|(_, to, _)| (*to, "".into())).collect(),
                 ..Default::default()
             };
-            let answer_of = |id| (self.silent != Some(id)).then_some(answer);
+            let report = &Report::from(answer.clone());
+            let answer_of = |id| (self.silent != Some(id)).then_some(report);
             let checked = (1..=3).filter(|id| self.silent.or(self.without_check) != Some(*id));
             let survey = Survey {
                 members: members.iter().map(|member| (member, answer_of(member.id))).collect(),

@@ -37,7 +37,7 @@ use self::table_stats::{StatsSource, TableStats};
 use crate::common::outcome::Deadline;
 use crate::common::wall_clock::wall_clock;
 use crate::membership::machines::name_of;
-use crate::membership::probe::{PROBE_TIMEOUT, Prober};
+use crate::membership::probe::{PROBE_TIMEOUT, Prober, Report, Role};
 use crate::replica::Replica;
 use crate::requests::throttle::Throttle;
 
@@ -79,7 +79,7 @@ impl StatusReporter {
         let stats = self.stats.current().await;
         let table = self.replica.view.table();
 
-        let term = answers.iter().flat_map(|a| &a.2).map(|a| a.term).max().unwrap_or(0);
+        let term = answers.iter().flat_map(|a| &a.2).map(|a| a.details.term).max().unwrap_or(0);
         let (leader, of_leadership) = leadership(self.replica.id(), &answers, configs);
         let of_leader = answer_of(&answers, find_leader(&answers));
         let members = member_messages(&table.state, &answers, leader, &voters);
@@ -155,7 +155,7 @@ impl StatusReporter {
         let timeout = PROBE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let asked = members.nodes().map(|(id, member)| async move {
             let answer = if *id == self.replica.id() {
-                Some(self.own_state.report())
+                Some(self.own_state.report().into())
             } else {
                 self.prober.ask(*id, member, timeout).await
             };
@@ -274,7 +274,7 @@ fn queue_problem(state: &State) -> Option<String> {
 
 /// Returns what is known about a member without contacting it.
 fn member_message(state: &State, id: NodeId, member: &Member, is_voter: bool) -> v1::Member {
-    let pending = member.incarnation.is_empty();
+    let pending = member.is_pending();
     v1::Member {
         id,
         name: name_of(state.certificates(), member).into(),
@@ -294,12 +294,12 @@ fn sizing_message(state: &State) -> Option<v1::Sizing> {
 }
 
 /// A member with its response, if there is one.
-type Answer<'a> = (NodeId, &'a Member, Option<peer::ProbeResponse>);
+type Answer<'a> = (NodeId, &'a Member, Option<Report>);
 type Answers<'a> = [Answer<'a>];
 
 fn answer_of<'a>(answers: &'a Answers<'_>, id: Option<NodeId>) -> Option<&'a peer::ProbeResponse> {
     let (.., answer) = answers.iter().find(|(member, ..)| id == Some(*member))?;
-    answer.as_ref()
+    Some(&answer.as_ref()?.details)
 }
 
 /// Returns the latest leader, because a deposed one may still consider itself the leader. Within
@@ -308,8 +308,8 @@ fn find_leader(answers: &Answers<'_>) -> Option<NodeId> {
     answers
         .iter()
         .filter_map(|(id, _, answer)| answer.as_ref().map(|a| (a, *id)))
-        .filter(|(answer, _)| answer.state == "leader")
-        .max_by_key(|(answer, id)| (answer.term, *id))
+        .filter(|(answer, _)| answer.role == Role::Leader)
+        .max_by_key(|(answer, id)| (answer.details.term, *id))
         .map(|(_, id)| id)
 }
 
@@ -320,31 +320,31 @@ fn member_messages(
     leader: Option<NodeId>,
     voters: &[NodeId],
 ) -> Vec<v1::Member> {
-    let furthest = answers.iter().flat_map(|a| &a.2).map(|a| a.last_log).max().unwrap_or(0);
+    let furthest = answers.iter().flat_map(|a| &a.2).map(|a| a.details.last_log).max().unwrap_or(0);
     let of_leader = answer_of(answers, leader);
 
     let mut members = Vec::new();
     for &(id, member, ref answer) in answers {
-        let applied = answer.as_ref().map_or(0, |a| a.applied);
+        let applied = answer.as_ref().map_or(0, |a| a.details.applied);
         members.push(v1::Member {
-            state: match answer.as_ref().map(|a| a.state.as_str()) {
+            state: match answer.as_ref().map(|a| a.role) {
                 None => "unreachable",
-                Some("leader") if leader == Some(id) => "leader",
-                Some("candidate") => "candidate",
+                Some(Role::Leader) if leader == Some(id) => "leader",
+                Some(Role::Candidate) => "candidate",
                 Some(_) => "follower",
             }
             .into(),
             // A node that was restarted may have a new client address that is not in the
             // membership yet.
             endpoint: match answer {
-                Some(answer) if !answer.client_endpoint.is_empty() => {
-                    answer.client_endpoint.clone()
+                Some(answer) if !answer.details.client_endpoint.is_empty() => {
+                    answer.details.client_endpoint.clone()
                 }
                 _ => member.client.clone(),
             },
             applied,
             lag: furthest.saturating_sub(applied),
-            version: answer.as_ref().map(|a| a.version.clone()).unwrap_or_default(),
+            version: answer.as_ref().map(|a| a.details.version.clone()).unwrap_or_default(),
             replaced_in_ms: of_leader.and_then(|leader| leader.replaced_in_ms.get(&id).copied()),
             ..member_message(state, id, member, voters.contains(&id))
         });
@@ -356,7 +356,8 @@ fn member_messages(
 /// that differ, histories that are incomplete, and harmless drift.
 fn notes(has_tls: bool, answers: &Answers<'_>) -> Vec<String> {
     let now_ms = wall_clock().0;
-    let answered = || answers.iter().filter_map(|(id, _, answer)| Some((*id, answer.as_ref()?)));
+    let answered =
+        || answers.iter().filter_map(|(id, _, answer)| Some((*id, &answer.as_ref()?.details)));
     let mut notes = Vec::new();
 
     if !has_tls {
@@ -390,7 +391,8 @@ fn history_note(id: NodeId, state: &peer::ProbeResponse) -> Option<String> {
 
 /// Describes the two members whose clocks differ most, if that is too much.
 fn clock_note(answers: &Answers<'_>) -> Option<String> {
-    let clocks = answers.iter().filter_map(|(id, _, answer)| Some((answer.as_ref()?.clock_ms, id)));
+    let clocks =
+        answers.iter().filter_map(|(id, _, answer)| Some((answer.as_ref()?.details.clock_ms, id)));
     let known = clocks.filter(|(clock_ms, _)| *clock_ms != 0);
     let ((earliest_ms, behind), (latest_ms, ahead)) = known.minmax().into_option()?;
     let skew_ms = latest_ms - earliest_ms;
@@ -419,19 +421,13 @@ fn expiry_note(id: NodeId, expires_at_ms: u64, now_ms: u64) -> Option<String> {
 /// itself overrides those of its followers.
 fn sign_of_leader(answers: &Answers<'_>) -> Option<String> {
     answers.iter().find_map(|(id, _, answer)| {
-        let answer = answer.as_ref()?;
-        match answer.live_leader {
-            Some(0) => None,
-            Some(leader) if leader == *id => {
-                Some(format!("member {id} reports that it leads a majority"))
-            }
-            Some(leader) if has_responded(answers, leader) => None,
-            Some(leader) => {
-                Some(format!("member {id} has just had a heartbeat from leader {leader}"))
-            }
-            None => {
-                (answer.state == "leader").then(|| format!("member {id} reports that it leads"))
-            }
+        let leader = answer.as_ref()?.live_leader?;
+        if leader == *id {
+            Some(format!("member {id} reports that it leads a majority"))
+        } else if has_responded(answers, leader) {
+            None
+        } else {
+            Some(format!("member {id} has just had a heartbeat from leader {leader}"))
         }
     })
 }
@@ -504,7 +500,7 @@ mod tests {
         };
         let answers: Vec<_> = (1..)
             .zip(reports)
-            .map(|(id, report)| (id, &member, report.map(|leader| answer(id, leader))))
+            .map(|(id, report)| (id, &member, report.map(|leader| answer(id, leader).into())))
             .collect();
 
         let voters = answers.iter().map(|(id, ..)| *id).collect();
@@ -547,8 +543,10 @@ mod tests {
             |version: &str| peer::ProbeResponse { version: version.into(), ..Default::default() };
         let notes_of = |second| {
             let answers = [Some(answer("0.1.0")), Some(answer(second)), None];
-            let answers: Vec<_> =
-                (1..).zip(answers).map(|(id, answer)| (id, &member, answer)).collect();
+            let answers: Vec<_> = (1..)
+                .zip(answers)
+                .map(|(id, answer)| (id, &member, answer.map(Report::from)))
+                .collect();
             notes(true, &answers)
         };
         assert_eq!(notes_of("0.1.0"), Vec::<String>::new());
@@ -559,7 +557,8 @@ mod tests {
     fn clocks_are_mentioned_if_they_differ_by_more_than_a_minute() {
         let member = Member::default();
         let note = |clocks_ms: [u64; 3]| {
-            let answer = |clock_ms| Some(peer::ProbeResponse { clock_ms, ..Default::default() });
+            let answer =
+                |clock_ms| Some(peer::ProbeResponse { clock_ms, ..Default::default() }.into());
             let answers = (1..).zip(clocks_ms).map(|(id, ms)| (id, &member, answer(ms)));
             notes(true, &answers.collect_vec()).concat()
         };

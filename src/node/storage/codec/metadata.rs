@@ -68,6 +68,11 @@ impl Default for Member {
 }
 
 impl Member {
+    /// Whether an operator has added this member, and its node has not joined yet.
+    pub fn is_pending(&self) -> bool {
+        self.incarnation.is_empty()
+    }
+
     /// Returns the record with the incarnation and client address that the node reports, and with
     /// its certificate. An incarnation and a certificate never change once they are set.
     pub fn joined(&self, incarnation: &str, client: &str, certificate: &str) -> Member {

@@ -1,0 +1,291 @@
+//! Adds members: the leader's side of a request to join, and of `member add`.
+//!
+//! This file collects the evidence from the network. [`admission`] has the rules for the records,
+//! and [`bootstrap`] the side of the joining node.
+
+use std::time::Duration;
+
+use openraft::ChangeMembers;
+use portwarden_identity::CertificateId;
+use portwarden_proto::peer;
+use portwarden_raft::{Member, NodeId};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::Status;
+use tracing::{info, warn};
+
+use super::admission::{self, Readmission};
+use super::member_change::{MEMBERS_MAX, MemberChange, NotChanged, Requester};
+use super::probe::PROBE_TIMEOUT;
+use super::view::{CONTACT_TIMEOUT, MembershipView, POLL_INTERVAL};
+use super::{Membership, bootstrap};
+use crate::common::outcome::{CallError, Deadline};
+use crate::requests::certificates::why_refused;
+
+/// How long a request to join may take. The joining node then sends it again.
+const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a node tries to join again through one member, before it tries the next one.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of an address in a request to join. A host name has at most 253 bytes.
+const ADDRESS_MAX_BYTES: usize = 260;
+
+impl Membership {
+    /// Handles the request of a node that wants to join. A follower responds with the address of
+    /// the leader. The caller has checked the header.
+    pub(crate) async fn handle_join(
+        &self,
+        request: peer::JoinRequest,
+        certificate: Option<&CertificateId>,
+    ) -> Result<peer::JoinResponse, Status> {
+        let peer::JoinRequest { header, peer, client, feature_level_max } = request;
+        let header = header.unwrap_or_default();
+        if header.from_incarnation.is_empty() || peer.is_empty() {
+            return Err(Status::invalid_argument(
+                "a request to join needs the node's incarnation and peer address",
+            ));
+        }
+        check_join_addresses(&peer, &client)?;
+
+        let deadline = Instant::now() + JOIN_REQUEST_TIMEOUT;
+        if let Some(leader) = self.replica.route(deadline).await.map_err(not_now)? {
+            let view = self.view();
+            let leader_peer = view.member(leader).map_err(not_now)?.peer.clone();
+            return Ok(peer::JoinResponse { leader_peer, id: 0 });
+        }
+
+        if let Some(certificate) = certificate
+            && !self.certificates.confirm(certificate, deadline).await.map_err(not_now)?
+        {
+            return Err(Status::failed_precondition(why_refused(certificate)));
+        }
+
+        let certificate = certificate.map(|certificate| certificate.name.to_string());
+        let incarnation = header.from_incarnation;
+        let table = self.replica.table();
+        let id = match header.from {
+            0 => {
+                let ever_used = table.state.members().map(|(id, _)| id);
+                admission::choose_id(&self.view().members(), ever_used, &incarnation, &peer)
+            }
+            id => id,
+        };
+
+        let level = table.state.feature_level;
+        let known = feature_level_max;
+        if known < level {
+            let why = format!(
+                "the cluster has feature level {level}, and node {id} supports only up to {known}: \
+                 start the build that the other nodes run, or a newer one"
+            );
+            return Err(Status::failed_precondition(why));
+        }
+
+        if let Some(certificate) = &certificate {
+            self.check_certificate_at(id, &peer, certificate).await?;
+        }
+
+        let held = self.view().member(id).ok().cloned();
+        if let Some(held) = held.filter(|held| held.incarnation == incarnation && held.peer != peer)
+        {
+            self.check_move(id, &held.peer, &peer, &header.from_session).await?;
+        }
+
+        let by = Requester::Node { incarnation, certificate };
+        let add = MemberChange::Add { id, peer, client, by };
+        match self.change_members(add, deadline).await {
+            Ok(()) => Ok(peer::JoinResponse { id, leader_peer: String::new() }),
+            Err(why @ (NotChanged::Call(_) | NotChanged::UnderWay)) => Err(not_now(why)),
+            // The old member at this address may still count as live.
+            Err(why @ NotChanged::AddressUsed { .. }) if self.keeps_size() => Err(not_now(why)),
+            // Another node has got the chosen id in the meantime.
+            Err(why @ (NotChanged::IdUsed(_) | NotChanged::OtherAddress { .. }))
+                if header.from == 0 =>
+            {
+                Err(not_now(why))
+            }
+            Err(why) => Err(Status::failed_precondition(why.to_string())),
+        }
+    }
+
+    /// A member is bound to the certificate at the address that it names. That must be the
+    /// certificate of its request, or a node could join as another one.
+    async fn check_certificate_at(
+        &self,
+        id: NodeId,
+        peer: &str,
+        certificate: &str,
+    ) -> Result<(), Status> {
+        let shown = self.replica.network.certificate_of(id, peer).await.map_err(not_now)?;
+        if shown != certificate {
+            let why = format!(
+                "{peer} shows the certificate {shown}, and node {id} joins with the certificate \
+                 {certificate}: start the node with its own address (--advertise-peer)"
+            );
+            return Err(Status::failed_precondition(why));
+        }
+        Ok(())
+    }
+
+    pub(super) fn new_record(&self, peer: String, client: String, by: &Requester) -> Member {
+        // The stored record has empty strings for the values that are not bound yet.
+        let (incarnation, certificate) = match by.clone() {
+            Requester::Operator => (String::new(), String::new()),
+            Requester::Node { incarnation, certificate } => {
+                (incarnation, certificate.unwrap_or_default())
+            }
+        };
+        Member {
+            cluster_id: self.replica.cluster_id().unwrap_or_default().into(),
+            peer,
+            client,
+            incarnation,
+            begins_at_level: 0,
+            fingerprint: self.certificates().record(&certificate).and_then(|held| held.node),
+            certificate,
+        }
+    }
+
+    /// Adds a learner. If the member exists, this updates its record where that is allowed.
+    pub(super) async fn add(
+        &self,
+        id: NodeId,
+        member: Member,
+        by: &Requester,
+        deadline: Deadline,
+    ) -> Result<(), NotChanged> {
+        let view = &self.view();
+        admission::check_certificate(&view.members(), id, &member)?;
+
+        if let Ok(held) = view.member(id) {
+            return match admission::readmit(id, held, &member, by)? {
+                Readmission::Unchanged => self.wait_until_committed(view, deadline).await,
+                Readmission::Updated(member) => {
+                    let change = ChangeMembers::SetNodes([(id, member)].into());
+                    self.editor.commit(view, change, deadline).await
+                }
+                Readmission::Moved(member) => {
+                    self.check_addresses(view, id, &member).await?;
+                    self.record_move(view, id, member, deadline).await
+                }
+            };
+        }
+
+        if self.replica.table().state.member_incarnation(id).is_some() {
+            return Err(NotChanged::IdUsed(id));
+        }
+        if view.members().len() >= MEMBERS_MAX {
+            return Err(NotChanged::TooMany);
+        }
+        self.check_addresses(view, id, &member).await?;
+
+        info!(id, peer = member.peer, "adding a member");
+        self.editor.commit(view, ChangeMembers::AddNodes([(id, member)].into()), deadline).await
+    }
+
+    /// Waits until the membership is committed. An earlier request may have written it into the
+    /// log.
+    async fn wait_until_committed(
+        &self,
+        view: &MembershipView,
+        deadline: Deadline,
+    ) -> Result<(), NotChanged> {
+        let at = view.at();
+        match timeout_at(deadline, self.replica.wait_for_raft(|now| now.last_applied >= at)).await {
+            Ok(true) => Ok(()),
+            _ => Err(CallError::Unknown("the membership is not committed yet".into()).into()),
+        }
+    }
+
+    /// Fails if another member has one of the addresses of this one.
+    async fn check_addresses(
+        &self,
+        view: &MembershipView,
+        id: NodeId,
+        member: &Member,
+    ) -> Result<(), NotChanged> {
+        let addresses = [&member.peer, &member.client];
+        for (other, held) in view.members().into_iter().filter(|(other, _)| *other != id) {
+            let used = addresses.into_iter().find(|a| [&held.peer, &held.client].contains(a));
+            if let Some(address) = used
+                && !self.has_taken_place_of(other, held, member).await
+            {
+                return Err(NotChanged::AddressUsed { id: other, address: address.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the cluster maintains its number of voters automatically.
+    fn keeps_size(&self) -> bool {
+        self.replica.view.with_table(|table| table.state.sizing().is_some())
+    }
+
+    /// Returns whether a new node runs at the address of this member, which is unreachable: it has
+    /// lost its data directory. Only a cluster that keeps its size accepts the new node, because
+    /// only there the leader removes the old member.
+    async fn has_taken_place_of(&self, old: NodeId, held: &Member, new: &Member) -> bool {
+        if !self.keeps_size() || new.is_pending() || held.peer != new.peer {
+            return false;
+        }
+        let answer = self.replica.network.probe_address(&new.peer, PROBE_TIMEOUT).await;
+        let is_gone = async {
+            while self.view().is_live(old) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        answer.is_ok_and(|answer| answer.incarnation == new.incarnation)
+            && timeout(CONTACT_TIMEOUT * 2, is_gone).await.is_ok()
+    }
+
+    /// Joins the cluster again if the first attempt was lost.
+    ///
+    /// A joining node is a learner as soon as its log has the entry that adds it. If the leader
+    /// stops before this entry is committed, the next leader does not have the entry, and never
+    /// contacts the node.
+    pub(super) async fn join_again_if_lost(&self, view: &MembershipView) {
+        let id = self.replica.id();
+        let Ok(own) = view.member(id) else { return };
+        if view.voters().contains(&id) || view.has_leader() {
+            return;
+        }
+        // The table has every member whose addition was committed.
+        if self.replica.view.with_table(|table| table.state.member_incarnation(id).is_some()) {
+            return;
+        }
+
+        let members = view.members();
+        for (_, member) in members.into_iter().filter(|(other, _)| *other != id) {
+            let (config, network) = (&self.config, &self.replica.network);
+            let join = bootstrap::join(config, &own.peer, &member.peer, network);
+            match timeout(REJOIN_TIMEOUT, join).await {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => {
+                    warn!(%error, "cannot join the cluster again");
+                    sleep(REJOIN_TIMEOUT).await;
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+fn check_join_addresses(peer: &str, client: &str) -> Result<(), Status> {
+    if peer.len().max(client.len()) > ADDRESS_MAX_BYTES {
+        let limit = format!("an address has more than {ADDRESS_MAX_BYTES} bytes");
+        return Err(Status::invalid_argument(limit));
+    }
+
+    // The addresses are printed in terminals and written to configuration files, so control
+    // characters are refused.
+    for address in [peer, client] {
+        if !address.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let why = format!("the address {address:?} must have only printable ASCII characters");
+            return Err(Status::invalid_argument(why));
+        }
+    }
+    Ok(())
+}
+
+/// A transient failure of a request to join.
+fn not_now(why: impl ToString) -> Status {
+    Status::unavailable(why.to_string())
+}
