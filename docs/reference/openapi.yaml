@@ -4363,7 +4363,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: The voter is unreachable, and a spare can replace it after this time. Missing if it is reachable, or is never replaced.
+          description: The voter or its disk is down, and a spare can replace it after this time. Missing if both work, or is never replaced.
         name:
           type: string
           description: The name of its machine, which is that of its worker, or else the name in its certificate. Empty without TLS.
@@ -5387,7 +5387,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: 'How long a voter can be unreachable before a spare replaces it. 0: the cluster never replaces a voter.'
+          description: 'How long a voter or its disk can be down before a spare replaces it. 0: the cluster never replaces a voter.'
     StatusRequest:
       type: object
       additionalProperties: false

@@ -28,7 +28,7 @@ const NOT_SIMULATED: [(Bug, &str); 11] = [
     (Bug::RecoveredEarly, "stale_read_after_restart"),
     (Bug::WipedNodeVotes, "wiped_node_is_refused"),
     (Bug::MoveWithOldSelfAlive, "copy_is_refused_while_the_original_runs"),
-    (Bug::SecondReplacementEarly, "leader::sizing::"),
+    (Bug::SecondReplacementEarly, "membership::sizing::"),
     (Bug::ReadJoinsRound, "reads::"),
     (Bug::DeposedExpiry, "deposed"),
     (Bug::RenewedTooLate, "timer_queue::"),

@@ -1192,7 +1192,7 @@ impl Client {
     /// caught up.
     ///
     /// With `force` the cluster accepts the removal even if too few of the remaining members are
-    /// live.
+    /// healthy.
     ///
     /// # Errors
     ///

@@ -535,8 +535,7 @@ pub fn membership(why: &NotChanged) -> Status {
         "members",
         text.as_str(),
     );
-    // A member that has not joined yet lacks the whole log.
-    if matches!(why, NotChanged::Lagging { .. } | NotChanged::Pending(_)) {
+    if why.is_lagging() {
         details.set_error_info(Reason::Lagging, DOMAIN, HashMap::new());
     }
     Status::with_error_details(Code::FailedPrecondition, text, details)

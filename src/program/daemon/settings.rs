@@ -62,8 +62,8 @@ pub struct Settings {
     /// [default of up: 3; of serve: --expect, or the next odd number]
     #[arg(long, value_name = "N", value_parser = voters, help_heading = "Voters")]
     pub voters: Option<u32>,
-    /// In a new cluster, replace a voter with a spare after it has been unreachable for this long;
-    /// 0: never [default: 10m]
+    /// In a new cluster, replace a voter with a spare once it or its disk has been down for this
+    /// long; 0: never [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = replace_after, help_heading = "Voters")]
     pub replace_after: Option<Duration>,
 

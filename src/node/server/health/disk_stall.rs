@@ -17,16 +17,16 @@ use portwarden_storage::LogStore;
 use tracing::{info, warn};
 
 use crate::common::ticks::ticks;
-use crate::membership::Membership;
+use crate::membership::assessor::Assessor;
+use crate::membership::transfer;
+use crate::membership::verdict::STALL_TIMEOUT;
 use crate::membership::view::MembershipView;
 use crate::replica::Replica;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The disk counts as stalled if it has accepted nothing for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Watches the disk while Raft runs.
-pub(crate) async fn run(replica: Arc<Replica>, membership: Arc<Membership>, log: LogStore) {
+pub(crate) async fn run(replica: Arc<Replica>, assessor: Arc<Assessor>, log: LogStore) {
     let id = replica.id().to_string();
     let mut every = ticks(CHECK_INTERVAL);
     let mut stalled = false;
@@ -40,8 +40,8 @@ pub(crate) async fn run(replica: Arc<Replica>, membership: Arc<Membership>, log:
             (true, false) => info!("the disk accepts log entries again"),
             _ => {}
         }
-        if log.is_overloaded() && successor_is_ahead(&replica) {
-            membership.hand_over().await;
+        if log.is_overloaded() && successor_is_ahead(&replica, &assessor) {
+            transfer::hand_over(&replica, &assessor).await;
         }
     }
 }
@@ -62,9 +62,10 @@ pub(crate) fn problem(replica: &Replica) -> Option<String> {
 
 /// Returns whether the possible successor has entries on its disk that this node lacks. If not, the
 /// other disks are stalled too, and a transfer does not help.
-fn successor_is_ahead(replica: &Replica) -> bool {
-    let membership_view = MembershipView::of(replica);
-    membership_view.successors().next().is_some_and(|(_, next)| {
-        membership_view.acknowledged(next) > membership_view.acknowledged(replica.id())
-    })
+fn successor_is_ahead(replica: &Replica, assessor: &Assessor) -> bool {
+    let view = MembershipView::of(replica);
+    let successors = assessor.roster(&view).successors();
+    successors
+        .first()
+        .is_some_and(|&next| view.acknowledged(next) > view.acknowledged(replica.id()))
 }

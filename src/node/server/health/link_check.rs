@@ -23,7 +23,8 @@ use tracing::warn;
 
 use crate::NodeId;
 use crate::common::ticks::ticks;
-use crate::membership::Membership;
+use crate::membership::assessor::Assessor;
+use crate::membership::transfer;
 use crate::membership::view::MembershipView;
 use crate::replica::Replica;
 
@@ -44,20 +45,20 @@ impl Reports {
 }
 
 /// Checks the links of this node while Raft runs.
-pub(crate) async fn run(replica: Arc<Replica>, membership: Arc<Membership>) {
+pub(crate) async fn run(replica: Arc<Replica>, assessor: Arc<Assessor>) {
     let mut every = ticks(CHECK_INTERVAL);
     let mut had_successor = false;
     while replica.runs() {
         every.tick().await;
         let reports = probe_voters(&replica).await;
-        let view = membership.view();
+        let view = MembershipView::of(&replica);
         suspend_without_responses(&replica, &view, &reports);
         // The transfer needs two consecutive rounds, because the reports about a restarted node are
         // outdated in the first.
-        match better_connected_successor(&view, &reports) {
+        match better_connected_successor(&assessor, &view, &reports) {
             Some(successor) if had_successor => {
                 warn!(successor, "a majority cannot call this leader; transferring leadership");
-                membership.hand_over_to(successor).await;
+                transfer::hand_over_to(&replica, successor).await;
                 had_successor = false;
             }
             successor => had_successor = successor.is_some(),
@@ -96,10 +97,14 @@ fn suspend_without_responses(replica: &Replica, view: &MembershipView, reports: 
 }
 
 /// Returns a voter that is connected to a majority, if this node leads and is not.
-fn better_connected_successor(view: &MembershipView, reports: &Reports) -> Option<NodeId> {
+fn better_connected_successor(
+    assessor: &Assessor,
+    view: &MembershipView,
+    reports: &Reports,
+) -> Option<NodeId> {
     let has_majority = |id: &NodeId| view.is_majority(|other| reports.are_connected(*id, other));
     if view.leads().is_err() || has_majority(&view.metrics.id) {
         return None;
     }
-    view.successors().map(|(_, id)| id).find(has_majority)
+    assessor.roster(view).successors().into_iter().find(has_majority)
 }

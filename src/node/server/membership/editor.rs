@@ -1,8 +1,9 @@
 //! Writes changes of the membership into the log, one at a time.
 //!
 //! - Every change names the membership on which it is based, and fails if that has changed.
-//! - A change of the voters takes two log entries, with a joint configuration in between (Raft
-//!   dissertation, section 4.3). If a leader fails between the two, the next leader finishes it.
+//! - Adding or removing one voter takes one log entry. A larger change, such as a replacement,
+//!   takes two, with a joint configuration in between (Raft dissertation, section 4.3). If a leader
+//!   fails between the two, the next leader finishes the change.
 //! - If a change may or may not be in the log, the result is [`CallError::Unknown`].
 
 use std::collections::BTreeSet;
@@ -62,8 +63,8 @@ impl Editor {
         };
         let Err(error) = answer else { return Ok(()) };
 
-        // A change of the voters takes two log entries. If the membership has changed, the first
-        // one may have been written.
+        // A change can take two log entries. If the membership has changed, the first one may
+        // have been written.
         if MembershipView::of(&self.replica).at() != view.at() {
             return Err(CallError::Unknown(format!("the change has started: {error}")).into());
         }

@@ -94,7 +94,7 @@ impl Membership {
         match self.change_members(add, deadline).await {
             Ok(()) => Ok(peer::JoinResponse { id, leader_peer: String::new() }),
             Err(why @ (NotChanged::Call(_) | NotChanged::UnderWay)) => Err(not_now(why)),
-            // The old member at this address may still count as live.
+            // The old member at this address may not count as silent yet.
             Err(why @ NotChanged::AddressUsed { .. }) if self.keeps_size() => Err(not_now(why)),
             // Another node has got the chosen id in the meantime.
             Err(why @ (NotChanged::IdUsed(_) | NotChanged::OtherAddress { .. }))
@@ -228,7 +228,7 @@ impl Membership {
         }
         let answer = self.replica.network.probe_address(&new.peer, PROBE_TIMEOUT).await;
         let is_gone = async {
-            while self.view().is_live(old) {
+            while !self.assessor.verdict(old).is_absent() {
                 sleep(POLL_INTERVAL).await;
             }
         };

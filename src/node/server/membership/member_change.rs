@@ -1,13 +1,14 @@
 //! The membership changes that can be requested, and why the leader refuses them.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use itertools::Itertools as _;
 use portwarden_raft::NodeId;
 use portwarden_table::{Millis, Refusal, WorkerName};
 
+use super::verdict::Verdict;
 use crate::common::outcome::CallError;
 
-/// Maximum number of log entries that a learner may be behind when it is promoted. Under load, this
-/// many entries are always in flight.
-pub const PROMOTE_LAG_MAX_ENTRIES: u64 = 256;
 /// Maximum number of members, including learners. More members only add latency.
 pub const MEMBERS_MAX: usize = 16;
 
@@ -18,8 +19,8 @@ pub enum MemberChange {
     Add { id: NodeId, peer: String, client: String, by: Requester },
     /// Makes a learner a voter.
     Promote { id: NodeId },
-    /// Removes a member. With `force`, even if the remaining voters have no live majority, or lack
-    /// its history.
+    /// Removes a member. With `force`, even if the remaining voters have no healthy majority, or
+    /// lack its history.
     Remove { id: NodeId, force: bool },
     /// Transfers the leadership to this member.
     Transfer { id: NodeId },
@@ -88,19 +89,26 @@ pub enum NotChanged {
     )]
     Pending(NodeId),
     #[error(
-        "member {id} is {lag} log entries behind; at most {PROMOTE_LAG_MAX_ENTRIES} are allowed to \
-         be promoted or to lead: try again when it has caught up (`portwarden member list` shows \
-         its lag)"
+        "member {id} cannot be promoted: {}; try again when `portwarden status` no longer reports \
+         it",
+        .verdict.describe(*.id)
     )]
-    Lagging { id: NodeId, lag: u64 },
+    CannotVote { id: NodeId, verdict: Verdict },
     #[error("member {0} is the last voter: promote another member first")]
     LastVoter(NodeId),
     #[error(
-        "without member {id}, {live} of {voters} voters would be live, which is no majority: \
-         restart or replace the others first, or force the removal by id (portwarden member remove \
-         {id} --force), after which the cluster accepts no writes until a majority is back"
+        "the change needs a quorum of the voters {}, but no majority of them is healthy: {}. First \
+         repair or remove each failed member. A removal by id can be forced (--force), after which \
+         the cluster accepts no writes until a majority is back",
+        .voters.iter().join(", "),
+        describe_all(.unhealthy)
     )]
-    NoQuorum { id: NodeId, live: usize, voters: usize },
+    NoQuorum { voters: BTreeSet<NodeId>, unhealthy: BTreeMap<NodeId, Verdict> },
+    #[error(
+        "the disk of member {0} hangs, and this member leads: first remove it (portwarden member \
+         remove {0}), or transfer the leadership"
+    )]
+    LeaderStalled(NodeId),
     #[error(
         "member {id} may have records of the history that the leader has not copied ({why}): try \
          again, transfer the leadership to a voter that has the history, or pass --force to lose \
@@ -109,11 +117,11 @@ pub enum NotChanged {
     HistoryNotCopied { id: NodeId, why: String },
     #[error("member {0} is a learner, and cannot lead: promote it first")]
     Learner(NodeId),
-    #[error("member {0} cannot lead: it does not respond; check `portwarden status`")]
-    Dead(NodeId),
+    #[error("member {id} cannot lead: {}; check `portwarden status`", .verdict.describe(*.id))]
+    CannotLead { id: NodeId, verdict: Verdict },
     #[error(
-        "member {0} leads, and no other live voter can take over: restart another voter first, or \
-         stop member {0} and then remove it"
+        "member {0} leads, and no other healthy voter can take over: repair another voter first, \
+         or stop member {0} and then remove it"
     )]
     NoSuccessor(NodeId),
     #[error("member {0} does not report which feature levels it supports: start it, or remove it")]
@@ -125,6 +133,27 @@ pub enum NotChanged {
     LevelUnknown { id: NodeId, asked: u32, known: u32 },
     #[error(transparent)]
     Refused(Box<Refusal>),
+}
+
+impl NotChanged {
+    /// Whether the change only waits for members to catch up, so that the client should retry.
+    pub fn is_lagging(&self) -> bool {
+        match self {
+            // The node of a new member may still be starting.
+            NotChanged::Pending(_) => true,
+            NotChanged::CannotVote { verdict, .. } => !verdict.is_stalled(),
+            NotChanged::CannotLead { verdict, .. } => verdict.is_lagging(),
+            NotChanged::NoQuorum { voters, unhealthy } => {
+                let failed = unhealthy.values().filter(|verdict| !verdict.is_lagging());
+                failed.count() * 2 < voters.len()
+            }
+            _ => false,
+        }
+    }
+}
+
+fn describe_all(verdicts: &BTreeMap<NodeId, Verdict>) -> String {
+    verdicts.iter().map(|(id, verdict)| verdict.describe(*id)).join(", and ")
 }
 
 impl From<Refusal> for NotChanged {

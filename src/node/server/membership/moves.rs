@@ -13,7 +13,7 @@
 //!    its comparison after rule 1, because the original may have continued until then.
 //! 3. The new address is an entry of the log. The moving node does not take part, so the majority
 //!    that stores this entry consists of *other* voters: two of three, or three of five. The leader
-//!    writes it only while so many are live.
+//!    writes it only while so many are healthy.
 //! 4. A voter that has stored the entry accepts calls only from the process at the new address, and
 //!    the leader ignores responses from the old one ([`PeerNetwork::relocate`]).
 //!
@@ -258,8 +258,9 @@ impl Membership {
         // that one for its majority.
         let view = self.view();
         let others = &view.voters() - &[id].into();
-        if view.live(&others) * 2 <= view.voters().len() {
-            return Err(Status::unavailable("too few of the other voters are live"));
+        let healthy = &others & &self.assessor.roster(&view).healthy();
+        if healthy.len() * 2 <= view.voters().len() {
+            return Err(Status::unavailable("too few of the other voters are healthy"));
         }
 
         match new.filter(|new| new.session == session) {

@@ -42,6 +42,8 @@ pub(crate) struct Report {
     pub role: Role,
     /// The leader with which the node has contact. A leader with a majority names itself.
     pub live_leader: Option<NodeId>,
+    /// How long the oldest write to the node's log has waited. Version 0.6.0 does not report it.
+    pub disk_wait: Option<Duration>,
     /// The rest of the response.
     pub details: peer::ProbeResponse,
 }
@@ -55,7 +57,12 @@ impl From<peer::ProbeResponse> for Report {
             _ if details.incarnation.is_empty() => Role::Starting,
             _ => Role::Undisclosed,
         };
-        Report { role, live_leader: details.live_leader.filter(|id| *id != 0), details }
+        Report {
+            role,
+            live_leader: details.live_leader.filter(|id| *id != 0),
+            disk_wait: details.disk_wait_ms.map(Duration::from_millis),
+            details,
+        }
     }
 }
 
@@ -146,6 +153,12 @@ impl Prober {
             version: env!("CARGO_PKG_VERSION").into(),
             feature_level_max: FEATURE_LEVEL,
             cannot_call: self.replica.network.links().broken(),
+            disk_wait_ms: self
+                .replica
+                .data
+                .log()
+                .ok()
+                .map(|log| ms(log.oldest_pending_write_age())),
             clock_ms: wall_clock().0,
             machine: self.tls.as_ref().map(|tls| peer::Machine {
                 name: self.config.machine.clone().unwrap_or_default(),

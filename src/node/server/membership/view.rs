@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use itertools::Itertools as _;
 use openraft::ServerState;
 use openraft::raft::Precondition;
 use portwarden_raft::{LeaderId, LogId, Member, Metrics, NodeId, TypeConfig};
@@ -13,9 +12,8 @@ use super::member_change::NotChanged;
 use crate::common::outcome::CallError;
 use crate::replica::Replica;
 
-/// A follower counts as live if it has responded to the leader within this time. A leader counts as
-/// live if its follower has received a message from it within this time.
-pub(crate) const CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// A leader and a follower have contact if the last heartbeat or its response is at most this old.
+pub(super) const CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Pause between two views while a change waits for a member.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -84,7 +82,7 @@ impl MembershipView {
     }
 
     /// Returns whether a member has responded to this leader within [`CONTACT_TIMEOUT`].
-    pub fn is_live(&self, id: NodeId) -> bool {
+    pub(super) fn responds_to_heartbeats(&self, id: NodeId) -> bool {
         id == self.metrics.id
             || self.metrics.heartbeat.as_ref().is_some_and(|heard| {
                 use openraft::async_runtime::Instant as _;
@@ -93,11 +91,6 @@ impl MembershipView {
                     .and_then(Option::as_ref)
                     .is_some_and(|at| at.into_inner().elapsed() < CONTACT_TIMEOUT)
             })
-    }
-
-    /// Returns how many of these members are live.
-    pub fn live(&self, members: &BTreeSet<NodeId>) -> usize {
-        members.iter().filter(|id| self.is_live(**id)).count()
     }
 
     /// Returns whether a majority of the voters counts. A membership change needs that of both the
@@ -114,11 +107,17 @@ impl MembershipView {
     /// leader recently.
     pub fn has_leader(&self) -> bool {
         match self.metrics.state {
-            ServerState::Leader => self.is_majority(|id| self.is_live(id)),
+            ServerState::Leader => self.is_majority(|id| self.responds_to_heartbeats(id)),
             _ => self.last_led.is_some_and(|(leader, at)| {
                 self.metrics.current_leader == Some(leader) && at.elapsed() < CONTACT_TIMEOUT
             }),
         }
+    }
+
+    /// Returns whether this node has lost its majority to another leader. Raft on a stalled leader
+    /// does not report that, because it waits until its vote is on disk.
+    pub(super) fn is_deposed(&self) -> bool {
+        !self.has_leader() && self.last_led.is_some_and(|(_, at)| at.elapsed() < CONTACT_TIMEOUT)
     }
 
     pub fn term(&self) -> u64 {
@@ -132,13 +131,6 @@ impl MembershipView {
             ServerState::Leader => Ok(()),
             _ => Err(CallError::NotLeader { leader: None }),
         }
-    }
-
-    /// Returns the live voters other than this leader, each with its lag in entries. The smallest
-    /// lag comes first.
-    pub fn successors(&self) -> impl Iterator<Item = (u64, NodeId)> {
-        let others = self.voters().into_iter().filter(|id| *id != self.metrics.id);
-        others.filter(|id| self.is_live(*id)).map(|id| (self.lag(id), id)).sorted()
     }
 
     /// Returns the index of the last log entry that a member has acknowledged to this leader.
@@ -158,5 +150,63 @@ impl MembershipView {
         }
         let have = self.matched(id).map_or(0, |at| at.index() + 1);
         self.metrics.last_log_index.map_or(0, |last| last + 1).saturating_sub(have)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::async_runtime::Instant as _;
+    use openraft::type_config::alias::InstantOf;
+    use openraft::{Membership, StoredMembership};
+
+    use super::*;
+
+    /// The view of leader 1 with the voters 1 to 3. Each follower responds or is silent.
+    fn view(responds: [bool; 2]) -> MembershipView {
+        let mut metrics = Metrics::new_initial(1);
+        metrics.state = ServerState::Leader;
+        let nodes: BTreeMap<_, _> = (1..=3).map(|id| (id, Member::default())).collect();
+        let membership = Membership::new(vec![[1, 2, 3].into()], nodes).unwrap();
+        metrics.membership_config = StoredMembership::new(None, membership).into();
+
+        let now = InstantOf::<TypeConfig>::now();
+        let responses = responds.map(|responds| responds.then(|| now.into()));
+        metrics.heartbeat = Some((2..).zip(responses).collect());
+        MembershipView { metrics, last_led: None }
+    }
+
+    #[test]
+    fn interrupted_replacement_keeps_the_old_voter() {
+        for (voters, is_replacing) in
+            [(&[1, 2][..], false), (&[1, 2, 3, 4], true), (&[1, 2, 4], true)]
+        {
+            let nodes: BTreeMap<_, _> = (1..=4).map(|id| (id, Member::default())).collect();
+            let configs = vec![[1, 2, 3].into(), voters.iter().copied().collect()];
+            let membership = Membership::new(configs, nodes).unwrap();
+            let mut view = view([true; 2]);
+            view.metrics.membership_config = StoredMembership::new(None, membership).into();
+            assert_eq!(view.is_replacing(), is_replacing, "{voters:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn leader_without_live_majority_does_not_count() {
+        assert!(view([true, false]).has_leader());
+        assert!(!view([false, false]).has_leader());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_has_leader_while_it_receives_messages() {
+        let mut follower = view([false, false]);
+        follower.metrics.state = ServerState::Follower;
+        assert!(!follower.has_leader());
+        follower.metrics.current_leader = Some(2);
+        assert!(!follower.has_leader(), "its leader has not contacted it");
+        follower.last_led = Some((3, Instant::now()));
+        assert!(!follower.has_leader(), "another leader has contacted it");
+        follower.last_led = Some((2, Instant::now()));
+        assert!(follower.has_leader());
+        tokio::time::advance(CONTACT_TIMEOUT).await;
+        assert!(!follower.has_leader(), "its leader is silent");
     }
 }

@@ -42,7 +42,7 @@ use crate::common::outcome::{CallError, Deadline, ForwardError};
 use crate::common::start_error::StartError;
 use crate::history::History;
 use crate::leader::sweeper::{ReportAck, ReportError, Sample};
-use crate::membership::{MemberChange, NotChanged, bootstrap};
+use crate::membership::{MemberChange, NotChanged, bootstrap, transfer};
 use crate::requests::access_tokens::token_caller;
 use crate::requests::backups::Pieces;
 use crate::requests::forward::{LocalCalls, forward};
@@ -122,7 +122,7 @@ impl Node {
 
     /// Transfers the leadership, if this node leads. Call it before the node stops serving.
     pub async fn hand_over(&self) {
-        self.parts.membership.hand_over().await;
+        transfer::hand_over(&self.parts.replica, self.parts.membership.assessor()).await;
     }
 
     /// Stops Raft and the peer listener. Every acknowledged write is already on disk.

@@ -33,17 +33,21 @@ pub(super) fn spawn_required(parts: &Parts, log: LogStore, follower_rounds: Roun
     spawn_critical("telemetry", telemetry::report(replica.clone(), config.backups.clone()));
     spawn_critical(
         "the disk stall check",
-        disk_stall::run(replica.clone(), membership.clone(), log.clone()),
+        disk_stall::run(replica.clone(), membership.assessor().clone(), log.clone()),
     );
     spawn_critical(
         "table statistics",
         telemetry::report_table_stats(replica.clone(), status.stats.clone()),
     );
 
+    spawn_critical("the assessment of the members", membership.assessor().clone().run());
     spawn_critical("membership maintenance", maintenance::run(membership.clone()));
     spawn_critical("the number of voters", sizing::run(membership.clone()));
     spawn_critical("the leader failure check", leader_failure::watch(replica.clone()));
-    spawn_critical("the link check", link_check::run(replica.clone(), membership.clone()));
+    spawn_critical(
+        "the link check",
+        link_check::run(replica.clone(), membership.assessor().clone()),
+    );
     spawn_critical(
         "the predecessor check",
         predecessor_check::run(replica.clone(), predecessors.clone()),

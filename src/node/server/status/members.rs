@@ -123,7 +123,12 @@ impl Survey<'_> {
         let is_cut_off = self.connections.has_certificate_conflict(*id)
             || self.connections.reason(*id, Outcome::Unreachable).is_some();
         if !own.local_problems.is_empty() || is_cut_off {
-            return own.local_problems.clone();
+            let mut problems = own.local_problems.clone();
+            let not_replaced = self.of_leader.and_then(|leader| leader.not_replaced.get(id));
+            if let (Some(problem), Some(why)) = (problems.first_mut(), not_replaced) {
+                *problem += &format!(". It is not replaced automatically, because {why}");
+            }
+            return problems;
         }
 
         if let Some(problem) = self.of_leader.and_then(|leader| leader.not_replicating.get(id)) {
@@ -131,6 +136,7 @@ impl Survey<'_> {
         } else if own.recovering {
             vec![format!("member {id} is still recovering its table after a restart")]
         } else if *lag > LAG_PROBLEM_ENTRIES {
+            // The leader's verdict covers the stored entries, and this lag the applied ones.
             vec![format!("member {id} is {lag} log entries behind")]
         } else {
             Vec::new()

@@ -143,8 +143,12 @@ impl StatusReporter {
         let mut answers = self.ask_all(members, deadline).await;
         let mut connections = self.check_connections(&answers, deadline).await;
 
-        // A member that accepts all new connections was only slow, and gets a second chance.
-        if answers.iter().any(|(.., answer)| answer.is_none()) && connections.have_all_succeeded() {
+        // A member gets a second chance if it accepts all new connections, or was healthy a moment
+        // ago. Its machine may only have paused.
+        let has_time = Instant::now() + PROBE_TIMEOUT * 2 < deadline;
+        let may_respond =
+            |id| connections.have_all_succeeded() || has_time && was_healthy(&answers, id);
+        if answers.iter().any(|(id, _, answer)| answer.is_none() && may_respond(*id)) {
             answers = self.ask_all(members, deadline).await;
             connections = self.check_connections(&answers, deadline).await;
         }
@@ -430,6 +434,17 @@ fn sign_of_leader(answers: &Answers<'_>) -> Option<String> {
             Some(format!("member {id} has just had a heartbeat from leader {leader}"))
         }
     })
+}
+
+/// Whether the leader counts a member as healthy. For the leader itself, its heartbeats count.
+fn was_healthy(answers: &Answers<'_>, member: NodeId) -> bool {
+    match answer_of(answers, find_leader(answers)) {
+        Some(leader) => !leader.not_replicating.contains_key(&member),
+        None => {
+            let mut reports = answers.iter().flat_map(|(.., answer)| answer);
+            reports.any(|report| report.live_leader == Some(member))
+        }
+    }
 }
 
 fn has_responded(answers: &Answers<'_>, member: NodeId) -> bool {

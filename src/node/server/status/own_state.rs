@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use portwarden_listener::tls::ServerTls;
 use portwarden_proto::peer;
-use portwarden_raft::NodeId;
+use portwarden_raft::{Member, NodeId};
 
 use crate::health::digests::{self, Digests};
 use crate::health::disk_stall;
 use crate::health::predecessors::Predecessors;
 use crate::history::History;
 use crate::leader::sweeper::samples::Samples;
-use crate::membership::Membership;
 use crate::membership::probe::Prober;
+use crate::membership::{Membership, Verdict};
 use crate::replica::Replica;
 use crate::requests::Writer;
 use crate::requests::disk_space::Space;
@@ -64,20 +64,28 @@ impl OwnState {
         }
     }
 
-    /// Describes the members that accept no log entries from this leader. They may respond to all
-    /// other requests, so only this shows that the cluster has lost a replica.
+    /// Describes the members that are not healthy, if this node leads. They may respond to all
+    /// probes, so only this shows that the cluster has lost a replica.
     fn replication_problems(&self) -> BTreeMap<NodeId, String> {
-        let membership = self.replica.metrics().membership_config;
-        let failing = self.replica.network.failing().into_iter();
-        let problems = failing.filter_map(|(id, since, why)| {
-            let address = &membership.membership().get_node(&id)?.peer;
+        let view = self.membership.view();
+        if view.leads().is_err() {
+            return BTreeMap::new();
+        }
+
+        let roster = self.membership.assessor().roster(&view);
+        let unhealthy = roster.verdicts().filter(|(_, verdict)| *verdict != Verdict::Healthy);
+        let mut problems: BTreeMap<_, _> =
+            unhealthy.map(|(id, verdict)| (id, verdict.describe(id))).collect();
+
+        // An error of the replication is more specific than a verdict.
+        for (id, since, why) in self.replica.network.failing() {
+            let Ok(Member { peer, .. }) = view.member(id) else { continue };
             let seconds = since.as_secs();
-            let problem = format!(
-                "member {id} at {address} has accepted no log entries for {seconds} s: {why}"
-            );
-            Some((id, problem))
-        });
-        problems.collect()
+            let problem =
+                format!("member {id} at {peer} has accepted no log entries for {seconds} s: {why}");
+            problems.insert(id, problem);
+        }
+        problems
     }
 
     /// Describes a single voter that another cluster calls as its member. The founder of a grown

@@ -121,7 +121,7 @@ never removed.")]
         /// Number of voters: 1, 3, 5 or 7 [default: as before]
         #[arg(long, value_name = "N", value_parser = parse::voters)]
         voters: Option<u32>,
-        /// Replace a voter with a spare after it has been unreachable for this long; 0: never
+        /// Replace a voter with a spare once it or its disk has been down for this long; 0: never
         /// [default: as before, at first 10m]
         #[arg(long, value_name = "DURATION", value_parser = parse::replace_after)]
         replace_after: Option<Duration>,

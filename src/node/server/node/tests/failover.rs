@@ -65,8 +65,10 @@ async fn transfer_of_the_leadership_is_no_failover() {
     let (leader, followers, _dirs) = start_cluster().await;
 
     let failover = timeout_at(deadline(), followers[0].wait_for_failover(leader.id()));
-    let (failover, ()) =
-        tokio::join!(failover, leader.parts.membership.hand_over_to(followers[1].id()));
+    let (failover, ()) = tokio::join!(
+        failover,
+        crate::membership::transfer::hand_over_to(&leader.parts.replica, followers[1].id())
+    );
 
     assert!(followers[1].parts.replica.leads().is_some());
     assert!(failover.is_err(), "calls to the former leader must wait for its response");

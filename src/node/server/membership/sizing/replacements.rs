@@ -1,4 +1,4 @@
-//! The pending replacements of voters, which [`super::sizing`] reports in the status.
+//! The pending replacements of voters, which the leader reports in the status.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -8,7 +8,7 @@ use portwarden_util::guard;
 use tokio::time::Instant;
 use tracing::warn;
 
-/// The voters that are gone, as this leader reports them in the status. Empty on all other nodes.
+/// The failed voters, as this leader reports them in the status. Empty on all other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Replacements(Mutex<Reported>);
 
@@ -37,7 +37,7 @@ impl Replacements {
         let mut reported = guard(&self.0);
         for (member, why) in &new.blocked {
             if reported.blocked.get(member) != Some(why) {
-                warn!(member, why, "no spare can replace a voter that is gone");
+                warn!(member, why, "no spare can replace a failed voter");
             }
         }
         *reported = new;

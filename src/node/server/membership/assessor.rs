@@ -1,0 +1,186 @@
+//! Collects the facts for the [verdicts](super::verdict) while this node leads.
+//!
+//! Raft's metrics have the heartbeats and the lag. Each member reports its disk in a probe.
+//!
+//! These facts can be seconds old, and in an idle cluster nothing reveals a hanging disk. So before
+//! a change that could cost the quorum, the leader writes a blank *test entry* into the log. Only
+//! the members that have stored it then count as healthy. This works for members of any version.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::join_all;
+use portwarden_raft::{Member, NodeId};
+use portwarden_util::guard;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::member_change::NotChanged;
+use super::probe::{PROBE_TIMEOUT, Prober, Role};
+use super::roster::{Roster, Standing};
+use super::verdict::{Facts, Verdict};
+use super::view::{MembershipView, POLL_INTERVAL};
+use crate::common::outcome::Deadline;
+use crate::common::ticks::ticks;
+use crate::replica::Replica;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the report about a disk counts. One lost probe must not end a stall.
+const DISK_REPORT_TTL: Duration = Duration::from_secs(5);
+/// How long a change waits for a silent or stalled member. A new leader has had no responses yet,
+/// and a busy machine can pause for a moment.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// A retry within this time continues with the test entry of the previous attempt. A slow disk can
+/// need longer for the entry than one attempt of a client lasts.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// An older test entry says too little about the members that have stored it.
+const TEST_ENTRY_TTL: Duration = Duration::from_secs(10);
+/// Time that is kept free before the caller's deadline, so that an error with details still
+/// arrives.
+pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(300);
+
+pub(crate) struct Assessor {
+    replica: Arc<Replica>,
+    prober: Arc<Prober>,
+    disks: Mutex<BTreeMap<NodeId, DiskReport>>,
+    /// The test entry for which the last attempt at a change has waited in vain, and until when.
+    unfinished_test: Mutex<Option<(TestEntry, Instant)>>,
+}
+
+struct DiskReport {
+    wait: Option<Duration>,
+    received_at: Instant,
+}
+
+#[derive(Clone, Copy)]
+struct TestEntry {
+    term: u64,
+    index: u64,
+    written_at: Instant,
+}
+
+impl Assessor {
+    pub(super) fn new(replica: Arc<Replica>, prober: Arc<Prober>) -> Assessor {
+        Assessor { replica, prober, disks: Mutex::default(), unfinished_test: Mutex::default() }
+    }
+
+    /// Runs on every node, and requests the reports about the disks while the node leads.
+    pub async fn run(self: Arc<Self>) {
+        let mut every = ticks(PROBE_INTERVAL);
+        while self.replica.runs() {
+            every.tick().await;
+            let view = MembershipView::of(&self.replica);
+            if view.leads().is_ok() {
+                join_all(view.members().into_keys().map(|id| self.probe(&view, id))).await;
+            }
+            guard(&self.disks).retain(|_, report| report.received_at.elapsed() < DISK_REPORT_TTL);
+        }
+    }
+
+    /// Updates the report about a member's disk. Returns whether the member runs and has responded.
+    pub(super) async fn probe(&self, view: &MembershipView, id: NodeId) -> bool {
+        let Ok(member) = view.member(id) else { return false };
+        let Some(report) = self.prober.ask(id, member, PROBE_TIMEOUT).await else { return false };
+
+        let disk = DiskReport { wait: report.disk_wait, received_at: Instant::now() };
+        guard(&self.disks).insert(id, disk);
+        report.role != Role::Starting
+    }
+
+    /// Returns the verdicts from the facts at hand. They mean nothing unless this node leads.
+    pub fn roster(&self, view: &MembershipView) -> Roster {
+        self.assess(view, None)
+    }
+
+    pub(super) fn verdict(&self, id: NodeId) -> Verdict {
+        self.roster(&MembershipView::of(&self.replica)).verdict(id)
+    }
+
+    /// Waits until `rule` allows a change of the membership in `base`, first by the facts at hand,
+    /// and then after a test entry. Otherwise returns the last refusal of `rule`.
+    pub(super) async fn verify<T>(
+        &self,
+        base: &MembershipView,
+        deadline: Deadline,
+        mut rule: impl FnMut(&Roster) -> Result<T, NotChanged>,
+    ) -> Result<T, NotChanged> {
+        self.wait_until_allowed(base, None, deadline, &mut rule).await?;
+
+        let test = self.start_test();
+        let decision = self.wait_until_allowed(base, Some(test), deadline, &mut rule).await;
+        if decision.as_ref().is_err_and(NotChanged::is_lagging) {
+            *guard(&self.unfinished_test) = Some((test, Instant::now()));
+        }
+        decision
+    }
+
+    async fn wait_until_allowed<T>(
+        &self,
+        base: &MembershipView,
+        test: Option<TestEntry>,
+        deadline: Deadline,
+        rule: &mut impl FnMut(&Roster) -> Result<T, NotChanged>,
+    ) -> Result<T, NotChanged> {
+        let started = Instant::now();
+        loop {
+            let view = MembershipView::of(&self.replica);
+            view.leads()?;
+            if view.is_joint() || view.at() != base.at() || view.term() != base.term() {
+                return Err(NotChanged::UnderWay);
+            }
+
+            let roster = self.assess(&view, test);
+            let refusal = match rule(&roster) {
+                Ok(decision) => return Ok(decision),
+                Err(refusal) => refusal,
+            };
+
+            let may_improve = started.elapsed() < RECOVERY_TIMEOUT
+                || roster.verdicts().any(|(_, verdict)| verdict.is_lagging());
+            if !may_improve || Instant::now() + RESPONSE_MARGIN >= deadline {
+                return Err(refusal);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Writes a test entry, or continues with that of the previous attempt.
+    fn start_test(&self) -> TestEntry {
+        let metrics = self.replica.metrics();
+        let term = metrics.current_term;
+        if let Some((test, ended_at)) = guard(&self.unfinished_test).take()
+            && ended_at.elapsed() < RETRY_TIMEOUT
+            && test.term == term
+            && test.written_at.elapsed() < TEST_ENTRY_TTL
+        {
+            return test;
+        }
+
+        // If a client's entry gets this index first, it serves as well. If the write fails, no
+        // member reaches the index.
+        let index = metrics.last_log_index.map_or(0, |last| last + 1);
+        let raft = self.replica.raft.clone();
+        tokio::spawn(timeout(TEST_ENTRY_TTL, async move { drop(raft.write_blank().await) }));
+        TestEntry { term, index, written_at: Instant::now() }
+    }
+
+    fn assess(&self, view: &MembershipView, test: Option<TestEntry>) -> Roster {
+        let voters = view.voters();
+        let disks = guard(&self.disks);
+        let assess = |(id, member): (NodeId, &Member)| {
+            let lag_entries = view.lag(id);
+            let verdict = Verdict::of(Facts {
+                is_pending: member.is_pending(),
+                responds_to_heartbeats: view.responds_to_heartbeats(id),
+                disk_wait: disks.get(&id).and_then(|report| report.wait),
+                lag_entries,
+                lacks_test_entry: test.is_some_and(|test| view.acknowledged(id) < test.index),
+            });
+            let is_voter = voters.contains(&id);
+            (id, Standing { is_voter, peer: member.peer.clone(), verdict, lag_entries })
+        };
+
+        let members = view.members().into_iter().map(assess).collect();
+        Roster { leader: self.replica.id(), members }
+    }
+}
