@@ -2,6 +2,9 @@
 //!
 //! Each change is idempotent: a change that is already done succeeds. If two operators make changes
 //! at the same time, the second change is decided again on the result of the first.
+//!
+//! Done means committed. Raft uses a membership as soon as it is in the log, but the next leader
+//! may lack that entry. So a retry waits until the entries of the earlier attempt are committed.
 
 use std::time::Duration;
 
@@ -19,6 +22,7 @@ use super::member_change::{MemberChange, NotChanged};
 use super::probe::PROBE_TIMEOUT;
 use super::roster::Roster;
 use super::transfer::{hand_over_to, wait_until_led_by};
+use super::view::MembershipView;
 use crate::common::outcome::{CallError, Deadline};
 
 /// Pause between two attempts at a change.
@@ -49,6 +53,10 @@ impl Membership {
                 // Another change has overtaken this one while it waited for a member.
                 Err(NotChanged::UnderWay) if self.view().at() != base => {}
                 Err(NotChanged::UnderWay) if Instant::now() < until => sleep(RETRY_DELAY).await,
+                Err(NotChanged::UnderWay) if may_have_started(&change, &self.view()) => {
+                    let why = "a change of this member is in the log, and is not committed yet";
+                    return Err(CallError::Unknown(why.into()).into());
+                }
                 decided => return decided,
             }
         }
@@ -62,14 +70,18 @@ impl Membership {
     ) -> Result<(), NotChanged> {
         // A linearizable read proves that this node leads and has the newest membership.
         self.reader.read(deadline).await?;
+        let view = &self.view();
+        if may_have_started(change, view) {
+            return Err(NotChanged::UnderWay);
+        }
 
         match change.clone() {
             MemberChange::Add { id, peer, client, by } => {
-                self.add(id, self.new_record(peer, client, &by), &by, deadline).await
+                self.add(view, id, self.new_record(peer, client, &by), &by, deadline).await
             }
-            MemberChange::Promote { id } => self.promote(id, deadline).await,
-            MemberChange::Remove { id, force } => self.remove(id, force, deadline).await,
-            MemberChange::Transfer { id } => self.transfer(id, deadline).await,
+            MemberChange::Promote { id } => self.promote(view, id, deadline).await,
+            MemberChange::Remove { id, force } => self.remove(view, id, force, deadline).await,
+            MemberChange::Transfer { id } => self.transfer(view, id, deadline).await,
             MemberChange::FeatureLevel { level } => self.raise_level(level, deadline).await,
             MemberChange::Size { voters, replace_after } => {
                 self.set_size(voters, replace_after, deadline).await
@@ -77,21 +89,30 @@ impl Membership {
         }
     }
 
-    async fn promote(&self, id: NodeId, deadline: Deadline) -> Result<(), NotChanged> {
-        let view = self.view();
+    async fn promote(
+        &self,
+        view: &MembershipView,
+        id: NodeId,
+        deadline: Deadline,
+    ) -> Result<(), NotChanged> {
         view.member(id)?;
-        if view.voters().contains(&id) && !view.is_joint() {
+        if view.voters().contains(&id) {
             return Ok(());
         }
 
         let rule = |roster: &Roster| roster.check_promotion(id);
-        let voters = self.assessor.verify(&view, deadline, rule).await?;
+        let voters = self.assessor.verify(view, deadline, rule).await?;
         info!(id, "promoting a member");
-        self.editor.commit(&view, ChangeMembers::ReplaceAllVoters(voters), deadline).await
+        self.editor.commit(view, ChangeMembers::ReplaceAllVoters(voters), deadline).await
     }
 
-    async fn remove(&self, id: NodeId, force: bool, deadline: Deadline) -> Result<(), NotChanged> {
-        let view = self.view();
+    async fn remove(
+        &self,
+        view: &MembershipView,
+        id: NodeId,
+        force: bool,
+        deadline: Deadline,
+    ) -> Result<(), NotChanged> {
         let Ok(member) = view.member(id) else {
             return match self.replica.table().state.member_incarnation(id) {
                 Some(_) => Ok(()),
@@ -116,12 +137,12 @@ impl Membership {
                 }
                 roster.successor()
             };
-            let successor = self.assessor.verify(&view, deadline, rule).await?;
+            let successor = self.assessor.verify(view, deadline, rule).await?;
             hand_over_to(&self.replica, successor).await;
             return Err(CallError::NotLeader { leader: Some(successor) }.into());
         }
         if is_voter && !force {
-            self.assessor.verify(&view, deadline, |roster| roster.check_removal(id)).await?;
+            self.assessor.verify(view, deadline, |roster| roster.check_removal(id)).await?;
         }
 
         info!(id, peer = member.peer, "removing a member");
@@ -130,13 +151,17 @@ impl Membership {
         } else {
             ChangeMembers::RemoveNodes([id].into())
         };
-        self.editor.commit(&view, change, deadline).await?;
+        self.editor.commit(view, change, deadline).await?;
         tokio::spawn(notify_removed(self.replica.network.clone(), id, member));
         Ok(())
     }
 
-    async fn transfer(&self, id: NodeId, deadline: Deadline) -> Result<(), NotChanged> {
-        let view = self.view();
+    async fn transfer(
+        &self,
+        view: &MembershipView,
+        id: NodeId,
+        deadline: Deadline,
+    ) -> Result<(), NotChanged> {
         view.member(id)?;
         if id == self.replica.id() {
             return Ok(());
@@ -144,7 +169,7 @@ impl Membership {
         if !view.voters().contains(&id) {
             return Err(NotChanged::Learner(id));
         }
-        self.assessor.verify(&view, deadline, |roster| roster.check_transfer(id)).await?;
+        self.assessor.verify(view, deadline, |roster| roster.check_transfer(id)).await?;
 
         info!(to = id, "transferring leadership at an operator's request");
         let started = Instant::now();
@@ -249,6 +274,19 @@ impl Membership {
         };
         timeout(time_for_failed_voter(deadline), responds).await.is_err()
             && self.assessor.verdict(id).is_absent()
+    }
+}
+
+/// Whether the unfinished change in the log may be an earlier attempt at this one.
+fn may_have_started(change: &MemberChange, view: &MembershipView) -> bool {
+    match change {
+        MemberChange::Add { id, .. }
+        | MemberChange::Promote { id }
+        | MemberChange::Remove { id, .. } => view.is_changing(*id),
+        // These are no entries of the membership.
+        MemberChange::Transfer { .. }
+        | MemberChange::FeatureLevel { .. }
+        | MemberChange::Size { .. } => false,
     }
 }
 

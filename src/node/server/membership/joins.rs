@@ -9,7 +9,7 @@ use openraft::ChangeMembers;
 use portwarden_identity::CertificateId;
 use portwarden_proto::peer;
 use portwarden_raft::{Member, NodeId};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tracing::{info, warn};
 
@@ -18,7 +18,7 @@ use super::member_change::{MEMBERS_MAX, MemberChange, NotChanged, Requester};
 use super::probe::PROBE_TIMEOUT;
 use super::view::{CONTACT_TIMEOUT, MembershipView, POLL_INTERVAL};
 use super::{Membership, bootstrap};
-use crate::common::outcome::{CallError, Deadline};
+use crate::common::outcome::Deadline;
 use crate::requests::certificates::why_refused;
 
 /// How long a request to join may take. The joining node then sends it again.
@@ -147,17 +147,17 @@ impl Membership {
     /// Adds a learner. If the member exists, this updates its record where that is allowed.
     pub(super) async fn add(
         &self,
+        view: &MembershipView,
         id: NodeId,
         member: Member,
         by: &Requester,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        let view = &self.view();
         admission::check_certificate(&view.members(), id, &member)?;
 
         if let Ok(held) = view.member(id) {
             return match admission::readmit(id, held, &member, by)? {
-                Readmission::Unchanged => self.wait_until_committed(view, deadline).await,
+                Readmission::Unchanged => Ok(()),
                 Readmission::Updated(member) => {
                     let change = ChangeMembers::SetNodes([(id, member)].into());
                     self.editor.commit(view, change, deadline).await
@@ -179,20 +179,6 @@ impl Membership {
 
         info!(id, peer = member.peer, "adding a member");
         self.editor.commit(view, ChangeMembers::AddNodes([(id, member)].into()), deadline).await
-    }
-
-    /// Waits until the membership is committed. An earlier request may have written it into the
-    /// log.
-    async fn wait_until_committed(
-        &self,
-        view: &MembershipView,
-        deadline: Deadline,
-    ) -> Result<(), NotChanged> {
-        let at = view.at();
-        match timeout_at(deadline, self.replica.wait_for_raft(|now| now.last_applied >= at)).await {
-            Ok(true) => Ok(()),
-            _ => Err(CallError::Unknown("the membership is not committed yet".into()).into()),
-        }
     }
 
     /// Fails if another member has one of the addresses of this one.

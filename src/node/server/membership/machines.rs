@@ -84,7 +84,7 @@ impl Membership {
         let state = &self.reader.read(deadline).await?.state;
         let certificates = state.certificates();
         let view = self.view();
-        let mut members = view.members();
+        let mut members = view.members_including_leaving();
         members.retain(|_, member| name_of(certificates, member) == name.as_str());
         if let Some(id) = members.keys().next()
             && view.voters().iter().all(|id| members.contains_key(id))
@@ -144,7 +144,7 @@ impl Membership {
         // A new leader may not have applied the latest membership yet.
         self.reader.read(deadline).await?;
         let view = self.view();
-        for (id, member) in view.members() {
+        for (id, member) in view.members_including_leaving() {
             if member.certificate == *name {
                 self.change_members(MemberChange::Remove { id, force: false }, deadline).await?;
             }

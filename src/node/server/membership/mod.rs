@@ -25,6 +25,7 @@
 //!
 //! The first members begin as voters (`bootstrap`, `formation`). The id of a removed member is
 //! never used again. A member gains or loses its vote through a joint configuration (`editor`).
+//! A step is done only when its last log entry is committed (`changes`).
 //!
 //! The leader also has a [`Verdict`] about each member, which is not stored:
 //!

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use openraft::ServerState;
 use openraft::raft::Precondition;
 use portwarden_raft::{LeaderId, LogId, Member, Metrics, NodeId, TypeConfig};
@@ -53,6 +54,27 @@ impl MembershipView {
 
     pub fn is_joint(&self) -> bool {
         self.metrics.membership_config.membership().get_joint_config().len() > 1
+    }
+
+    /// Returns whether a change of this member is in the log, and is not both complete and
+    /// committed. The next leader may undo it.
+    pub(super) fn is_changing(&self, id: NodeId) -> bool {
+        let committed = self.metrics.committed_membership_config.membership();
+        let record = self.member(id).ok();
+        record != committed.get_node(&id) || !self.votes_of(id).all_equal()
+    }
+
+    /// Returns for each set of voters, from the committed membership on, whether it has the member.
+    fn votes_of(&self, id: NodeId) -> impl Iterator<Item = bool> {
+        let committed = self.metrics.committed_membership_config.membership().get_joint_config();
+        let newest = self.metrics.membership_config.membership().get_joint_config();
+        committed.iter().chain(newest).map(move |voters| voters.contains(&id))
+    }
+
+    /// Like [`MembershipView::members`], but also has those whose removal is not committed yet.
+    pub(super) fn members_including_leaving(&self) -> BTreeMap<NodeId, &Member> {
+        let committed = self.metrics.committed_membership_config.nodes();
+        committed.map(|(id, member)| (*id, member)).chain(self.members()).collect()
     }
 
     /// Returns whether the change in progress adds voters. The voters that it replaces then become
@@ -175,18 +197,38 @@ mod tests {
         MembershipView { metrics, last_led: None }
     }
 
+    /// A view with the sets of voters in the committed and in the newest membership.
+    fn during(committed: &[&[NodeId]], newest: &[&[NodeId]]) -> MembershipView {
+        let stored = |configs: &[&[NodeId]]| {
+            let nodes: BTreeMap<_, _> = (1..=4).map(|id| (id, Member::default())).collect();
+            let configs = configs.iter().map(|voters| voters.iter().copied().collect()).collect();
+            StoredMembership::new(None, Membership::new(configs, nodes).unwrap()).into()
+        };
+        let mut view = view([true; 2]);
+        view.metrics.committed_membership_config = stored(committed);
+        view.metrics.membership_config = stored(newest);
+        view
+    }
+
+    #[test]
+    fn change_lasts_until_its_second_entry_is_committed() {
+        let (old, new) = (&[1, 2, 3][..], &[1, 2, 4][..]);
+        let joint = &[old, new];
+        for view in [during(&[old], joint), during(joint, joint), during(joint, &[new])] {
+            assert_eq!([2, 3, 4].map(|id| view.is_changing(id)), [false, true, true]);
+        }
+
+        let done = during(&[new], &[new]);
+        assert_eq!([2, 3, 4].map(|id| done.is_changing(id)), [false; 3]);
+    }
+
     #[test]
     fn interrupted_replacement_keeps_the_old_voter() {
-        for (voters, is_replacing) in
-            [(&[1, 2][..], false), (&[1, 2, 3, 4], true), (&[1, 2, 4], true)]
-        {
-            let nodes: BTreeMap<_, _> = (1..=4).map(|id| (id, Member::default())).collect();
-            let configs = vec![[1, 2, 3].into(), voters.iter().copied().collect()];
-            let membership = Membership::new(configs, nodes).unwrap();
-            let mut view = view([true; 2]);
-            view.metrics.membership_config = StoredMembership::new(None, membership).into();
-            assert_eq!(view.is_replacing(), is_replacing, "{voters:?}");
-        }
+        let is_replacing =
+            |new: &[NodeId]| during(&[&[1, 2, 3]], &[&[1, 2, 3], new]).is_replacing();
+        assert!(!is_replacing(&[1, 2]));
+        assert!(is_replacing(&[1, 2, 3, 4]));
+        assert!(is_replacing(&[1, 2, 4]));
     }
 
     #[tokio::test]

@@ -100,6 +100,10 @@ impl StatusReporter {
         problems.extend(survey.problems(&machines, &mut lost));
         if configs.len() > 1 {
             problems.push("the membership is being changed (joint configuration)".into());
+        } else if leader.is_some()
+            && self.replica.metrics().committed_membership_config.log_id() < membership.log_id()
+        {
+            problems.push("the membership is being changed (not committed yet)".into());
         }
         if problems.is_empty() {
             problems.extend(survey.missing_evidence());
@@ -188,9 +192,9 @@ impl StatusReporter {
         Connections(join_all(checks).await.into_iter().flatten().collect())
     }
 
-    /// Returns the members with their states, as in the status.
+    /// Returns the committed members with their states.
     pub async fn probe_members(&self, deadline: Deadline) -> v1::ListMembersResponse {
-        let membership = self.replica.metrics().membership_config;
+        let membership = self.replica.view.with_table(|table| table.membership.clone());
         let membership = membership.membership();
         let answers = self.ask_all(membership, deadline).await;
 
