@@ -19,7 +19,7 @@
 //! | 1 | An operator runs `member add`. | `admission` |
 //! | 2 | The node joins, which binds its id to its data directory. | `admission` |
 //! | 3 | An operator runs `member promote`, or the leader needs a voter. | `roster`, `sizing` |
-//! | 4 | A learner takes the vote of a failed voter. | `sizing` |
+//! | 4 | A learner takes the vote of a failed voter: after a delay, or at its address. | `sizing` |
 //! | 5 | An operator runs `member remove`, or revokes its certificate. | `roster`, `machines` |
 //! | 6 | The learner is silent, and another member responds at its address. | `sizing` |
 //!

@@ -1,4 +1,4 @@
-//! Decides the next automatic change, as a pure function. There are three kinds:
+//! Decides the next automatic change, as a pure function. There are four kinds:
 //!
 //! - **Growth.** If there are too few voters, spares become voters, all in one joint change. The
 //!   result is always an odd number, because an even one tolerates no more failures than the odd
@@ -6,6 +6,9 @@
 //! - **Replacement.** A voter is *overdue* once it has been silent or stalled for
 //!   [`Sizing::replace_after`]. A spare then takes its place, also in one joint change. The
 //!   replaced member becomes a learner. If it recovers, it is a spare.
+//! - **Takeover.** A node that has lost its disk joins as a new member at its old peer address.
+//!   That shows that the old member is gone, so the new one replaces it without the delay. This
+//!   needs only a healthy majority, and that replacement is on.
 //! - **Removal.** A silent learner is removed once another member responds at its address.
 //!
 //! Growth and replacement need these conditions:
@@ -19,7 +22,6 @@
 
 use std::collections::BTreeSet;
 
-use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::NodeId;
 use portwarden_table::Sizing;
@@ -61,8 +63,18 @@ pub(super) fn decide(sizing: Sizing, roster: &Roster, overdue: &BTreeSet<NodeId>
 
     let voters = roster.voters();
     let has_quorum = roster.check_quorum(&voters).is_ok();
+    let is_replacement_on = sizing.replace_after.0 > 0;
+    if is_replacement_on
+        && has_quorum
+        && let Some(step) = takeover(roster)
+    {
+        return step;
+    }
+
     let unhealthy = &voters - &roster.healthy();
-    let spares = &learners & &roster.healthy();
+    let mut spares = &learners & &roster.healthy();
+    // Two members at one address have the same certificate, which must not have two votes.
+    spares.retain(|id| roster.at_address_of(*id).is_disjoint(&voters));
 
     if overdue.is_empty() && unhealthy.is_empty() {
         grow(sizing.voters as usize, voters.len(), spares)
@@ -77,7 +89,8 @@ pub(super) fn decide(sizing: Sizing, roster: &Roster, overdue: &BTreeSet<NodeId>
     } else if overdue.contains(&roster.leader) {
         Step::HandOver
     } else {
-        replace(roster, overdue, &spares)
+        let (added, replaced) = spares.into_iter().zip(overdue.iter().copied()).unzip();
+        Step::ChangeVoters { added, replaced }
     }
 }
 
@@ -87,16 +100,14 @@ fn is_superseded(roster: &Roster, id: NodeId) -> bool {
     roster.verdict(id).is_absent() && roster.at_address_of(id).into_iter().any(responds)
 }
 
-/// Replaces as many voters as there are spares.
-///
-/// A node that has lost its disk always replaces its former member. Both have the same certificate,
-/// which must not have two votes.
-fn replace(roster: &Roster, overdue: &BTreeSet<NodeId>, spares: &BTreeSet<NodeId>) -> Step {
-    let sorted = |ids: &BTreeSet<NodeId>, others: &BTreeSet<NodeId>| {
-        ids.iter().copied().sorted_by_key(|id| roster.at_address_of(*id).is_disjoint(others))
-    };
-    let (added, replaced) = sorted(spares, overdue).zip(sorted(overdue, spares)).unzip();
-    Step::ChangeVoters { added, replaced }
+/// Gives the vote of an absent voter to a healthy learner at its address, if there is such a pair.
+fn takeover(roster: &Roster) -> Option<Step> {
+    let absent = roster.select(|member| member.is_voter && member.verdict.is_absent());
+    let spares = &roster.healthy() - &roster.voters();
+    absent.into_iter().find_map(|old| {
+        let new = roster.at_address_of(old).into_iter().find(|id| spares.contains(id))?;
+        Some(Step::ChangeVoters { added: [new].into(), replaced: [old].into() })
+    })
 }
 
 /// Adds as many voters as possible, up to `wanted`, so that their number is odd.
@@ -114,6 +125,7 @@ fn grow(wanted: usize, voters: usize, spares: BTreeSet<NodeId>) -> Step {
 
 #[cfg(test)]
 mod tests {
+    use itertools::Itertools as _;
     use portwarden_table::Millis;
 
     use super::*;
@@ -206,10 +218,14 @@ mod tests {
     #[test]
     fn node_with_a_new_disk_replaces_its_earlier_self() {
         for (members, expected) in [
-            ("1 2 3:away 4:spare@3", "wait"),
+            ("1 2 3:away 4:spare@3", "4 for 3"),
+            ("1 2 3:away 4:slow-spare@3", "wait"),
+            ("1 2 3:stalled 4:spare@3", "wait"),
+            ("1 2:stalled 3:away 4:spare@3", "wait"),
+            ("1 2 3 4:away 5:away 6:spare@5", "6 for 5"),
             ("1 2 3:gone 4:spare@3", "4 for 3"),
             ("1 2 3:gone 4:spare 5:spare@3", "5 for 3"),
-            ("1 2 3 4:gone 5:gone 6:spare 7:spare@5", "6 7 for 4 5"),
+            ("1 2 3 4:gone 5:gone 6:spare 7:spare@5", "7 for 5"),
             ("1 2 3 4:gone 5:gone 7:spare@5", "7 for 5"),
             ("1 2 3 4:gone 5:gone 6:slow-spare@4 7:spare@5", "7 for 5"),
             // The earlier self is no voter any more.
@@ -229,7 +245,7 @@ mod tests {
     #[test]
     fn replacement_can_be_switched_off() {
         let sizing = Sizing { voters: 3, replace_after: Millis(0) };
-        assert_eq!(decide(sizing, &roster("1 2 3:gone 4:spare"), &[].into()), Step::Wait);
+        assert_eq!(decide(sizing, &roster("1 2 3:away 4:spare@3"), &[].into()), Step::Wait);
         let grown = Step::ChangeVoters { added: [2, 3].into(), replaced: [].into() };
         assert_eq!(decide(sizing, &roster("1 2:spare 3:spare"), &[].into()), grown);
     }
