@@ -51,6 +51,8 @@ metadata:
   labels: {app: portwarden}
 spec:
   serviceName: pw
+  # `replicas` must equal the number of voters (--expect). A further pod would be a spare, which never becomes ready, and
+  # so would block every rollout and eviction.
   replicas: 3
   # The first start needs all three nodes at the same time.
   podManagementPolicy: Parallel

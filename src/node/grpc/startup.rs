@@ -427,18 +427,10 @@ fn http_without_cluster() -> axum::Router {
 fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::Router {
     let known = node.clone();
     let ready = move || {
-        let ready = node.is_ready();
-        async move {
-            if ready {
-                (StatusCode::OK, "ready\n")
-            } else {
-                (
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "not ready: this node is still recovering, was removed, or has no contact with \
-                     a leader\n",
-                )
-            }
-        }
+        std::future::ready(match node.readiness() {
+            Ok(()) => (StatusCode::OK, "ready\n".to_string()),
+            Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {why}\n")),
+        })
     };
 
     // Rendering takes milliseconds, so it runs outside the runtime, for one request at a time.

@@ -24,8 +24,9 @@
 //! | 6 | The learner is silent, and another member responds at its address. | `sizing` |
 //!
 //! The first members begin as voters (`bootstrap`, `formation`). The id of a removed member is
-//! never used again. A member gains or loses its vote through a joint configuration (`editor`).
-//! A step is done only when its last log entry is committed (`changes`).
+//! never used again. Steps 3 and 4 can happen together, in a joint configuration (`editor`).
+//! A step is done only when its last log entry is committed (`changes`). A node reports that
+//! it is ready only after step 3 is done (`readiness`).
 //!
 //! The leader also has a [`Verdict`] about each member, which is not stored:
 //!
@@ -64,6 +65,7 @@ pub(crate) mod maintenance;
 pub(crate) mod member_change;
 pub(crate) mod moves;
 pub(crate) mod probe;
+pub(crate) mod readiness;
 pub(crate) mod rollback_check;
 mod roster;
 pub(crate) mod sizing;
@@ -79,6 +81,7 @@ use self::assessor::Assessor;
 use self::editor::Editor;
 pub use self::member_change::{MEMBERS_MAX, MemberChange, NotChanged, Requester};
 use self::probe::Prober;
+pub use self::readiness::NotReady;
 use self::sizing::replacements::Replacements;
 pub use self::verdict::Verdict;
 use self::view::MembershipView;

@@ -64,6 +64,12 @@ impl MembershipView {
         record != committed.get_node(&id) || !self.votes_of(id).all_equal()
     }
 
+    /// Returns whether a member votes, whichever way a change in progress ends.
+    pub(super) fn has_committed_vote(&self, id: NodeId) -> bool {
+        self.metrics.committed_membership_config.voter_ids().contains(&id)
+            && self.votes_of(id).all_equal()
+    }
+
     /// Returns for each set of voters, from the committed membership on, whether it has the member.
     fn votes_of(&self, id: NodeId) -> impl Iterator<Item = bool> {
         let committed = self.metrics.committed_membership_config.membership().get_joint_config();
@@ -216,10 +222,12 @@ mod tests {
         let joint = &[old, new];
         for view in [during(&[old], joint), during(joint, joint), during(joint, &[new])] {
             assert_eq!([2, 3, 4].map(|id| view.is_changing(id)), [false, true, true]);
+            assert_eq!([2, 3, 4].map(|id| view.has_committed_vote(id)), [true, false, false]);
         }
 
         let done = during(&[new], &[new]);
         assert_eq!([2, 3, 4].map(|id| done.is_changing(id)), [false; 3]);
+        assert_eq!([2, 3, 4].map(|id| done.has_committed_vote(id)), [true, false, true]);
     }
 
     #[test]

@@ -42,7 +42,7 @@ use crate::common::outcome::{CallError, Deadline, ForwardError};
 use crate::common::start_error::StartError;
 use crate::history::History;
 use crate::leader::sweeper::{ReportAck, ReportError, Sample};
-use crate::membership::{MemberChange, NotChanged, bootstrap, transfer};
+use crate::membership::{MemberChange, NotChanged, NotReady, bootstrap, readiness, transfer};
 use crate::requests::access_tokens::token_caller;
 use crate::requests::backups::Pieces;
 use crate::requests::forward::{LocalCalls, forward};
@@ -168,18 +168,18 @@ impl Node {
 
     // Readiness.
 
-    /// Returns whether this node can serve calls: it is a member, has recovered, and has contact
-    /// with a leader.
-    pub fn is_ready(&self) -> bool {
-        self.has_recovered()
-            && self.parts.replica.runs()
-            && self.parts.membership.view().has_leader()
-            && self.check_member().is_ok()
+    /// Fails unless this node accepts writes, and counts for the quorum.
+    pub fn readiness(&self) -> Result<(), NotReady> {
+        readiness::check(&self.parts.replica)
     }
 
-    /// Returns whether this node is ready and a voter. A learner forwards only reads.
+    pub fn is_ready(&self) -> bool {
+        self.readiness().is_ok()
+    }
+
+    /// Returns whether this node serves writes. A learner forwards only reads.
     pub fn accepts_changes(&self) -> bool {
-        self.is_ready() && self.parts.membership.view().is_voter()
+        readiness::check_accepts_writes(&self.parts.replica).is_ok()
     }
 
     /// Returns whether a leader has contacted this node since it started.
