@@ -37,7 +37,6 @@ mod backup;
 mod config;
 mod convert;
 mod flow;
-mod heartbeats;
 mod identity;
 mod log;
 mod peer_client;

@@ -55,7 +55,6 @@ use self::routes::CallerLimit;
 pub use self::routes::{PeerRoutes, peer_service, peer_transport};
 use self::snapshot::receive;
 use super::convert::{self, Malformed, read_log_id, wire_log_id, wire_vote};
-use super::heartbeats;
 use super::identity::Strictness;
 use super::peer_client::PeerNetwork;
 use super::shutdown_requests::ShutdownRequest;
@@ -267,7 +266,7 @@ impl Peer for PeerService {
                 let vote = read_vote(&votes, leader, message.vote.take())?;
                 read_append(vote, message)
             };
-            let requests = wait_for_log_space(messages, log.clone())
+            let requests = wait_for_log_space(messages, log)
                 .map(move |message| message.and_then(|message| read(message).map_err(malformed)));
             // A malformed request ends the stream. The leader notices that responses are missing.
             let requests = requests.scan((), |(), request| {
@@ -281,7 +280,7 @@ impl Peer for PeerService {
             let requests = requests.take_until(wait_for_removal(network.clone(), leader));
 
             let mut incarnation = network.identities.local.incarnation.clone();
-            let answers = heartbeats::respond(raft, log, requests).await.map(move |answer| {
+            let answers = raft.stream_append(requests).map(move |answer| {
                 let _held = &stream;
                 Ok(wire_answer(answer.map_err(stopped)?, std::mem::take(&mut incarnation)))
             });

@@ -309,13 +309,6 @@ impl LogStore {
         self.index().vote
     }
 
-    /// Returns whether this entry is one of the recent ones in memory, and is on the disk too.
-    pub fn is_cached_and_durable(&self, at: Position) -> bool {
-        let tail = &self.index().tail;
-        let entry = tail.entries.get(&at.index);
-        entry.is_some_and(|entry| entry.record.at == at && entry.append <= tail.flushed)
-    }
-
     /// Returns the payload bytes of all entries found at the start and appended since. This counter
     /// never decreases.
     pub fn appended_bytes(&self) -> u64 {
