@@ -73,15 +73,14 @@ pub(crate) mod transfer;
 pub(crate) mod verdict;
 pub(crate) mod view;
 
-use std::sync::{Arc, Mutex};
-
-use portwarden_util::guard;
+use std::sync::Arc;
 
 use self::assessor::Assessor;
 use self::editor::Editor;
 pub use self::member_change::{MEMBERS_MAX, MemberChange, NotChanged, Requester};
 use self::probe::Prober;
 pub use self::readiness::NotReady;
+use self::rollback_check::RollbackCheck;
 use self::sizing::replacements::Replacements;
 pub use self::verdict::Verdict;
 use self::view::MembershipView;
@@ -102,7 +101,7 @@ pub(crate) struct Membership {
     replacements: Replacements,
     assessor: Arc<Assessor>,
     editor: Editor,
-    suspicion: Mutex<Option<String>>,
+    rollback_check: RollbackCheck,
 }
 
 impl Membership {
@@ -117,6 +116,7 @@ impl Membership {
     ) -> Membership {
         Membership {
             assessor: Arc::new(Assessor::new(replica.clone(), prober.clone())),
+            rollback_check: RollbackCheck::new(replica.clone(), prober.clone()),
             editor: Editor::new(replica.clone()),
             config,
             replica,
@@ -126,7 +126,6 @@ impl Membership {
             certificates,
             history,
             replacements: Replacements::default(),
-            suspicion: Mutex::default(),
         }
     }
 
@@ -138,12 +137,11 @@ impl Membership {
         &self.assessor
     }
 
-    pub fn replacements(&self) -> &Replacements {
-        &self.replacements
+    pub fn rollback_check(&self) -> &RollbackCheck {
+        &self.rollback_check
     }
 
-    /// The problem for the status while the rollback check keeps this node from voting.
-    pub fn suspicion(&self) -> Option<String> {
-        guard(&self.suspicion).clone()
+    pub fn replacements(&self) -> &Replacements {
+        &self.replacements
     }
 }

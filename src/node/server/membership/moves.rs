@@ -145,7 +145,7 @@ async fn wait_until_recorded(membership: &Membership, old: &str) -> Result<(), S
 
     loop {
         // Voters that did not respond before may have seen an entry that this node lacks.
-        let probed = rollback_check::check_once(membership).await?;
+        let probed = membership.rollback_check.run_once().await?;
 
         let is_committed = has_old_record && earlier_address(membership, &probed).await.is_none();
         let recorded = if is_committed { Ok(()) } else { ask_to_record(membership).await };

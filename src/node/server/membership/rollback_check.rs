@@ -33,6 +33,7 @@
 //! - A virtual machine returns to an earlier state while this process runs, so there is no start.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -44,8 +45,9 @@ use portwarden_util::guard;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use super::Membership;
-use super::probe::{PROBE_TIMEOUT, Probed, Report, Role};
+use super::probe::{PROBE_TIMEOUT, Probed, Prober, Report, Role};
+use super::view::MembershipView;
+use crate::replica::Replica;
 use crate::{NodeId, StartError};
 
 /// Maximum number of attempts. The node retries if a member did not respond in time and no leader
@@ -61,82 +63,6 @@ pub(crate) fn is_rolled_back(own: Option<Progress>, acknowledged: Progress) -> b
     own < Some(acknowledged) && !planted::is(Bug::MoveOfOutdatedCopy)
 }
 
-/// Like [`check_once`], but retries while a leader may be among the silent members.
-pub(crate) async fn check(membership: &Membership) -> Result<Probed, StartError> {
-    for _ in 1..ATTEMPTS {
-        let asked = Instant::now();
-        let probed = check_once(membership).await?;
-
-        let silent = probed.iter().filter(|(_, answer)| answer.is_none()).map(|(id, _)| *id);
-        let has_leader = confirmed_leader(&probed, &other_voters(membership)).is_some();
-        if has_leader || have_ended(membership, silent).await {
-            return Ok(probed);
-        }
-        // A call can fail at once, for example if the network of this host is not up yet.
-        sleep_until(asked + PROBE_TIMEOUT).await;
-    }
-    check_once(membership).await
-}
-
-/// Probes the other members, and returns their last responses. Waits while this node is suspected,
-/// and fails if a leader confirms the rollback.
-pub(crate) async fn check_once(membership: &Membership) -> Result<Probed, StartError> {
-    let data = &membership.replica.data;
-    let own = membership.replica.progress();
-    let mut voters = other_voters(membership);
-    let mut learners = BTreeSet::new();
-    // The operator may have put the newest log back.
-    let mut stored = data.suspicion()?.filter(|report| is_rolled_back(own, *report));
-    let mut log_at = Instant::now();
-
-    let probed = loop {
-        let probed = membership.prober.probe_others(PROBE_TIMEOUT).await;
-        let mut reports = lost_acknowledgements(&probed, own);
-        reports.retain(|report| !learners.contains(&report.leader));
-
-        let all = reports.iter().copied().chain(stored);
-        let strongest = all.max_by_key(|report| (voters.contains(&report.leader), *report));
-        let Some(suspicion) = strongest else { break probed };
-        if stored.replace(suspicion) != Some(suspicion) {
-            data.store_suspicion(suspicion)?;
-        }
-
-        let reporter = suspicion.leader;
-        match is_voter(membership, reporter, &voters).await {
-            Some(true) => voters.extend([reporter]),
-            Some(false) if confirmed_leader(&probed, &voters).is_none() => {
-                learners.insert(reporter);
-                stored = None;
-                continue;
-            }
-            Some(false) | None => {}
-        }
-
-        match judge(membership, confirmed_leader(&probed, &voters), suspicion, &reports).await {
-            Finding::Confirmed(acknowledged) => {
-                data.store_suspicion(acknowledged)?;
-                let path = membership.config.data_dir.clone();
-                let last = own.map_or(0, |own| own.entry.index);
-                return Err(StartError::OutdatedData {
-                    id: membership.replica.id(),
-                    path,
-                    acknowledged,
-                    last,
-                });
-            }
-            Finding::Cleared => {
-                info!("the leader has cleared the suspicion of an outdated data directory");
-                break probed;
-            }
-            Finding::Unknown => report_and_pause(membership, suspicion, &mut log_at).await?,
-        }
-    };
-
-    data.clear_suspicion()?;
-    *guard(&membership.suspicion) = None;
-    Ok(probed)
-}
-
 enum Finding {
     /// This node has lost the acknowledgement.
     Confirmed(Progress),
@@ -144,100 +70,191 @@ enum Finding {
     Unknown,
 }
 
-/// Lets the confirmed leader decide about a suspicion. `reports` are those of the latest probes.
-async fn judge(
-    membership: &Membership,
-    leader: Option<NodeId>,
-    suspicion: Progress,
-    reports: &[Progress],
-) -> Finding {
-    let Some(leader) = leader else { return Finding::Unknown };
-    if let Some(own) = reports.iter().chain([&suspicion]).find(|report| report.leader == leader) {
-        return Finding::Confirmed(*own);
-    }
-
-    let view = membership.view();
-    let Ok(member) = view.member(leader) else { return Finding::Unknown };
-    let request =
-        peer::ProbeRequest { entry: wire_progress(suspicion).entry, ..Default::default() };
-    let answer =
-        membership.replica.network.probe(leader, &member.peer, request, PROBE_TIMEOUT).await;
-
-    // Only an entry that the reporter has written shows that the reporter was a leader.
-    let is_of_reporter = (suspicion.entry.term, suspicion.entry.node) == suspicion.leader_id();
-    match answer.ok().and_then(|answer| answer.has_entry) {
-        Some(true) if is_of_reporter => Finding::Confirmed(suspicion),
-        Some(_) => Finding::Cleared,
-        None => Finding::Unknown,
-    }
+pub(crate) struct RollbackCheck {
+    replica: Arc<Replica>,
+    prober: Arc<Prober>,
+    suspicion: Mutex<Option<String>>,
 }
 
-/// Shows the suspicion in the status and in the log, and waits until the next probe is due. Fails
-/// if the cluster no longer accepts this node.
-async fn report_and_pause(
-    membership: &Membership,
-    suspicion: Progress,
-    log_at: &mut Instant,
-) -> Result<(), StartError> {
-    let id = membership.replica.id();
-    let Progress { leader, entry, .. } = suspicion;
-    let problem = format!(
-        "member {id} may have an outdated data directory, and does not vote: member {leader} has \
-         reported a later acknowledgement from it, of entry {entry}. Start the other voters, so \
-         that a leader can check this. If they serve already, replace member {id}. If no leader \
-         can return, stop all nodes, and run `portwarden recover` on the one with the newest log"
-    );
-    if Instant::now() >= *log_at {
-        *log_at = Instant::now() + LOG_INTERVAL;
-        warn!("{problem}");
-    }
-    *guard(&membership.suspicion) = Some(problem);
-
-    tokio::select! {
-        biased;
-        why = membership.replica.refused() => Err(StartError::Refused { id, why }),
-        why = membership.replica.removed() => Err(StartError::Refused { id, why }),
-        () = sleep(SUSPECTED_PROBE_INTERVAL) => Ok(()),
-    }
-}
-
-/// Whether a member is one of the other `voters`, or one of these reports its promotion. `None` if
-/// too few of them respond.
-async fn is_voter(
-    membership: &Membership,
-    member: NodeId,
-    voters: &BTreeSet<NodeId>,
-) -> Option<bool> {
-    if voters.contains(&member) {
-        return Some(true);
+impl RollbackCheck {
+    pub fn new(replica: Arc<Replica>, prober: Arc<Prober>) -> RollbackCheck {
+        RollbackCheck { replica, prober, suspicion: Mutex::default() }
     }
 
-    let mut denials = 0;
-    let view = membership.view();
-    for id in voters {
-        let Ok(voter) = view.member(*id) else { continue };
-        let request = peer::ProbeRequest { voter: member, ..Default::default() };
-        match membership.replica.network.probe(*id, &voter.peer, request, PROBE_TIMEOUT).await {
-            Ok(answer) if !answer.voter_peer.is_empty() => return Some(true),
-            Ok(answer) if answer.progress.is_some() => denials += 1,
-            Ok(_) | Err(_) => {}
+    /// The problem for the status while the rollback check keeps this node from voting.
+    pub fn suspicion(&self) -> Option<String> {
+        guard(&self.suspicion).clone()
+    }
+
+    /// Like [`Self::run_once`], but retries while a leader may be among the silent members.
+    pub async fn run(&self) -> Result<Probed, StartError> {
+        for _ in 1..ATTEMPTS {
+            let asked = Instant::now();
+            let probed = self.run_once().await?;
+
+            let silent = probed.iter().filter(|(_, answer)| answer.is_none()).map(|(id, _)| *id);
+            let has_leader = confirmed_leader(&probed, &self.other_voters()).is_some();
+            if has_leader || self.have_ended(silent).await {
+                return Ok(probed);
+            }
+            // A call can fail at once, for example if the network of this host is not up yet.
+            sleep_until(asked + PROBE_TIMEOUT).await;
+        }
+        self.run_once().await
+    }
+
+    /// Probes the other members, and returns their last responses. Waits while this node is
+    /// suspected, and fails if a leader confirms the rollback.
+    pub async fn run_once(&self) -> Result<Probed, StartError> {
+        let data = &self.replica.data;
+        let own = self.replica.progress();
+        let mut voters = self.other_voters();
+        let mut learners = BTreeSet::new();
+        // The operator may have put the newest log back.
+        let mut stored = data.suspicion()?.filter(|report| is_rolled_back(own, *report));
+        let mut log_at = Instant::now();
+
+        let probed = loop {
+            let probed = self.prober.probe_others(PROBE_TIMEOUT).await;
+            let mut reports = lost_acknowledgements(&probed, own);
+            reports.retain(|report| !learners.contains(&report.leader));
+
+            let all = reports.iter().copied().chain(stored);
+            let strongest = all.max_by_key(|report| (voters.contains(&report.leader), *report));
+            let Some(suspicion) = strongest else { break probed };
+            if stored.replace(suspicion) != Some(suspicion) {
+                data.store_suspicion(suspicion)?;
+            }
+
+            let reporter = suspicion.leader;
+            match self.is_voter(reporter, &voters).await {
+                Some(true) => voters.extend([reporter]),
+                Some(false) if confirmed_leader(&probed, &voters).is_none() => {
+                    learners.insert(reporter);
+                    stored = None;
+                    continue;
+                }
+                Some(false) | None => {}
+            }
+
+            match self.judge(confirmed_leader(&probed, &voters), suspicion, &reports).await {
+                Finding::Confirmed(acknowledged) => {
+                    data.store_suspicion(acknowledged)?;
+                    let path = data.path().to_path_buf();
+                    let last = own.map_or(0, |own| own.entry.index);
+                    return Err(StartError::OutdatedData {
+                        id: self.replica.id(),
+                        path,
+                        acknowledged,
+                        last,
+                    });
+                }
+                Finding::Cleared => {
+                    info!("the leader has cleared the suspicion of an outdated data directory");
+                    break probed;
+                }
+                Finding::Unknown => self.report_and_pause(suspicion, &mut log_at).await?,
+            }
+        };
+
+        data.clear_suspicion()?;
+        *guard(&self.suspicion) = None;
+        Ok(probed)
+    }
+
+    /// Lets the confirmed leader decide about a suspicion. `reports` are those of the latest
+    /// probes.
+    async fn judge(
+        &self,
+        leader: Option<NodeId>,
+        suspicion: Progress,
+        reports: &[Progress],
+    ) -> Finding {
+        let Some(leader) = leader else { return Finding::Unknown };
+        if let Some(own) = reports.iter().chain([&suspicion]).find(|report| report.leader == leader)
+        {
+            return Finding::Confirmed(*own);
+        }
+
+        let view = MembershipView::of(&self.replica);
+        let Ok(member) = view.member(leader) else { return Finding::Unknown };
+        let request =
+            peer::ProbeRequest { entry: wire_progress(suspicion).entry, ..Default::default() };
+        let answer = self.replica.network.probe(leader, &member.peer, request, PROBE_TIMEOUT).await;
+
+        // Only an entry that the reporter has written shows that the reporter was a leader.
+        let is_of_reporter = (suspicion.entry.term, suspicion.entry.node) == suspicion.leader_id();
+        match answer.ok().and_then(|answer| answer.has_entry) {
+            Some(true) if is_of_reporter => Finding::Confirmed(suspicion),
+            Some(_) => Finding::Cleared,
+            None => Finding::Unknown,
         }
     }
-    (denials * 2 > voters.len()).then_some(false)
-}
 
-fn other_voters(membership: &Membership) -> BTreeSet<NodeId> {
-    &membership.view().voters() - &[membership.replica.id()].into()
-}
+    /// Shows the suspicion in the status and in the log, and waits until the next probe is due.
+    /// Fails if the cluster no longer accepts this node.
+    async fn report_and_pause(
+        &self,
+        suspicion: Progress,
+        log_at: &mut Instant,
+    ) -> Result<(), StartError> {
+        let id = self.replica.id();
+        let Progress { leader, entry, .. } = suspicion;
+        let problem = format!(
+            "member {id} may have an outdated data directory, and does not vote: member {leader} \
+             has reported a later acknowledgement from it, of entry {entry}. Start the other \
+             voters, so that a leader can check this. If they serve already, replace member {id}. \
+             If no leader can return, stop all nodes, and run `portwarden recover` on the one with \
+             the newest log"
+        );
+        if Instant::now() >= *log_at {
+            *log_at = Instant::now() + LOG_INTERVAL;
+            warn!("{problem}");
+        }
+        *guard(&self.suspicion) = Some(problem);
 
-/// Whether none of these members runs, so that it is useless to ask them again.
-async fn have_ended(membership: &Membership, ids: impl Iterator<Item = NodeId>) -> bool {
-    let view = membership.view();
-    let ended = ids.map(async |id| match view.member(id) {
-        Ok(member) => membership.replica.network.has_process_ended(id, &member.peer).await,
-        Err(_) => true,
-    });
-    join_all(ended).await.into_iter().all(|ended| ended)
+        tokio::select! {
+            biased;
+            why = self.replica.refused() => Err(StartError::Refused { id, why }),
+            why = self.replica.removed() => Err(StartError::Refused { id, why }),
+            () = sleep(SUSPECTED_PROBE_INTERVAL) => Ok(()),
+        }
+    }
+
+    /// Whether a member is one of the other `voters`, or one of these reports its promotion. `None`
+    /// if too few of them respond.
+    async fn is_voter(&self, member: NodeId, voters: &BTreeSet<NodeId>) -> Option<bool> {
+        if voters.contains(&member) {
+            return Some(true);
+        }
+
+        let mut denials = 0;
+        let view = MembershipView::of(&self.replica);
+        for id in voters {
+            let Ok(voter) = view.member(*id) else { continue };
+            let request = peer::ProbeRequest { voter: member, ..Default::default() };
+            match self.replica.network.probe(*id, &voter.peer, request, PROBE_TIMEOUT).await {
+                Ok(answer) if !answer.voter_peer.is_empty() => return Some(true),
+                Ok(answer) if answer.progress.is_some() => denials += 1,
+                Ok(_) | Err(_) => {}
+            }
+        }
+        (denials * 2 > voters.len()).then_some(false)
+    }
+
+    fn other_voters(&self) -> BTreeSet<NodeId> {
+        &MembershipView::of(&self.replica).voters() - &[self.replica.id()].into()
+    }
+
+    /// Whether none of these members runs, so that it is useless to ask them again.
+    async fn have_ended(&self, ids: impl Iterator<Item = NodeId>) -> bool {
+        let view = MembershipView::of(&self.replica);
+        let ended = ids.map(async |id| match view.member(id) {
+            Ok(member) => self.replica.network.has_process_ended(id, &member.peer).await,
+            Err(_) => true,
+        });
+        join_all(ended).await.into_iter().all(|ended| ended)
+    }
 }
 
 /// Returns the reported acknowledgements that are ahead of `own`. A member can report only those

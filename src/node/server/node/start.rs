@@ -23,7 +23,7 @@ use super::tasks;
 use crate::authority::credentials::Credentials;
 use crate::common::config::{ClusterStart, NodeConfig};
 use crate::common::start_error::StartError;
-use crate::membership::{Membership, moves, rollback_check};
+use crate::membership::{Membership, moves};
 use crate::replica::{DataAtStart, Replica};
 use crate::requests::forward::ForwardedCalls;
 use crate::requests::read_rounds::Reads;
@@ -180,7 +180,7 @@ async fn take_part_in_raft(
     let settled = if replica.was_pristine() {
         moves::Settled::Known
     } else {
-        let probed = rollback_check::check(membership).await?;
+        let probed = membership.rollback_check().run().await?;
         moves::settle(membership, &probed).await?
     };
 

@@ -111,7 +111,7 @@ impl OwnState {
     fn local_problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.second_cluster_problem());
         problems.extend(disk_stall::problem(&self.replica));
-        problems.extend(self.membership.suspicion());
+        problems.extend(self.membership.rollback_check().suspicion());
         problems.extend(self.predecessors.problems(self.replica.id()));
         if let Some(why) = self.tls.as_ref().and_then(|tls| tls.reload_failure()) {
             problems.push(format!(
