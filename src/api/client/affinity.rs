@@ -26,7 +26,7 @@ pub(super) struct Affinity {
     pub replaced: ReplacedClusters,
     own: Mutex<Option<Members>>,
     /// The file from which a restarted client takes its cluster.
-    file: Option<PathBuf>,
+    pub file: Option<PathBuf>,
     has_met_other: AtomicBool,
 }
 

@@ -16,32 +16,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use portwarden_dialer::error::nobody_listens;
+use portwarden_dialer::error::{describe_cause, is_tls_mismatch, nobody_listens};
 use portwarden_proto::v1::ListMembersRequest;
 use portwarden_proto::v1::cluster_client::ClusterClient;
 use tokio::time::{Instant, timeout_at};
-use tonic::Request;
+use tonic::{Code, Request, Status};
 
 use super::affinity::OtherNode;
 use super::endpoints::{Endpoints, NamedChannel};
 use super::saved_members::Members;
 
 /// Time limit for all probes. After a timeout the client stays, and probes again in its next round.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of probing one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Finding {
+pub(super) enum Finding {
     OwnCluster,
     OtherCluster(String),
+    /// The node and the client do not accept each other's credentials, for this reason.
+    OtherCredentials(String),
+    /// The node has no table yet, or its cluster has never had a quorum.
+    Undecided,
     ClosedOnLoopback,
     Unknown,
 }
 
-struct Probed {
+impl Finding {
+    /// Whether the probe has shown which cluster runs at the endpoint, if any.
+    fn is_conclusive(&self) -> bool {
+        matches!(self, Finding::OwnCluster | Finding::OtherCluster(_) | Finding::ClosedOnLoopback)
+    }
+}
+
+pub(super) struct Probed {
     /// The address that a node of another cluster advertises, or else the one that was probed.
-    name: String,
-    finding: Finding,
+    pub name: String,
+    pub finding: Finding,
 }
 
 /// Probes the configured endpoints and the members, and switches if their responses allow it.
@@ -59,7 +70,7 @@ pub(super) async fn switch_if_gone(list: &Endpoints, deadline: Instant) {
 
     // A member may be reachable only through a forwarded port.
     let finding_of = |member: Probed| match configured.iter().find(|at| at.name == member.name) {
-        Some(forwarded) if member.finding == Finding::Unknown => forwarded.finding.clone(),
+        Some(forwarded) if !member.finding.is_conclusive() => forwarded.finding.clone(),
         _ => member.finding,
     };
     let members: Vec<_> = members.into_iter().map(finding_of).collect();
@@ -86,16 +97,19 @@ fn choose<'a>(configured: &'a [Finding], members: &[Finding]) -> Option<&'a str>
     let is_gone = |member: &Finding| match member {
         Finding::OtherCluster(id) => id == new,
         Finding::ClosedOnLoopback => true,
-        Finding::OwnCluster | Finding::Unknown => false,
+        Finding::OwnCluster
+        | Finding::OtherCredentials(_)
+        | Finding::Undecided
+        | Finding::Unknown => false,
     };
     members.iter().all(is_gone).then_some(new)
 }
 
-async fn probe_all(endpoints: &[Arc<NamedChannel>], deadline: Instant) -> Vec<Probed> {
+pub(super) async fn probe_all(endpoints: &[Arc<NamedChannel>], deadline: Instant) -> Vec<Probed> {
     join_all(endpoints.iter().map(|endpoint| probe(endpoint, deadline))).await
 }
 
-async fn probe(endpoint: &NamedChannel, deadline: Instant) -> Probed {
+pub(super) async fn probe(endpoint: &NamedChannel, deadline: Instant) -> Probed {
     let mut request = Request::new(ListMembersRequest { endpoints_only: true });
     endpoint.add_headers(request.metadata_mut());
     let mut client = ClusterClient::new(endpoint.channel.clone());
@@ -111,11 +125,19 @@ async fn probe(endpoint: &NamedChannel, deadline: Instant) -> Probed {
                 name = other.endpoint;
                 Finding::OtherCluster(other.cluster_id)
             }
-            _ => Finding::Unknown,
+            Some(_) => Finding::Undecided,
+            None => credentials_error(&status).map_or(Finding::Unknown, Finding::OtherCredentials),
         },
         Err(_) => Finding::Unknown,
     };
     Probed { name, finding }
+}
+
+fn credentials_error(status: &Status) -> Option<String> {
+    if status.code() == Code::Unauthenticated {
+        return Some(status.message().into());
+    }
+    describe_cause(status).filter(|why| is_tls_mismatch(why))
 }
 
 fn is_loopback(endpoint: &str) -> bool {

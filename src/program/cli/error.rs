@@ -21,7 +21,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::process::ExitCode;
 
 use itertools::Itertools as _;
-use portwarden_client::{ClientError, Refused};
+use portwarden_client::{Bypass, ClientError, Refused};
 use portwarden_daemon::terminal::Escaping;
 use portwarden_daemon::{FATAL_EXIT, MachineError};
 pub use portwarden_daemon::{conflict, not_found, timed_out, usage};
@@ -50,7 +50,7 @@ struct Repeatable(ClientError, String);
 /// with it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Hint(&'static str);
+struct Hint(String);
 
 /// The exit code of a command that has nothing more to print, such as that of the program of `run`.
 #[derive(Debug, thiserror::Error)]
@@ -66,8 +66,8 @@ pub fn failure(code: u8, text: String) -> anyhow::Error {
     Failure { code, text }.into()
 }
 
-pub fn with_hint(code: u8, text: String, hint: &'static str) -> anyhow::Error {
-    anyhow::Error::new(Hint(hint)).context(Failure { code, text })
+pub fn with_hint(code: u8, text: String, hint: &str) -> anyhow::Error {
+    anyhow::Error::new(Hint(hint.into())).context(Failure { code, text })
 }
 
 /// Converts the error of a process with a node. A full disk gets the same exit code at the start as
@@ -87,6 +87,21 @@ pub fn of_node(error: anyhow::Error) -> anyhow::Error {
 pub fn not_granted(text: String) -> anyhow::Error {
     let hint = "pass a longer --wait, or request less; `portwarden list` shows the holders";
     with_hint(NOTHING_FITS, text, hint)
+}
+
+/// The error of an administrative command whose endpoints now belong to another cluster.
+pub fn bypass_refused(Bypass { responses, cluster_id, members, file }: &Bypass) -> anyhow::Error {
+    let text = format!(
+        "the endpoints no longer respond as cluster {cluster_id}: {}",
+        responses.join("; ")
+    );
+    let hint = format!(
+        "nothing was changed; to manage cluster {cluster_id}, pass --endpoints {}. To manage the \
+         nodes at the current endpoints, pass --only-endpoints, or delete {}",
+        members.join(","),
+        file.display()
+    );
+    with_hint(UNAVAILABLE, text, &hint)
 }
 
 /// Converts the error of a request that the same command line can repeat safely.
@@ -222,6 +237,7 @@ pub(crate) fn to_json(error: &anyhow::Error) -> Value {
         NOT_FOUND => Code::NotFound,
         CONFLICT => Code::FailedPrecondition,
         NOTHING_FITS => Code::ResourceExhausted,
+        UNAVAILABLE if error.is::<Failure>() => Code::Unavailable,
         UNAVAILABLE => Code::DeadlineExceeded,
         _ => Code::Internal,
     };

@@ -14,7 +14,7 @@ use portwarden_table::WorkerName;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::error::usage;
+use crate::error::{bypass_refused, usage};
 use crate::output::Format;
 use crate::{output, parse};
 
@@ -210,6 +210,17 @@ impl Globals {
     pub fn client(&self) -> anyhow::Result<Client> {
         let client = self.client_for(self.config()?)?;
         Ok(if self.timeout.is_some() { client } else { client.failing_fast() })
+    }
+
+    /// Like [`Globals::client`], for a command that manages the cluster, or changes allocations
+    /// without their fencing tokens. It fails if all endpoints respond as another cluster than that
+    /// of the saved members, because the user could mean either (decision 35).
+    pub async fn admin_client(&self) -> anyhow::Result<Client> {
+        let client = self.client()?;
+        match client.find_bypass().await {
+            Some(bypass) => Err(bypass_refused(&bypass)),
+            None => Ok(client),
+        }
     }
 
     /// Creates a client for a command that runs for long, and so also waits for nodes that are not

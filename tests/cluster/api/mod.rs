@@ -4,4 +4,5 @@ mod cli;
 mod discovery;
 mod grpc;
 mod refusals;
+mod rehearsal;
 mod tables;

@@ -54,7 +54,7 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let client = globals.client()?;
+    let client = globals.admin_client().await?;
     let user = account::user(&globals, &client).await?;
     let connect = |stored: &Connection| globals.client_of(stored).ok();
     let targets = match &args.targets.names[..] {

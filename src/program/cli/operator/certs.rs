@@ -156,7 +156,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     match args {
         Args::Create(command) => create(command, &globals),
         Args::List => {
-            let certificates = globals.client()?.certificates().await?;
+            let certificates = globals.admin_client().await?.certificates().await?;
             output::print(globals.output, &certificates, || table(&certificates, globals.output))
         }
         Args::Revoke { name, yes } => revoke(&name, yes, &globals).await,
@@ -178,7 +178,7 @@ pub(crate) fn table(certificates: &[v1::Certificate], format: Format) -> String 
 }
 
 async fn revoke(name: &str, yes: bool, globals: &Globals) -> anyhow::Result<()> {
-    let client = globals.client()?;
+    let client = globals.admin_client().await?;
     let is_own = client.caller().await? == name;
     if is_own && !yes {
         let what = format!(

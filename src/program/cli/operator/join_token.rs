@@ -67,7 +67,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         return Err(usage("--take-over needs --role worker"));
     }
 
-    let client = globals.client()?;
+    let client = globals.admin_client().await?;
     let ca = client.issue_certificates(Default::default()).await?.ca;
     let host = join::reachable_machine(&client).await?;
     let shown = file.as_deref().unwrap_or(Path::new("join.token")).display().to_string();

@@ -167,7 +167,7 @@ impl Target {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let client = globals.client()?;
+    let client = globals.admin_client().await?;
     let members = match args {
         Args::List => {
             let v1::ListMembersResponse { members, sizing, .. } =

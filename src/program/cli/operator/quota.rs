@@ -130,7 +130,7 @@ pub struct Limits {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let client = globals.client()?;
+    let client = globals.admin_client().await?;
     let is_change = matches!(args, Args::Set(_) | Args::Team { .. });
 
     let shown = match args {

@@ -129,10 +129,11 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()
     // starts.
     NamedTempFile::new_in(dir).map_err(cannot)?;
 
+    let client = globals.admin_client().await?;
     let bar = output::progress_bar("saving {bytes} ({bytes_per_sec})", 0);
     let fresh = || NamedTempFile::new_in(dir).map(BufWriter::new);
     let progress = |copied: BackupSummary| bar.set_position(copied.bytes);
-    let saved = globals.client()?.backup(v1::SnapshotRequest { history }, fresh, progress).await;
+    let saved = client.backup(v1::SnapshotRequest { history }, fresh, progress).await;
     bar.finish_and_clear();
     let (out, _) = saved.map_err(|error| match error {
         BackupError::Client(error) => error.into(),

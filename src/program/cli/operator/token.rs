@@ -120,10 +120,12 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     match args {
         Args::Create(args) => create(args, globals).await,
         Args::List => {
-            let tokens = globals.client()?.tokens().await?;
+            let tokens = globals.admin_client().await?.tokens().await?;
             output::print(globals.output, &tokens, || table(&tokens, globals.output))
         }
-        Args::Revoke { name } => revoke(&globals.client()?, &name, globals.output).await,
+        Args::Revoke { name } => {
+            revoke(&globals.admin_client().await?, &name, globals.output).await
+        }
         Args::Bootstrap(args) => bootstrap(args, globals).await,
     }
 }
@@ -178,7 +180,7 @@ async fn create(args: Create, globals: Globals) -> anyhow::Result<()> {
         expires_at_ms: args.ttl.map_or(0, |ttl| wall_clock_ms() + parse::ms(ttl)),
         ..Default::default()
     };
-    let client = globals.client()?;
+    let client = globals.admin_client().await?;
     let secret = Secret::new(TOKEN_PREFIX, args.file)?;
     let created = client.create_token(token.clone(), secret.hash()).await;
     secret.deliver(token, created, globals.output)

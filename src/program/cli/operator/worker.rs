@@ -379,7 +379,7 @@ pub struct PortsOrGpus {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let client = globals.client()?;
+    let client = globals.admin_client().await?;
     let response = match args {
         Args::Register(Register { name, spec }) => {
             client.worker_register(&name, spec.spec()?).await

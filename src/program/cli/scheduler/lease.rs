@@ -88,7 +88,10 @@ pub struct KeepAlive {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let client = globals.client()?;
+    let client = match args {
+        Args::Revoke(_) => globals.admin_client().await?,
+        _ => globals.client()?,
+    };
     match args {
         Args::Grant { ttl } => {
             let lease = client.lease_grant(ttl).await?.lease.unwrap_or_default();

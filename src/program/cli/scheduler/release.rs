@@ -99,7 +99,8 @@ json_objects! {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let client = globals.client()?;
+    let client =
+        if args.token.is_some() { globals.client()? } else { globals.admin_client().await? };
     let Some(name) = args.name.clone() else {
         return release_selected(&client, args, globals.output).await;
     };

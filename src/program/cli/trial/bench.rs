@@ -27,7 +27,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let globals = globals.with_config()?;
-    let client = globals.client()?;
+    let client = globals.admin_client().await?;
     let run: String = client.new_uid().chars().take(8).collect();
     let bench = Bench {
         prefix: format!("bench-{run}-"),

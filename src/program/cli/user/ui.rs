@@ -25,7 +25,7 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     // Wrong endpoints or credentials are easier to correct in the terminal than in the browser.
-    globals.client()?.status().await?;
+    globals.admin_client().await?.status().await?;
     let console = bind_console(globals.patient_client()?, args.port).await?;
     let stopped = stop_signals(1)?;
     let Console { link, port, .. } = &console;

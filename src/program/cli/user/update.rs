@@ -43,7 +43,7 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let client = globals.client()?;
+    let client = globals.admin_client().await?;
     let user = account::user(&globals, &client).await?;
     let targets = args.targets.find(&client, &user, "Update them?", globals.output).await?;
 
