@@ -685,6 +685,7 @@ fn each_error_has_its_exit_code() {
         (refused(Code::NotFound, ErrorDetails::new()), 3),
         (refused(Code::AlreadyExists, info(Reason::NameTaken)), 4),
         (refused(Code::FailedPrecondition, ErrorDetails::new()), 4),
+        (refused(Code::OutOfRange, info(Reason::Compacted)), 4),
         (refused(Code::ResourceExhausted, info(Reason::Capacity)), 5),
         (refused(Code::Unavailable, info(Reason::PortsClosing)), 6),
         (refused(Code::ResourceExhausted, info(Reason::LowSpace)), 6),

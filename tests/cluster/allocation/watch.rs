@@ -1,4 +1,4 @@
-//! `portwarden watch` prints every change once, in the order of revisions.
+//! The filters and the output of `portwarden watch`. `tests/scenarios/watches` tests crashes.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -32,40 +32,6 @@ fn events(watch: &Spawned) -> Vec<(String, String)> {
 }
 
 #[test]
-fn watch_misses_no_event_when_the_leader_crashes() {
-    let mut cluster = Cluster::start(3);
-    cluster.worker("w", 40_063);
-    let from = (revision(&cluster) + 1).to_string();
-    let mut watch = Spawned::cli(&cluster, &["watch", "--from-revision", &from, "-o", "json"]);
-    for i in 0..20 {
-        if i == 10 {
-            let leader = cluster.leader();
-            cluster.kill(leader);
-        }
-        make_three_changes(&cluster, &format!("i{i}"), &["--worker", "w"]);
-    }
-    wait_for("sixty changes", || (watch.json_lines().len() >= 60).then_some(()));
-    let expected: Vec<_> = (0..20)
-        .flat_map(|i| {
-            ["allocated", "confirmed", "released"].map(|t| (t.to_string(), format!("i{i}")))
-        })
-        .collect();
-    assert_eq!(events(&watch), expected);
-    let first: u64 = from.parse().expect("a number");
-    let revisions: Vec<_> = watch.json_lines().iter().map(|e| e["revision"].as_u64()).collect();
-    assert_eq!(
-        revisions,
-        (first..first + 60).map(Some).collect::<Vec<_>>(),
-        "no gap, no duplicate"
-    );
-    // A watch that starts later from the same revision prints the same.
-    let again = Spawned::cli(&cluster, &["watch", "--from-revision", &from, "-o", "json"]);
-    wait_for("sixty changes again", || (again.json_lines().len() >= 60).then_some(()));
-    assert_eq!(again.stdout(), watch.stdout());
-    assert_eq!(watch.terminate(), 0);
-}
-
-#[test]
 fn filters_select_events() {
     let cluster = Cluster::start(3);
     for worker in ["w1", "w2"] {
@@ -91,7 +57,7 @@ fn filters_select_events() {
     let (web, qwen): (Vec<_>, Vec<_>) = (life("web-1").into(), life("qwen-1").into());
     let lease = vec![("lease_granted".to_string(), lease)];
     let workers = vec![cordoned("w1"), cordoned("w2")];
-    for (watch, expected) in [
+    for (mut watch, expected) in [
         (all, [web.clone(), qwen.clone(), workers, lease].concat()),
         (by_worker, [qwen.clone(), vec![cordoned("w2")]].concat()),
         (by_label, qwen),
@@ -99,28 +65,8 @@ fn filters_select_events() {
     ] {
         wait_for("all matching events", || (events(&watch).len() >= expected.len()).then_some(()));
         assert_eq!(events(&watch), expected);
+        assert_eq!(watch.terminate(), 0);
     }
-}
-
-#[test]
-fn watch_from_a_purged_revision_is_refused() {
-    // A node keeps recent events in memory. After a restart it has only the events of the log
-    // entries that are not purged yet.
-    let mut cluster = Cluster::start_with(1, &["--snapshot-every", "10"]);
-    cluster.worker("w", 40_063);
-    for i in 0..20 {
-        make_three_changes(&cluster, &format!("a{i}"), &["--worker", "w"]);
-    }
-    assert_eq!(cluster.terminate(0), Some(0));
-    cluster.spawn(0);
-    cluster.leader();
-    let mut watch = Spawned::cli(&cluster, &["watch", "--from-revision", "1"]);
-    assert_eq!(watch.ended(), 4);
-    assert!(watch.stderr().contains("list the table again"), "{}", watch.stderr());
-    let next = (revision(&cluster) + 1).to_string();
-    let watch = Spawned::cli(&cluster, &["watch", "--from-revision", &next, "-o", "json"]);
-    make_three_changes(&cluster, "b", &["--worker", "w"]);
-    wait_for("three changes", || (watch.json_lines().len() >= 3).then_some(()));
 }
 
 #[test]

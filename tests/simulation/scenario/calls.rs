@@ -10,7 +10,7 @@ use portwarden_client::ClientError;
 use portwarden_proto::v1;
 use portwarden_proto::v1::allocator_client::AllocatorClient;
 use portwarden_proto::v1::cluster_client::ClusterClient;
-use portwarden_runner::wire::{claim, reason, spec};
+use portwarden_runner::wire::{claim, ports, reason, spec};
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -19,6 +19,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use super::leases::Leases;
 use super::state::{Scenario, Task};
 use super::{Outcome, abort};
 
@@ -35,7 +36,20 @@ pub enum Call {
     /// Removes the machine of `w`.
     RemoveMachine,
     /// Allocates one port. A repetition is a retry, unless it has another `uid`.
-    Allocate(String, #[arg(key = "uid")] Option<String>),
+    Allocate {
+        name: String,
+        #[arg(key)]
+        uid: Option<String>,
+        #[arg(key)]
+        port: Option<u16>,
+        #[arg(key)]
+        lease: Option<String>,
+        #[arg(key)]
+        confirm_within: Option<humantime::Duration>,
+        #[arg(key, optional)]
+        bound: bool,
+    },
+    Confirm(String),
     /// Releases an allocation with the token of its last grant.
     Release(String),
     Get {
@@ -50,6 +64,22 @@ pub enum Call {
     List(#[arg(key = "stale", optional)] bool),
     /// Lets the first node forward an `allocate` to the second one, as if that were the leader.
     Forward(String, String),
+
+    /// Grants a lease with this name and TTL.
+    LeaseGrant(String, humantime::Duration),
+    /// Prints the allocations of a lease.
+    LeaseGet(String),
+    LeaseRevoke(String),
+    /// Sends one keepalive, by default to the leader.
+    KeepAlive(String),
+    /// Lets the client library renew a lease, until `stop_keeper` prints its last status.
+    StartKeeper(String),
+    StopKeeper(String),
+
+    /// Creates a watch with this name, for all later changes. It connects at its first `events`.
+    Watch(String, #[arg(key = "from_start", optional)] bool),
+    /// Prints the events of a watch since the last such call.
+    Events(String),
 
     /// Fails with the problems of the cluster, like `status --check`.
     Status,
@@ -84,12 +114,13 @@ impl Scenario {
             self.background.push((line.to_string(), task));
             return Ok(String::new());
         }
-        self.wait_for_task(task)
+        self.wait_for_task(task).map_err(|why| self.leases.with_names(why))
     }
 
     /// Starts a call through the client library.
     fn send(&mut self, call: Call, node: Option<&str>) -> Task<Outcome> {
         let (client, grants) = (self.client(node), self.grants.clone());
+        let (leases, watches) = (self.leases.clone(), self.watches.clone());
         match call {
             Call::RegisterWorker => self
                 .spawn_change(async move { client.worker_register(WORKER, spec(LAST_PORT)).await }),
@@ -100,10 +131,13 @@ impl Scenario {
             Call::RemoveMachine => {
                 self.spawn_change(async move { client.machine_remove(WORKER, false).await })
             }
-            Call::Allocate(name, uid) => self.spawn(async move {
-                let granted = client.submit(allocate_request(&name, uid)).await;
+            Call::Allocate { .. } => self.spawn(async move {
+                let granted = client.submit(allocate_request(call, &leases)).await;
                 Ok(grants.record(granted.map_err(describe_error)?))
             }),
+            Call::Confirm(name) => {
+                self.spawn_change(async move { client.confirm(&grants.last(&name)).await })
+            }
             Call::Release(name) => {
                 self.spawn_change(async move { client.release(&name, grants.token(&name)).await })
             }
@@ -118,6 +152,18 @@ impl Scenario {
                 Ok(format!("allocations: [{}]", held.iter().map(|held| &held.name).join(", ")))
             }),
             Call::Forward(from, to) => self.forward(&from, &to),
+
+            Call::LeaseGrant(name, ttl) => self.spawn(leases.grant(client, name, *ttl)),
+            Call::LeaseGet(name) => self.spawn(leases.get(client, name)),
+            Call::LeaseRevoke(name) => self.spawn(leases.revoke(client, name)),
+            Call::KeepAlive(name) => {
+                self.spawn(leases.keep_alive(self.channel(node.unwrap_or("leader")), name))
+            }
+            Call::StartKeeper(name) => self.spawn(leases.start_keeper(client, name)),
+            Call::StopKeeper(name) => self.spawn(leases.stop_keeper(name)),
+
+            Call::Watch(name, from_start) => self.spawn(watches.create(client, name, from_start)),
+            Call::Events(name) => self.spawn(watches.events(client, name)),
 
             Call::Status => self.spawn(async move {
                 describe_health(&client.status().await.map_err(describe_error)?)
@@ -165,8 +211,8 @@ impl Scenario {
         let mut allocator = AllocatorClient::new(self.channel(node));
         let grants = self.grants.clone();
         match call {
-            Call::Allocate(name, uid) => {
-                let request = self.request(allocate_request(&name, uid));
+            Call::Allocate { .. } => {
+                let request = self.request(allocate_request(call, &self.leases));
                 self.spawn(async move {
                     let granted = allocator.allocate(request).await.map_err(describe_status)?;
                     Ok(grants.record(granted.into_inner()))
@@ -248,7 +294,12 @@ pub struct Grants(Rc<RefCell<BTreeMap<String, v1::Allocation>>>);
 
 impl Grants {
     pub fn token(&self, name: &str) -> u64 {
-        self.0.borrow().get(name).unwrap_or_else(|| abort(format!("{name} was not granted"))).token
+        self.last(name).token
+    }
+
+    fn last(&self, name: &str) -> v1::Allocation {
+        let granted = self.0.borrow().get(name).cloned();
+        granted.unwrap_or_else(|| abort(format!("{name} was not granted")))
     }
 
     fn record(&self, mut response: v1::AllocateResponse) -> String {
@@ -272,8 +323,19 @@ impl Grants {
     }
 }
 
-fn allocate_request(name: &str, uid: Option<String>) -> v1::AllocateRequest {
-    let mut claim = claim(name, WORKER, 1);
+fn allocate_request(call: Call, leases: &Leases) -> v1::AllocateRequest {
+    let Call::Allocate { name, uid, port, lease, confirm_within, bound } = call else {
+        unreachable!("the caller has matched the call");
+    };
+    let mut claim = v1::Claim {
+        lease: lease.map_or(0, |name| leases.named(&name).id),
+        confirm_within_ms: confirm_within.map_or(0, |time| time.as_millis() as u64),
+        bound,
+        ..claim(&name, WORKER, 1)
+    };
+    if let Some(port) = port {
+        claim.ports = vec![ports(v1::port_request::Ports::Specific(port.into()))];
+    }
     if let Some(uid) = uid {
         claim.uid = uid;
     }

@@ -17,10 +17,12 @@
 //! own process.
 
 mod calls;
+mod leases;
 mod metrics;
 mod output;
 mod state;
 mod steps;
+mod watches;
 mod writers;
 
 use std::error::Error;

@@ -12,6 +12,8 @@ use portwarden_server::NodeId;
 use tokio::sync::oneshot;
 
 use super::calls::Grants;
+use super::leases::Leases;
+use super::watches::Watches;
 use super::writers::Writers;
 use super::{Outcome, abort};
 use crate::cluster::{Cluster, Connector, NodeSlot, STOPPED, Settings};
@@ -41,6 +43,8 @@ pub struct Scenario {
     /// The calls with `[background]` that are not collected yet, each after its line.
     pub background: Vec<(String, Task<Outcome>)>,
     pub grants: Grants,
+    pub leases: Leases,
+    pub watches: Watches,
     pub writers: Option<Writers>,
     /// The number of log entries that the nodes have proposed since the script has last asked.
     pub proposals: Arc<AtomicIsize>,
@@ -65,6 +69,8 @@ impl Scenario {
             exits: BTreeMap::new(),
             background: Vec::new(),
             grants: Grants::default(),
+            leases: Leases::default(),
+            watches: Watches::default(),
             writers: None,
             proposals: count_proposals(),
         }

@@ -3,7 +3,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use portwarden_proto::v1::batch_command::Command;
 use portwarden_proto::v1::batch_result::Answer;
@@ -12,7 +11,7 @@ use portwarden_proto::v1::port_request::Ports;
 use portwarden_proto::{DOMAIN, Reason, v1};
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::assert_unique;
-use portwarden_runner::wait::{WAIT_MAX, wait_for};
+use portwarden_runner::wait::wait_for;
 use portwarden_runner::wire::{
     NodeClient, block_on, claim, details, ports, reason, refused, spec, violation,
 };
@@ -333,53 +332,6 @@ fn sorted(status: &tonic::Status) -> Vec<(String, String)> {
     let mut facts: Vec<_> = info.into_iter().flat_map(|info| info.metadata).collect();
     facts.sort();
     facts
-}
-
-/// Renews one lease. Returns the remaining time in ms, or 0 if the lease does not exist any more.
-async fn keep_alive(client: &mut NodeClient, id: u64) -> u64 {
-    let request = v1::KeepAliveRequest { ids: vec![id] };
-    client.leases.keep_alive(request).await.unwrap().into_inner().renewals[0].ttl_ms
-}
-
-#[test]
-fn allocations_end_when_their_lease_expires() {
-    const TTL_MS: u64 = 10_000;
-    let cluster = Cluster::start(3);
-    cluster.worker("w", 40_063);
-    block_on(async {
-        let mut clients = NodeClient::all(&cluster);
-        let granted = clients[0].leases.grant(v1::GrantRequest { ttl_ms: TTL_MS }).await.unwrap();
-        let lease = granted.into_inner().lease.unwrap().id;
-        clients[0].allocate(v1::Claim { lease, bound: true, ..claim("a", "w", 1) }).await.unwrap();
-        // The keepalives go to one node after the other, for longer than the TTL.
-        for i in 0..6 {
-            tokio::time::sleep(Duration::from_millis(TTL_MS / 4)).await;
-            assert_eq!(keep_alive(&mut clients[i % 3], lease).await, TTL_MS);
-        }
-        for client in &mut clients {
-            let get = v1::GetLeaseRequest { id: lease, read: None };
-            let shown = client.leases.get(get).await.unwrap().into_inner();
-            assert_eq!(
-                (shown.lease.unwrap().ttl_ms, shown.allocations),
-                (TTL_MS, vec!["a".into()])
-            );
-        }
-        // Without keepalives the lease expires.
-        let get = || v1::GetRequest { name: "a".into(), read: None };
-        let gone = async {
-            while clients[0].allocator.get(get()).await.is_ok() {
-                tokio::time::sleep(Duration::from_millis(200)).await;
-            }
-        };
-        tokio::time::timeout(WAIT_MAX, gone).await.expect("the allocation ends with its lease");
-        for client in &mut clients {
-            let status = refused(Code::NotFound, client.allocator.get(get()).await);
-            assert!(status.message().contains(&format!("lease {lease} expired")), "{status:?}");
-            assert_eq!(keep_alive(client, lease).await, 0);
-            let revoked = client.leases.revoke(v1::RevokeRequest { id: lease }).await.unwrap();
-            assert!(!revoked.into_inner().revoked);
-        }
-    });
 }
 
 /// Sends a batch, and returns the results of its commands.
