@@ -2,11 +2,13 @@
 //!
 //! The simulation checks each replacement when the leader writes it into its log:
 //!
-//! - The replaced voter has not responded for the configured time.
+//! - The replaced voter has been silent or stalled for the configured time.
 //! - All other voters respond, unless they can be replaced too.
 //!
-//! It knows only some of the times at which a voter responds or is silent for certain. In doubt it
-//! accepts the change.
+//! Neither rule applies if the machine of the voter has returned with an empty disk.
+//!
+//! The simulation knows only some of the times at which a voter responds or is silent for certain.
+//! In doubt it accepts the change.
 //!
 //! A lost voter is replaced if there is a spare. Otherwise it stays a voter, and `status` reports
 //! it. This also holds if an operator has promoted the last spare, so that the cluster has more
@@ -82,8 +84,11 @@ impl Sim {
         let slot = |id: &NodeId| self.cluster.nodes.iter().find(|slot| slot.id == *id);
         let (left, replaced): (Vec<_>, Vec<_>) =
             before.iter().filter_map(slot).partition(|slot| after.contains(&slot.id));
-        // An operator replaces voters at any time.
-        if replaced.is_empty() || replaced.iter().any(|slot| slot.may_end.is_some()) {
+        // An operator replaces voters at any time, and so does a new voter at the same address.
+        let needs_no_delay = |old: &&NodeSlot| {
+            old.may_end.is_some() || after.iter().filter_map(slot).any(|new| new.host == old.host)
+        };
+        if replaced.is_empty() || replaced.iter().any(needs_no_delay) {
             return Ok(());
         }
         let now = self.now();
