@@ -19,6 +19,7 @@
 //! [`runs_have_no_violations`] and [`leader_crash`]. docs/internals/testing.md explains the faults
 //! and the results so far.
 
+mod changes;
 mod checker;
 mod leader_crash;
 mod leaders;
@@ -112,7 +113,7 @@ impl Args {
             let (seconds, long) = (self.seconds, nemesis::LONG);
             return Err(format!(
                 "no fault fits into --seconds {seconds}: the first begins after up to 3s, and a \
-                 long one takes {long:?}"
+                 long one takes {long:?}, or twice that with changes of the members"
             ));
         }
         Ok(plan)

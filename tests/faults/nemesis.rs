@@ -49,6 +49,9 @@ pub enum Length {
     Long,
     /// The fault lasts [`LONG`], and leaves no majority.
     LongOutage,
+    /// The fault lasts [`LONG`] both before and after an operator tries to change the members
+    /// ([`crate::changes`]). The cluster must serve all the time.
+    AroundChanges,
 }
 
 /// This is three times the longest lease of a client, and longer than the outage that the rule
@@ -98,6 +101,10 @@ pub const KINDS: &[Kind] = &[
     kind("block-responses", Needs::Root, Length::Long, |rig, _, _| {
         firewall(rig, Blocked::Responses)
     }),
+    kind("hung-disk", Needs::Root, Length::Long, hung_disk),
+    kind("changes-hung-disk", Needs::Root, Length::AroundChanges, hung_disk),
+    kind("changes-kill", Needs::Nothing, Length::AroundChanges, kill_one),
+    kind("changes-pause", Needs::Nothing, Length::AroundChanges, pause_leader),
 ];
 
 /// Faults that no system can survive. A run injects them only if `--nemesis` names them, to show
@@ -140,12 +147,13 @@ pub fn plan(rng: &mut StdRng, kinds: &[&'static Kind], over: Duration) -> Vec<Pl
         kinds.shuffle(rng);
         for &kind in &kinds {
             let left = over.saturating_sub(at);
+            let long = if kind.length == Length::AroundChanges { 2 * LONG } else { LONG };
             if kind.length == Length::Brief && !left.is_zero() {
                 let lasts = Duration::from_millis(rng.random_range(300..5_000)).min(left);
                 plan.push(Planned { at, lasts, kind, seed: rng.random() });
-            } else if LONG <= left.min(left_for_long) {
-                plan.push(Planned { at, lasts: LONG, kind, seed: rng.random() });
-                left_for_long -= LONG;
+            } else if long <= left.min(left_for_long) {
+                plan.push(Planned { at, lasts: long, kind, seed: rng.random() });
+                left_for_long -= long;
             } else {
                 continue;
             }
@@ -427,6 +435,18 @@ fn slow_disk(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, En
     Some((what, Box::new(move |rig| rig.nodes[slow].disk.slow(Duration::ZERO))))
 }
 
+/// Blocks the next sync of one disk, and with it all further file operations.
+fn hung_disk(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
+    let hung = (0..rig.nodes.len()).filter(|at| rig.nodes[*at].disk.is_lossy()).choose(rng)?;
+    rig.nodes[hung].disk.hang();
+    rig.nodes[hung].disk_hangs = true;
+    let end = move |rig: &mut Rig| {
+        rig.nodes[hung].disk.resume();
+        rig.nodes[hung].disk_hangs = false;
+    };
+    Some((ids(rig, &[hung]), Box::new(end)))
+}
+
 /// Fills the small disk of one node. The node may exit, and starts again when there is free space.
 fn full_disk(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
     let full = (0..rig.nodes.len()).filter(|at| rig.nodes[*at].disk.is_small()).choose(rng)?;
@@ -462,6 +482,8 @@ fn clock(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> 
 /// Timeout of the command line. It is short because the run cannot start or end other faults while
 /// it waits.
 const OPERATOR_MAX: &str = "4s";
+/// The exit status of a command whose change may or may not be done.
+pub const OUTCOME_UNKNOWN: i32 = 6;
 
 /// Transfers the leadership to a random node, which may fail.
 fn move_leader(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
@@ -491,7 +513,7 @@ fn replace(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)
         .and_then(|status| status.code());
     match removed {
         Some(0) => rig.replace(at).ok()?,
-        Some(6) => {} // exit status 6: the outcome is unknown
+        Some(OUTCOME_UNKNOWN) => {}
         _ => rig.nodes[at].leaving = false,
     }
     let new = rig.nodes[at].server.id;

@@ -24,7 +24,8 @@ use rand::{Rng as _, SeedableRng as _};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
-use crate::nemesis::{self, Clients, End, Kind, Length, Needs, Planned};
+use crate::changes::try_changes;
+use crate::nemesis::{self, Clients, End, Kind, LONG, Length, Needs, Planned};
 use crate::real::{self, Site};
 use crate::rig::certificates::TOKEN;
 use crate::rig::disk::Disk;
@@ -191,6 +192,7 @@ impl Run {
             _ if has("lie") => Disk::lossy_fs(at),
             0 | 1 if lossy => Disk::lossy_fs(at),
             1 | 2 if small => Ok(Disk::small(at)),
+            _ if has("hung-disk") || has("changes-hung-disk") => Disk::lossy_fs(at),
             _ => Disk::plain(at),
         };
         let flags = flags(&plan, &mut rng);
@@ -442,24 +444,33 @@ impl Run {
         let Some(end) = planned.begin(&mut self.rig, clients) else { return Ok(()) };
         let from = self.recorder.elapsed();
         let endpoints = self.rig.endpoints().into_iter();
-        let writers = futures::future::join_all(endpoints.map(|to| self.keep_writing(to)));
-        let _ = tokio::time::timeout(planned.lasts, writers).await; // the writers never end
-        if planned.kind.length == Length::Long && self.rig.majority() < self.rig.nodes.len() {
+        let callers =
+            endpoints.map(|to| admin_caller(self.recorder.clone(), &self.admin, &[to], 0));
+        let writers = futures::future::join_all(callers.map(keep_writing));
+
+        let length = planned.kind.length;
+        let must_serve = length != Length::LongOutage && self.rig.majority() < self.rig.nodes.len();
+        let fault = async {
+            tokio::time::sleep(LONG).await;
+            if length == Length::AroundChanges {
+                // The seed itself has chosen the faulty node.
+                try_changes(&mut self.rig, &mut StdRng::seed_from_u64(!planned.seed)).await;
+                tokio::time::sleep(LONG).await;
+            }
+        };
+        tokio::select! {
+            () = fault => {}
+            _ = writers => unreachable!("the writers never end"),
+        }
+        if must_serve {
             self.recorder.put(|at| Record::MustServe { from, at });
         }
-        end(&mut self.rig);
-        Ok(())
-    }
 
-    /// Sends writes to one node without end. The rule `MajorityServes` needs them, because all
-    /// other clients may be waiting for the faulty node.
-    async fn keep_writing(&self, endpoint: String) {
-        let caller = admin_caller(self.recorder.clone(), &self.admin, &[endpoint], 0);
-        let mut caller = caller.with_timeout(PROBE);
-        loop {
-            let write = caller.call(Request::GrantLease(v1::GrantRequest { ttl_ms: 1000 }));
-            tokio::join!(write, tokio::time::sleep(PROBE_INTERVAL));
+        end(&mut self.rig);
+        if length == Length::AroundChanges {
+            self.heal().await?;
         }
+        Ok(())
     }
 
     /// Restarts all nodes that are down, completes the membership, and waits until all nodes serve.
@@ -613,6 +624,16 @@ fn admin_caller(
     at: usize,
 ) -> Caller {
     Caller::new(recorder, 0, admin.connect(endpoints), at).with_credentials(admin)
+}
+
+/// Sends writes to one node without end. The rule `MajorityServes` needs them, because all other
+/// clients may be waiting for the faulty node.
+async fn keep_writing(caller: Caller) {
+    let mut caller = caller.with_timeout(PROBE);
+    loop {
+        let write = caller.call(Request::GrantLease(v1::GrantRequest { ttl_ms: 1000 }));
+        tokio::join!(write, tokio::time::sleep(PROBE_INTERVAL));
+    }
 }
 
 /// Runs a workload as a client that crashes every 2 to 20 s, in the middle of any request. A new

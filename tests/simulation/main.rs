@@ -21,6 +21,7 @@
 //! | [`links`] | a leader behind a firewall, or without responses |
 //! | [`moves`] | nodes that move to other machines, and copies of data directories |
 //! | [`spares`] | clusters that replace lost voters automatically |
+//! | [`changes`] | changes of the members during faults that do not end |
 //! | [`backlog`] | a leader that fails while it serves a long queue |
 //! | [`outage`] | a leader that continues after a time without a quorum |
 //! | [`restore`] | a new cluster from a backup, whose workers are silent |
@@ -37,6 +38,7 @@
 
 mod background;
 mod backlog;
+mod changes;
 mod clients;
 mod cluster;
 mod entropy;

@@ -49,6 +49,8 @@ pub struct Plan {
     pub restores: bool,
     /// How long the leader has no quorum, if the run checks its timers in this way.
     pub outage: Option<Duration>,
+    /// True if the run ends with changes of the members during faults. A restore has precedence.
+    pub changes_members: bool,
 }
 
 impl Plan {
@@ -60,6 +62,7 @@ impl Plan {
         let has_optional_phase = self.checks_members
             || self.checks_backlog
             || self.restores
+            || self.changes_members
             || self.outage.is_some()
             || self.blocks_leader.is_some();
         !self.faults.is_empty() && has_three_nodes && has_few_requests && !has_optional_phase
@@ -111,6 +114,7 @@ impl Plan {
                 .copied()
                 .filter(|_| rng.random_bool(0.4)),
             outage: rng.random_bool(0.4).then(|| millis(rng.random_range(1_800..4_000))),
+            changes_members: rng.random_bool(0.5),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The phases of one run: the cluster starts, clients and workers use it while faults happen, the
 //! faults end, and the cluster must recover. Then everything is released, and some runs restore a
-//! backup.
+//! backup or change the members during further faults.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -134,6 +134,8 @@ impl Sim {
         }
         if self.plan.restores {
             self.restore(&backup)?;
+        } else if self.plan.changes_members {
+            self.check_changes_during_faults()?;
         }
         Ok(())
     }

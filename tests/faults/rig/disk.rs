@@ -60,6 +60,19 @@ impl Disk {
         }
     }
 
+    /// Blocks all syncs until [`Disk::resume`].
+    pub fn hang(&self) {
+        if let Disk::Lossy(_, disk) = self {
+            disk.hang();
+        }
+    }
+
+    pub fn resume(&self) {
+        if let Disk::Lossy(_, disk) = self {
+            disk.resume();
+        }
+    }
+
     /// Confirms syncs without executing them from now on.
     pub fn lie(&self) {
         if let Disk::Lossy(_, disk) = self {

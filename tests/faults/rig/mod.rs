@@ -46,11 +46,19 @@ pub struct Node {
     pub server: runner::Node,
     pub host: Host,
     pub disk: Disk,
+    pub disk_hangs: bool,
     pub state: NodeState,
     /// The node is being removed from the cluster, so its process may exit on its own.
     pub leaving: bool,
     /// A proxy before the peer port, which can delay the traffic of peers.
     pub proxy: Option<Proxy>,
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        // Not even SIGKILL ends a process that waits for a hung disk.
+        self.disk.resume();
+    }
 }
 
 /// The port of the proxy before the peer port.
@@ -117,7 +125,7 @@ impl Rig {
             server.data_dir = disk.data();
             let proxy = proxies.then(|| Proxy::start(&host, PROXY_PORT, PEER_PORT));
             let (state, leaving) = (NodeState::Dead, false);
-            nodes.push(Node { server, host, disk, state, leaving, proxy });
+            nodes.push(Node { server, host, disk, disk_hangs: false, state, leaving, proxy });
         }
         let (site, dir) = (None, dir.to_path_buf());
         Ok(Rig { site, nodes, certificates, net, dir, recorder, binary, flags, faketime })
@@ -172,7 +180,9 @@ impl Rig {
     pub fn replace(&mut self, at: usize) -> Result<(), String> {
         self.kill(at, None);
         let id = self.nodes.iter().map(|node| node.server.id).max().unwrap_or(0) + 1;
-        let member = &self.nodes[(at + 1) % self.nodes.len()].server;
+        let next = &self.nodes[(at + 1) % self.nodes.len()];
+        let mut others = self.nodes[at + 1..].iter().chain(&self.nodes[..at]);
+        let member = &others.find(|node| !node.leaving).unwrap_or(next).server;
         let address = self.nodes[at].host.address;
         self.certificates.add_node(id, address)?;
         let mut server = runner::Node::joining(id, address, member, &self.dir);
