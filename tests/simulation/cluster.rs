@@ -169,6 +169,13 @@ impl NodeSlot {
         self.address = ip_address(world, self.host);
     }
 
+    /// Puts the disk of a stopped node back into the machine on which it began.
+    pub fn move_to_first_machine(&mut self, world: &World) {
+        let first = (0..world.hosts()).find(|host| world.name(*host) == host_name(self.id));
+        self.host = first.expect("a node with a machine of its own");
+        self.address = ip_address(world, self.host);
+    }
+
     /// Starts the process of the node, and its machine if that is off.
     fn start(&mut self, world: &mut World, settings: &Settings, process: usize) {
         world.power_on(self.host);

@@ -1,35 +1,11 @@
 //! Nodes bootstrap one cluster, in whichever order they start.
 
-use portwarden_runner::cluster::Cluster;
 use portwarden_runner::members::{
     assert_one_cluster, first_peers, has_accepted, prepare_expected, spawn_expecting, spawn_three,
     wait_for_log,
 };
 use portwarden_runner::node::http_get;
 use portwarden_runner::wait::wait_for;
-
-#[test]
-fn nodes_can_start_in_any_order() {
-    for order in [[2, 1, 0], [1, 0, 2], [0, 2, 1]] {
-        let mut cluster = Cluster::prepare(3);
-        cluster.spawn(order[0]);
-        cluster.spawn(order[1]);
-        // The last node starts only when both others have logged that they wait. The node with the
-        // lowest id logs it every 5 s, and must have logged it twice.
-        let waits = |at: usize, cluster: &Cluster| {
-            let text =
-                if at == 0 { "the cluster begins when" } else { "the cluster has not begun" };
-            cluster.log(at).matches(text).count() >= if at == 0 { 2 } else { 1 }
-        };
-        wait_for("the first two to wait", || {
-            order[..2].iter().all(|at| waits(*at, &cluster)).then_some(())
-        });
-        let listed = cluster.cli(&["list", "--timeout", "1s"]);
-        assert_eq!(listed.code(), 6, "nothing is served before the cluster begins");
-        cluster.spawn(order[2]);
-        assert_one_cluster(&cluster);
-    }
-}
 
 #[test]
 fn nodes_with_the_same_command_bootstrap_one_cluster_in_any_order() {

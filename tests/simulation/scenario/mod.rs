@@ -18,6 +18,7 @@
 
 mod calls;
 mod leases;
+mod membership;
 mod metrics;
 mod output;
 mod state;

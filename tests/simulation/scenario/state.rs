@@ -23,6 +23,9 @@ use crate::world::{Exit, HostId, World};
 /// How long a line may wait for a condition, in simulated time.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The name of the copy of a node, see [`super::membership`].
+pub const TWIN: &str = "twin";
+
 /// The result of a future that runs on a simulated host.
 pub type Task<T> = oneshot::Receiver<T>;
 
@@ -95,6 +98,9 @@ impl Scenario {
     }
 
     pub fn slot(&self, name: &str) -> &NodeSlot {
+        if name == TWIN {
+            return self.cluster.copies.first().unwrap_or_else(|| abort("there is no twin"));
+        }
         &self.cluster.nodes[self.index(name)]
     }
 
@@ -106,7 +112,12 @@ impl Scenario {
     /// Advances the time by one step, and checks the invariants.
     fn step(&mut self) {
         for Exit { host, why, .. } in self.world.step() {
-            let at = self.cluster.at(host).expect("only nodes exit");
+            let Some(at) = self.cluster.at(host) else {
+                let twin = self.cluster.copies.first_mut().expect("only nodes and the twin exit");
+                twin.kill(&mut self.world, 0, false);
+                self.exits.insert(twin.id, why);
+                continue;
+            };
             self.kill(at, if why == STOPPED { usize::MAX } else { 0 }, false);
             self.exits.insert(self.cluster.nodes[at].id, why);
         }

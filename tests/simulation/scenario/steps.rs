@@ -78,12 +78,30 @@ pub enum Step {
     /// `at` gives it a new one.
     LoseDisk(String),
 
+    /// Kills a node, and starts it with its disk on a new machine. With `leave_twin`, the old
+    /// process stays as the [twin](super::membership).
+    Move(String, #[arg(key = "leave_twin", optional)] bool),
+    /// Kills a node that has moved, and starts it on its first machine.
+    MoveBack(String),
+    /// Waits until the committed membership has the current address of a node.
+    WaitForAddress(String),
+    /// Creates the twin, with a copy of the disk of a node.
+    Copy(String),
+    /// Starts the twin on a new machine.
+    StartTwin,
+    /// Kills a node, and exchanges its disk with that of its twin, which has never run.
+    SwapDisks(String),
+    /// Sets the `--initial-cluster` of the first node, for its next start.
+    InitialCluster(String, Vec<String>),
+    /// Waits until the leader has an uncommitted change of the voters. Then kills and restarts it.
+    CrashDuringChange,
+
     /// Sets the action of a failpoint on all nodes, such as `"2*return"` or `off`.
     Failpoint(String, String),
     /// Prints the number of proposed log entries since the last such step.
     Proposals,
-    /// Fails unless one of these nodes has logged the text.
-    Logged(String, Vec<String>),
+    /// Fails unless one of these nodes has logged the text, at least once or `times` times.
+    Logged(String, Vec<String>, #[arg(key = "times")] Option<usize>),
     /// Prints a metric of a node, which updates its gauges once a second. With `min`, the step only
     /// fails below that value.
     Metric(String, String, #[arg(key = "min")] Option<f64>),
@@ -98,7 +116,9 @@ pub enum Step {
     /// Waits until the committed membership has exactly these voters.
     WaitForVoters(Vec<String>),
     /// Waits until the process of a node has ended on its own, and prints the reason.
-    WaitForExit(String),
+    /// Fails if that takes longer than `within`. Further arguments are parts that the reason must
+    /// have. The step then omits the rest, which can depend on the peer that responds first.
+    WaitForExit(String, Vec<String>, #[arg(key = "within")] Option<humantime::Duration>),
     /// Gives a lasting name to the node that has a role now: `name second leader`.
     Name(String, String),
 
@@ -162,7 +182,7 @@ impl Scenario {
             Step::Stop(name) => {
                 let at = self.index(name);
                 self.cluster.nodes[at].ask_to_stop();
-                return Ok(self.wait_for_exit(name));
+                return self.wait_for_exit(name, &[], None);
             }
             Step::Pause(names) => self.set_paused(names, true),
             Step::Resume(names) => self.set_paused(names, false),
@@ -176,18 +196,31 @@ impl Scenario {
             Step::HealDisk(name) => self.slot(name).disk.set_latency(SYNC_DELAY),
             Step::LoseDisk(name) => self.lose_disk(self.index(name)),
 
+            Step::Move(name, leave_twin) => self.move_node(name, *leave_twin),
+            Step::MoveBack(name) => self.move_back(name),
+            Step::WaitForAddress(name) => self.wait_for_address(name),
+            Step::Copy(name) => self.copy(name),
+            Step::StartTwin => self.start_twin(),
+            Step::SwapDisks(name) => self.swap_disks(name),
+            Step::InitialCluster(name, members) => self.set_initial_cluster(name, members),
+            Step::CrashDuringChange => self.crash_during_change(),
+
             Step::Failpoint(name, action) => fail::cfg(name, action)?,
             Step::Proposals => {
                 return Ok(format!("proposals: {}", self.proposals.swap(0, Ordering::Relaxed)));
             }
-            Step::Logged(text, names) => self.find_in_logs(text, names)?,
+            Step::Logged(text, names, times) => {
+                self.find_in_logs(text, names, times.unwrap_or(1))?
+            }
             Step::Metric(name, metric, min) => return self.show_metric(name, metric, *min),
             Step::LogEntries(name, max) => self.check_log_entries(name, *max)?,
 
             Step::Wait(span) => self.run_for(**span),
             Step::WaitForLeader => return Ok(self.wait_for_leader().into()),
             Step::WaitForVoters(names) => self.wait_for_voters(names),
-            Step::WaitForExit(name) => return Ok(self.wait_for_exit(name)),
+            Step::WaitForExit(name, parts, within) => {
+                return self.wait_for_exit(name, parts, *within);
+            }
             Step::Name(name, role) => {
                 self.names.insert(name.clone(), self.index(role));
             }
@@ -293,8 +326,8 @@ impl Scenario {
         self.invariants.monotonic.wiped(self.cluster.nodes[at].id);
     }
 
-    fn find_in_logs(&self, text: &str, names: &[String]) -> Result<(), String> {
-        let has_logged = |host| output::count_logged(self.world.name(host), text) > 0;
+    fn find_in_logs(&self, text: &str, names: &[String], times: usize) -> Result<(), String> {
+        let has_logged = |host| output::count_logged(self.world.name(host), text) >= times;
         if self.hosts(names).into_iter().any(has_logged) {
             return Ok(());
         }
@@ -354,10 +387,23 @@ impl Scenario {
         });
     }
 
-    fn wait_for_exit(&mut self, name: &str) -> String {
-        let id = self.id(name);
+    fn wait_for_exit(
+        &mut self,
+        name: &str,
+        parts: &[String],
+        within: Option<humantime::Duration>,
+    ) -> Outcome {
+        let (id, began) = (self.id(name), self.world.now());
         let why = self.wait_for("the exit", |this| this.exits.remove(&id));
-        format!("{name} has exited: {why}")
+        if within.is_some_and(|limit| self.world.now() - began > *limit) {
+            return Err(format!("{name} has exited too late: {why}"));
+        }
+        if !parts.iter().all(|part| why.contains(part)) {
+            return Err(format!("{name} has exited for another reason: {why}"));
+        }
+
+        let shown = if parts.is_empty() { why } else { parts.join(" … ") };
+        Ok(format!("{name} has exited: {shown}"))
     }
 
     fn collect(&mut self) -> String {

@@ -1,6 +1,6 @@
 //! Identity checks between nodes. A node refuses a peer that lost its disk, runs on a copy of
 //! another data directory, or belongs to another cluster. It also refuses requests that are
-//! addressed to another node.
+//! addressed to another node. `tests/scenarios/identity` has the cases that need no real files.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -19,56 +19,6 @@ use tonic::Code;
 
 /// A node that is refused must exit within 10 s. The limit is higher for busy machines.
 const REFUSED_WITHIN: Duration = Duration::from_secs(15);
-const SUSPECTED: &str = "may have an outdated data directory";
-
-/// Kills all nodes, deletes the data of node `wiped`, and starts it with node `other` alone. The
-/// wiped node has forgotten its votes and log entries. If it could vote, these two would be a
-/// majority without the third node, and could lose acknowledged changes.
-fn check_wiped_node_is_refused(wiped: usize, other: usize) {
-    let mut cluster = Cluster::start(3);
-    cluster.worker("w", 40063);
-    cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1"]).ok();
-    let before = cluster.list();
-    for at in 0..3 {
-        cluster.kill(at);
-    }
-    std::fs::remove_dir_all(cluster.data_dir(wiped)).expect("its data directory");
-    cluster.spawn(other);
-    cluster.spawn(wiped);
-    let started = Instant::now();
-    let code = cluster.ended(wiped);
-    let took = started.elapsed();
-    assert!(code.is_some_and(|code| code != 0), "{code:?}");
-    assert!(took < REFUSED_WITHIN, "{took:?}");
-    let id = cluster.nodes[wiped].id;
-    let log = cluster.log(wiped);
-    let refused = format!("node {id} is refused by its peers");
-    let last = log.lines().find(|line| line.contains(&refused)).unwrap_or_else(|| panic!("{log}"));
-    for message in ["--join", "new id", "remove"] {
-        assert!(last.contains(message), "the error lacks {message:?}: {last}");
-    }
-    // Without the vote of the wiped node, the other node has no majority.
-    let alone = cluster.nodes[other].client();
-    let read = cluster.cli_at(&alone, &["get", "a", "--timeout", "2s"]);
-    assert_eq!(read.code(), 6, "{} {}", read.stdout(), read.stderr());
-
-    let third = 3 - wiped - other;
-    cluster.spawn(third);
-    cluster.leader();
-    assert_eq!(cluster.list(), before);
-}
-
-#[test]
-fn wiped_node_is_refused() {
-    check_wiped_node_is_refused(1, 2);
-}
-
-/// The node with the lowest id bootstraps new clusters. If it is wiped, it must not bootstrap
-/// another one.
-#[test]
-fn wiped_node_with_the_lowest_id_starts_no_new_cluster() {
-    check_wiped_node_is_refused(0, 1);
-}
 
 /// The data directory has its identity file, but no log. The node exits without contacting its
 /// peers. A remaining snapshot does not help, because it lacks later votes and log entries.
@@ -143,112 +93,6 @@ fn copy_of_a_data_directory_is_refused() {
     let log = cluster.log(original);
     assert!(!log.contains("is refused by its peers"), "{log}");
     assert_unique(&cluster.list());
-}
-
-/// A data directory is replaced with an older copy, as after a restore of a disk image. The node
-/// lacks entries that it has acknowledged. It must exit before it votes, and the others continue.
-#[test]
-fn outdated_data_directory_is_refused() {
-    let mut cluster = Cluster::start(3);
-    cluster.worker("w", 40063);
-    let follower = (cluster.leader() + 1) % 3;
-    let older = cluster.dir().join("older");
-    cluster.kill(follower);
-    copy_dir(&cluster.data_dir(follower), &older);
-    cluster.spawn(follower);
-    let allocate = |cluster: &Cluster, name: &str| {
-        let args = ["allocate", name, "--worker", "w", "--ports", "1", "--timeout", "30s"];
-        cluster.cli(&args).ok();
-    };
-    for i in 0..5 {
-        allocate(&cluster, &format!("a{i}"));
-    }
-    // The third node is down, so the next entry must be on the disk of the follower.
-    let third = 3 - cluster.leader() - follower;
-    cluster.kill(third);
-    allocate(&cluster, "b");
-    cluster.spawn(third);
-    let status = || cluster.cli(&["status", "--check", "--members"]).code() == 0;
-    wait_for("all members to be healthy", || status().then_some(()));
-    let newer = cluster.dir().join("newer");
-    cluster.kill(follower);
-    std::fs::rename(cluster.data_dir(follower), &newer).expect("a new name");
-    copy_dir(&older, &cluster.data_dir(follower));
-    cluster.spawn(follower);
-    assert_ne!(cluster.ended(follower), Some(0));
-    let log = cluster.log(follower);
-    let id = cluster.nodes[follower].id;
-    let outdated = format!("node {id} started over a copy of its data directory that is outdated");
-    for message in [outdated, format!("member remove {id}")] {
-        assert!(log.contains(&message), "the error lacks {message:?}: {log}");
-    }
-    allocate(&cluster, "c");
-    // With its newest data directory the node can join again.
-    std::fs::remove_dir_all(cluster.data_dir(follower)).expect("it is there");
-    std::fs::rename(&newer, cluster.data_dir(follower)).expect("its name is free");
-    cluster.spawn(follower);
-    wait_for("all members to be healthy", || {
-        (cluster.cli(&["status", "--check", "--members"]).code() == 0).then_some(())
-    });
-    assert_unique(&cluster.list());
-}
-
-/// Starts a node, and returns once it has logged that it is suspected.
-fn spawn_suspected(cluster: &mut Cluster, at: usize) {
-    let warnings = |cluster: &Cluster| cluster.log(at).matches(SUSPECTED).count();
-    let before = warnings(cluster);
-    cluster.spawn(at);
-    wait_for("the suspicion", || (warnings(cluster) > before).then_some(()));
-}
-
-/// Only the leader and one follower have a grant. That follower returns to a disk image, and the
-/// leader crashes. The two followers must not elect a leader.
-#[test]
-fn suspected_node_does_not_vote_even_after_a_restart() {
-    let mut cluster = Cluster::start(3);
-    cluster.worker("w", 40063);
-    cluster.wait_until_healthy();
-    let leader = cluster.leader();
-    let (restored, stale) = ((leader + 1) % 3, (leader + 2) % 3);
-    let image = cluster.dir().join("image");
-    cluster.kill(restored);
-    copy_dir(&cluster.data_dir(restored), &image);
-    cluster.spawn(restored);
-    cluster.wait_until_healthy();
-
-    cluster.kill(stale);
-    let leader_id = cluster.nodes[leader].id.to_string();
-    let mut attempts = 0..;
-    wait_for("a grant of the leader", || {
-        cluster.cli(&["member", "transfer-leader", &leader_id]).ok();
-        let name = format!("a-{}", attempts.next()?);
-        cluster.cli(&["allocate", &name, "--worker", "w", "--ports", "1", "--timeout", "30s"]).ok();
-        (cluster.leader() == leader).then_some(())
-    });
-    let granted = cluster.list();
-
-    cluster.kill(restored);
-    std::fs::remove_dir_all(cluster.data_dir(restored)).expect("its data directory");
-    copy_dir(&image, &cluster.data_dir(restored));
-    spawn_suspected(&mut cluster, restored);
-    cluster.kill(leader);
-    cluster.spawn(stale);
-    cluster.kill(restored);
-    spawn_suspected(&mut cluster, restored);
-
-    let endpoint = cluster.nodes[stale].client();
-    wait_for("the status to name the suspicion", || {
-        let status = cluster.cli_at(&endpoint, &["status", "--check", "--members"]);
-        assert_ne!(status.code(), 0);
-        format!("{}{}", status.stdout(), status.stderr()).contains(SUSPECTED).then_some(())
-    });
-    assert_eq!(cluster.cli_at(&endpoint, &["list", "--timeout", "3s"]).code(), 6);
-    assert!(cluster.log(restored).contains("portwarden recover"));
-
-    cluster.spawn(leader);
-    assert_ne!(cluster.ended(restored), Some(0));
-    assert!(cluster.log(restored).contains("a copy of its data directory that is outdated"));
-    assert_eq!(cluster.list(), granted);
 }
 
 /// Stores a report about an entry that never existed, from a node that is no voter.

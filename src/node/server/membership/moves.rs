@@ -36,7 +36,6 @@ use std::net::ToSocketAddrs as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fail::fail_point;
 use openraft::{ChangeMembers, ServerState};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer;
@@ -151,7 +150,6 @@ async fn wait_until_recorded(membership: &Membership, old: &str) -> Result<(), S
         let recorded = if is_committed { Ok(()) } else { ask_to_record(membership).await };
         let why = match recorded {
             Ok(()) => {
-                fail_point!("move-recorded");
                 info!(address, "the cluster has recorded the new address of this node");
                 return Ok(());
             }
