@@ -183,6 +183,7 @@ fn search(args: &HuntArgs, chosen: &ChosenBug, clean_seeds: &Mutex<BTreeSet<u64>
 fn has_phase_for(plan: &Plan, bug: Bug) -> bool {
     match bug {
         Bug::RestoreReusesTokens | Bug::UnverifiedNeverLost => plan.restores,
+        Bug::HungDiskIgnored => plan.changes_members && !plan.restores,
         Bug::BacklogAbandoned => plan.checks_backlog,
         _ => true,
     }

@@ -70,6 +70,7 @@ bugs! {
                                                       gone";
     SecondReplacementEarly = "second-replacement-early":
         "a voter is replaced while another one is down";
+    HungDiskIgnored = "hung-disk-ignored": "a member whose disk hangs counts as healthy";
     PriorityIgnored = "priority-ignored": "the queue ignores priorities";
     TurnsIgnored = "turns-ignored": "an owner keeps its turn after a grant";
     ReservationIgnored = "reservation-ignored": "later requests take reserved resources";

@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::NodeId;
 
 /// Maximum number of log entries that a healthy member lacks. Under load, some are always in
@@ -55,6 +56,9 @@ impl Verdict {
     pub(super) fn of(facts: Facts) -> Verdict {
         if facts.is_pending {
             return Verdict::Pending;
+        }
+        if planted::is(Bug::HungDiskIgnored) && facts.responds_to_heartbeats {
+            return Verdict::Healthy;
         }
         // A stall comes before silence, because it can be its cause: a node responds to a new
         // leader only after it has stored its vote.
