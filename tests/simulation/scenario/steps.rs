@@ -118,7 +118,11 @@ pub enum Step {
     /// Waits until the process of a node has ended on its own, and prints the reason.
     /// Fails if that takes longer than `within`. Further arguments are parts that the reason must
     /// have. The step then omits the rest, which can depend on the peer that responds first.
-    WaitForExit(String, Vec<String>, #[arg(key = "within")] Option<humantime::Duration>),
+    WaitForExit(
+        String,
+        #[arg(optional)] Vec<String>,
+        #[arg(key = "within")] Option<humantime::Duration>,
+    ),
     /// Gives a lasting name to the node that has a role now: `name second leader`.
     Name(String, String),
 
