@@ -9,7 +9,8 @@ use portwarden_util::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::common::ticks::ticks;
-use crate::membership::probe::{PROBE_TIMEOUT, Prober, Report};
+use crate::membership::probe::{PROBE_TIMEOUT, Prober};
+use crate::membership::report::Report;
 use crate::replica::Replica;
 use crate::requests::disk_space::{DiskSpace, Space};
 

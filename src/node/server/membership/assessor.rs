@@ -16,7 +16,8 @@ use portwarden_util::guard;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::member_change::NotChanged;
-use super::probe::{PROBE_TIMEOUT, Prober, Role};
+use super::probe::{PROBE_TIMEOUT, Prober};
+use super::report::Role;
 use super::roster::{Roster, Standing};
 use super::verdict::{Facts, Verdict};
 use super::view::{MembershipView, POLL_INTERVAL};

@@ -29,7 +29,7 @@ use portwarden_table::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::probe::{Report, Role};
+use super::report::{Report, Role};
 use crate::common::config::{ClusterStart, NodeConfig};
 use crate::common::start_error::{BootstrapError, StartError};
 use crate::replica::Replica;

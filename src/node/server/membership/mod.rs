@@ -66,6 +66,7 @@ pub(crate) mod member_change;
 pub(crate) mod moves;
 pub(crate) mod probe;
 pub(crate) mod readiness;
+pub(crate) mod report;
 pub(crate) mod rollback_check;
 mod roster;
 pub(crate) mod sizing;

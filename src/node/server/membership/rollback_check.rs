@@ -45,7 +45,8 @@ use portwarden_util::guard;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use super::probe::{PROBE_TIMEOUT, Probed, Prober, Report, Role};
+use super::probe::{PROBE_TIMEOUT, Probed, Prober};
+use super::report::{Report, Role};
 use super::view::MembershipView;
 use crate::replica::Replica;
 use crate::{NodeId, StartError};

@@ -9,7 +9,7 @@ use portwarden_proto::{peer, v1};
 use super::connections::Connections;
 use super::lag::LAG_PROBLEM_ENTRIES;
 use super::machines::{DownMember, LostWorker, Machines};
-use crate::membership::probe::{Report, Role};
+use crate::membership::report::{Report, Role};
 
 /// The evidence about the members.
 pub(super) struct Survey<'a> {

@@ -37,7 +37,8 @@ use self::table_stats::{StatsSource, TableStats};
 use crate::common::outcome::Deadline;
 use crate::common::wall_clock::wall_clock;
 use crate::membership::machines::name_of;
-use crate::membership::probe::{PROBE_TIMEOUT, Prober, Report, Role};
+use crate::membership::probe::{PROBE_TIMEOUT, Prober};
+use crate::membership::report::{Report, Role};
 use crate::replica::Replica;
 use crate::requests::throttle::Throttle;
 
