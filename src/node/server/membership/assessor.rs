@@ -44,6 +44,7 @@ pub(crate) struct Assessor {
     replica: Arc<Replica>,
     prober: Arc<Prober>,
     disks: Mutex<BTreeMap<NodeId, DiskReport>>,
+    lacked_test_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// The test entry for which the last attempt at a change has waited in vain, and until when.
     unfinished_test: Mutex<Option<(TestEntry, Instant)>>,
 }
@@ -62,7 +63,13 @@ struct TestEntry {
 
 impl Assessor {
     pub(super) fn new(replica: Arc<Replica>, prober: Arc<Prober>) -> Assessor {
-        Assessor { replica, prober, disks: Mutex::default(), unfinished_test: Mutex::default() }
+        Assessor {
+            replica,
+            prober,
+            disks: Mutex::default(),
+            lacked_test_at: Mutex::default(),
+            unfinished_test: Mutex::default(),
+        }
     }
 
     /// Runs on every node, and requests the reports about the disks while the node leads.
@@ -168,17 +175,28 @@ impl Assessor {
     fn assess(&self, view: &MembershipView, test: Option<TestEntry>) -> Roster {
         let voters = view.voters();
         let disks = guard(&self.disks);
+        let mut lacked_test_at = guard(&self.lacked_test_at);
+        lacked_test_at.retain(|id, _| view.member(*id).is_ok());
+        let now = Instant::now();
+
         let assess = |(id, member): (NodeId, &Member)| {
+            let lacks_test_entry = test.is_some_and(|test| view.acknowledged(id) < test.index);
+            if lacks_test_entry {
+                lacked_test_at.insert(id, now);
+            }
+
             let lag_entries = view.lag(id);
             let verdict = Verdict::of(Facts {
                 is_pending: member.is_pending(),
                 responds_to_heartbeats: view.responds_to_heartbeats(id),
                 disk_wait: disks.get(&id).and_then(|report| report.wait),
                 lag_entries,
-                lacks_test_entry: test.is_some_and(|test| view.acknowledged(id) < test.index),
+                lacks_test_entry,
             });
             let is_voter = voters.contains(&id);
-            (id, Standing { is_voter, peer: member.peer.clone(), verdict, lag_entries })
+            let peer = member.peer.clone();
+            let lacked_test_at = lacked_test_at.get(&id).copied();
+            (id, Standing { is_voter, peer, verdict, lag_entries, lacked_test_at })
         };
 
         let members = view.members().into_iter().map(assess).collect();

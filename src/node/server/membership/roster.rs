@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools as _;
 use portwarden_raft::NodeId;
+use tokio::time::Instant;
 
 use super::member_change::NotChanged;
 use super::verdict::Verdict;
@@ -28,6 +29,8 @@ pub(super) struct Standing {
     pub peer: String,
     pub verdict: Verdict,
     pub lag_entries: u64,
+    /// When the member last lacked a test entry. The slowest disk has the latest time.
+    pub lacked_test_at: Option<Instant>,
 }
 
 impl Roster {
@@ -115,10 +118,12 @@ impl Roster {
         }
     }
 
-    /// Returns the voters other than the leader, ordered by their lag.
+    /// Returns the voters other than the leader, ordered by their lag, and then by the speed of
+    /// their disks. A candidate that stores its vote too slowly loses the election.
     fn followers(&self) -> impl Iterator<Item = NodeId> {
         let followers = self.voters().into_iter().filter(|id| *id != self.leader);
-        followers.sorted_by_key(|id| self.members[id].lag_entries)
+        followers
+            .sorted_by_key(|id| (self.members[id].lag_entries, self.members[id].lacked_test_at))
     }
 }
 
@@ -143,7 +148,10 @@ pub(super) mod tests {
             };
             let peer = if peer.is_empty() { id } else { peer }.into();
             let is_voter = !state.ends_with("spare");
-            (id.parse().unwrap(), Standing { is_voter, peer, verdict, lag_entries: 0 })
+            (
+                id.parse().unwrap(),
+                Standing { is_voter, peer, verdict, lag_entries: 0, lacked_test_at: None },
+            )
         };
         Roster { leader: 1, members: text.split(' ').map(member).collect() }
     }

@@ -94,20 +94,35 @@ async fn take(
 
     match step {
         Step::Wait | Step::Blocked(_) => {}
-        Step::HandOver => transfer::hand_over(replica, assessor).await,
+        Step::HandOver => {
+            let rule = |roster: &Roster| {
+                roster.check_quorum(&roster.voters())?;
+                roster.successor()
+            };
+            let successor = assessor.verify(view, deadline, rule).await?;
+            info!(successor, "the disk of this leader hangs; transferring leadership");
+            transfer::hand_over_to(replica, successor).await;
+        }
         Step::Remove(id) => {
             editor.commit(view, ChangeMembers::RemoveNodes([*id].into()), deadline).await?;
             count(removal);
             info!(id, "removed a member whose node has a new id");
         }
         Step::ChangeVoters { added, replaced } => {
-            // The verdicts after the test entry must lead to the same step.
+            // The verdicts after the test entry must lead to the same step, but may choose other
+            // spares.
             let rule = |roster: &Roster| {
                 failures.update(view.term(), roster);
-                let again = decide(sizing, roster, &failures.overdue(sizing, roster));
-                if again == *step { Ok(()) } else { Err(NotChanged::UnderWay) }
+                match decide(sizing, roster, &failures.overdue(sizing, roster)) {
+                    Step::ChangeVoters { added: tested, replaced: failed }
+                        if failed == *replaced && tested.len() == added.len() =>
+                    {
+                        Ok(tested)
+                    }
+                    _ => Err(NotChanged::UnderWay),
+                }
             };
-            assessor.verify(view, deadline, rule).await?;
+            let added = &assessor.verify(view, deadline, rule).await?;
 
             let voters = &(&view.voters() - replaced) | added;
             editor.commit(view, ChangeMembers::ReplaceAllVoters(voters), deadline).await?;
