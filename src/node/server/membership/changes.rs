@@ -143,6 +143,8 @@ impl Membership {
         }
         if is_voter && !force {
             self.assessor.verify(view, deadline, |roster| roster.check_removal(id)).await?;
+        } else if !force {
+            self.assessor.roster(view).check_learner_change()?;
         }
 
         info!(id, peer = member.peer, "removing a member");
@@ -240,6 +242,10 @@ impl Membership {
             return Ok(());
         }
         if self.assessor.verdict(self.replica.id()).is_stalled() {
+            // This leader cannot store a copy, but a silent voter would send none anyway.
+            if self.stays_silent(id, deadline).await {
+                return Ok(());
+            }
             return Err(NotChanged::LeaderStalled(self.replica.id()));
         }
 

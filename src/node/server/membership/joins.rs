@@ -93,7 +93,9 @@ impl Membership {
         let add = MemberChange::Add { id, peer, client, by };
         match self.change_members(add, deadline).await {
             Ok(()) => Ok(peer::JoinResponse { id, leader_peer: String::new() }),
-            Err(why @ (NotChanged::Call(_) | NotChanged::UnderWay)) => Err(not_now(why)),
+            Err(
+                why @ (NotChanged::Call(_) | NotChanged::UnderWay | NotChanged::NoQuorum { .. }),
+            ) => Err(not_now(why)),
             // The old member at this address may not count as silent yet.
             Err(why @ NotChanged::AddressUsed { .. }) if self.keeps_size() => Err(not_now(why)),
             // Another node has got the chosen id in the meantime.
@@ -176,6 +178,7 @@ impl Membership {
             return Err(NotChanged::TooMany);
         }
         self.check_addresses(view, id, &member).await?;
+        self.assessor.roster(view).check_learner_change()?;
 
         info!(id, peer = member.peer, "adding a member");
         self.editor.commit(view, ChangeMembers::AddNodes([(id, member)].into()), deadline).await

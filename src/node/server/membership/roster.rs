@@ -72,6 +72,15 @@ impl Roster {
         Err(NotChanged::NoQuorum { voters: voters.clone(), unhealthy })
     }
 
+    /// Fails if stalled voters would keep a change of the learners from being committed. Its entry
+    /// would then block their removal.
+    pub(super) fn check_learner_change(&self) -> Result<(), NotChanged> {
+        if self.voters().iter().any(|id| self.verdict(*id).is_stalled()) {
+            self.check_quorum(&self.voters())?;
+        }
+        Ok(())
+    }
+
     pub(super) fn check_removal(&self, id: NodeId) -> Result<(), NotChanged> {
         self.check_quorum(&(&self.voters() - &[id].into()))
     }
