@@ -142,12 +142,6 @@ impl MembershipView {
         }
     }
 
-    /// Returns whether this node has lost its majority to another leader. Raft on a stalled leader
-    /// does not report that, because it waits until its vote is on disk.
-    pub(super) fn is_deposed(&self) -> bool {
-        !self.has_leader() && self.last_led.is_some_and(|(_, at)| at.elapsed() < CONTACT_TIMEOUT)
-    }
-
     pub fn term(&self) -> u64 {
         self.metrics.current_term
     }

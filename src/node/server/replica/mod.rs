@@ -191,6 +191,9 @@ impl Replica {
     /// leader is known.
     pub async fn route(&self, deadline: Deadline) -> Result<Option<NodeId>, CallError> {
         self.check_member()?;
+        if let Some(leader) = self.unreported_leader() {
+            return Ok(Some(leader));
+        }
 
         let mut metrics = self.raft.metrics();
         loop {
@@ -216,6 +219,21 @@ impl Replica {
                 },
             }
         }
+    }
+
+    /// Returns a new leader that Raft's metrics do not show. Raft waits until its vote in the
+    /// election is on disk, so a node whose disk hangs would otherwise keep its old leader.
+    pub fn unreported_leader(&self) -> Option<NodeId> {
+        let (sender, at) = self.network.last_led()?;
+        if at.elapsed() >= LEADER_LEASE {
+            return None;
+        }
+
+        let reported = self.raft.metrics().borrow_watched().vote.leader_id;
+        if reported.node_id == sender {
+            return None;
+        }
+        (self.data.log().ok()?.vote()?.term > reported.term).then_some(sender)
     }
 
     fn why_no_leader(&self) -> String {

@@ -51,6 +51,10 @@ impl Reader {
     /// Like [`Reader::read`], but also works on a follower or a learner. After
     /// [`CallError::NotLeader`], the caller should forward its request to the leader.
     pub async fn read_on_any_node(&self, deadline: Deadline) -> Result<Arc<Table>, CallError> {
+        if let Some(leader) = self.replica.unreported_leader() {
+            return Err(CallError::NotLeader { leader: Some(leader) });
+        }
+
         let leader = self.replica.raft.metrics().borrow_watched().current_leader;
         match leader {
             // A peer that has forwarded the read may know the new leader, so this node does not

@@ -46,7 +46,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         sleep(if begins { INITIAL_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
 
         let view = membership.view();
-        if view.leads().is_err() || view.is_deposed() {
+        if view.leads().is_err() || replica.unreported_leader().is_some() {
             failures = Failures::default();
             blocked_voters.set(0.0);
             replacements.report(Reported::default());
