@@ -25,7 +25,7 @@ const ADVICE = [
   [/^no leader/, "An election takes a few seconds. If it lasts longer, check the network between the nodes."],
   [/ entries behind/, "The member catches up automatically. If the lag grows, check its disk and its network."],
   [/ (is|are) UNVERIFIED/, "First compare the programs on the worker with its allocations.", PROBLEM_WORKERS],
-  [/disk/, "Free some space on the file system of the data directory."],
+  [/disk space|disk nearly full/, "Free some space on the file system of the data directory."],
   [
     /^(range |\d+ ranges)/,
     "Stop programs that are no longer needed, or widen the range with `portwarden worker apply`.",
