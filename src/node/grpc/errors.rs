@@ -170,6 +170,10 @@ pub fn refusal(refusal: Refusal) -> Status {
             let reserved_for = ("reserved_for", request.name().to_string());
             capacity(text, metadata([("claim", name.to_string()), reserved_for]))
         }
+        Refusal::ReservedForRestart { name, vacancy } => {
+            let reserved_for = ("reserved_for_slot", vacancy.slot().to_string());
+            capacity(text, metadata([("claim", name.to_string()), reserved_for]))
+        }
         Refusal::OverQuota(excess) => {
             capacity(text, metadata([("quota", excess.owner.to_string())]))
         }

@@ -10,3 +10,6 @@ pub const FEATURE_LEVEL: u32 = 10;
 /// The lowest feature level whose rules this build has. A node refuses a snapshot of a lower level,
 /// and a log that begins at one.
 pub const FEATURE_LEVEL_MIN: u32 = 9;
+
+/// From this level on, a slot keeps its place through a restart (`rules/restarts.rs`).
+pub(crate) const RESTART_LEVEL: u32 = 10;

@@ -40,7 +40,7 @@
 //! `values/lifecycle.rs` has a diagram of these states.
 //!
 //! A request that does not fit can wait as a [`Request`] in the queue, which is a part of the
-//! table.
+//! table. An allocation with a slot can leave a [`Vacancy`], which keeps its place for a restart.
 //!
 //! # Invariants
 //!
@@ -50,6 +50,7 @@
 //!   state: free, held, closing, quarantined or reserved.
 //! - The memory held on a GPU is at most its usable memory. An exclusive holder is the only holder
 //!   of its GPU.
+//! - The resources of each vacancy are in service, and belong to no allocation or other vacancy.
 //! - A GPU UUID belongs to one worker, and so does a network namespace of a machine.
 //! - No two workers manage the same port at the same address.
 //!
@@ -139,7 +140,7 @@ pub use values::claim::{
     Claim, ClaimList, Exclusions, GpuChoice, GpuRequest, Placement, Policy, PortRequest,
     PortRequests, Ports,
 };
-pub use values::clock::{Clock, TimeLimit};
+pub use values::clock::{Clock, Restart, TimeLimit};
 pub use values::collections::{SmallList, SmallMap};
 pub use values::counted_resources::Counted;
 pub use values::digest::Digest;
@@ -168,6 +169,7 @@ pub use values::request::{
 pub use values::run_times::RunTimes;
 pub use values::selector::{Selector, Term, Values};
 pub use values::sizing::Sizing;
+pub use values::vacancy::Vacancy;
 pub use values::worker_spec::{
     GPU_OVERHEAD_BYTES, GpuShare, GpuSpec, RangeSpec, Specs, WorkerIdentity, WorkerPatch,
     WorkerSpec,

@@ -95,7 +95,14 @@ pub const TIME_MAX_MS: u64 = 3650 * 86_400_000;
 pub const GRACE_DEFAULT_MS: u64 = 300_000;
 /// The time after which an uncollected grant ends, in milliseconds.
 pub const COLLECT_MAX_MS: u64 = 60_000;
-/// Most allocations that one `Tick` asks to end. The others follow with the next ticks.
+/// The time for which a slot keeps its place after the end of its allocation, in milliseconds. A
+/// scheduler has this long to request the restart, and the GPUs idle this long if it does not.
+pub const VACANCY_TTL_MS: u64 = 30_000;
+/// The time after which a slot whose servers all fail to start no longer keeps its place, in
+/// milliseconds. It lets an operator roll a bad version back.
+pub const FAILED_STARTS_TIMEOUT_MS: u64 = 1_800_000;
+/// Most allocations that one `Tick` asks to end, and most vacancies that it ends. The others follow
+/// with the next ticks.
 pub const EXPIRIES_PER_TICK_MAX: usize = 4096;
 /// Most allocations in one `StopIdle` command.
 pub const IDLE_ALLOCATIONS_MAX: usize = 256;

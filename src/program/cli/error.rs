@@ -344,6 +344,9 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
             "--wait joins the queue, and `portwarden queue` shows it; --preemptible can use what \
              is reserved"
         }
+        (_, Some(Reason::Capacity)) if has_fact("reserved_for_slot") => {
+            "it is free in half a minute unless that server restarts; --wait joins the queue"
+        }
         (_, Some(Reason::Capacity)) if has_fact("never_fits") => {
             "request less, or use another worker; `portwarden worker list` shows the ports and \
              GPUs of each"

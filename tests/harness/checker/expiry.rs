@@ -4,7 +4,8 @@
 //! receives the result. So at least its duration lies between these two moments:
 //!
 //! - A lease counts from the last acknowledged request that granted or renewed it.
-//! - A confirm deadline and a time limit count from the first request with the claim.
+//! - A confirm deadline and a time limit count from the first request with the claim. A restart
+//!   inherits its time limit, so that of a slot counts from the first request for the slot.
 //!
 //! Timers whose requests the history lacks are not judged.
 
@@ -15,10 +16,11 @@ use portwarden_proto::v1;
 use tonic::Code;
 
 use super::inspect;
-use crate::history::{End, History, Nanos, Record};
+use crate::history::{End, History, Nanos, Op, Record};
 
 /// How early a timer may end because the clocks of the leader and of this process differ: 50 ms.
 pub const SLACK: Nanos = 50_000_000;
+const TIME_LIMIT: &str = "time limit";
 
 pub fn check(history: &History) -> Vec<String> {
     let mut broken = leases(history);
@@ -40,7 +42,12 @@ fn deadlines(history: &History) -> Vec<String> {
     let mut broken = Vec::new();
     for (at, message) in messages {
         for (held, timer, duration_ms) in message.events.iter().filter_map(expired_timer) {
-            if let Some(op) = requests.get(&(held.name.as_str(), held.uid.as_str()))
+            let first = if timer == TIME_LIMIT && !held.slot.is_empty() {
+                first_request_for_slot(history, &held.slot)
+            } else {
+                requests.get(&(held.name.as_str(), held.uid.as_str())).copied()
+            };
+            if let Some(op) = first
                 && at + SLACK < op.invoked + duration_ms * 1_000_000
             {
                 let used_ms = at.saturating_sub(op.invoked) / 1_000_000;
@@ -54,6 +61,12 @@ fn deadlines(history: &History) -> Vec<String> {
     broken
 }
 
+fn first_request_for_slot<'a>(history: &'a History, slot: &str) -> Option<&'a Op> {
+    let is_for_slot =
+        |op: &&Op| inspect::claims(&op.request).iter().any(|claim| claim.slot == slot);
+    history.ops.iter().filter(is_for_slot).min_by_key(|op| op.invoked)
+}
+
 /// The allocation whose timer has caused this event, with the kind and the milliseconds of the
 /// timer.
 fn expired_timer(event: &v1::WatchEvent) -> Option<(&v1::Allocation, &'static str, u64)> {
@@ -63,7 +76,7 @@ fn expired_timer(event: &v1::WatchEvent) -> Option<(&v1::Allocation, &'static st
             Some((held, "confirm deadline", held.confirm_within_ms))
         }
         "stopping" if held.stop.as_ref()?.cause() == v1::stop::Cause::Expired => {
-            Some((held, "time limit", held.time_ms))
+            Some((held, TIME_LIMIT, held.time_ms))
         }
         _ => None,
     }

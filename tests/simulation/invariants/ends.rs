@@ -7,14 +7,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use portwarden_table::{Command, Event, InstanceName, Token};
+use portwarden_table::{Command, Event, InstanceName, Millis};
 
 use super::Violation;
 
 #[derive(Default)]
 pub struct Ends {
-    /// The time of the grant, or of the update that has set the first limit.
-    starts: BTreeMap<(InstanceName, Token), Duration>,
+    /// The time of the grant, or of the update that has set the first limit. A restart inherits its
+    /// limit, so the key is the slot or else the name, and the start on the cluster clock.
+    starts: BTreeMap<(InstanceName, Millis), Duration>,
 }
 
 impl Ends {
@@ -27,8 +28,8 @@ impl Ends {
     ) -> Result<(), Violation> {
         for held in events.iter().filter_map(Event::allocation) {
             let Some(limit) = held.limit else { continue };
-            let used =
-                now - *self.starts.entry((held.name().clone(), held.grant.token)).or_insert(now);
+            let server = held.claim.slot.as_ref().unwrap_or(held.name());
+            let used = now - *self.starts.entry((server.clone(), limit.starts)).or_insert(now);
             // A tick changes an allocation only to end it. The cause of the mark can be that of an
             // earlier one.
             if matches!(command, Command::Tick { .. }) && used < Duration::from_millis(limit.time.0)

@@ -312,6 +312,7 @@ impl Tally {
                 Refusal::NothingFits { .. }
                 | Refusal::NeverFits { .. }
                 | Refusal::Reserved { .. }
+                | Refusal::ReservedForRestart { .. }
                 | Refusal::OverQuota(_)
                 | Refusal::OwnerAtLimit { .. }
                 | Refusal::TableFull { .. },

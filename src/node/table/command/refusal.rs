@@ -13,6 +13,7 @@ use crate::values::names::{InstanceName, Leader, LeaseId, Port, Revision, Token,
 use crate::values::owner::Owner;
 use crate::values::quota::Excess;
 use crate::values::request::Request;
+use crate::values::vacancy::Vacancy;
 use crate::values::worker_spec::{RangeSpec, WorkerIdentity};
 
 /// The reason why a command was refused. A refused command changes nothing.
@@ -103,6 +104,8 @@ pub enum Refusal {
     #[error("cannot place {name}: what it needs is reserved for {}, which waits in the queue",
         .request.owner.qualify(.request.name()))]
     Reserved { name: InstanceName, request: Arc<Request> },
+    #[error("cannot place {name}: what it needs is reserved for {vacancy}")]
+    ReservedForRestart { name: InstanceName, vacancy: Arc<Vacancy> },
     #[error("{0}")]
     OverQuota(Excess),
     #[error("{} has reached its limit of {what}, which is {limit}", .owner.short())]
@@ -140,12 +143,15 @@ pub enum Refusal {
 impl Refusal {
     /// Whether the claims lack only resources or their turn, so that they may wait.
     pub(crate) fn allows_waiting(&self) -> bool {
-        use Refusal::{NothingFits, OverQuota, Overloaded, Reserved, WorkerNotReady};
+        use Refusal::{
+            NothingFits, OverQuota, Overloaded, Reserved, ReservedForRestart, WorkerNotReady,
+        };
         matches!(
             self,
             NothingFits { .. }
                 | WorkerNotReady { .. }
                 | Reserved { .. }
+                | ReservedForRestart { .. }
                 | OverQuota(_)
                 | Overloaded
         )

@@ -73,7 +73,8 @@ impl State {
     fn may_end_within(&self, held: &Allocation, within: Millis) -> bool {
         let is_young = self.clock.now.since(held.grant.clock) < within;
         let ends = self.remaining(held).is_some_and(|remaining| remaining <= within);
-        !held.overdue && (is_young || ends || held.grant.preemptible || held.is_leaving())
+        !held.overdue
+            && (is_young || ends || held.grant.preemptible || self.is_leaving_for_good(held))
     }
 
     /// Whether the head may reserve resources of this holder. Idle ports cost little, so the

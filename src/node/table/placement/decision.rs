@@ -5,7 +5,7 @@
 //!
 //! - The owner is at its quota of GPUs, but may get another share of a GPU that it already uses.
 //! - A requested port is closing, and may be kept for this claim.
-//! - A waiting request has reserved resources on a planned worker.
+//! - Resources of a planned worker are reserved for a waiting request, or for a restart.
 
 use std::sync::Arc;
 
@@ -33,6 +33,8 @@ pub(crate) struct Grantee {
     pub confirm_within: Millis,
     /// The time that the request has spent in the queue.
     pub waited: Millis,
+    /// The claims get the vacancies of their slots, so they take nothing from any reservation.
+    pub fills_vacancies: bool,
 }
 
 impl Grantee {
@@ -42,6 +44,7 @@ impl Grantee {
             claims,
             owner: &self.owner,
             order_key: self.order_key,
+            priority: self.options.priority_over_vacancies(),
             time: self.options.time,
         }
     }
@@ -80,7 +83,7 @@ pub(crate) fn decide(
         Found::Places(places.ok_or_else(|| unplaced(Refusal::OverQuota(excess), 0))?)
     } else {
         match Plan::new(state, claims, budget) {
-            Ok(plan) if state.queue.is_empty() => Found::Plan(plan),
+            Ok(plan) if state.queue.is_empty() && state.vacancies.is_empty() => Found::Plan(plan),
             Ok(plan) => avoid_reservations(search, plan, budget)
                 .map_err(|refusal| unplaced(refusal, claims.len()))?,
             Err(refused) => {
@@ -97,22 +100,23 @@ pub(crate) fn decide(
     Ok(Decision(found))
 }
 
-/// Keeps the plan, unless it may take resources that an earlier head has reserved.
+/// Keeps the plan, unless it may take resources that are reserved for an earlier head or a restart.
 fn avoid_reservations(
     search: QueueSearch<'_>,
     plan: Plan,
     budget: &mut Budget,
 ) -> Result<Found, Refusal> {
-    let rival = plan.workers().find_map(|(i, worker)| {
+    let refusal = plan.workers().find_map(|(i, worker)| {
         let claim = &search.claims[i];
-        Some((claim, search.rival_on(worker, claim, budget)?))
+        if let Some(head) = search.rival_on(worker, claim, budget) {
+            return Some(Refusal::Reserved { name: claim.name.clone(), request: head.clone() });
+        }
+        let vacancy = search.rival_vacancy_on(worker, claim)?.clone();
+        Some(Refusal::ReservedForRestart { name: claim.name.clone(), vacancy })
     });
-    let Some((claim, head)) = rival else { return Ok(Found::Plan(plan)) };
+    let Some(refusal) = refusal else { return Ok(Found::Plan(plan)) };
 
-    match search.fit(None, budget) {
-        Some(places) => Ok(Found::Places(places)),
-        None => Err(Refusal::Reserved { name: claim.name.clone(), request: head.clone() }),
-    }
+    search.fit(None, budget).map(Found::Places).ok_or(refusal)
 }
 
 /// Searches again if the plan may have failed only because it cannot grant [`Kept`](crate::Kept)

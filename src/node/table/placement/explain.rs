@@ -47,12 +47,12 @@ impl Explanation {
 }
 
 /// Explains where a claim would fit. `granted` is the allocation that it gets, if its request is
-/// granted. This may update the index of free capacity, so it must be called with a copy of the
-/// table.
+/// granted. This may change the table, so it must be called with a copy.
 pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -> Explanation {
     if claim.has_selector() {
         state.refresh_free_index();
     }
+    let own = granted.and_then(|held| state.take_vacancy(&held.owned_slot()?));
     let state = &*state;
     let (candidates, workers) = verdicts(state, claim);
     let gpu_reasons = granted.and_then(|held| {
@@ -61,7 +61,11 @@ pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -
         let set = worker.gpus.iter().positions(|gpu| is_held(gpu.index)).collect_vec();
         let feasible = gpus::feasible(worker, claim, &mut Budget::default()).ok()??;
         let request = claim.gpus.as_deref()?;
-        Some(Choice { state, claim, request, worker, feasible, set }.reasons())
+        let choice = Choice { state, claim, request, worker, feasible, set };
+        if own.is_some_and(|own| own.ended.worker == held.worker && own.covers(claim, &held.gpus)) {
+            return Some(vec![format!("the slot had {} before", choice.name(&choice.set))]);
+        }
+        Some(choice.reasons())
     });
     let not_ready = state.indexes.not_ready.len() as u64;
     let gpu_reasons = gpu_reasons.unwrap_or_default();
@@ -77,15 +81,21 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
         Revision(state.revision.0 + 1),
     );
     let owner = &Owner::ANONYMOUS; // without claims, the owner has no effect
-    let search = QueueSearch { state, claims: &[], owner, order_key, time: None };
+    let search =
+        QueueSearch { state, claims: &[], owner, order_key, priority: Some(0), time: None };
 
     let check = |worker: &Worker| {
         let fit = |on: &Worker| fits(on, claim, &mut Budget::default()).map(drop);
         let budget = &mut Budget::default();
-        let verdict = match (fit(worker), search.rival_on(&worker.name, claim, budget)) {
+        let rival = match search.rival_on(&worker.name, claim, budget) {
+            Some(head) => {
+                Some(format!("{}, which waits in the queue", head.owner.qualify(head.name())))
+            }
+            None => search.rival_vacancy_on(&worker.name, claim).map(ToString::to_string),
+        };
+        let verdict = match (fit(worker), rival) {
             (Ok(()), Some(rival)) if fit(&search.view(worker, budget)).is_err() => {
-                let rival = rival.owner.qualify(rival.name());
-                Err(format!("is reserved for {rival}, which waits in the queue"))
+                Err(format!("is reserved for {rival}"))
             }
             (fit, _) => fit.map_err(|lack| lack.to_string()),
         };

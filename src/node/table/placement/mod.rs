@@ -42,6 +42,7 @@ pub(crate) mod gang;
 mod gpus;
 pub(crate) mod ports;
 pub(crate) mod queue_search;
+mod restart;
 mod topology;
 pub(crate) mod worker_copies;
 pub(crate) mod worker_search;

@@ -2,8 +2,8 @@
 //! holders have ended.
 //!
 //! The search runs the ordinary placement on copies of a few workers. On a copy, the resources that
-//! earlier heads have reserved are marked as held, and the allocations that the request may wait
-//! for are removed.
+//! are reserved for earlier heads or for restarts are marked as held, and the allocations that the
+//! request may wait for are removed.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -31,6 +31,7 @@ use crate::values::owner::Owner;
 use crate::values::place::{Place, Resources};
 use crate::values::quota::{Excess, Limit};
 use crate::values::request::{OrderKey, Request};
+use crate::values::vacancy::Vacancy;
 
 /// The overhead to add a holder to a worker or to one of its GPUs, or to remove it.
 const HOLDER_STEPS: u64 = 10;
@@ -45,6 +46,8 @@ pub(crate) struct QueueSearch<'a> {
     pub claims: &'a [Arc<Claim>],
     pub owner: &'a Owner,
     pub order_key: OrderKey,
+    /// The claims may use the vacancies of lower priorities. With `None`, they may use none.
+    pub priority: Option<i32>,
     /// The time limit, with which the claims may backfill.
     pub time: Option<Millis>,
 }
@@ -64,8 +67,35 @@ impl<'a> QueueSearch<'a> {
             claims: &request.claims,
             owner: &request.owner,
             order_key: request.order_key(),
+            priority: request.options().priority_over_vacancies(),
             time: request.time,
         }
+    }
+
+    pub(crate) fn ignoring_vacancies(self) -> Self {
+        QueueSearch { priority: Some(i32::MAX), ..self }
+    }
+
+    /// The vacancies on this worker that the request must respect.
+    fn vacancies_on(self, worker: &WorkerName) -> impl Iterator<Item = &'a Arc<Vacancy>> + use<'a> {
+        let all = self.state.vacancies_on(worker);
+        all.filter(move |vacancy| Some(vacancy.ended.priority) >= self.priority)
+    }
+
+    /// Like [`QueueSearch::rival_on`], for a vacancy.
+    pub(crate) fn rival_vacancy_on(
+        self,
+        worker: &WorkerName,
+        claim: &Claim,
+    ) -> Option<&'a Arc<Vacancy>> {
+        if claim.has_only_ports() {
+            return None;
+        }
+        self.vacancies_on(worker).find(|vacancy| {
+            let other = &vacancy.ended.claim;
+            claim.gpus.is_some() && other.gpus.is_some()
+                || self.state.worker(worker).is_some_and(|on| on.competes(claim, other))
+        })
     }
 
     /// The earlier heads whose reservations on this worker the request must respect.
@@ -124,7 +154,7 @@ impl<'a> QueueSearch<'a> {
     }
 
     /// The worker as this request sees it: the ports that are kept for it are free, and the
-    /// resources that earlier heads have reserved are marked as held.
+    /// resources that are reserved for restarts or for earlier heads are marked as held.
     pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
         // A preemptible request may use reserved ports. If it also had kept ones, it could starve
         // every head.
@@ -134,6 +164,10 @@ impl<'a> QueueSearch<'a> {
             worker.with_kept_ports(self.claims, self.owner)
         };
 
+        for vacancy in self.vacancies_on(&worker.name) {
+            budget.add_overhead(holding_steps(&[], &vacancy.ended.gpus));
+            view.to_mut().set_aside(vacancy);
+        }
         for head in self.ahead_on(&worker.name, budget) {
             for (claim, place) in head.reserved_on(&worker.name) {
                 budget.spend(COPY_STEPS + place.ports.len() as u64);

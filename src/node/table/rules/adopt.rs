@@ -16,7 +16,8 @@
 //!
 //! The table cannot check the handle, so a caller could adopt an instance that does not exist. An
 //! adoption therefore never takes anything from another allocation. And only an operator can adopt
-//! on a cordoned or draining worker, or a GPU that an operator has quarantined.
+//! on a cordoned or draining worker, a GPU that an operator has quarantined, or the vacancy of
+//! another slot.
 
 use std::sync::Arc;
 
@@ -30,11 +31,26 @@ use crate::state::port_pool::Source;
 use crate::state::worker::{Worker, WorkerPhase};
 use crate::values::claim::{Claim, Placement, Ports};
 use crate::values::invalid::Invalid;
+use crate::values::place::Place;
 use crate::values::request::OrderKey;
 
 impl Change<'_> {
     /// Grants a claim that adopts an instance.
     pub(super) fn adopt(&mut self, claim: &Arc<Claim>, to: Grantee) -> Result<Outcome, Refusal> {
+        let claims = std::slice::from_ref(claim);
+        let grant = self.without_own_vacancies(&to.owner, claims, |change, _| {
+            change.take_adopted(claim, &to)
+        })?;
+
+        // The instance already runs, so it displaces every reservation, even if it is preemptible.
+        let order_key = OrderKey { preemptible: to.options.preemptible, ..OrderKey::default() };
+        let held = self.create_allocation(claim, grant, &Grantee { order_key, ..to });
+        self.displace(&held, OrderKey::default());
+        Ok(Outcome::Allocated { allocations: [held].into(), repeated: false })
+    }
+
+    /// Checks an adoption, and takes its resources from the worker.
+    fn take_adopted(&mut self, claim: &Arc<Claim>, to: &Grantee) -> Result<Place, Refusal> {
         let (Placement::Worker(name), Some(handle)) = (&claim.placement, &claim.adopt) else {
             unreachable!("the claim was validated");
         };
@@ -64,6 +80,12 @@ impl Change<'_> {
             quarantined_gpus: before.quarantined_gpus.clone(),
             ..Worker::clone(taken)
         };
+        if !self.is_by_operator()
+            && let Some(vacancy) = self.state.displaced_vacancies(&worker).pop()
+        {
+            return Err(Refusal::ReservedForRestart { name: claim.name.clone(), vacancy });
+        }
+
         let quarantined =
             |worker: &Worker| worker.pools.iter().map(|pool| pool.quarantined_count()).sum::<u32>();
         if quarantined(&worker) == quarantined(&before) {
@@ -71,12 +93,7 @@ impl Change<'_> {
         } else {
             self.put_worker(Worker { version: self.revision, ..worker });
         }
-
-        // The instance already runs, so it displaces every reservation, even if it is preemptible.
-        let order_key = OrderKey { preemptible: to.options.preemptible, ..OrderKey::default() };
-        let held = self.create_allocation(claim, grant, &Grantee { order_key, ..to });
-        self.displace(&held, OrderKey::default());
-        Ok(Outcome::Allocated { allocations: [held].into(), repeated: false })
+        Ok(grant)
     }
 }
 

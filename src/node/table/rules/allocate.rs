@@ -42,13 +42,19 @@ impl Change<'_> {
             return Ok(earlier);
         }
 
-        let to = self.grantee(claims, confirm_within, options);
+        let mut to = self.grantee(claims, confirm_within, options);
         if let Some(claim) = adoption(claims) {
             return self.adopt(claim, to);
         }
-        self.check_request(claims, known, &to)?;
+        self.without_own_vacancies(&to.owner, claims, |change, _| {
+            change.check_request(claims, known, &to)
+        })?;
 
         let decision = match self.place(claims, &to)? {
+            Placed::InVacancies(places) => {
+                to.fills_vacancies = true;
+                Decision::from_places(places)
+            }
             Placed::Now(decision) => decision,
             Placed::Later(lease) => return self.enqueue(claims, options, lease, to),
         };
@@ -67,7 +73,15 @@ impl Change<'_> {
         let owner = self.state.owner_of(self.caller);
         let standing = self.state.standing_of_new(&owner, claims, options.preemptible);
         let order_key = OrderKey::new(options, standing, self.revision);
-        Grantee { owner, by: self.by(), order_key, options, confirm_within, waited: Millis(0) }
+        Grantee {
+            owner,
+            by: self.by(),
+            order_key,
+            options,
+            confirm_within,
+            waited: Millis(0),
+            fills_vacancies: false,
+        }
     }
 
     // Step 1: recognise a retry.
@@ -175,18 +189,34 @@ impl Change<'_> {
         }
     }
 
-    /// Checks the limits on allocations. Waiting claims count too, so that their later grant cannot
-    /// exceed them.
+    /// Checks the limits on allocations. Waiting claims and vacancies count too, so that their
+    /// later grants cannot exceed them.
     pub(super) fn check_allocation_room(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
         self.check_caps(&[(Cap::Gang, claims.len())])?;
         self.check_caps(&Cap::of_claims(claims))?;
-        let have = self.state.allocation_count() + self.state.queue.claim_count();
+        let have = self.state.allocation_count()
+            + self.state.queue.claim_count()
+            + self.state.vacancies.len();
         self.check_shared_room("allocations", have, claims.len(), ALLOCATIONS_MAX)
     }
 
     // Step 3: place.
 
     fn place(&mut self, claims: &[Arc<Claim>], to: &Grantee) -> Result<Placed, Refusal> {
+        if let Some(places) = self.find_restart(claims, to) {
+            self.check_leases(claims)?;
+            return Ok(Placed::InVacancies(places));
+        }
+
+        // A claim that has outgrown its vacancy may still use it. A gang may not, because a claim
+        // of another slot could then get it, with a new time limit.
+        if claims.len() > 1 {
+            return self.place_as_new(claims, to);
+        }
+        self.without_own_vacancies(&to.owner, claims, |change, _| change.place_as_new(claims, to))
+    }
+
+    fn place_as_new(&mut self, claims: &[Arc<Claim>], to: &Grantee) -> Result<Placed, Refusal> {
         // The index is derived data, so a request that is refused later may still update it.
         if claims.iter().any(|claim| claim.has_selector()) {
             self.state.refresh_free_index();
@@ -295,23 +325,29 @@ impl Change<'_> {
             extensions: AllocationExtensions::default(),
         };
         allocation.grant.backfilled = to.options.time.is_some()
+            && !to.fills_vacancies
             && !to.order_key.preemptible
             && self
                 .state
                 .heads_waiting_for(&allocation)
                 .any(|head| head.order_key() < to.order_key);
+        self.inherit(&mut allocation);
 
         let allocation = self.state.put_allocation(allocation);
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));
         self.stop_replaced(&allocation);
-        self.displace(&allocation, to.order_key);
+        if !to.fills_vacancies {
+            self.displace(&allocation, to.order_key);
+        }
         allocation
     }
 }
 
 #[allow(clippy::large_enum_variant)] // one exists at a time
 enum Placed {
+    /// Each claim gets the vacancy of its slot.
+    InVacancies(Vec<Place>),
     Now(Decision),
     /// The request must wait in the queue, on this lease.
     Later(LeaseId),

@@ -116,6 +116,7 @@ impl EntryBudget {
             }),
         };
 
+        change.end_displaced_vacancies();
         change.schedule_for_events();
         let Change { events, work, .. } = change;
         self.charge(origin, command, work);

@@ -24,5 +24,6 @@ pub(crate) mod queue;
 mod quotas;
 mod release;
 mod replicas;
+mod restarts;
 mod time_limits;
 mod workers;

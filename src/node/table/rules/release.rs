@@ -177,12 +177,15 @@ impl Change<'_> {
         let new_grace = sets_grace.then_some(quota.max_grace.unwrap_or(Millis(GRACE_DEFAULT_MS)));
         let grace = old.and_then(|old| old.grace).or(new_grace);
 
+        let mut extensions = held.extensions.clone();
+        extensions.is_own_stop = self.is_own_stop(held, cause);
+
         let stop = match old.filter(|old| old.cause >= cause) {
-            Some(old) if old.grace == grace => return None,
+            Some(old) if old.grace == grace && extensions == held.extensions => return None,
             Some(old) => Stop { grace, ..old.clone() },
             None => Stop { cause, reason: reason.into(), by: self.by(), at: self.at, grace },
         };
-        Some(Allocation { stop: Some(Arc::new(stop)), ..held.clone() })
+        Some(Allocation { stop: Some(Arc::new(stop)), extensions, ..held.clone() })
     }
 
     /// Releases an allocation for its holder or an operator. This succeeds even if the allocation
@@ -225,9 +228,8 @@ impl Change<'_> {
         held: &Allocation,
         report: InstanceReport,
     ) -> Result<bool, Refusal> {
-        let has_only_ports = held.gpus.is_empty() && held.claim.counted().next().is_none();
         let is_entered_hold = held.claim.holder == Holder::Hold && held.liveness().is_some();
-        if has_only_ports && !held.claim.holder.collects() && !is_entered_hold {
+        if held.claim.has_only_ports() && !held.claim.holder.collects() && !is_entered_hold {
             return Ok(false);
         }
         Ok(self.needs_evidence(held, report)? && !planted::is(Bug::ReleaseFreesBusyGpu))
@@ -378,8 +380,8 @@ impl Change<'_> {
                 worker.keep_ports(held);
             }
         });
-        self.state.record_run_time(held);
         self.state.drop_allocation(held.name());
+        self.vacate(held, &why);
         self.state.fence.record(name, &held.claim.uid, self.revision);
 
         // If an operator has forced the release, the tombstone says so, even if the agent's

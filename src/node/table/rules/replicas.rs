@@ -104,7 +104,7 @@ impl Change<'_> {
     pub(super) fn check_slots(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
         for slot in claims.iter().filter_map(|claim| claim.slot.as_ref()) {
             for occupant in self.state.occupants(slot).into_iter().rev() {
-                if !occupant.observed.worker_lost || occupant.is_supervised() {
+                if !occupant.is_out_of_contact() {
                     return Err(Refusal::SlotFilled { slot: slot.clone(), occupant });
                 }
                 if let Some(caller) = self.caller {

@@ -47,7 +47,8 @@ impl State {
     /// The interval at which the leader must propose [`Command::Tick`](crate::Command). `None` if
     /// no rule needs the clock.
     pub fn tick_interval(&self) -> Option<Millis> {
-        if !self.indexes.ends.is_empty() || self.clock.now < self.clock.short_until {
+        let has_pending_end = !self.indexes.ends.is_empty() || !self.vacancies.is_empty();
+        if has_pending_end || self.clock.now < self.clock.short_until {
             Some(ENDS_TICK_INTERVAL)
         } else if !self.queue.is_empty() {
             Some(QUEUE_TICK_INTERVAL)
@@ -82,6 +83,7 @@ impl Change<'_> {
             let time = held.limit.map(|limit| limit.time).unwrap_or_default();
             self.ask_to_stop(&held.clone(), StopCause::Expired, &format!("its limit is {time}"));
         }
+        self.expire_vacancies();
         if from.0 / REVIEW_INTERVAL.0 != now.0 / REVIEW_INTERVAL.0 {
             self.state.schedule_all();
         }

@@ -7,7 +7,7 @@ use imbl::OrdMap;
 use super::invariants::check_invariants;
 use super::queue::QueueRecord;
 use super::records::{Header, LeaseRecord, Record, WorkerRecord};
-use crate::limits::TOMBSTONES_MAX;
+use crate::limits::{GPU_MEMORY_MAX_BYTES, TOMBSTONES_MAX};
 use crate::state::State;
 use crate::state::access_tokens::AccessTokens;
 use crate::state::certificates::Certificates;
@@ -17,6 +17,7 @@ use crate::state::port_pool::Pool;
 use crate::state::worker::{Worker, new_pool};
 use crate::values::allocation::{Allocation, Lease};
 use crate::values::names::{InstanceName, LeaseId, Revision, WorkerName};
+use crate::values::vacancy::OwnedSlot;
 
 /// Rebuilds a [`State`] from [`State::records`].
 ///
@@ -44,6 +45,7 @@ enum Key {
     Certificates,
     /// The queue checks the order of its own records, so they are only numbered.
     Queue(usize),
+    Vacancy(OwnedSlot),
 }
 
 impl StateBuilder {
@@ -92,6 +94,11 @@ impl StateBuilder {
                 state.certificates = Certificates::restore(records, revoked)?;
             }
             Record::Queue(record) => self.queue.push(record),
+            Record::Vacancy(vacancy) => {
+                check_values(&vacancy.ended)
+                    .map_err(|why| format!("the vacancy of {}: {why}", vacancy.slot()))?;
+                state.put_vacancy(vacancy);
+            }
         }
         Ok(())
     }
@@ -132,6 +139,9 @@ impl StateBuilder {
             Record::AccessTokens { .. } => Key::AccessTokens,
             Record::Certificates { .. } => Key::Certificates,
             Record::Queue(_) => Key::Queue(self.queue.len()),
+            Record::Vacancy(vacancy) => {
+                Key::Vacancy(vacancy.ended.owned_slot().ok_or("a vacancy has no slot")?)
+            }
         };
 
         if self.last.as_ref().is_some_and(|last| key <= *last) {
@@ -222,9 +232,8 @@ fn restore_worker(record: WorkerRecord) -> Result<Worker, String> {
     })
 }
 
-/// Makes the allocation the holder of its ports and GPUs. It first checks the values on which the
-/// indexes rely, because the invariants are only checked at the end.
-fn take_resources(state: &mut State, held: &Allocation) -> Result<(), String> {
+/// Checks the values on which the indexes rely, because the invariants are only checked at the end.
+fn check_values(held: &Allocation) -> Result<(), String> {
     held.claim.validate().map_err(|invalid| invalid.to_string())?;
     if !held.gpus.is_sorted_by(|a, b| a.index < b.index) {
         return Err("its GPUs are out of order".into());
@@ -232,6 +241,15 @@ fn take_resources(state: &mut State, held: &Allocation) -> Result<(), String> {
     if held.limit.is_some_and(|limit| limit.starts.0.checked_add(limit.time.0).is_none()) {
         return Err("its end is out of range".into());
     }
+    if held.gpus.iter().any(|gpu| gpu.memory_bytes > GPU_MEMORY_MAX_BYTES) {
+        return Err("its GPU memory is out of range".into());
+    }
+    Ok(())
+}
+
+/// Makes the allocation the holder of its ports and GPUs.
+fn take_resources(state: &mut State, held: &Allocation) -> Result<(), String> {
+    check_values(held)?;
     if held.lease().is_some_and(|lease| state.lease(lease).is_none()) {
         return Err("its lease does not exist".into());
     }

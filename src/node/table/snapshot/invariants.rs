@@ -10,8 +10,10 @@ use imbl::{OrdMap, OrdSet};
 use itertools::Itertools as _;
 
 use super::queue::check_queue;
-use crate::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
-use crate::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
+use crate::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, RESTART_LEVEL};
+use crate::limits::{
+    GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX, VACANCY_TTL_MS,
+};
 use crate::state::State;
 use crate::state::free_capacity::Free;
 use crate::state::indexes::{Indexes, advertised_sites, namespace_key, scopes, sites};
@@ -70,6 +72,7 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
         return Err("the demand for GPU models is invalid".into());
     }
 
+    check_vacancies(state)?;
     check_queue(state)?;
     check_indexes(state)?;
     check_sites(state)
@@ -378,6 +381,29 @@ fn last_change_matches_version(held: &Allocation) -> bool {
     }
 }
 
+fn check_vacancies(state: &State) -> Result<(), String> {
+    for vacancy in state.vacancies() {
+        let fail = |what: &str| Err(format!("the vacancy of {}: {what}", vacancy.slot()));
+        let ended = &vacancy.ended;
+        if state.feature_level < RESTART_LEVEL || !ended.is_restartable() || !matches_claim(ended) {
+            return fail("its allocation cannot have left one");
+        }
+        if ![ended.grant.clock, vacancy.since, state.clock.now].is_sorted()
+            || vacancy.until.since(state.clock.short_until) > Millis(VACANCY_TTL_MS)
+            || ended.limit.is_some_and(|limit| limit.starts > state.clock.short_until)
+        {
+            return fail("its times are ahead of the clock");
+        }
+    }
+
+    for name in state.indexes.vacancies_on.keys() {
+        if state.worker(name).is_none_or(|worker| !state.displaced_vacancies(worker).is_empty()) {
+            return Err(format!("worker {name}: a vacancy is taken or out of service"));
+        }
+    }
+    Ok(())
+}
+
 fn check_lease(state: &State, id: LeaseId, lease: &Lease) -> Result<(), String> {
     let fail = |what: &str| Err(format!("lease {id}: {what}"));
     if lease.id != id || !(1..=state.revision.0).contains(&id.0) {
@@ -495,6 +521,9 @@ fn check_indexes(state: &State) -> Result<(), String> {
     let mut of_allocations = Indexes::default();
     for held in state.allocations.values() {
         of_allocations.replace_allocation(None, Some(held));
+    }
+    for vacancy in state.vacancies() {
+        of_allocations.add_vacancy(vacancy);
     }
     for lease in state.leases.values() {
         of_allocations.count_lease(lease, true);

@@ -29,6 +29,7 @@ use crate::values::names::{InstanceName, LabelKey, LeaseId, Millis, Revision, Wo
 use crate::values::predecessor::Predecessor;
 use crate::values::run_times::RunTimes;
 use crate::values::sizing::Sizing;
+use crate::values::vacancy::Vacancy;
 use crate::values::worker_spec::WorkerSpec;
 
 /// A part of the table. The records of a table are in the order of these variants.
@@ -56,6 +57,8 @@ pub enum Record {
         revoked: Vec<Arc<str>>,
     },
     Queue(QueueRecord),
+    /// Vacancies are ordered by owner, and then by slot.
+    Vacancy(Arc<Vacancy>),
 }
 
 /// The small fields of a [`State`].
@@ -128,6 +131,7 @@ impl State {
             certificates: _,
             queue: _,
             quotas: _,
+            vacancies: _,
             // This field is derived.
             indexes: _,
         } = self;
@@ -172,6 +176,7 @@ impl State {
             .map(|(name, tombstone)| Record::Tombstone(name.clone(), tombstone.clone()))
             .chain(lists)
             .chain(self.queue_records().map(Record::Queue))
+            .chain(self.vacancies().cloned().map(Record::Vacancy))
     }
 }
 

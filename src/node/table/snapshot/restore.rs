@@ -15,6 +15,7 @@
 //! - **Grants.** None counts as uncollected, because its program may have started since the backup.
 //! - **Queue.** It is empty, because its requests may have run since the backup. Quotas and teams
 //!   stay.
+//! - **Vacancies.** There are none, because their resources may have been granted since the backup.
 //! - **Members.** The new cluster may use all node ids again.
 //! - **Access tokens.** The new cluster has none: some may have been revoked since the backup.
 //! - **Certificates.** It has no records of them either, for the same reason. Revoked names stay
@@ -83,6 +84,10 @@ impl State {
         state.access_tokens = Default::default();
         state.certificates = self.certificates.without_records();
         state.fence.refuse_before(revision);
+
+        for slot in self.vacancies.keys() {
+            state.take_vacancy(slot);
+        }
 
         for worker in self.workers.values() {
             let worker = Worker::clone(worker);

@@ -15,6 +15,7 @@ use crate::values::lifecycle::Phase;
 use crate::values::names::{InstanceName, LabelKey, LabelValue, Millis, Revision, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::quota::Usage;
+use crate::values::vacancy::{OwnedSlot, Vacancy};
 use crate::values::worker_spec::{WorkerIdentity, uuids};
 
 /// Indexes over workers and allocations. They are derived from the maps of the
@@ -72,11 +73,17 @@ pub(crate) struct Indexes {
     pub unhealthy: OrdSet<InstanceName>,
     /// The slot, the revision of the grant and the name of each allocation that occupies a slot.
     pub occupants: OrdSet<(InstanceName, Revision, InstanceName)>,
+    /// The restartable allocations that are expected to end soon, by slot.
+    pub outgoing: OrdSet<(OwnedSlot, InstanceName)>,
+    /// The vacancies on each worker that has any.
+    pub vacancies_on: OrdMap<WorkerName, OrdSet<OwnedSlot>>,
+    /// The vacancies by their expiry on the cluster clock.
+    pub vacancy_ends: OrdSet<(Millis, OwnedSlot)>,
     /// The preemptible allocations by gang.
     pub preemptible: OrdSet<(Revision, InstanceName)>,
     /// The number of preemptible allocations on each worker that has any.
     pub preemptible_on: OrdMap<WorkerName, u64>,
-    /// The sum of each owner's allocations that are not preemptible.
+    /// The sum of each owner's vacancies, and of its allocations that are not preemptible.
     pub usage: OrdMap<Owner, Usage>,
     /// The sum of each owner's preemptible allocations.
     pub preemptible_usage: OrdMap<Owner, Usage>,
@@ -129,6 +136,19 @@ impl Indexes {
             self.occupants.insert(entry);
         }
 
+        let outgoing = |held: &Allocation| {
+            if !held.is_restartable() || !held.is_leaving() {
+                return None;
+            }
+            Some((held.owned_slot()?, held.name().clone()))
+        };
+        if let Some(entry) = old.and_then(outgoing) {
+            self.outgoing.remove(&entry);
+        }
+        if let Some(entry) = new.and_then(outgoing) {
+            self.outgoing.insert(entry);
+        }
+
         let Some(held) = new.or(old) else { return };
         let update = |set: &mut OrdSet<InstanceName>, belongs: fn(&Allocation) -> bool| {
             let was_member = old.is_some_and(belongs);
@@ -159,9 +179,7 @@ impl Indexes {
         if old.is_some() && new.is_some() {
             return;
         }
-        self.count_compute(held, new.is_some());
-        let amounts = Cap::of_claims(std::slice::from_ref(&held.claim));
-        self.accounts.count(held.grant.by.as_ref(), &amounts, new.is_some());
+        self.count_usage(held, new.is_some());
 
         match (held.preemptible_gang(), new) {
             (Some(gang), Some(_)) => {
@@ -174,11 +192,34 @@ impl Indexes {
             }
             (None, _) => {}
         }
+    }
+
+    pub(crate) fn add_vacancy(&mut self, vacancy: &Vacancy) {
+        self.vacancies_on.entry(vacancy.ended.worker.clone()).or_default().insert(vacancy.key());
+        self.vacancy_ends.insert((vacancy.until, vacancy.key()));
+        self.count_usage(&vacancy.ended, true);
+    }
+
+    pub(super) fn remove_vacancy(&mut self, vacancy: &Vacancy) {
+        let on_worker = &mut self.vacancies_on[&vacancy.ended.worker];
+        on_worker.remove(&vacancy.key());
+        if on_worker.is_empty() {
+            self.vacancies_on.remove(&vacancy.ended.worker);
+        }
+        self.vacancy_ends.remove(&(vacancy.until, vacancy.key()));
+        self.count_usage(&vacancy.ended, false);
+    }
+
+    /// Adds an allocation to the sums of its owner and its account, or subtracts it.
+    fn count_usage(&mut self, held: &Allocation, is_added: bool) {
+        self.count_compute(held, is_added);
+        let amounts = Cap::of_claims(std::slice::from_ref(&held.claim));
+        self.accounts.count(held.grant.by.as_ref(), &amounts, is_added);
 
         let usages =
             if held.grant.preemptible { &mut self.preemptible_usage } else { &mut self.usage };
         let usage = usages.entry(held.owner.clone()).or_default();
-        usage.count(held, new.is_some());
+        usage.count(held, is_added);
         if *usage == Usage::default() {
             usages.remove(&held.owner);
         }

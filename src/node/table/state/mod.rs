@@ -24,6 +24,7 @@ pub(crate) mod port_states;
 pub(crate) mod queue;
 pub(crate) mod quotas;
 mod teams;
+mod vacancies;
 pub(crate) mod worker;
 
 use std::collections::BTreeSet;
@@ -51,6 +52,7 @@ use crate::values::owner::Owner;
 use crate::values::predecessor::Predecessor;
 use crate::values::request::Request;
 use crate::values::sizing::Sizing;
+use crate::values::vacancy::{OwnedSlot, Vacancy};
 use crate::values::worker_spec::{RangeSpec, Specs, WorkerSpec};
 
 /// The data that all replicas agree on, and the indexes derived from it.
@@ -87,6 +89,7 @@ pub struct State {
     pub(crate) operator_labels: OrdSet<LabelKey>,
     pub(crate) queue: Queue,
     pub(crate) quotas: Quotas,
+    pub(crate) vacancies: OrdMap<OwnedSlot, Arc<Vacancy>>,
     pub(crate) clock: Clock,
     pub(crate) indexes: Indexes,
 }
@@ -110,6 +113,7 @@ impl Default for State {
             operator_labels: OrdSet::new(),
             queue: Queue::default(),
             quotas: Quotas::default(),
+            vacancies: OrdMap::new(),
             clock: Clock::default(),
             indexes: Indexes::default(),
         }
@@ -136,6 +140,7 @@ impl PartialEq for State {
             operator_labels,
             queue,
             quotas,
+            vacancies,
             clock,
             indexes: _,
         } = self;
@@ -156,6 +161,7 @@ impl PartialEq for State {
             && *operator_labels == other.operator_labels
             && *queue == other.queue
             && *quotas == other.quotas
+            && *vacancies == other.vacancies
             && *clock == other.clock
     }
 }
@@ -532,6 +538,13 @@ impl State {
     pub fn awaited_worker(&self, lease: LeaseId) -> Option<&Arc<Worker>> {
         self.lease(lease).filter(|lease| lease.allocations.is_empty())?;
         self.worker(self.queue.on_lease(lease).next()?.claims[0].placement.worker()?)
+    }
+
+    /// The reserved ports of a worker. A port can appear several times.
+    pub(crate) fn reserved_ports(&self, worker: &WorkerName) -> Vec<u16> {
+        let heads = self.queue.reserved_on.values(worker.clone());
+        let places = heads.flat_map(|head| self.queue.get(head.arrived).reserved_on(worker));
+        places.flat_map(|(_, place)| place.ports.iter().map(|port| port.number)).collect()
     }
 
     pub fn queue_len(&self) -> usize {

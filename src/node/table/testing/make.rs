@@ -569,14 +569,17 @@ pub struct Parts {
     pub tombstones: Vec<(InstanceName, Tombstone)>,
     pub others: Vec<Record>,
     pub queue: Vec<QueueRecord>,
+    pub vacancies: Vec<Vacancy>,
 }
 
 impl Parts {
     pub fn of(state: &State) -> Parts {
         let mut records = state.records();
         let Some(Record::Header(header)) = records.next() else { panic!("the header is missing") };
-        let (leases, workers, allocations, tombstones, others, queue) = Default::default();
-        let mut parts = Parts { header, leases, workers, allocations, tombstones, others, queue };
+        let (leases, workers, allocations, tombstones, others, queue, vacancies) =
+            Default::default();
+        let mut parts =
+            Parts { header, leases, workers, allocations, tombstones, others, queue, vacancies };
         for record in records {
             match record {
                 Record::Lease(lease) => parts.leases.push(lease),
@@ -584,6 +587,7 @@ impl Parts {
                 Record::Allocation(held) => parts.allocations.push(Allocation::clone(&held)),
                 Record::Tombstone(name, tombstone) => parts.tombstones.push((name, tombstone)),
                 Record::Queue(record) => parts.queue.push(record),
+                Record::Vacancy(vacancy) => parts.vacancies.push(Vacancy::clone(&vacancy)),
                 other => parts.others.push(other),
             }
         }
@@ -605,6 +609,7 @@ impl Parts {
         );
         records.extend(self.others);
         records.extend(self.queue.into_iter().map(Record::Queue));
+        records.extend(self.vacancies.into_iter().map(|vacancy| Record::Vacancy(vacancy.into())));
 
         let mut builder = StateBuilder::default();
         builder

@@ -2,3 +2,4 @@
 
 pub mod make;
 pub mod promises;
+mod restart_promises;

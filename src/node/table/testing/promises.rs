@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use itertools::Itertools as _;
 
+use super::restart_promises::{self, filled_vacancy};
 use crate::make::{ORIGIN, force_now};
 use crate::*;
 
@@ -40,6 +41,7 @@ pub fn check_step(before: &State, command: &Command, events: &[Event], after: &S
     step.horizons_follow_jobs()?;
     step.victims_are_needed()?;
     step.victims_lose_least()?;
+    restart_promises::check_step(before, events, after)?;
 
     for event in events {
         match event {
@@ -171,7 +173,7 @@ fn is_old(state: &State, held: &Allocation, for_ms: u64) -> bool {
     state.clock().now.0 - held.grant.clock.0 >= horizon + for_ms
         && state.remaining(held).is_none_or(|remaining| remaining.0 > horizon)
         && !held.grant.preemptible
-        && !held.is_leaving()
+        && !state.is_leaving_for_good(held)
 }
 
 fn is_reserved(head: &Request, held: &Allocation, gpu: &HeldGpu) -> bool {
@@ -202,9 +204,14 @@ fn standing_of_new(
     }
 }
 
+/// The allocations, and the ended ones whose places are kept.
+fn counted(state: &State) -> impl Iterator<Item = &Arc<Allocation>> {
+    state.allocations_after(None).chain(state.vacancies().map(|vacancy| &vacancy.ended))
+}
+
 /// The number of different GPUs on which an owner is.
 fn gpus_of(state: &State, owner: &Owner, preemptible: bool) -> u64 {
-    let own = state.allocations_after(None);
+    let own = counted(state);
     let own = own.filter(|held| held.owner == *owner && held.grant.preemptible == preemptible);
     let gpus = own.flat_map(|held| held.gpus.iter().map(|gpu| (&held.worker, gpu.index)));
     gpus.collect::<BTreeSet<_>>().len() as u64
@@ -270,7 +277,11 @@ impl Step<'_> {
                     || options.priority == head.priority && holders().any(is_old))
         };
 
+        let vacancy = filled_vacancy(self.before, held);
         for head in self.before.requests().filter(|head| order(head) < taker && !is_lent(head)) {
+            if vacancy.is_some_and(|vacancy| vacancy.ended.priority >= head.priority) {
+                continue;
+            }
             for place in places(head).iter().filter(|place| place.worker == held.worker) {
                 let takes_gpu = |reserved: &HeldGpu| {
                     let left = worker.gpus.iter().find(|gpu| gpu.index == reserved.index);
@@ -326,7 +337,9 @@ impl Step<'_> {
                 .worker(&old.name)
                 .is_none_or(|new| new.gpu_run_times == old.gpu_run_times);
             ensure!(
-                is_same || self.events.iter().any(ends_job),
+                is_same
+                    || self.events.iter().any(ends_job)
+                    || self.before.vacancies != self.after.vacancies,
                 "the run times of {} have changed without the end of a job",
                 old.name
             );
@@ -386,7 +399,10 @@ impl Step<'_> {
 
     /// Promise 5: a grant does not take its owner beyond a limit.
     fn respects_quota(&self, held: &Allocation) -> Checked {
-        let amounts = amounts(held).into_iter().zip(held_by(self.after, &held.owner));
+        let vacancy = filled_vacancy(self.before, held);
+        let before = vacancy.map(|vacancy| amounts(&vacancy.ended)).unwrap_or_default();
+        let taken = amounts(held).into_iter().zip(before).map(|(new, old)| new.saturating_sub(old));
+        let amounts = taken.zip(held_by(self.after, &held.owner));
         for ((taken, total), limit) in amounts.zip(limits_of(self.after, &held.owner)) {
             let is_allowed = held.grant.preemptible || taken == 0 || total <= limit;
             ensure!(is_allowed, "with {}, {} holds {total} of {limit}", held.name(), held.owner);
@@ -627,7 +643,7 @@ fn amounts(held: &Allocation) -> Amounts {
 }
 
 fn held_by(state: &State, owner: &Owner) -> Amounts {
-    let all = state.allocations_after(None);
+    let all = counted(state);
     let own = all.filter(|held| held.owner == *owner && !held.grant.preemptible);
     let [_, bytes, ports, cpus, memory_bytes] = sum(own.map(|held| amounts(held)));
     [gpus_of(state, owner, false), bytes, ports, cpus, memory_bytes]
@@ -660,6 +676,16 @@ fn available_to(state: &State, head: &Request) -> State {
     let mut table =
         State { queue: Default::default(), quotas: Default::default(), ..state.clone() };
     let why = Quarantine { reason: String::new(), source: Source::Operator, since: state.revision };
+
+    // A trial has no priority, so the vacancies that bind the head get the highest one.
+    for vacancy in state.vacancies() {
+        table.take_vacancy(&vacancy.key());
+        if head.preemptible || head.priority <= vacancy.ended.priority {
+            let ended = Allocation::clone(&vacancy.ended);
+            let ended = Arc::new(Allocation { priority: limits::PRIORITY_MAX, ..ended });
+            table.put_vacancy(Arc::new(Vacancy { ended, ..Vacancy::clone(vacancy) }));
+        }
+    }
 
     let ahead = state.requests().filter(|other| order(other) < order(head));
     for other in ahead.filter(|other| has_victims(other) || !head.preemptible) {

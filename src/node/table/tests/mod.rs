@@ -2,7 +2,8 @@
 //!
 //! - [`scripts`] runs scripts with each command beside its result. New rules are tested there.
 //! - [`properties`] compares the table with a simple [`model`] over random commands.
-//! - [`queue_model`] checks the promises of the queue over random commands.
+//! - [`queue_model`] checks the promises of the queue over random commands, and [`restart_model`]
+//!   follows the slots in them.
 //! - [`golden`] compares it with the recorded behavior of each feature level.
 //! - The other files each test the rules of one subject. A test creates a [`Table`], applies
 //!   commands to it, and checks the outcomes and the events. The functions in [`make`] build the
@@ -33,6 +34,7 @@ mod quarantines;
 mod queue;
 mod queue_model;
 mod reclaim;
+mod restart_model;
 mod restore;
 mod scripts;
 mod snapshots;

@@ -595,8 +595,10 @@ fn any_worker_op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Makes a claim compete for the only slot.
+/// Makes a claim compete for the only slot. It keeps only its ports, because the model has neither
+/// a clock nor vacancies; [`queue_model`] covers these.
 fn in_slot(claim: Claim) -> Claim {
+    let claim = Claim { gpus: None, cpus: 0, memory_bytes: 0, ..claim };
     Claim { name: instance(&format!("slot.{}", claim.name)), slot: Some(instance("slot")), ..claim }
 }
 

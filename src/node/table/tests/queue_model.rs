@@ -12,6 +12,7 @@ use proptest::sample::select;
 use proptest::test_runner::TestError;
 
 use super::properties::{cases, runner};
+use super::restart_model::{Servers, check_restarts_succeed};
 use super::*;
 
 const OWNERS: [&str; 3] = ["ann", "bob", "cy"];
@@ -38,6 +39,17 @@ const RESULTS: [&str; 17] = [
     "refused Reserved",
 ];
 
+/// The same for the sequences with services.
+const RESTART_RESULTS: [&str; 7] = [
+    "restarted",
+    "granted",
+    "reserved",
+    "over quota",
+    "expired",
+    "evicted",
+    "refused ReservedForRestart",
+];
+
 /// A command. Numbers choose among the objects that exist when it is sent.
 #[derive(Debug, Clone)]
 enum Op {
@@ -46,6 +58,12 @@ enum Op {
         claims: Vec<Claim>,
         options: RequestOptions,
     },
+    /// The owner of a vacancy requests the same again.
+    Restart(usize),
+    /// Releases an allocation with a slot.
+    Crash(usize),
+    /// This caller asks an allocation with a slot to end.
+    StopServer(usize, &'static str, StopKind),
     Release(usize),
     /// Releases an allocation whose instance may still run.
     Abandon(usize),
@@ -56,8 +74,7 @@ enum Op {
     Cancel(usize),
     Stop(usize),
     EndLease,
-    /// This many minutes pass.
-    Wait(u64),
+    Wait(Millis),
     /// Changes the time limit in minutes, or the priority.
     Update(usize, Option<u64>, Option<i32>),
     /// Each second allocation is idle.
@@ -193,12 +210,39 @@ fn any_op() -> impl Strategy<Value = Op> {
         3 => of(Op::Cancel),
         1 => of(Op::Stop),
         1 => Just(Op::EndLease),
-        8 => select(vec![1, 10, 10, 45, 300]).prop_map(Op::Wait),
+        8 => select(vec![1, 10, 10, 45, 300]).prop_map(minutes).prop_map(Op::Wait),
         5 => (0..64_usize, any_minutes(), prop::option::of(select(vec![-5, 0, 5])))
             .prop_map(|(n, time, priority)| Op::Update(n, time, priority)),
         4 => of(Op::Idle),
         4 => Just(Op::Sample),
         8 => any_setting().prop_map(|command| Op::As(command.into())),
+    ]
+}
+
+/// A request whose claims mostly have slots. All owners use the same few.
+fn any_server() -> impl Strategy<Value = Op> {
+    (any_submit(), 0..4_usize).prop_map(|(mut op, first)| {
+        if let Op::Submit { claims, options, .. } = &mut op {
+            options.wait = None;
+            for (claim, number) in claims.iter_mut().zip(first..4) {
+                claim.slot = Some(instance(&format!("slot{number}")));
+            }
+        }
+        op
+    })
+}
+
+fn any_op_with_services() -> impl Strategy<Value = Op> {
+    let kind = select(vec![StopKind::Instance, StopKind::Instance, StopKind::Evict]);
+    prop_oneof![
+        45 => any_op(),
+        20 => any_server(),
+        12 => (0..64_usize).prop_map(Op::Crash),
+        8 => (0..64_usize).prop_map(Op::Restart),
+        5 => (0..64_usize).prop_map(Op::Confirm),
+        5 => (0..64_usize, select(OWNERS.to_vec()), kind)
+            .prop_map(|(n, by, kind)| Op::StopServer(n, by, kind)),
+        5 => select(vec![10_000, 25_000, 1_000_000]).prop_map(|ms| Op::Wait(Millis(ms))),
     ]
 }
 
@@ -208,16 +252,29 @@ fn nth<T>(items: impl Iterator<Item = T>, n: usize) -> Option<T> {
 }
 
 impl Op {
+    fn origin(&self, state: &State) -> Origin {
+        let caller = match self {
+            Op::Submit { owner, .. } | Op::StopServer(_, owner, _) => Some(*owner),
+            Op::Restart(n) => {
+                nth(state.vacancies(), *n).and_then(|vacancy| vacancy.ended.grant.by.as_deref())
+            }
+            _ => None,
+        };
+        caller.map_or(ORIGIN, origin_of)
+    }
+
     fn commands(&self, state: &State) -> Option<Vec<Command>> {
         let held =
             |n: &usize| nth(state.allocations_after(None), *n).map(|a| (a.name().as_str(), a));
         let lease = |n| nth(state.leases_after(None), n).map(|lease| lease.id);
+        let server =
+            |n: &usize| nth(state.allocations_after(None).filter(|a| a.claim.slot.is_some()), *n);
+        let name = |(i, claim): (usize, &Claim)| {
+            let slot = claim.slot.as_ref().map_or("", InstanceName::as_str);
+            Claim { name: instance(&format!("{slot}r{}-{i}", state.revision)), ..claim.clone() }
+        };
         Some(vec![match self {
             Op::Submit { claims, options, .. } => {
-                let name = |(i, claim): (usize, &Claim)| Claim {
-                    name: instance(&format!("r{}-{i}", state.revision)),
-                    ..claim.clone()
-                };
                 let claims: Vec<_> = claims.iter().enumerate().map(name).collect();
                 submit(
                     &claims,
@@ -226,6 +283,18 @@ impl Op {
                         ..*options
                     },
                 )
+            }
+            Op::Restart(n) => {
+                let ended = &nth(state.vacancies(), *n)?.ended;
+                let time = ended.limit.map(|limit| limit.time);
+                let options =
+                    RequestOptions { priority: ended.priority, time, ..Default::default() };
+                submit(&[name((0, &ended.claim))], options)
+            }
+            Op::Crash(n) => server(n).map(|held| release(held.name().as_str(), held.token))?,
+            Op::StopServer(n, _, kind) => {
+                let (name, token) = server(n).map(|held| (held.name().clone(), held.token))?;
+                Command::Stop { name, token, reason: String::new(), kind: *kind }
             }
             Op::Release(n) => held(n).map(|(name, held)| release(name, held.token))?,
             Op::Abandon(n) => held(n).map(|(_, held)| reclaim_unconfirmed(held))?,
@@ -245,10 +314,10 @@ impl Op {
                 nth(state.requests(), *n).map(|r| stop(r.name().as_str(), r.token(), ""))?
             }
             Op::EndLease => return Some(vec![expire(lease(0)?), grant_lease(10_000)]),
-            Op::Wait(count) => {
+            Op::Wait(time) => {
                 // A tick may count for only a second. Those whose `from` is not reached change
                 // nothing.
-                let (now, end) = (state.clock().now.0, state.clock().now.0 + minutes(*count).0);
+                let (now, end) = (state.clock().now.0, state.clock().now.0 + time.0);
                 let tick = |from| Command::Tick {
                     from: Millis(from),
                     elapsed: Millis(end - from),
@@ -281,6 +350,7 @@ impl Op {
 struct Run {
     state: State,
     copy: Option<State>,
+    servers: Servers,
     seen: BTreeMap<String, usize>,
 }
 
@@ -289,6 +359,8 @@ impl Run {
         let before = self.state.clone();
         let (Applied { outcome, .. }, events) = apply(&mut self.state, origin, command);
         promises::check_step(&before, command, &events, &self.state).unwrap();
+        self.servers.note_stop(&before, origin, command);
+        self.servers.check(&before, command, &events, &self.state);
         if let Some(copy) = &mut self.copy {
             assert_eq!(apply(copy, origin, command).0.outcome, outcome);
             assert!(*copy == self.state, "the copy differs after {command:?}");
@@ -301,6 +373,7 @@ impl Run {
             Event::RequestChanged(head) => Some(status(head)),
             Event::Stopping(held) => held.stop.as_ref().map(|stop| stop.cause.name()),
             Event::Allocated(held) if held.grant.backfilled => Some("backfilled"),
+            Event::Allocated(held) if held.extensions.restart.is_some() => Some("restarted"),
             Event::Updated(_) => Some("updated"),
             Event::Overdue(_) => Some("overdue"),
             _ => None,
@@ -314,6 +387,7 @@ impl Run {
         for _ in 0..1000 {
             if !self.state.needs_dispatch() {
                 check_invariants(&self.state).unwrap();
+                check_restarts_succeed(&self.state);
                 return promises::check_settled(&self.state).unwrap();
             }
             self.apply(&ORIGIN, &Command::Dispatch);
@@ -334,6 +408,9 @@ impl Run {
             self.settle();
             let all = self.state.allocations_after(None);
             commands.extend(all.map(|held| release_closed(held.name().as_str(), held.token)));
+            if self.state.vacancies().next().is_some() {
+                commands.extend(Op::Wait(minutes(1)).commands(&self.state).unwrap());
+            }
             if commands.is_empty() {
                 break;
             }
@@ -363,10 +440,7 @@ fn play(workers: usize, ops: &[(Op, bool)], snapshot_at: usize) -> BTreeMap<Stri
         &set_quota(Some("bob"), Quota { max_idle: Some(minutes(10)), ..Quota::default() }),
     );
     for (step, (op, dispatches)) in ops.iter().enumerate() {
-        let origin = match op {
-            Op::Submit { owner, .. } => origin_of(owner),
-            _ => ORIGIN,
-        };
+        let origin = op.origin(&run.state);
         for command in op.commands(&run.state).unwrap_or_default() {
             run.apply(&origin, &command);
         }
@@ -387,7 +461,16 @@ fn play(workers: usize, ops: &[(Op, bool)], snapshot_at: usize) -> BTreeMap<Stri
 
 #[test]
 fn queue_keeps_its_promises() {
-    let ops = proptest::collection::vec((any_op(), prop::bool::weighted(0.85)), 1..70);
+    check_sequences(any_op(), &RESULTS);
+}
+
+#[test]
+fn restarts_keep_their_places_within_their_limits() {
+    check_sequences(any_op_with_services(), &RESTART_RESULTS);
+}
+
+fn check_sequences(op: impl Strategy<Value = Op>, results: &[&str]) {
+    let ops = proptest::collection::vec((op, prop::bool::weighted(0.85)), 1..70);
     let seen = RefCell::new(BTreeMap::<String, usize>::new());
     let sequences = (select(vec![2, 2, 3, 8]), ops, 0..70_usize);
     let result = runner(CASES).run(&sequences, |(workers, ops, snapshot_at)| {
@@ -401,7 +484,7 @@ fn queue_keeps_its_promises() {
         panic!("{why}\n{workers} workers, snapshot after step {snapshot_at} of:\n{steps}");
     }
     let seen = seen.into_inner();
-    let missing: Vec<_> = RESULTS.iter().filter(|result| !seen.contains_key(**result)).collect();
+    let missing: Vec<_> = results.iter().filter(|result| !seen.contains_key(**result)).collect();
     assert!(cases(CASES) < CASES || missing.is_empty(), "{missing:?} are missing in {seen:?}");
 }
 

@@ -684,6 +684,10 @@ fn describe_table(state: &State) -> Result<String, std::fmt::Error> {
         }
         writeln!(text)?;
     }
+    for vacancy in state.vacancies() {
+        let (gpus, left) = (gpus(&vacancy.ended), vacancy.until.since(state.clock().now));
+        writeln!(text, "vacancy for {vacancy} gpus {gpus:?}, {left} left")?;
+    }
     for (name, Tombstone { revision, at, worker, token, why, by }) in state.tombstones() {
         assert_eq!((*at, by), (ORIGIN.at, &None));
         writeln!(text, "tombstone {name} on {worker} token {token} revision {revision}: {why}")?;

@@ -304,3 +304,32 @@ fn member_ids_are_stored_permanently() {
     assert_eq!(digest(&copy), digest(&t.state));
     assert_eq!(copy, t.state);
 }
+
+#[test]
+fn damaged_vacancy_is_rejected() {
+    let mut table = Table::with_agent(40009);
+    let server = Claim { slot: Some(instance("web")), ..claim("web.a", "w").gpus_alone(1) };
+    let token = table.grant(server).token;
+    table.ok(release("web.a", token));
+    assert!(Parts::of(&table.state).restore().unwrap() == table.state);
+
+    fn ended(parts: &mut Parts) -> &mut Allocation {
+        Arc::make_mut(&mut parts.vacancies[0].ended)
+    }
+    type Spoil = fn(&mut Parts);
+    let spoilt: [(&str, Spoil); 8] = [
+        ("a level without vacancies", |p| p.header.feature_level = 9),
+        ("the same vacancy twice", |p| p.vacancies.push(p.vacancies[0].clone())),
+        ("a late expiry", |p| p.vacancies[0].until.0 += 1),
+        ("no slot", |p| with_claim(ended(p), |claim| claim.slot = None)),
+        ("a preemptible holder", |p| ended(p).grant.preemptible = true),
+        ("a missing worker", |p| ended(p).worker = worker("x")),
+        ("a missing GPU", |p| ended(p).gpus[0].index = 1),
+        ("a GPU that is held", |p| p.allocations.push(Allocation::clone(&p.vacancies[0].ended))),
+    ];
+    for (what, change) in spoilt {
+        let mut parts = Parts::of(&table.state);
+        change(&mut parts);
+        assert!(parts.restore().is_err(), "{what}");
+    }
+}

@@ -85,7 +85,8 @@ pub struct Grant {
     pub by: Option<Arc<str>>,
     /// The leader's wall clock, for display only.
     pub at: Millis,
-    /// The cluster clock, from which the queue computes the age. It is accurate to a minute.
+    /// The cluster clock, from which the queue computes the age. It is accurate to a minute. A
+    /// restart inherits it from the previous allocation of its slot.
     pub clock: Millis,
     /// The time that the request spent in the queue, for the history.
     pub waited: Millis,
@@ -205,6 +206,11 @@ impl Allocation {
     /// The lease of a scheduler or of an uncollected grant can be renewed from anywhere.
     pub fn is_supervised(&self) -> bool {
         self.lease().is_some() && self.claim.holder != Holder::Scheduler && !self.is_uncollected()
+    }
+
+    /// Whether the machine may be dead, so that the slot admits a replacement.
+    pub(crate) fn is_out_of_contact(&self) -> bool {
+        self.observed.worker_lost && !self.is_supervised()
     }
 
     /// Whether the allocation lingers only because its lease has ended.

@@ -35,6 +35,15 @@ impl TimeLimit {
     }
 }
 
+/// The times of an allocation that continues an earlier one of its slot, on the cluster clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
+pub struct Restart {
+    /// The grant of this allocation.
+    pub at: Millis,
+    /// The end of the slot's last server that has started successfully, or else its first grant.
+    pub down_since: Millis,
+}
+
 /// Checks a time limit, or a duration in a quota.
 pub(crate) fn check_time(field: &str, time: Option<Millis>) -> Result<(), Invalid> {
     match time.filter(|time| !(SPAN_MIN_MS..=TIME_MAX_MS).contains(&time.0)) {

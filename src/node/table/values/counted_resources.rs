@@ -39,6 +39,10 @@ impl Counted {
 }
 
 impl Claim {
+    pub(crate) fn has_only_ports(&self) -> bool {
+        self.gpus.is_none() && self.counted().next().is_none()
+    }
+
     /// The amount that the claim requests.
     pub fn amount(&self, kind: Counted) -> u64 {
         match kind {

@@ -13,12 +13,15 @@
 //! Some(7)   1 7 0   from feature level 10   fails to decode it, and so never drops the field
 //! ```
 
+use std::sync::Arc;
+
 use bincode::de::BorrowDecoder;
 use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
 
-use crate::levels::FEATURE_LEVEL_MIN;
+use super::clock::Restart;
+use crate::levels::{FEATURE_LEVEL_MIN, RESTART_LEVEL};
 
 const END_TAG: u8 = 0;
 
@@ -90,7 +93,12 @@ extensions! {
 extensions! {
     /// The later fields of an [`Allocation`](crate::Allocation). A rule may set one only if the
     /// table has its feature level.
-    pub struct AllocationExtensions {}
+    pub struct AllocationExtensions {
+        1 => restart: Arc<Restart>, since RESTART_LEVEL;
+        /// Whether all requests to end have come from the owner or the holder, so that the slot
+        /// keeps its place. The stop mark cannot show this, because it stores only one request.
+        2 => is_own_stop: bool, since RESTART_LEVEL;
+    }
 }
 
 extensions! {

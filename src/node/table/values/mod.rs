@@ -27,4 +27,5 @@ pub(crate) mod request;
 pub(crate) mod run_times;
 pub(crate) mod selector;
 pub(crate) mod sizing;
+pub(crate) mod vacancy;
 pub(crate) mod worker_spec;

@@ -34,6 +34,12 @@ pub struct RequestOptions {
 }
 
 impl RequestOptions {
+    /// A preemptible request outranks no vacancy, because the restart would have to wait for its
+    /// end.
+    pub(crate) fn priority_over_vacancies(&self) -> Option<i32> {
+        (!self.preemptible).then_some(self.priority)
+    }
+
     /// The lowest feature level at which all nodes can decode a request for these claims.
     pub(crate) fn feature_level_with(&self, claims: &[Arc<Claim>]) -> u32 {
         let levels = claims.iter().map(|claim| claim.extensions.feature_level());
@@ -128,6 +134,11 @@ impl OrderKey {
             turn: arrived,
             arrived,
         }
+    }
+
+    /// The order key before all requests of this priority.
+    pub(crate) fn first_of(priority: i32) -> OrderKey {
+        OrderKey { priority_gap: PRIORITY_MAX.abs_diff(priority), ..OrderKey::default() }
     }
 
     /// The lowest order key after this one.

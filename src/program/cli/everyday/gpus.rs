@@ -87,7 +87,7 @@ struct Gpu {
     overused: Option<bool>,
     /// The reason of its quarantine.
     quarantined: Option<String>,
-    /// The waiting request for which the queue keeps the GPU.
+    /// The waiting request or the restarting slot for which the GPU is kept.
     reserved_for: Option<String>,
     holders: Vec<Holder>,
     foreign: Option<Vec<ForeignProcess>>,

@@ -14,6 +14,7 @@ use crate::placement::queue_search::QueueSearch;
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::state::queue::scans::Scan;
+use crate::values::allocation::Allocation;
 use crate::values::lifecycle::Phase;
 use crate::values::names::{Millis, WorkerName};
 use crate::values::place::Place;
@@ -146,6 +147,7 @@ impl Change<'_> {
             options: head.options(),
             confirm_within: head.confirm_within,
             waited: Millis(self.at.0.saturating_sub(head.requested_at.0)),
+            fills_vacancies: false,
         };
         self.commit(Decision::from_places(places), &head.claims, &grantee);
     }
@@ -211,17 +213,19 @@ impl Change<'_> {
                     self.displace(&held.clone(), OrderKey::default());
                 }
                 Event::Quota(_) | Event::FeatureLevel(_) => self.state.schedule_all(),
-                // The expected end has changed, so heads may now reserve behind this holder, or
-                // backfill beside it.
-                Event::Updated(held) | Event::Stopping(held) => {
-                    let places = self.state.heads_waiting_for(held).flat_map(|head| head.places());
-                    let workers = places.map(|place| &place.worker).chain([&held.worker]);
-                    for worker in workers.cloned().collect::<BTreeSet<_>>() {
-                        self.state.schedule_worker_scan(&worker);
-                    }
-                }
+                Event::Updated(held) | Event::Stopping(held) => self.schedule_around(&held.clone()),
                 _ => {}
             }
+        }
+    }
+
+    /// Schedules the heads that may now reserve behind a holder or backfill beside it, because its
+    /// expected end has changed.
+    pub(crate) fn schedule_around(&mut self, held: &Allocation) {
+        let places = self.state.heads_waiting_for(held).flat_map(|head| head.places());
+        let workers = places.map(|place| &place.worker).chain([&held.worker]);
+        for worker in workers.cloned().collect::<BTreeSet<_>>() {
+            self.state.schedule_worker_scan(&worker);
         }
     }
 }

@@ -72,7 +72,7 @@ impl Change<'_> {
     /// An owner can have lines on every worker. To bound the work, this covers only its first
     /// heads, and those that name the allocation's worker. `Dispatch` corrects the others when it
     /// examines them.
-    pub(super) fn update_standings(&mut self, held: &Allocation) {
+    pub(crate) fn update_standings(&mut self, held: &Allocation) {
         if held.gpus.is_empty() {
             return;
         }

@@ -77,7 +77,7 @@ impl State {
         };
         let is_idle = |held: &Allocation| idle.iter().any(|other| other.name() == held.name());
         // A holder that is already leaving may be enough.
-        let may_end = |held: &Allocation| held.is_leaving() || is_idle(held);
+        let may_end = |held: &Allocation| self.is_leaving_for_good(held) || is_idle(held);
         let Clearance { places, holders } =
             least_loss(QueueSearch::of(self, head), names, may_end, budget)?;
 

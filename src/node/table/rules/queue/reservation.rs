@@ -141,22 +141,20 @@ impl State {
         places.iter().all(|place| count(place).unwrap_or(0) < RESERVATIONS_MAX)
     }
 
-    /// The indexes of the reserved GPUs of a worker, each with its claim, in the order of the
-    /// queue. A GPU can appear several times.
+    /// The indexes of the reserved GPUs of a worker, each with the slot of its vacancy, and then
+    /// with its claims in the order of the queue. A GPU can appear several times.
     pub fn reserved_gpus<'a>(
         &'a self,
         worker: &'a WorkerName,
     ) -> impl Iterator<Item = (u32, &'a InstanceName)> {
         let heads = self.queue.reserved_on.values(worker.clone());
         let places = heads.flat_map(|head| self.queue.get(head.arrived).reserved_on(worker));
-        places.flat_map(|(claim, place)| place.gpus.iter().map(|gpu| (gpu.index, &claim.name)))
-    }
-
-    /// The reserved ports of a worker. A port can appear several times.
-    pub(crate) fn reserved_ports(&self, worker: &WorkerName) -> Vec<u16> {
-        let heads = self.queue.reserved_on.values(worker.clone());
-        let places = heads.flat_map(|head| self.queue.get(head.arrived).reserved_on(worker));
-        places.flat_map(|(_, place)| place.ports.iter().map(|port| port.number)).collect()
+        let for_heads = places.map(|(claim, place)| (&claim.name, &place.gpus[..]));
+        let vacancies = self.vacancies_on(worker);
+        let for_restarts = vacancies.map(|vacancy| (vacancy.slot(), &vacancy.ended.gpus[..]));
+        for_restarts
+            .chain(for_heads)
+            .flat_map(|(name, gpus)| gpus.iter().map(move |gpu| (gpu.index, name)))
     }
 
     /// The resources that are free, but reserved. A GPU counts if it is idle. Takes

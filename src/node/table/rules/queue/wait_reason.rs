@@ -22,6 +22,7 @@ use crate::values::names::{InstanceName, Millis, WorkerName};
 use crate::values::place::Place;
 use crate::values::quota::Excess;
 use crate::values::request::{OrderKey, Request, Standing};
+use crate::values::vacancy::Vacancy;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WaitReason {
@@ -39,6 +40,8 @@ pub enum WaitReason {
         /// The request would start now if it were preemptible.
         is_lent: bool,
     },
+    /// The request would start now, if no place were reserved for a restart.
+    Restart(Arc<Vacancy>),
     /// The workers or GPUs that could serve the request are quarantined, removed or not ready. The
     /// value is an example of a worker that is not ready.
     Unavailable(Option<Arc<Worker>>),
@@ -119,13 +122,18 @@ impl State {
         self.refresh_free_index();
         let search = QueueSearch::of(self, &request);
         let own = request.reservation().map(|reservation| reservation.places.clone());
-        let unhindered = QueueSearch { order_key: OrderKey::default(), ..search };
+        if let Some(vacancy) = vacancy_in_the_way(search) {
+            return WaitReason::Restart(vacancy.clone());
+        }
         if own.is_none()
             && let Some(reason) = reserved_now(search)
         {
             return reason;
         }
 
+        // Any other obstacle lasts longer than a vacancy.
+        let search = search.ignoring_vacancies();
+        let unhindered = QueueSearch { order_key: OrderKey::default(), ..search };
         let (places, is_own) = match own.or_else(|| possible_places(search)) {
             Some(places) => (places, true),
             None => match possible_places(unhindered) {
@@ -263,6 +271,16 @@ impl State {
     }
 }
 
+/// Finds a vacancy in the way of a request that would fit now if there were none.
+fn vacancy_in_the_way(search: QueueSearch<'_>) -> Option<&Arc<Vacancy>> {
+    if search.state.vacancies.is_empty() || search.fit(None, &mut Budget::default()).is_some() {
+        return None;
+    }
+    let places = search.ignoring_vacancies().fit(None, &mut Budget::default())?;
+    let mut claims = search.claims.iter().zip(&places);
+    claims.find_map(|(claim, place)| search.rival_vacancy_on(&place.worker, claim))
+}
+
 /// Explains the wait of a request that would fit now without the reservations of others. `None` for
 /// any other request.
 fn reserved_now(search: QueueSearch<'_>) -> Option<WaitReason> {
@@ -280,7 +298,7 @@ fn reserved_now(search: QueueSearch<'_>) -> Option<WaitReason> {
     let time = Some(Millis(window - window % 60_000)).filter(|time| time.0 > 0);
     let backfill = time.filter(|time| fit(QueueSearch { time: Some(*time), ..search }).is_some());
     let preemptible = OrderKey { preemptible: true, ..search.order_key };
-    let is_lent = fit(QueueSearch { order_key: preemptible, ..search }).is_some();
+    let is_lent = fit(QueueSearch { order_key: preemptible, priority: None, ..search }).is_some();
     Some(WaitReason::Reserved { head, backfill, is_lent })
 }
 
@@ -325,6 +343,7 @@ impl WaitReason {
                 let hint = if flags.is_empty() { "" } else { "; would start now with " };
                 format!("needs what is reserved for {}{hint}{flags}", of(head))
             }
+            WaitReason::Restart(vacancy) => format!("needs what is reserved for {vacancy}"),
             WaitReason::Unavailable(Some(worker)) => format!("waits for {}", with_phase(worker)),
             WaitReason::Unavailable(None) => {
                 "waits for a worker: the ports or GPUs that could serve it are quarantined or \

@@ -1,0 +1,105 @@
+//! Places the claims of a restart in the vacancies of their slots (see `rules/restarts.rs`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+
+use super::budget::{Budget, COPY_STEPS};
+use super::queue_search::QueueSearch;
+use super::worker_search::fits;
+use crate::state::worker::Worker;
+use crate::values::claim::Claim;
+use crate::values::counted_resources::Counted;
+use crate::values::place::Place;
+use crate::values::quota::Limit;
+use crate::values::request::OrderKey;
+use crate::values::vacancy::Vacancy;
+
+impl QueueSearch<'_> {
+    /// Finds a place for each claim within its vacancy. `own` has the vacancies in the order of the
+    /// claims, and the table must be without them.
+    pub(crate) fn fit_in_vacancies(
+        self,
+        own: &[Arc<Vacancy>],
+        budget: &mut Budget,
+    ) -> Option<Vec<Place>> {
+        if self.exceeds_quota(own) {
+            return None;
+        }
+        let distinct = self.claims.iter().zip(own).filter(|(claim, _)| claim.distinct_worker);
+        let workers = distinct.map(|(_, vacancy)| &vacancy.ended.worker);
+        if workers.sorted().tuple_windows().any(|(one, next)| one == next) {
+            return None;
+        }
+
+        let mut views = BTreeMap::new();
+        let mut places = Vec::new();
+        for (claim, vacancy) in self.claims.iter().zip(own) {
+            let worker = self.state.worker(&vacancy.ended.worker)?;
+            let view =
+                views.entry(&worker.name).or_insert_with(|| self.restart_view(worker, own, budget));
+
+            let confined = confine(claim, vacancy, worker)?;
+            let fit = fits(view, &confined, budget).ok()?.choose(self.state, budget);
+            let place = fit.take_from(view, claim);
+            if !vacancy.covers(claim, &place.gpus) {
+                return None;
+            }
+            places.push(place);
+        }
+        Some(places)
+    }
+
+    /// Whether the claims have more ports than before, and too many for the quota. Their other
+    /// resources cannot grow, and a quota that was lowered takes nothing from a running server.
+    fn exceeds_quota(self, own: &[Arc<Vacancy>]) -> bool {
+        let before: u64 = own.iter().map(|vacancy| vacancy.ended.claim.port_count()).sum();
+        let wanted: u64 = self.claims.iter().map(|claim| claim.port_count()).sum();
+        let excesses = || self.state.excesses(self.owner, self.claims, self.order_key);
+        wanted > before && excesses().iter().any(|excess| excess.limit == Limit::Ports)
+    }
+
+    /// The worker as a restart sees it: only reservations of a higher priority withhold GPUs, CPUs
+    /// and memory. Other vacancies do not matter, because a worker has room for all of them.
+    fn restart_view(self, worker: &Worker, own: &[Arc<Vacancy>], budget: &mut Budget) -> Worker {
+        budget.spend(COPY_STEPS);
+        let ended = own.iter().map(|vacancy| &vacancy.ended);
+        let ended = ended.filter(|ended| ended.worker == worker.name).collect_vec();
+        let priority = ended.iter().map(|ended| ended.priority).min().unwrap_or_default();
+        let first = QueueSearch { order_key: OrderKey::first_of(priority), time: None, ..self };
+        let mut view = first.ignoring_vacancies().view(worker, budget).into_owned();
+
+        // A reserved port is available only if the server had it before.
+        let old_ports = ended.iter().flat_map(|ended| &ended.ports).map(|port| port.number);
+        let old_ports = old_ports.sorted().collect_vec();
+        for number in self.state.reserved_ports(&worker.name) {
+            budget.add_overhead(1);
+            if old_ports.binary_search(&number).is_err() {
+                view.take_port(&self.claims[0].name, number);
+            }
+        }
+
+        // Claims with GPUs may have overcommitted the CPUs while the server ran.
+        if self.claims.iter().all(|claim| claim.gpus.is_none()) {
+            view.held.with_gpus[Counted::Cpus as usize] = 0;
+        }
+        view
+    }
+}
+
+/// Returns a copy of the claim that excludes the GPUs outside the vacancy. `None` if the claim does
+/// not accept the worker.
+fn confine(claim: &Claim, vacancy: &Vacancy, worker: &Worker) -> Option<Claim> {
+    if !claim.placement.accepts(worker) || claim.excludes_worker(worker) {
+        return None;
+    }
+
+    let mut confined = claim.clone();
+    for gpu in &worker.gpus {
+        if vacancy.ended.gpus.iter().all(|held| held.index != gpu.index) {
+            confined.exclusions.entry(worker.name.clone()).or_default().insert(gpu.index);
+        }
+    }
+    Some(confined)
+}

@@ -1,0 +1,190 @@
+//! A restart is not a new arrival: a slot keeps its place from one allocation to the next (decision
+//! 52).
+//!
+//! # Example
+//!
+//! A worker has one GPU. ann's server `web.a` holds it for the slot `web`, and bob's job waits.
+//!
+//! ```text
+//! release web.a                the slot has a vacancy on the GPU, and bob still waits
+//! allocate web.b for slot web  granted, with the age and the time limit of web.a
+//! release web.b                the slot has a vacancy again
+//! 30 s pass                    the vacancy expires, and bob's job is granted
+//! ```
+//!
+//! # Rules
+//!
+//! - A [`Vacancy`] begins only when its allocation is freed, so two programs never hold the same
+//!   memory. `State::keeps_place` decides whether there is one.
+//! - It counts towards its owner's quota, caps and share, like the allocation before.
+//! - Other requests can use it only with a higher priority, and never if they are preemptible. It
+//!   ends if a part of it is taken, or goes out of service.
+//! - A claim of the same owner and slot that fits into it goes before all reservations up to its
+//!   priority. A claim that does not fit competes like a new one, but may use the vacancy too.
+//! - The next allocation of the slot inherits the age and the time limit, wherever it is placed.
+//!   So the queue sees one long-running server, which ends when a vacancy stays unused.
+//!
+//! `tests/scripts/restarts` runs these cases.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+
+use super::change::Change;
+use crate::command::outcome::Event;
+use crate::levels::RESTART_LEVEL;
+use crate::limits::{EXPIRIES_PER_TICK_MAX, VACANCY_TTL_MS};
+use crate::placement::decision::Grantee;
+use crate::values::allocation::{Allocation, ReleaseReason};
+use crate::values::claim::Claim;
+use crate::values::clock::Restart;
+use crate::values::lifecycle::StopCause;
+use crate::values::names::Millis;
+use crate::values::owner::Owner;
+use crate::values::place::Place;
+use crate::values::vacancy::{OwnedSlot, Vacancy};
+
+impl Change<'_> {
+    /// The value of the extension `is_own_stop` after another request to end the allocation.
+    pub(super) fn is_own_stop(&self, held: &Allocation, cause: StopCause) -> Option<bool> {
+        if self.state.feature_level < RESTART_LEVEL || !held.is_restartable() {
+            return held.extensions.is_own_stop;
+        }
+
+        Some(match cause {
+            StopCause::Released => true,
+            StopCause::Requested => {
+                // The `run` of a handover may have another identity than its scheduler.
+                let is_holder = self.caller.is_some_and(|caller| {
+                    held.is_owned_by(caller) || held.changed_by.as_ref() == Some(&caller.name)
+                });
+                is_holder || self.state.owner_of(self.caller) == held.owner
+            }
+            StopCause::Preempted
+            | StopCause::Evicted
+            | StopCause::Idle
+            | StopCause::Expired
+            | StopCause::Forced => false,
+        })
+    }
+
+    /// Leaves a vacancy for an allocation that was just freed, or else records the end of a job.
+    pub(super) fn vacate(&mut self, held: &Arc<Allocation>, why: &ReleaseReason) {
+        if matches!(why, ReleaseReason::Forced { .. }) || !self.state.keeps_place(held) {
+            return self.state.record_run_time(held);
+        }
+        let mut successors = held.claim.slot.iter().flat_map(|slot| self.state.occupants(slot));
+        if successors.any(|successor| !successor.is_out_of_contact()) {
+            return;
+        }
+
+        let expires = self.state.start_limit(Millis(VACANCY_TTL_MS)).ends();
+        let until = held.limit.map_or(expires, |limit| limit.ends().min(expires));
+        let vacancy = Vacancy { ended: held.clone(), since: self.state.clock.now, until };
+        self.end_vacancy(&vacancy.key());
+        self.state.put_vacancy(Arc::new(vacancy));
+    }
+
+    /// Runs `step` on the table without the vacancies that these claims would fill, so that a
+    /// restart competes with its own vacancy neither for resources nor for the quota.
+    pub(super) fn without_own_vacancies<T>(
+        &mut self,
+        owner: &Owner,
+        claims: &[Arc<Claim>],
+        step: impl FnOnce(&mut Self, &[Arc<Vacancy>]) -> T,
+    ) -> T {
+        let slots = claims.iter().filter_map(|claim| claim.slot.clone());
+        let own = slots.filter_map(|slot| self.state.take_vacancy(&(owner.clone(), slot)));
+        let own = own.collect_vec();
+
+        let result = step(self, &own);
+        for vacancy in own {
+            self.state.put_vacancy(vacancy);
+        }
+        result
+    }
+
+    /// Finds a place for each claim within the vacancy of its slot.
+    pub(super) fn find_restart(
+        &mut self,
+        claims: &[Arc<Claim>],
+        to: &Grantee,
+    ) -> Option<Vec<Place>> {
+        self.without_own_vacancies(&to.owner, claims, |change, own| {
+            if own.len() < claims.len() || to.options.preemptible {
+                return None;
+            }
+            change
+                .with_budget(|state, budget| to.search(state, claims).fit_in_vacancies(own, budget))
+        })
+    }
+
+    /// Lets a new allocation continue the previous one of its slot, which has left a vacancy or is
+    /// about to end.
+    pub(super) fn inherit(&mut self, new: &mut Allocation) {
+        let Some(slot) = new.owned_slot() else { return };
+        let now = self.state.clock.now;
+        let (old, end) = if let Some(vacancy) = self.end_vacancy(&slot) {
+            (vacancy.ended.clone(), vacancy.since)
+        } else if let Some(outgoing) = self.state.outgoing(&slot) {
+            (outgoing.clone(), now)
+        } else {
+            return;
+        };
+
+        new.grant.clock = old.grant.clock;
+        new.limit = old.limit.into_iter().chain(new.limit).min_by_key(|limit| limit.ends());
+        let restart = Restart { at: now, down_since: old.down_since(end) };
+        new.extensions.restart = Some(Arc::new(restart));
+    }
+
+    pub(super) fn expire_vacancies(&mut self) {
+        let now = self.state.clock.now;
+        let due = self.state.indexes.vacancy_ends.iter().take_while(|(until, _)| *until <= now);
+        for (_, slot) in due.take(EXPIRIES_PER_TICK_MAX).cloned().collect_vec() {
+            self.forfeit_vacancy(&slot);
+        }
+    }
+
+    /// Ends the vacancies whose resources the command has granted, or taken out of service.
+    pub(super) fn end_displaced_vacancies(&mut self) {
+        if self.state.vacancies.is_empty() {
+            return;
+        }
+
+        let changed = self.events.iter().filter_map(|event| match event {
+            Event::Allocated(held) if !held.claim.has_only_ports() => Some(&held.worker),
+            Event::Worker(worker) => Some(&worker.name),
+            Event::WorkerRemoved(name) => Some(name),
+            _ => None,
+        });
+        for name in changed.cloned().collect::<BTreeSet<_>>() {
+            let all = self.state.vacancies_on(&name).cloned().collect_vec();
+            self.work += all.len() as u64;
+            let displaced = match self.state.worker(&name) {
+                Some(worker) => self.state.displaced_vacancies(worker),
+                None => all,
+            };
+            for vacancy in displaced {
+                self.forfeit_vacancy(&vacancy.key());
+            }
+        }
+    }
+
+    /// Ends a vacancy without a restart. For the queue, this is the end of a job.
+    fn forfeit_vacancy(&mut self, slot: &OwnedSlot) {
+        if let Some(vacancy) = self.end_vacancy(slot) {
+            self.state.record_run_time(&vacancy.ended);
+        }
+    }
+
+    /// Removes a vacancy, and lets the queue examine its resources and its part of the quota.
+    fn end_vacancy(&mut self, slot: &OwnedSlot) -> Option<Arc<Vacancy>> {
+        let vacancy = self.state.take_vacancy(slot)?;
+        self.update_standings(&vacancy.ended);
+        self.schedule_around(&vacancy.ended);
+        self.state.schedule_quota(&vacancy.ended.owner);
+        Some(vacancy)
+    }
+}

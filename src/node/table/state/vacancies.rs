@@ -1,0 +1,117 @@
+//! Stores the vacancies, and decides which allocations leave one (see `rules/restarts.rs`).
+//!
+//! A worker does not list its vacancies as holders, because no program uses them. Searches mark
+//! them as held on a copy of the worker, like the reservations of the queue.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+
+use super::State;
+use super::worker::{Worker, WorkerPhase};
+use crate::levels::RESTART_LEVEL;
+use crate::limits::FAILED_STARTS_TIMEOUT_MS;
+use crate::values::allocation::{Allocation, HeldGpu};
+use crate::values::names::{InstanceName, Millis, WorkerName};
+use crate::values::vacancy::{OwnedSlot, Vacancy};
+
+/// Most outgoing allocations of a slot that a grant examines. A slot normally has at most one.
+const OUTGOING_EXAMINED_MAX: usize = 16;
+
+impl State {
+    /// The vacancies, ordered by owner and slot.
+    pub fn vacancies(&self) -> impl Iterator<Item = &Arc<Vacancy>> {
+        self.vacancies.values()
+    }
+
+    pub(crate) fn vacancies_on<'a>(
+        &'a self,
+        worker: &WorkerName,
+    ) -> impl Iterator<Item = &'a Arc<Vacancy>> + use<'a> {
+        let slots = self.indexes.vacancies_on.get(worker).into_iter().flatten();
+        slots.map(|slot| &self.vacancies[slot])
+    }
+
+    /// Adds a vacancy for a slot that has none.
+    pub(crate) fn put_vacancy(&mut self, vacancy: Arc<Vacancy>) {
+        self.indexes.add_vacancy(&vacancy);
+        self.vacancies.insert(vacancy.key(), vacancy);
+    }
+
+    pub(crate) fn take_vacancy(&mut self, slot: &OwnedSlot) -> Option<Arc<Vacancy>> {
+        let vacancy = self.vacancies.remove(slot)?;
+        self.indexes.remove_vacancy(&vacancy);
+        Some(vacancy)
+    }
+
+    /// Whether the slot of the allocation would keep its place if the allocation ended now.
+    pub(crate) fn keeps_place(&self, held: &Allocation) -> bool {
+        let now = self.clock.now;
+        self.feature_level >= RESTART_LEVEL
+            && held.is_restartable()
+            && self.remaining(held) != Some(Millis(0))
+            && now.since(held.down_since(now)) < Millis(FAILED_STARTS_TIMEOUT_MS)
+            && self.worker(&held.worker).is_some_and(|worker| worker.has_in_service(&held.gpus))
+    }
+
+    /// Whether the allocation is expected to end soon, and no restart can take its place.
+    pub(crate) fn is_leaving_for_good(&self, held: &Allocation) -> bool {
+        held.is_leaving() && !(self.feature_level >= RESTART_LEVEL && held.is_restartable())
+    }
+
+    /// Finds an allocation of the slot that is about to end, and would keep its place.
+    pub(crate) fn outgoing(&self, slot: &OwnedSlot) -> Option<&Arc<Allocation>> {
+        let entries = self.indexes.outgoing.range((slot.clone(), InstanceName::lowest())..);
+        let own = entries.take_while(|(of, _)| of == slot).take(OUTGOING_EXAMINED_MAX);
+        own.filter_map(|(_, name)| self.allocation(name)).find(|held| self.keeps_place(held))
+    }
+
+    /// The vacancies that this version of a worker cannot provide. If it has room for only some,
+    /// those of the highest priority stay.
+    pub(crate) fn displaced_vacancies(&self, worker: &Worker) -> Vec<Arc<Vacancy>> {
+        let mut rest = worker.clone();
+        self.vacancies_on(&worker.name)
+            .sorted_by_key(|vacancy| Reverse(vacancy.ended.priority))
+            .filter(|vacancy| {
+                !(worker.has_in_service(&vacancy.ended.gpus) && rest.set_aside(vacancy))
+            })
+            .cloned()
+            .collect()
+    }
+}
+
+impl Worker {
+    /// Whether the worker is ready, and still has these GPUs without a quarantine.
+    fn has_in_service(&self, gpus: &[HeldGpu]) -> bool {
+        let is_in_service = |held: &HeldGpu| {
+            self.spec.gpus.iter().any(|gpu| gpu.index == held.index && gpu.uuid == held.uuid)
+                && self.gpu_quarantine(held.index).is_none()
+        };
+        self.phase == WorkerPhase::Ready && gpus.iter().all(is_in_service)
+    }
+
+    /// Marks the resources of a vacancy as held. Returns false, and changes nothing, if any of them
+    /// is taken. Call this only on a copy.
+    pub(crate) fn set_aside(&mut self, vacancy: &Vacancy) -> bool {
+        let Allocation { claim, gpus, .. } = &*vacancy.ended;
+        let mut amounts = self.held;
+        amounts.add(claim);
+        let is_free = |held: &HeldGpu| {
+            self.gpus.iter().any(|gpu| gpu.index == held.index && gpu.can_keep(held.share()))
+        };
+        if !gpus.iter().all(is_free) || amounts.describe_excess(&self.spec).is_some() {
+            return false;
+        }
+
+        self.held = amounts;
+        for gpu in &mut self.gpus {
+            if let Some(held) = gpus.iter().find(|held| held.index == gpu.index) {
+                // The holder has no name, because another claim may have the old one by now.
+                gpu.held_bytes += gpu.taken_bytes(held.share());
+                gpu.holders.insert(InstanceName::lowest(), held.share());
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,110 @@
+//! Checks the promises about restarts (decision 52) that a single command can break.
+
+use std::sync::Arc;
+
+use crate::*;
+
+/// Half a minute, and the two short ticks before a time limit starts.
+const VACANT_MAX_MS: u64 = 32_000;
+
+pub(super) fn check_step(before: &State, events: &[Event], after: &State) -> Result<(), String> {
+    let now = after.clock().now;
+    for vacancy in after.vacancies() {
+        let is_late = vacancy.ended.limit.is_some_and(|limit| limit.ends() <= now);
+        if is_late || now.since(vacancy.since).0 >= VACANT_MAX_MS {
+            return Err(format!("{vacancy} is awaited for too long"));
+        }
+        if !has(before, vacancy) && !events.iter().any(|event| may_begin(vacancy, event)) {
+            return Err(format!("{vacancy} is awaited without a reason"));
+        }
+    }
+
+    for vacancy in before.vacancies() {
+        if !has(after, vacancy) && !events.iter().any(|event| may_end(vacancy, event)) {
+            return Err(format!("{vacancy} has lost its place"));
+        }
+        for event in events {
+            if let Event::Allocated(held) = event {
+                check_grant(vacancy, held)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The vacancy of which a new allocation has got a part, and nothing else except ports.
+pub(super) fn filled_vacancy<'a>(before: &'a State, held: &Allocation) -> Option<&'a Arc<Vacancy>> {
+    before.vacancies().find(|vacancy| {
+        let old = &vacancy.ended;
+        let was_held = |new: &HeldGpu| {
+            let same = old.gpus.iter().find(|gpu| gpu.index == new.index);
+            same.is_some_and(|gpu| {
+                new.memory_bytes <= gpu.memory_bytes && new.exclusive <= gpu.exclusive
+            })
+        };
+        is_in_slot(vacancy, held)
+            && held.worker == old.worker
+            && held.gpus.iter().all(was_held)
+            && held.claim.cpus <= old.claim.cpus
+            && held.claim.memory_bytes <= old.claim.memory_bytes
+    })
+}
+
+fn has(state: &State, vacancy: &Arc<Vacancy>) -> bool {
+    state.vacancies().any(|other| other == vacancy)
+}
+
+fn is_in_slot(vacancy: &Vacancy, held: &Allocation) -> bool {
+    held.owner == vacancy.ended.owner && held.claim.slot == vacancy.ended.claim.slot
+}
+
+fn outranks(held: &Allocation, vacancy: &Vacancy) -> bool {
+    held.claim.adopt.is_some() || !held.grant.preemptible && held.priority > vacancy.ended.priority
+}
+
+fn may_begin(vacancy: &Vacancy, event: &Event) -> bool {
+    let Event::Released { allocation: ended, why } = event else { return false };
+    let cause = ended.stop.as_ref().map(|stop| stop.cause);
+    *ended == vacancy.ended
+        && !ended.grant.preemptible
+        && !ended.grant.backfilled
+        && !matches!(why, ReleaseReason::Forced { .. })
+        && matches!(cause, None | Some(StopCause::Requested | StopCause::Released))
+}
+
+fn may_end(vacancy: &Vacancy, event: &Event) -> bool {
+    let ended = &vacancy.ended;
+    match event {
+        Event::Tick(now) => {
+            now.since(vacancy.since).0 >= VACANT_MAX_MS
+                || ended.limit.is_some_and(|limit| limit.ends() <= *now)
+        }
+        Event::Allocated(held) => {
+            is_in_slot(vacancy, held) || held.worker == ended.worker && outranks(held, vacancy)
+        }
+        Event::Released { allocation, .. } => is_in_slot(vacancy, allocation),
+        Event::Worker(worker) => worker.name == ended.worker,
+        Event::WorkerRemoved(name) => *name == ended.worker,
+        _ => false,
+    }
+}
+
+/// A restart continues the age and the time limit. Any other claim needs a higher priority to get a
+/// whole GPU of the vacancy, even in a gang with the restart.
+fn check_grant(vacancy: &Vacancy, held: &Allocation) -> Result<(), String> {
+    let (name, old) = (held.name(), &vacancy.ended);
+    if is_in_slot(vacancy, held) {
+        let end = |held: &Allocation| held.limit.map_or(u64::MAX, |limit| limit.ends().0);
+        if held.grant.clock != old.grant.clock || end(held) > end(old) {
+            return Err(format!("{name} has gained time by {vacancy}"));
+        }
+        return Ok(());
+    }
+
+    let is_taken =
+        |gpu: &HeldGpu| gpu.exclusive && held.gpus.iter().any(|new| new.index == gpu.index);
+    if held.worker == old.worker && old.gpus.iter().any(is_taken) && !outranks(held, vacancy) {
+        return Err(format!("{name} takes a GPU from {vacancy}"));
+    }
+    Ok(())
+}

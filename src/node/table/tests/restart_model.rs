@@ -1,0 +1,132 @@
+//! Follows the servers in the slots of [`queue_model`], and checks the limits of a restart that
+//! depend on their whole history (decision 52). The [`promises`] check the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::*;
+
+const MINUTE_MS: u64 = 60_000;
+
+#[derive(Default)]
+pub(super) struct Servers {
+    /// The allocations that the cluster or another person has asked to end.
+    stopped_by_others: BTreeSet<InstanceName>,
+    starts: BTreeMap<InstanceName, Start>,
+}
+
+/// The times of one allocation on the cluster clock.
+#[derive(Clone, Copy)]
+struct Start {
+    granted: Millis,
+    /// Since then, all earlier starts of the slot have failed.
+    failing_since: Millis,
+}
+
+impl Servers {
+    /// Notes a command that asks allocations to end. `state` is the table before it.
+    pub(super) fn note_stop(&mut self, state: &State, origin: &Origin, command: &Command) {
+        if let Command::Stop { name, kind, .. } = command
+            && let Some(held) = state.allocation(name)
+        {
+            let caller = origin.caller.as_deref();
+            let is_own = caller.is_some_and(|caller| held.is_owned_by(caller))
+                || state.owner_of(caller) == held.owner;
+            if *kind == StopKind::Evict || !is_own {
+                self.stopped_by_others.insert(name.clone());
+            }
+        }
+    }
+
+    pub(super) fn check(
+        &mut self,
+        before: &State,
+        command: &Command,
+        events: &[Event],
+        after: &State,
+    ) {
+        for event in events {
+            match event {
+                Event::Allocated(held) => self.note_grant(before, held),
+                Event::Stopping(held) if !matches!(command, Command::Stop { .. }) => {
+                    self.stopped_by_others.insert(held.name().clone());
+                }
+                Event::Released { allocation, .. } => {
+                    let is_kept = after.vacancies().any(|vacancy| vacancy.ended == *allocation);
+                    let is_filled = after.allocations_after(None).any(|other| {
+                        other.stop.is_none() && other.claim.slot == allocation.claim.slot
+                    });
+                    let is_due = self.deserves_place(after, allocation) && !is_filled;
+                    assert_eq!(is_kept, is_due, "the place of {}", allocation.name());
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn note_grant(&mut self, before: &State, held: &Allocation) {
+        let now = before.clock().now;
+        let is_in_slot =
+            |old: &Allocation| old.owner == held.owner && old.claim.slot == held.claim.slot;
+        let vacancy = before.vacancies().find(|vacancy| is_in_slot(&vacancy.ended));
+        let outgoing = before
+            .allocations_after(None)
+            .find(|old| is_in_slot(old) && old.is_leaving() && self.deserves_place(before, old));
+
+        let (first_grant, failing_since) = match (vacancy, outgoing) {
+            (Some(old), _) => (old.ended.grant.clock, self.failing_since(&old.ended, old.since)),
+            (None, Some(old)) => (old.grant.clock, self.failing_since(old, now)),
+            (None, None) => (now, now),
+        };
+        assert_eq!(held.grant.clock, first_grant, "the age of {}", held.name());
+        self.starts.insert(held.name().clone(), Start { granted: now, failing_since });
+    }
+
+    fn failing_since(&self, held: &Allocation, end: Millis) -> Millis {
+        let start = self.starts[held.name()];
+        let has_worked = held.is_confirmed() && end.since(start.granted).0 >= MINUTE_MS;
+        if has_worked { end } else { start.failing_since }
+    }
+
+    fn deserves_place(&self, state: &State, held: &Allocation) -> bool {
+        let now = state.clock().now;
+        let is_in_service = state.worker(&held.worker).is_some_and(|worker| {
+            worker.phase == WorkerPhase::Ready
+                && held.gpus.iter().all(|gpu| worker.gpu_quarantine(gpu.index).is_none())
+        });
+        held.claim.slot.is_some()
+            && (!held.gpus.is_empty() || held.claim.cpus > 0 || held.claim.memory_bytes > 0)
+            && !(held.grant.preemptible || held.grant.backfilled)
+            && !self.stopped_by_others.contains(held.name())
+            && held.limit.is_none_or(|limit| now < limit.ends())
+            && now.since(self.failing_since(held, now)).0 < 30 * MINUTE_MS
+            && is_in_service
+    }
+}
+
+/// Checks that each vacancy would go back to a claim like its last one, unless a request of a
+/// higher priority has reserved on its worker. Ports are not kept, so the claim has none.
+pub(super) fn check_restarts_succeed(state: &State) {
+    for vacancy in state.vacancies() {
+        let ended = &vacancy.ended;
+        let origin = origin_of(ended.grant.by.as_deref().unwrap());
+        let is_outranked = state.requests().any(|head| {
+            head.priority > ended.priority && head.reserved_workers().any(|on| *on == ended.worker)
+        });
+        let has_changed_team = state.owner_of(origin.caller.as_deref()) != ended.owner;
+        let is_accepted = ended.claim.placement.accepts(state.worker(&ended.worker).unwrap());
+        if is_outranked || has_changed_team || !is_accepted {
+            continue;
+        }
+
+        let name = instance(&format!("{}.again", vacancy.slot()));
+        let again = Claim { name, ports: PortRequests::new(), ..Claim::clone(&ended.claim) };
+        match apply(&mut state.clone(), &origin, &allocate(&[again])).0.outcome {
+            Ok(outcome) => {
+                let new = &outcome.allocations()[0];
+                assert_eq!((&new.worker, &new.gpus), (&ended.worker, &ended.gpus), "{vacancy}");
+            }
+            Err(Refusal::SlotFilled { .. }) => {}
+            Err(refusal) => panic!("{vacancy} is refused: {refusal}"),
+        }
+    }
+}

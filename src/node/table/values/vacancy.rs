@@ -1,0 +1,95 @@
+//! The place of a server between two of its allocations. `rules/restarts.rs` has the rules, and an
+//! example.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bincode::{BorrowDecode, Encode};
+
+use super::allocation::{Allocation, HeldGpu};
+use super::claim::Claim;
+use super::clock::Restart;
+use super::names::{InstanceName, Millis};
+use super::owner::Owner;
+
+/// A server that ends sooner after its grant has failed to start, even if it was confirmed. Some
+/// schedulers confirm as soon as the process exists.
+const STARTED_AFTER: Millis = Millis(60_000);
+
+/// A slot of one owner. Another owner who uses the same slot inherits nothing.
+pub(crate) type OwnedSlot = (Owner, InstanceName);
+
+/// The GPUs, CPUs and host memory of an ended allocation, which are reserved for the next
+/// allocation of its owner and slot.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
+pub struct Vacancy {
+    pub ended: Arc<Allocation>,
+    /// The cluster clock at the end of the allocation.
+    pub since: Millis,
+    /// The cluster clock at which the vacancy expires.
+    pub until: Millis,
+}
+
+impl Vacancy {
+    pub fn slot(&self) -> &InstanceName {
+        self.ended.claim.slot.as_ref().expect("only an allocation with a slot leaves a vacancy")
+    }
+
+    pub(crate) fn key(&self) -> OwnedSlot {
+        (self.ended.owner.clone(), self.slot().clone())
+    }
+
+    /// Whether a claim with these GPUs of the same worker takes at most what the vacancy has.
+    pub(crate) fn covers(&self, claim: &Claim, gpus: &[HeldGpu]) -> bool {
+        let ended = &self.ended;
+        let was_held = |new: &HeldGpu| {
+            ended.gpus.iter().any(|old| {
+                old.index == new.index
+                    && old.memory_bytes >= new.memory_bytes
+                    && (old.exclusive || !new.exclusive)
+            })
+        };
+
+        // The CPUs of claims with and without GPUs are counted separately.
+        gpus.is_empty() == ended.gpus.is_empty()
+            && gpus.iter().all(was_held)
+            && claim.counted().all(|kind| claim.amount(kind) <= ended.claim.amount(kind))
+    }
+}
+
+impl fmt::Display for Vacancy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Allocation { owner, worker, .. } = &*self.ended;
+        write!(f, "the restart of {} on {worker}", owner.qualify(self.slot()))
+    }
+}
+
+impl Allocation {
+    pub(crate) fn owned_slot(&self) -> Option<OwnedSlot> {
+        let slot = self.claim.slot.clone()?;
+        Some((self.owner.clone(), slot))
+    }
+
+    /// Whether the grant and the stop mark allow the allocation to leave a vacancy.
+    pub(crate) fn is_restartable(&self) -> bool {
+        self.claim.slot.is_some()
+            && !self.claim.has_only_ports()
+            && !self.grant.preemptible
+            && !self.grant.backfilled
+            && (self.stop.is_none() || self.extensions.is_own_stop == Some(true))
+    }
+
+    /// The cluster clock since which the slot has had no working server, if this allocation ends
+    /// at `end`.
+    pub(crate) fn down_since(&self, end: Millis) -> Millis {
+        let first_start = Restart { at: self.grant.clock, down_since: self.grant.clock };
+        let start = self.extensions.restart.as_deref().unwrap_or(&first_start);
+
+        let is_loading = self.unhealthy.as_ref().is_some_and(|mark| mark.starting);
+        if self.is_confirmed() && !is_loading && end.since(start.at) >= STARTED_AFTER {
+            end
+        } else {
+            start.down_since
+        }
+    }
+}
