@@ -2683,6 +2683,9 @@ components:
             An allocation fills its slot until it ends, is asked to end, or has `worker_lost` without `supervised`. Until then,
             other claims for the slot fail with NAME_TAKEN. A replaced allocation is asked to end only when its replacement is
             confirmed. If it regains contact before that, both fill the slot.
+
+            From feature level 10, the GPUs, CPUs and memory stay reserved for the owner and the slot, for 30 s after a crash or
+            the owner's own stop. Only a higher priority can take them. The next allocation continues the time limit.
         holder:
           allOf:
           - $ref: '#/components/schemas/Holder'
@@ -6121,7 +6124,7 @@ components:
           type: object
           description: |-
             The GPUs that the queue keeps for waiting requests: the name of the first such request, by the index of the GPU.
-            This is known also with `unknown`.
+            A GPU that is kept for a restart has the name of the slot instead. This is known also with `unknown`.
         memory:
           items:
             $ref: '#/components/schemas/MemoryInUse'

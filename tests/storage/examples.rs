@@ -167,7 +167,25 @@ pub fn tables() -> Vec<(&'static str, State)> {
         ("table-overdue-victim", with_overdue_victim()),
         ("table-members", with_members()),
         ("table-handover", with_handover()),
+        ("table-vacancy", with_vacancy()),
     ]
+}
+
+/// The ended allocation was itself a restart, and its owner has stopped it.
+fn with_vacancy() -> State {
+    let slot = Some(make::instance("web"));
+    let server = |name| [Claim { slot: slot.clone(), ..make::claim(name, "w").gpus_alone(1) }];
+    let state = samples::state_of(&[
+        Command::SetFeatureLevel { level: 10 },
+        make::register("w", make::spec(&[], &[24])),
+        make::allocate(&server("web.a")),
+        make::release("web.a", Token(3)),
+        make::allocate(&server("web.b")),
+        make::stop("web.b", Token(5), "outdated"),
+        make::release("web.b", Token(5)),
+    ]);
+    assert_eq!(state.vacancies().count(), 1);
+    state
 }
 
 fn with_gpu_choice() -> State {
