@@ -12,11 +12,11 @@ import time
 from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from portwarden_client import Allocation, Claim, Client, Gpus, PortwardenError
+from portwarden_client import Allocation, Claim, Client, Gpus, NoCapacity, PortwardenError
 
 
 @dataclass
@@ -61,10 +61,16 @@ def fill(pw: Client, service: Service, slot: str, memory: "Memory") -> None:
         ports=["http"],
         gpus=Gpus(1, memory=service.gpu_memory),
         spread=True,
-        exclude={worker: [] for worker in memory.workers_to_avoid()},
         labels={"app": service.app, "version": str(service.version)},
     )
-    held, created = pw.ensure(claim)
+    avoided = {worker: [] for worker in memory.workers_to_avoid()}
+    try:
+        held, created = pw.ensure(replace(claim, exclude=avoided))
+    except NoCapacity:
+        if not avoided or time.monotonic() < memory.retry_at.get(slot, 0):
+            raise
+        held, created = pw.ensure(claim)
+
     if held.labels == claim.labels:
         memory.starts[held.name] = held
     if created:
@@ -95,6 +101,7 @@ class Memory:
         self.is_calm = False  # no server has become ready or left for a while
         self.starts: dict[str, Allocation] = {}  # new servers, until they have stayed healthy
         self.failures: dict[str, set[float]] = defaultdict(set)  # times of failed starts by worker
+        self.retry_at: dict[str, float] = {}  # when each slot may use an avoided worker
 
     def observe(self, service: Service, servers: list[Allocation]) -> None:
         now = time.monotonic()
@@ -112,6 +119,7 @@ class Memory:
             elif all(server.name != name for server in servers):
                 print(f"{name} has failed to start on {held.worker}", flush=True)
                 self.failures[self.starts.pop(name).worker].add(now)
+                self.retry_at[held.slot] = now + 15  # the slot keeps its GPU for 30 s
         for times in self.failures.values():
             times -= {at for at in times if now - at > 600}
 

@@ -1,10 +1,11 @@
-"""Runs the tutorial of the Python scheduler, and the Rust scheduler on two workers.
+"""Runs the Python scheduler in its tutorial and on full GPUs, and the Rust one on two workers.
 
 `test_scheduler.py` tests the rules of the Python scheduler, and `test_service.py` real failures.
 """
 
 from __future__ import annotations
 
+import json
 import shlex
 import shutil
 import subprocess
@@ -38,6 +39,55 @@ def test_tutorial(machine: Machine) -> None:
         shutil.copy(f"{LLAMA_DIR}/tiny.gguf", HOMES / "root/model.gguf")
         machine.stand_in("llama-server", f'exec "{LLAMA_DIR}/bin/llama-server" "$@"')
         machine.replay(with_llama)
+
+
+def test_service_keeps_its_gpus_while_jobs_wait(machine: Machine, tmp_path: Path) -> None:
+    fleet.create_network(machine, WORKERS)
+    cluster = machine.enter_context(fleet.new_cluster(machine, tmp_path, ["--insecure"]))
+    pw = machine.enter_context(Client(cluster.endpoints, timeout=60))
+    for worker in WORKERS:
+        fleet.boot(machine, worker)
+        fleet.start_agent(machine, cluster, worker, "24GiB")
+        config = Path(f"/etc/netns/{worker}/portwarden/client.toml")
+        config.write_text(f"endpoints = {json.dumps(cluster.endpoints)}\n")
+    wait_for(lambda: len(pw.workers()) == 2, "both agents register")
+    shutil.copy(ROOT / "examples/server.py", HOMES / "alice")
+    endpoints = f"env PORTWARDEN_ENDPOINTS={','.join(cluster.endpoints)}"
+
+    def configure(**settings: object) -> None:
+        quick = {"count": 2, "gpu_memory": "20GiB", "stop_delay": "1s", "stable_seconds": 1}
+        (tmp_path / "new").write_text(json.dumps(json.loads(SERVICE_FILE) | quick | settings))
+        (tmp_path / "new").rename(tmp_path / "service.json")
+
+    def serving(version: int) -> set[str]:
+        """Returns the ready servers. A job never ends, so this notices each GPU that is lost."""
+        assert not pw.allocations(name_prefix="job"), "a job has got a GPU of the service"
+        found = pw.allocations(selector=f"version={version}")
+        return {held.name for held in found if held.phase == "BOUND" and not held.stop}
+
+    def has_reason(text: str) -> bool:
+        return text in json.dumps(cluster.run("queue"))
+
+    configure(version=1)
+    for _ in range(2):
+        machine.start(f"{endpoints} {PYTHON} {ROOT}/examples/scheduler.py {tmp_path}/service.json")
+    wait_for(lambda: len(serving(1)) == 2, "the service fills both GPUs")
+    for job in ["job", "job-spare --preemptible"]:
+        machine.start(f"{endpoints} portwarden allocate {job} --gpus 1 --wait 1h")
+    wait_for(lambda: len(cluster.run("queue")) == 2, "both jobs wait")
+
+    crashed = serving(1)
+    fleet.kill(servers(*WORKERS))
+    wait_for(lambda: len(serving(1) - crashed) == 2, "both servers restart")
+
+    configure(version=2, command="false")
+    wait_for(lambda: has_reason("reserved for the restart of alice/llm-0"), "the queue shows why")
+    configure(version=3)
+    wait_for(lambda: len(serving(3)) == 2, "the rollback replaces both servers")
+
+    configure(version=3, count=1)
+    wait_for(lambda: pw.allocations(name_prefix="job"), "a job gets the surplus GPU", timeout=120)
+    assert [held.slot or held.name for held in pw.allocations()] == ["alice/llm-0", "job"]
 
 
 def wait_for_ten(pw: Client, *workers: str) -> list[Allocation]:

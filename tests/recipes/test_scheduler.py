@@ -5,6 +5,7 @@ from __future__ import annotations
 import runpy
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
@@ -186,11 +187,13 @@ def test_worker_with_failed_starts_is_avoided_for_a_while(fleet: Fleet) -> None:
     assert fleet.started[-1].worker == "gpu2"
 
 
-def test_crash_loop_has_a_backoff(fleet: Fleet) -> None:
+def test_crash_loop_has_a_backoff_that_keeps_the_place(fleet: Fleet) -> None:
     fleet.fate = lambda held: "crashed" if version(held) == 2 else "healthy"
     fleet.configure(version=2)
     fleet.run(600)
-    assert 10 < len(fleet.started) < 20
+    pauses = [fleet.age(old) - fleet.age(new) for old, new in pairwise(fleet.started)]
+    assert 20 < len(fleet.started) < 50
+    assert max(pauses) < 30
 
 
 def test_newer_and_foreign_versions_are_left_alone(fleet: Fleet) -> None:
