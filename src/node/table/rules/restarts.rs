@@ -134,7 +134,13 @@ impl Change<'_> {
         };
 
         new.grant.clock = old.grant.clock;
-        new.limit = old.limit.into_iter().chain(new.limit).min_by_key(|limit| limit.ends());
+        if let Some(mut continued) = old.limit {
+            // Like `Update`, a restart may raise the limit within the quota.
+            continued.time = new.limit.map_or(continued.time, |own| own.time.max(continued.time));
+            if new.limit.is_none_or(|own| continued.ends() <= own.ends()) {
+                new.limit = Some(continued);
+            }
+        }
         let restart = Restart { at: now, down_since: old.down_since(end) };
         new.extensions.restart = Some(Arc::new(restart));
     }

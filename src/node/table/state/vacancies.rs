@@ -50,9 +50,17 @@ impl State {
         let now = self.clock.now;
         self.feature_level >= RESTART_LEVEL
             && held.is_restartable()
+            && !self.faces_idle_stop(held)
             && self.remaining(held) != Some(Millis(0))
             && now.since(held.down_since(now)) < Millis(FAILED_STARTS_TIMEOUT_MS)
             && self.worker(&held.worker).is_some_and(|worker| worker.has_in_service(&held.gpus))
+    }
+
+    /// Whether the holder was warned about its idle GPUs, and can be stopped for that. The leader
+    /// measures idleness for each allocation, so a restart would evade the stop.
+    fn faces_idle_stop(&self, held: &Allocation) -> bool {
+        held.notice.is_some()
+            && self.quota_for(&held.owner, held.grant.by.as_deref()).max_idle.is_some()
     }
 
     /// Whether the allocation is expected to end soon, and no restart can take its place.

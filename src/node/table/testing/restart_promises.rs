@@ -94,8 +94,10 @@ fn may_end(vacancy: &Vacancy, event: &Event) -> bool {
 fn check_grant(vacancy: &Vacancy, held: &Allocation) -> Result<(), String> {
     let (name, old) = (held.name(), &vacancy.ended);
     if is_in_slot(vacancy, held) {
-        let end = |held: &Allocation| held.limit.map_or(u64::MAX, |limit| limit.ends().0);
-        if held.grant.clock != old.grant.clock || end(held) > end(old) {
+        let keeps_limit = old.limit.is_none_or(|old| {
+            held.limit.is_some_and(|new| new.starts == old.starts || new.ends() <= old.ends())
+        });
+        if held.grant.clock != old.grant.clock || !keeps_limit {
             return Err(format!("{name} has gained time by {vacancy}"));
         }
         return Ok(());

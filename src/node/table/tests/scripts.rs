@@ -147,6 +147,8 @@ enum Line {
     Update(String, #[arg(key = "time")] Option<String>, #[arg(key = "priority")] Option<i32>),
     /// `idle` is a list of allocations with commas.
     StopIdle(String, #[arg(key = "idle")] String),
+    /// Warns an allocation about its idle GPUs.
+    SetNotice(String),
     Cancel(String),
     MarkOverdue(String),
     QuarantineGpus(String, u32),
@@ -451,6 +453,7 @@ impl goldenscript::Runner for Runner {
                 name,
                 &Vec::from_iter(idle.split(',').filter_map(held).map(|held| &**held)),
             ),
+            Line::SetNotice(name) => set_notice(name, token_of(name, None), "idle"),
             Line::Cancel(name) => cancel(&[claim(name, "any")]),
             Line::MarkOverdue(name) => mark_overdue(name, token_of(name, None)),
             Line::QuarantineGpus(name, index) => quarantine_gpus(name, &[*index]),
