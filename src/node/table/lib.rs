@@ -150,6 +150,7 @@ pub use values::extensions::{
 pub use values::gpu_filter::{GpuFilter, GpuKind};
 pub use values::gpu_links::{GpuLinks, Link};
 pub use values::holder::{Holder, Runner, SubmittedJob};
+pub use values::horizon::Horizon;
 pub use values::invalid::{Invalid, check_count, check_text};
 pub use values::lifecycle::{
     Collection, Confirmation, Draining, Lifecycle, Phase, Stop, StopCause, Unhealthy,

@@ -3,14 +3,14 @@
 //!
 //! # Example
 //!
-//! `big` needs four GPUs. Each worker has three free GPUs, and one holder. A worker's *horizon* is
-//! 1.5 times the run time of its recent jobs ([`RunTimes`](crate::RunTimes)), and at least an hour.
+//! `big` needs four GPUs. It has waited behind jobs of a day, so its [`Horizon`] has grown to 26
+//! hours. Each worker has three free GPUs, and one holder.
 //!
 //! ```text
-//! worker  recent jobs  horizon  holder   age     time left  expected to end?
-//! w1      20 h         30 h     service  3 days  unknown    no: it is older than the horizon
-//! w2      10 min       1 h      shell    5 h     9 days     no: likewise, and its limit is far
-//! w3      20 h         30 h     train    5 h     19 h       yes
+//! worker  holder   age     time left  expected to end?
+//! w1      service  3 days  unknown    no: it is older than the horizon
+//! w2      shell    3 days  9 days     no: likewise, and its limit is far
+//! w3      train    5 h     19 h       yes
 //! ```
 //!
 //! `big` reserves `w3`, and other jobs keep using `w1` and `w2`. A job with a time limit of up to
@@ -24,12 +24,11 @@ use super::budget::Budget;
 use crate::state::State;
 use crate::values::allocation::Allocation;
 use crate::values::counted_resources::Counted;
+use crate::values::horizon::Horizon;
 use crate::values::names::{InstanceName, Millis};
 use crate::values::place::Resources;
 use crate::values::request::Request;
 
-/// The horizon of a worker on which only short jobs have ended, or none.
-const HORIZON_MIN: Millis = Millis(3_600_000);
 /// The time for which backfilling expects a holder without a time limit to continue.
 const UNKNOWN_REMAINING: Millis = Millis(900_000);
 /// The steps to find a holder by its name, and to examine it.
@@ -47,27 +46,21 @@ pub(crate) struct Loan {
 }
 
 impl State {
-    pub(crate) fn estimated_run_time(&self, held: &Allocation) -> Millis {
-        let Some(worker) = self.worker(&held.worker) else { return Millis(0) };
-        if held.gpus.is_empty() {
-            worker.cpu_run_times.estimate(held.grant.clock, worker.spec.cpus as usize)
-        } else {
-            worker.gpu_run_times.estimate(held.grant.clock, worker.gpus.len())
+    /// The horizon by which the head judges this holder.
+    pub(crate) fn horizon(&self, head: &Request, held: &Allocation) -> Horizon {
+        if self.has_level_9_queue() {
+            return self.horizon_of_level_9(held);
         }
+        self.queue.horizon(head.arrived)
     }
 
-    fn horizon(&self, held: &Allocation) -> Millis {
-        self.estimated_run_time(held).max(HORIZON_MIN)
+    /// Whether the holder is expected to end even without the minimum of the horizon.
+    pub(crate) fn is_typical(&self, head: &Request, held: &Allocation) -> bool {
+        self.may_end_within(held, self.horizon(head, held).typical_age)
     }
 
-    /// Whether the holder is expected to end even without the minimum of the horizon. Reservations
-    /// prefer such holders, so that a new service does not cost an hour among jobs of a minute.
-    pub(crate) fn is_typical(&self, held: &Allocation) -> bool {
-        self.may_end_within(held, self.estimated_run_time(held))
-    }
-
-    fn is_expected_to_end(&self, held: &Allocation) -> bool {
-        self.may_end_within(held, self.horizon(held))
+    fn is_expected_to_end(&self, head: &Request, held: &Allocation) -> bool {
+        self.may_end_within(held, self.horizon(head, held).age())
     }
 
     fn may_end_within(&self, held: &Allocation, within: Millis) -> bool {
@@ -81,7 +74,7 @@ impl State {
     /// holder's age matters only to a head that wants GPUs or CPUs.
     pub(crate) fn may_wait_for(&self, head: &Request, held: &Allocation) -> bool {
         let always = !head.computes() || head.priority > held.priority.min(0);
-        !held.overdue && (always || self.is_expected_to_end(held))
+        !held.overdue && (always || self.is_expected_to_end(head, held))
     }
 
     /// The holders that keep the head from its reserved places after all others have ended. A
@@ -158,8 +151,9 @@ impl State {
         let counts = |held: &Allocation| {
             !held.grant.backfilled && !held.grant.preemptible && !held.is_leaving()
         };
-        let window =
-            |held| self.remaining(held).unwrap_or(UNKNOWN_REMAINING).min(self.horizon(held));
+        let window = |held| {
+            self.remaining(held).unwrap_or(UNKNOWN_REMAINING).min(self.horizon(head, held).age())
+        };
         self.obstacles(head, counts).into_iter().map(window).max().unwrap_or_default()
     }
 
@@ -167,7 +161,7 @@ impl State {
         Loan {
             backfill_window: self.backfill_window(head),
             binds_only_lower: head.computes()
-                && !self.obstacles(head, |held| !self.is_expected_to_end(held)).is_empty(),
+                && !self.obstacles(head, |held| !self.is_expected_to_end(head, held)).is_empty(),
         }
     }
 

@@ -72,7 +72,7 @@ impl Change<'_> {
     /// Leaves a vacancy for an allocation that was just freed, or else records the end of a job.
     pub(super) fn vacate(&mut self, held: &Arc<Allocation>, why: &ReleaseReason) {
         if matches!(why, ReleaseReason::Forced { .. }) || !self.state.keeps_place(held) {
-            return self.state.record_run_time(held);
+            return self.record_end(held);
         }
         let mut successors = held.claim.slot.iter().flat_map(|slot| self.state.occupants(slot));
         if successors.any(|successor| !successor.is_out_of_contact()) {
@@ -181,7 +181,7 @@ impl Change<'_> {
     /// Ends a vacancy without a restart. For the queue, this is the end of a job.
     fn forfeit_vacancy(&mut self, slot: &OwnedSlot) {
         if let Some(vacancy) = self.end_vacancy(slot) {
-            self.state.record_run_time(&vacancy.ended);
+            self.record_end(&vacancy.ended);
         }
     }
 

@@ -9,6 +9,8 @@ use crate::limits::{LEASE_ALLOCATIONS_MAX, QUEUE_MAX, QUOTAS_MAX, TEAM_MEMBERS_M
 use crate::state::State;
 use crate::state::queue::Queue;
 use crate::state::queue::scans::{PendingScans, Scan};
+use crate::values::horizon::Horizon;
+use crate::values::names::Revision;
 use crate::values::owner::Owner;
 use crate::values::quota::Quota;
 use crate::values::request::{OrderKey, Request, Status, shape};
@@ -24,6 +26,8 @@ pub enum QueueRecord {
     Request(Arc<Request>),
     /// A pending scan with its cursor.
     Scan(Scan, OrderKey),
+    /// The horizon of the request that arrived at this revision.
+    Horizon(Revision, Horizon),
 }
 
 impl State {
@@ -34,10 +38,12 @@ impl State {
         let quotas = default.map(|quota| (None, quota)).into_iter().chain(own);
         let members = self.teams().map(|(member, team)| (member.clone(), team.clone()));
         let scans = self.queue.scans.iter();
+        let horizons = self.queue.horizons.iter();
         (quotas.map(|(owner, quota)| QueueRecord::Quota(owner, quota)))
             .chain(members.map(|(member, team)| QueueRecord::Member { member, team }))
             .chain(self.requests().cloned().map(QueueRecord::Request))
             .chain(scans.map(|(scan, cursor)| QueueRecord::Scan(scan.clone(), *cursor)))
+            .chain(horizons.map(|(arrived, horizon)| QueueRecord::Horizon(*arrived, *horizon)))
     }
 
     /// Adds the records of a snapshot to a table without a queue. They must be as
@@ -55,6 +61,9 @@ impl State {
                 }
                 QueueRecord::Request(request) => self.queue.restore(request)?,
                 QueueRecord::Scan(scan, cursor) => scans.schedule(scan, cursor),
+                QueueRecord::Horizon(arrived, horizon) => {
+                    self.queue.horizons.insert(arrived, horizon);
+                }
             }
         }
         self.queue.scans = scans;
@@ -112,6 +121,13 @@ pub(crate) fn check_queue(state: &State) -> Result<(), String> {
         check_team(team, std::slice::from_ref(member)).map_err(|e| e.to_string())?;
     }
 
+    if !queue.horizons.keys().all(|arrived| queue.requests.contains_key(arrived)) {
+        return Err("a horizon belongs to no waiting request".into());
+    }
+    if state.has_level_9_queue() && !queue.horizons.is_empty() {
+        return Err("a request has a horizon, which needs a higher feature level".into());
+    }
+
     let mut rebuilt = Queue::default();
     for request in state.requests() {
         rebuilt.restore(request.clone())?;
@@ -119,6 +135,7 @@ pub(crate) fn check_queue(state: &State) -> Result<(), String> {
             .map_err(|what| format!("request {}: {what}", request.name()))?;
     }
     rebuilt.scans = queue.scans.clone();
+    rebuilt.horizons = queue.horizons.clone();
     if rebuilt != *queue {
         return Err("the indexes of the queue do not match its requests".into());
     }

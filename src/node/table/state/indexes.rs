@@ -97,6 +97,8 @@ pub(crate) struct Indexes {
     /// The number of allocations with GPUs or CPUs. The queue needs their ages, so the clock runs
     /// while one exists.
     pub compute_holders: usize,
+    /// The number of allocations with GPUs and without a slot, by the revision of their grant.
+    pub gpu_jobs: OrdMap<Revision, u64>,
     /// The allocations whose time limit has yet to stop them, by their end on the cluster clock.
     pub ends: OrdSet<(Millis, InstanceName)>,
     /// The names that have a tombstone, oldest first.
@@ -234,6 +236,10 @@ impl Indexes {
         let one = usize::from(held.computes());
         self.compute_holders =
             if is_added { self.compute_holders + one } else { self.compute_holders - one };
+        if !held.gpus.is_empty() && held.claim.slot.is_none() {
+            count(&mut self.gpu_jobs, &held.grant.gang, is_added);
+        }
+
         for gpu in held.gpus.iter().filter(|gpu| !gpu.exclusive) {
             let owner = (held.owner.clone(), held.grant.preemptible);
             let key = (owner.clone(), held.worker.clone(), gpu.index);

@@ -1,8 +1,8 @@
 //! Checks the promises of the queue (decisions 26 and 31) by brute force, for tests with small
 //! tables.
 //!
-//! The checks share only the estimate of run times with the queue. They find out whether a request
-//! fits by sending it to a copy of the table without a queue. On that copy, a reserved GPU is out
+//! The checks share only the stored horizons with the queue. They find out whether a request fits
+//! by sending it to a copy of the table without a queue. On that copy, a reserved GPU is out
 //! of use even if only a share of it is reserved. So a check can miss a violation, but does not
 //! report a false one.
 
@@ -20,6 +20,7 @@ type Checked = Result<(), String>;
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
+const DAY_MS: u64 = 24 * HOUR_MS;
 
 macro_rules! ensure {
     ($holds:expr, $($message:tt)*) => {
@@ -124,12 +125,13 @@ fn check_times(state: &State) -> Checked {
     let now = state.clock().now.0;
     for head in heads(state) {
         let (name, waited) = (head.name(), now - head.turn_clock.0);
+        let delay = passed_over_delay_ms(state, head);
         let is_right = match head.standing {
             Standing::Reserved(_) => head.reservation().is_some(),
             _ if head.reservation().is_some() => false,
-            Standing::PassedOver => waited >= HOUR_MS,
+            Standing::PassedOver => waited >= delay,
             standing => {
-                waited < HOUR_MS + MINUTE_MS
+                waited < delay + MINUTE_MS
                     && standing
                         == standing_of_new(state, &head.owner, &head.claims, head.preemptible)
             }
@@ -139,7 +141,7 @@ fn check_times(state: &State) -> Checked {
         let is_whole = places(head).iter().all(|place| place.gpus.iter().all(|gpu| gpu.exclusive));
         let is_hopeless = |held: &&Arc<Allocation>| {
             held.gpus.iter().any(|gpu| is_reserved(head, held, gpu))
-                && is_old(state, held, MINUTE_MS)
+                && is_old(state, head, held, MINUTE_MS)
                 && head.priority <= held.priority.min(0)
         };
         let hopeless =
@@ -162,14 +164,24 @@ fn check_times(state: &State) -> Checked {
     }
 }
 
-fn horizon_ms(state: &State, held: &Allocation) -> u64 {
-    state.estimated_run_time(held).0.max(HOUR_MS)
+fn passed_over_delay_ms(state: &State, head: &Request) -> u64 {
+    if state.has_level_9_queue() {
+        return HOUR_MS;
+    }
+    let is_job_of_last_turn = |held: &Arc<Allocation>| {
+        held.grant.gang == head.turn && !held.gpus.is_empty() && held.claim.slot.is_none()
+    };
+    if state.allocations_after(None).any(is_job_of_last_turn) { 30 * DAY_MS } else { DAY_MS }
+}
+
+fn horizon_ms(state: &State, head: &Request, held: &Allocation) -> u64 {
+    state.horizon(head, held).typical_age.0.max(HOUR_MS)
 }
 
 /// Whether the holder has been too old for a reservation for at least this long, and has no near
 /// end.
-fn is_old(state: &State, held: &Allocation, for_ms: u64) -> bool {
-    let horizon = horizon_ms(state, held);
+fn is_old(state: &State, head: &Request, held: &Allocation, for_ms: u64) -> bool {
+    let horizon = horizon_ms(state, head, held);
     state.clock().now.0 - held.grant.clock.0 >= horizon + for_ms
         && state.remaining(held).is_none_or(|remaining| remaining.0 > horizon)
         && !held.grant.preemptible
@@ -267,10 +279,10 @@ impl Step<'_> {
             let holders = || neighbours(self.before, head);
             let ends_later = |other: &Arc<Allocation>| {
                 let remaining = self.before.remaining(other).map_or(15 * MINUTE_MS, |time| time.0);
-                let window = remaining.min(horizon_ms(self.before, other));
+                let window = remaining.min(horizon_ms(self.before, head, other));
                 !other.grant.backfilled && options.time.is_some_and(|time| time.0 <= window)
             };
-            let is_old = |other: &Arc<Allocation>| is_old(self.before, other, 0);
+            let is_old = |other: &Arc<Allocation>| is_old(self.before, head, other, 0);
             !has_victims(head)
                 && (options.preemptible
                     || holders().any(ends_later)
@@ -318,42 +330,50 @@ impl Step<'_> {
             let has_cause = places(old).iter().any(has_changed)
                 || self.events.iter().any(is_cause)
                 || matches!(self.command, Command::Update { .. })
-                || neighbours(self.before, old).any(|held| is_old(self.before, held, 0));
+                || neighbours(self.before, old).any(|held| is_old(self.before, old, held, 0));
             ensure!(!is_lost || has_cause, "{} has lost its reservation", old.name());
         }
         Ok(())
     }
 
-    /// Only the end of a job changes the run times of its worker. So no wait, however long, makes
-    /// a head reserve behind a service.
+    /// A horizon only grows, and only up to 1.5 times the run time of a job that ends. So no wait,
+    /// however long, makes a head reserve behind an old service.
     fn horizons_follow_jobs(&self) -> Checked {
-        for old in self.before.workers_after(None) {
-            let ends_job = |event: &Event| {
-                matches!(event, Event::Released { allocation, .. }
-                    if allocation.worker == old.name && !allocation.gpus.is_empty())
-            };
-            let is_same = self
-                .after
-                .worker(&old.name)
-                .is_none_or(|new| new.gpu_run_times == old.gpu_run_times);
+        if self.before.has_level_9_queue() {
+            return Ok(());
+        }
+
+        let now = self.after.clock().now;
+        let released = self.events.iter().filter_map(|event| match event {
+            Event::Released { allocation, .. } => Some(allocation),
+            _ => None,
+        });
+        let vacated = self.before.vacancies().map(|vacancy| &vacancy.ended);
+        let run_times = released.chain(vacated).map(|held| now.since(held.grant.clock).0);
+        let most = Millis(run_times.fold(0, u64::max) * 3 / 2);
+
+        for request in self.after.requests() {
+            let [old, new] = [self.before, self.after]
+                .map(|state| state.queue.horizon(request.arrived).typical_age);
             ensure!(
-                is_same
-                    || self.events.iter().any(ends_job)
-                    || self.before.vacancies != self.after.vacancies,
-                "the run times of {} have changed without the end of a job",
-                old.name
+                (old..=old.max(most)).contains(&new),
+                "the horizon of {} has changed from {old} to {new}",
+                request.name()
             );
         }
         Ok(())
     }
 
     /// Promise 3: only the first of competing heads may reserve beyond a quarter of the workers.
+    /// After a long wait, the heads with later turns do not count.
     fn respects_bound(&self, head: &Request) -> Checked {
+        let has_waited = self.after.clock().now.since(head.turn_clock).0 >= HOUR_MS;
+        let counts = |other: &Request| !has_waited || other.turn <= head.turn;
         let reserved = self.after.requests().flat_map(|other| places(other));
         let workers: BTreeSet<_> = reserved.map(|place| &place.worker).collect();
         let is_allowed = head.reservation().is_none_or(|reservation| reservation.has_victims)
             || workers.len() <= self.after.worker_count().div_ceil(4)
-            || !self.after.requests().any(|other| is_rival_ahead(other, head));
+            || !self.after.requests().any(|other| is_rival_ahead(other, head) && counts(other));
         ensure!(is_allowed, "with {}, {} workers are reserved", head.name(), workers.len());
         Ok(())
     }
@@ -614,7 +634,7 @@ fn lacks_reservation(state: &State, head: &Request) -> bool {
     let one = GpuRequest { which: GpuChoice::Count(1, share), ..gpus.clone() };
     let one = Claim { gpus: Some(Box::new(one)), ..Claim::clone(claim) };
     let is_young = |held: &Allocation| {
-        !held.overdue && state.clock().now.since(held.grant.clock).0 < horizon_ms(state, held)
+        !held.overdue && state.clock().now.since(held.grant.clock).0 < horizon_ms(state, head, held)
     };
     !state.requests().any(|other| other.reservation().is_some() && order(other) < order(head))
         && state.workers_after(None).any(|worker| {

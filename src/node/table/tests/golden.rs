@@ -506,8 +506,8 @@ fn replacement() -> Vec<Command> {
     ]
 }
 
-/// After a job of 20 hours, a request reserves behind a holder until that is 30 hours old. The
-/// table is empty.
+/// At level 9, after a job of 20 hours, a request reserves behind a holder until that is 30 hours
+/// old. The table is empty.
 fn horizon() -> Vec<Command> {
     let job = |name, gpus| submit(&[claim(name, "z1").gpus_alone(gpus)], waiting(LeaseId(1)));
     let hours = |count: u64| Millis(count * 3_600_000);
@@ -524,6 +524,21 @@ fn horizon() -> Vec<Command> {
         job("zc", 2),
         job("zd", 1),
         tick(49, 51),
+    ]
+}
+
+/// The end of a long job lets a request reserve behind a holder of 70 minutes. The table is empty.
+fn growing_horizon() -> Vec<Command> {
+    let job = |name, gpus| submit(&[claim(name, "z1").gpus_alone(gpus)], waiting(LeaseId(1)));
+    vec![
+        grant_lease(10_000),
+        register("z1", machine(&[(2, "L4", 24)])),
+        job("za", 1),
+        job("zb", 1),
+        job("zc", 2),
+        Command::Tick { from: Millis(0), elapsed: Millis(70 * 60_000), under: LEADER },
+        force_now("za", "done"),
+        job("zd", 1),
     ]
 }
 
@@ -571,6 +586,9 @@ fn play(level: u32) -> String {
 
     played += &play_group(&mut State::at_level(level), "a replacement", replacement());
     played += &play_group(&mut State::at_level(level), "the horizon", horizon());
+    if level > 9 {
+        played += &play_group(&mut State::at_level(level), "a growing horizon", growing_horizon());
+    }
     played
 }
 

@@ -210,7 +210,7 @@ fn any_op() -> impl Strategy<Value = Op> {
         3 => of(Op::Cancel),
         1 => of(Op::Stop),
         1 => Just(Op::EndLease),
-        8 => select(vec![1, 10, 10, 45, 300]).prop_map(minutes).prop_map(Op::Wait),
+        8 => select(vec![1, 10, 10, 45, 300, 1500]).prop_map(minutes).prop_map(Op::Wait),
         5 => (0..64_usize, any_minutes(), prop::option::of(select(vec![-5, 0, 5])))
             .prop_map(|(n, time, priority)| Op::Update(n, time, priority)),
         4 => of(Op::Idle),

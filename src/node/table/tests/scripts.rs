@@ -264,7 +264,11 @@ enum Line {
         initial: bool,
     },
     /// Starts again with an empty table.
-    Reset,
+    Reset {
+        #[arg(key)]
+        level: Option<u32>,
+    },
+    SetFeatureLevel(u32),
     /// Replaces the table with the one that a restore from its backup creates.
     Restore,
     /// Prints the table.
@@ -565,8 +569,9 @@ impl goldenscript::Runner for Runner {
                 let sizing = Sizing { voters: *voters, replace_after: Millis(*replace_after_ms) };
                 Command::SetSizing { sizing, initial: *initial }
             }
-            Line::Reset => {
-                self.table.state = State::default();
+            Line::SetFeatureLevel(level) => Command::SetFeatureLevel { level: *level },
+            Line::Reset { level } => {
+                self.table.state = State::at_level(level.unwrap_or(FEATURE_LEVEL));
                 return Ok(String::new());
             }
             Line::Restore => {

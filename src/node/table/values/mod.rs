@@ -15,6 +15,7 @@ pub(crate) mod formatting;
 pub(crate) mod gpu_filter;
 pub(crate) mod gpu_links;
 pub(crate) mod holder;
+pub(crate) mod horizon;
 pub(crate) mod invalid;
 pub(crate) mod lifecycle;
 pub(crate) mod liveness;

@@ -88,7 +88,7 @@ pub struct Request {
 pub enum Standing {
     /// The head has had a reservation since this revision.
     Reserved(Revision),
-    /// The head's line has had no turn for an hour.
+    /// The head's line has had no turn for at least a day.
     PassedOver,
     /// The owner is on this many GPUs.
     Holds(u64),
@@ -174,6 +174,11 @@ impl Request {
 
     pub(crate) fn wants_gpus(&self) -> bool {
         self.claims.iter().any(|claim| claim.gpus.is_some())
+    }
+
+    pub(crate) fn gpu_count(&self) -> u64 {
+        let wanted = self.claims.iter().flat_map(|claim| &claim.gpus);
+        wanted.map(|ask| ask.which.count() as u64).sum()
     }
 
     /// Whether the request has GPUs or CPUs. Unlike ports, these are costly to keep idle in a

@@ -1,5 +1,5 @@
-//! The run times of the jobs that have ended on a worker. They tell the queue how long the current
-//! holders may still run (decision 31).
+//! The run times of the jobs that have ended on a worker. Only feature level 9 records and reads
+//! them: see `state/queue/level_9.rs`.
 
 use std::sync::Arc;
 

@@ -191,6 +191,7 @@ impl Change<'_> {
             }
         }
         self.leave_line(request, is_granted && !planted::is(Bug::TurnsIgnored));
+        self.state.queue.horizons.remove(&request.arrived);
         self.events.push(Event::Dequeued { request: request.clone(), why });
     }
 

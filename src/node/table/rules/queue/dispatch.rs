@@ -98,7 +98,7 @@ impl Change<'_> {
         true
     }
 
-    fn find_free_places(
+    pub(super) fn find_free_places(
         &mut self,
         head: &Request,
         changed: Option<&WorkerName>,
@@ -137,7 +137,7 @@ impl Change<'_> {
         Request { turn: self.revision, turn_clock: self.state.clock.now, ..request }
     }
 
-    fn grant(&mut self, head: &Arc<Request>, places: Vec<Place>) {
+    pub(super) fn grant(&mut self, head: &Arc<Request>, places: Vec<Place>) {
         self.dequeue(head, Departure::Granted);
         self.use_up_turns(head, &places);
         let grantee = Grantee {

@@ -17,18 +17,31 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use itertools::Itertools as _;
+
 use super::dispatch::HEAD_WORK;
 use crate::limits::LINES_MAX;
+use crate::placement::budget::{Budget, LOOKUP_STEPS};
 use crate::rules::change::Change;
 use crate::state::State;
+use crate::state::queue::level_9;
 use crate::values::allocation::Allocation;
 use crate::values::claim::Claim;
 use crate::values::names::{Millis, Revision};
 use crate::values::owner::Owner;
+use crate::values::place::Place;
 use crate::values::request::{Request, Standing};
 
 /// A line without a turn for this long goes before the others, whatever its owner holds.
-const PASSED_OVER_DELAY: Millis = Millis(3_600_000);
+const PASSED_OVER_DELAY: Millis = Millis(86_400_000);
+/// The delay while the job of the line's last turn still runs. Otherwise an owner with jobs of
+/// weeks would gain a GPU each day. It is finite because that job may be a server.
+const SERVED_LINE_DELAY: Millis = Millis(30 * PASSED_OVER_DELAY.0);
+/// A head lets another owner complete a turn only if it has waited for this long. The clock is too
+/// coarse to tell the rounds of shorter jobs apart.
+const ROUND_MIN: Millis = Millis(60_000);
+/// The number of later heads that are tried to complete a turn. Each costs a search.
+const TURN_CANDIDATES_MAX: usize = 16;
 
 impl State {
     /// The standing of a request that arrives now. Preemptible requests are compared by preemptible
@@ -53,9 +66,43 @@ impl State {
         match (head.reservation(), head.standing) {
             (Some(_), standing @ Standing::Reserved(_)) => standing,
             (Some(_), _) => Standing::Reserved(Revision(self.revision.0 + 1)),
-            _ if self.clock.now.since(head.turn_clock) >= PASSED_OVER_DELAY => Standing::PassedOver,
+            _ if self.is_passed_over(head) => Standing::PassedOver,
             _ => self.standing_of_new(&head.owner, &head.claims, head.preemptible),
         }
+    }
+
+    fn is_passed_over(&self, head: &Request) -> bool {
+        let waited = self.clock.now.since(head.turn_clock);
+        if self.has_level_9_queue() {
+            return waited >= level_9::PASSED_OVER_DELAY;
+        }
+
+        let is_served = self.indexes.gpu_jobs.contains_key(&head.turn);
+        waited >= if is_served { SERVED_LINE_DELAY } else { PASSED_OVER_DELAY }
+    }
+
+    /// The other owners who have just started a job on these workers ahead of the head, and are
+    /// still on fewer GPUs than it requests.
+    fn owners_in_turn(
+        &self,
+        head: &Request,
+        places: &[Place],
+        budget: &mut Budget,
+    ) -> BTreeSet<Owner> {
+        let workers = places.iter().filter_map(|place| self.worker(&place.worker));
+        let names = workers.flat_map(|worker| &worker.gpus).flat_map(|gpu| gpu.holders.keys());
+
+        let mut owners = BTreeSet::new();
+        for held in names.filter_map(|name| self.allocation(name)) {
+            budget.add_overhead(LOOKUP_STEPS);
+            if held.grant.clock == self.clock.now
+                && held.owner != head.owner
+                && self.usage_of(&held.owner).gpus < head.gpu_count()
+            {
+                owners.insert(held.owner.clone());
+            }
+        }
+        owners
     }
 
     /// Stores the first request of a line with its current standing.
@@ -67,6 +114,50 @@ impl State {
 }
 
 impl Change<'_> {
+    /// Grants a later head instead of letting this one reserve these places, if that continues the
+    /// turn of another owner. Returns true if it does.
+    ///
+    /// For example, ann's jobs need all 8 GPUs, and bob's need one. In his turn, bob gets a GPU of
+    /// the free worker. ann now holds fewer, but has to wait for his job in any case. If she
+    /// reserved at once, 7 GPUs would be idle in each of his turns. So he starts up to 8 jobs.
+    pub(super) fn continue_turn_before(&mut self, head: &Request, places: &[Place]) -> bool {
+        if self.state.has_level_9_queue()
+            || head.reservation().is_some()
+            || self.state.clock.now.since(head.turn_clock) < ROUND_MIN
+        {
+            return false;
+        }
+        let owners = self.with_budget(|state, budget| state.owners_in_turn(head, places, budget));
+        if owners.is_empty() {
+            return false;
+        }
+
+        let Some((next, free)) = self.next_that_fits(head) else { return false };
+        if !owners.contains(&next.owner) {
+            return false;
+        }
+        self.state.queue.scans.schedule_head(head.order_key());
+        self.grant(&next, free);
+        true
+    }
+
+    /// The first later head of the same priority that could start now, with its places.
+    fn next_that_fits(&mut self, head: &Request) -> Option<(Arc<Request>, Vec<Place>)> {
+        let queue = &self.state.queue;
+        let later = queue.heads.range(head.order_key().next()..).take(TURN_CANDIDATES_MAX);
+        let later = later.map(|order_key| queue.get(order_key.arrived).clone());
+        let equals = later.filter(|next| next.priority == head.priority && !next.preemptible);
+
+        for next in equals.collect_vec() {
+            if self.state.excess(&next.owner, &next.claims, next.order_key()).is_none()
+                && let Some(places) = self.find_free_places(&next, None)
+            {
+                return Some((next, places));
+            }
+        }
+        None
+    }
+
     /// Updates the standings of an owner's heads after a grant or the end of an allocation.
     ///
     /// An owner can have lines on every worker. To bound the work, this covers only its first

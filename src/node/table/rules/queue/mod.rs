@@ -43,7 +43,7 @@
 //! |---|---|
 //! | `admission` | the arrival and departure of requests |
 //! | `dispatch` | the grant of a head |
-//! | `reservation`, `preemption` | the rules of each |
+//! | `reservation`, `horizon`, `preemption` | the rules of each |
 //! | `fair_share`, `idle_gpus` | the rules that depend on an owner's usage (decision 31) |
 //! | `wait_reason` | the order and the reasons that users see |
 //!
@@ -53,6 +53,7 @@
 mod admission;
 mod dispatch;
 mod fair_share;
+mod horizon;
 mod idle_gpus;
 mod preemption;
 mod reservation;

@@ -2,7 +2,8 @@
 //!
 //! A head reserves only if a later request could otherwise take a resource that it can use. For
 //! example, a head that needs two GPUs reserves when the first one becomes free. A head that needs
-//! one GPU just takes it, and never reserves.
+//! one GPU just takes it. Only a head that was passed over reserves in any case. Heads with
+//! reservations go first on all workers, so an endless series of them could otherwise starve it.
 //!
 //! A head reserves only behind holders that are expected to end: see `placement/backfill.rs`.
 //!
@@ -32,7 +33,7 @@ use crate::values::claim::{Claim, Ports};
 use crate::values::names::{InstanceName, WorkerName};
 use crate::values::place::Place;
 use crate::values::quota::Usage;
-use crate::values::request::{OrderKey, Request, Reservation, Status};
+use crate::values::request::{OrderKey, Request, Reservation, Standing, Status};
 
 impl Worker {
     /// Whether all GPUs and ports of a place exist, and are not quarantined.
@@ -135,6 +136,17 @@ impl State {
             || planted::is(Bug::UnboundedReservations)
     }
 
+    /// Whether the head has waited for longer than its horizon, and than the head of another owner.
+    /// That head's reservation then does not keep it from being the first. Otherwise two owners
+    /// whose reservations overlap in time could keep a large request from ever reserving.
+    fn has_outwaited(&self, head: &Request, other: &Request) -> bool {
+        !self.has_level_9_queue()
+            && other.owner != head.owner
+            && other.priority == head.priority
+            && other.turn > head.turn
+            && self.clock.now.since(head.turn_clock) >= self.queue.horizon(head.arrived).age()
+    }
+
     /// Whether no worker of the places is at its limit of reservations.
     pub(super) fn has_room_for(&self, places: &[Place]) -> bool {
         let count = |place: &Place| self.queue.reserved_workers.get(&place.worker).copied();
@@ -184,6 +196,10 @@ impl Change<'_> {
     pub(super) fn reserve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
         let found = self.with_budget(|state, budget| find(state, head, changed, budget));
         let Some((places, own_rivals)) = found else { return };
+        if self.continue_turn_before(head, &places) {
+            return;
+        }
+
         let reservation = Reservation { places, has_victims: false };
         self.set_status(head, Status::Reserved(Arc::new(reservation)));
         for rival in own_rivals.iter() {
@@ -240,11 +256,13 @@ fn find(
     // A second search for a better place is worthwhile only once the head has waited.
     let is_selective = head.computes() && state.clock.now > head.arrived_clock;
     let is_moving = head.reservation().is_some();
-    let is_well_placed = || state.obstacles(head, |held| !state.is_typical(held)).is_empty();
+    let is_well_placed = || state.obstacles(head, |held| !state.is_typical(head, held)).is_empty();
     if is_moving && (!is_selective || is_well_placed()) {
         return None;
     }
-    if !head.claims.iter().any(|claim| could_lose(search, claim, budget)) {
+    let is_starving =
+        head.standing == Standing::PassedOver && head.computes() && !state.has_level_9_queue();
+    if !is_starving && !head.claims.iter().any(|claim| could_lose(search, claim, budget)) {
         return None;
     }
 
@@ -254,7 +272,8 @@ fn find(
     let mut is_ahead = |other: &Request| {
         other.order_key() < order_key && state.can_use(head, other.places(), budget)
     };
-    let is_first = !state.neighbours(head).any(|other| is_ahead(other));
+    let is_first =
+        !state.neighbours(head).any(|other| is_ahead(other) && !state.has_outwaited(head, other));
     if !is_first && (!state.is_within_bound(0) || own.iter().any(|other| is_ahead(other))) {
         return None;
     }
@@ -272,7 +291,7 @@ fn find(
             Some(worker) if head.claims.len() == 1 => Box::new(std::iter::once(worker)),
             _ => names(claim, budget),
         };
-        let may_end = |held: &Allocation| state.is_typical(held);
+        let may_end = |held: &Allocation| state.is_typical(head, held);
         Some(search.clear(names, may_end, |_| 0, budget)?.places)
     });
     let places = match best.flatten() {
@@ -280,9 +299,10 @@ fn find(
         None if is_moving => return None,
         // If no place avoids the reservations of earlier heads, this one overlaps them, and the
         // head is served after them. That is only worthwhile if it protects a resource that is free
-        // now.
+        // now, or a starving head.
         None => clear(order_key, budget).or_else(|| {
-            clear(OrderKey::default(), budget).filter(|places| search.has_part_of(places, budget))
+            clear(OrderKey::default(), budget)
+                .filter(|places| is_starving || search.has_part_of(places, budget))
         })?,
     };
 

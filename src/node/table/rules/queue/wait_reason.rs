@@ -92,8 +92,7 @@ impl State {
                 other => other,
             };
 
-            let wanted = request.claims.iter().flat_map(|claim| &claim.gpus);
-            *gpus += wanted.map(|ask| ask.which.count() as u64).sum::<u64>();
+            *gpus += request.gpu_count();
             *round += 1;
             ((preemptible, priority_gap, standing, *round, first.turn, first.arrived), request)
         });

@@ -1,6 +1,7 @@
 //! The waiting requests and their indexes. If a change may let a head proceed, it also schedules a
 //! scan of that head.
 
+pub(crate) mod level_9;
 mod multimap;
 pub(crate) mod scans;
 mod schedule;
@@ -16,6 +17,7 @@ use self::scans::{PendingScans, Scan};
 use super::accounts::{AccountCounts, Cap};
 use super::indexes::count;
 use crate::values::claim::{Claim, single_share};
+use crate::values::horizon::Horizon;
 use crate::values::names::{InstanceName, LeaseId, Revision, WorkerName};
 use crate::values::owner::Owner;
 use crate::values::quota::Limit;
@@ -39,13 +41,15 @@ impl ResourceKind {
     }
 }
 
-/// Snapshots contain only the requests and the pending scans. The other fields are derived from the
-/// requests.
+/// Snapshots contain only the requests, the pending scans and the horizons. The other fields are
+/// derived from the requests.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Queue {
     /// All requests by their arrival.
     pub(crate) requests: OrdMap<Revision, (Arc<Request>, Shape)>,
     pub(crate) scans: PendingScans,
+    /// The horizons that have grown, by the arrivals of their requests.
+    pub(crate) horizons: OrdMap<Revision, Horizon>,
 
     /// The request of each claim.
     pub(crate) names: OrdMap<InstanceName, Revision>,
@@ -99,6 +103,10 @@ impl Queue {
     /// request exists.
     pub(crate) fn get(&self, arrived: Revision) -> &Arc<Request> {
         &self.requests[&arrived].0
+    }
+
+    pub(crate) fn horizon(&self, arrived: Revision) -> Horizon {
+        self.horizons.get(&arrived).copied().unwrap_or_default()
     }
 
     pub(crate) fn head_of_line(&self, shape: Shape, owner: &Owner) -> Option<&Arc<Request>> {

@@ -1,12 +1,9 @@
 //! Schedules the scans of the queue, and finds the next head of each.
 
-use std::collections::BTreeSet;
-
 use super::ResourceKind;
 use super::scans::Scan;
 use crate::state::State;
 use crate::state::worker::Worker;
-use crate::values::allocation::Allocation;
 use crate::values::names::WorkerName;
 use crate::values::owner::Owner;
 use crate::values::quota::Limit;
@@ -96,34 +93,6 @@ impl State {
         let scan = Scan::WorkerChanged(worker.clone());
         if let Some(first) = self.next_head(&scan, OrderKey::default()) {
             self.queue.scans.schedule(scan, first);
-        }
-    }
-
-    /// Records the end of a job. If that changes its worker's run times, the gangs with a
-    /// reservation there may lend more on their other workers, so these are scanned too.
-    pub(crate) fn record_run_time(&mut self, held: &Allocation) {
-        // The program of an overdue allocation may have ended long before.
-        if !held.computes() || held.overdue {
-            return;
-        }
-
-        let now = self.clock.now;
-        let has_changed = self.change_worker(&held.worker, |worker| {
-            let run_times = if held.gpus.is_empty() {
-                &mut worker.cpu_run_times
-            } else {
-                &mut worker.gpu_run_times
-            };
-            let before = run_times.clone();
-            run_times.record(held.grant.clock, now);
-            *run_times != before
-        });
-        if has_changed == Some(true) {
-            let heads = self.queue.reserved_on.values(held.worker.clone());
-            let workers = heads.flat_map(|head| self.queue.get(head.arrived).reserved_workers());
-            for worker in workers.cloned().collect::<BTreeSet<_>>() {
-                self.schedule_worker_scan(&worker);
-            }
         }
     }
 
