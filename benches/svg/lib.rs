@@ -1,4 +1,4 @@
-//! The parts that the plots of all benchmarks share.
+//! The parts from which a benchmark builds its plot.
 
 /// Readers with a color vision deficiency can distinguish these colors.
 pub const GRAY: &str = "#777777";

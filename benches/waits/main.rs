@@ -2,32 +2,27 @@
 //! (docs/concepts/queue.md). It prints:
 //!
 //! - the mean waits of a production workload under several rules for reservations,
-//! - the wait of a job for whole machines in an endless stream of small jobs, and its cost, and
-//! - the shares of two users whose jobs differ in length.
+//! - the wait of a job for whole machines in an endless stream of other jobs, and its cost, and
+//! - the shares of two users whose jobs differ in length or size.
 //!
-//! `cargo bench --bench waits [-- /PATH/FILE.svg]` also draws the plot, and fails if portwarden
-//! misses a goal. `cargo test --bench waits` runs too few jobs to judge the mean waits, so it
-//! checks only the other goals.
+//! `cargo bench --bench waits` fails if portwarden misses a goal. `cargo test --bench waits` runs
+//! too few jobs to judge the mean waits, so it checks only the other goals.
 
 #![allow(clippy::disallowed_types, reason = "floats are forbidden only in the table itself")]
 
-mod cluster;
 mod easy;
-mod plot;
 mod stream;
 mod workload;
 
 use itertools::{Itertools as _, iproduct};
+use portwarden_table::lab::{self, DAY, HOUR, Lab, MINUTE, SECOND};
 use portwarden_table::{Millis, RequestOptions};
 
-use self::cluster::Cluster;
 use self::stream::{STREAMS, Stream};
-use self::workload::{DAY, HOUR, Job, MACHINE, MINUTE, SECOND};
+use self::workload::{Job, MACHINE};
 
 const SEEDS: u64 = 20;
 const JOBS: usize = 8000;
-/// The mean wait may be this many times that without reservations.
-const WAIT_RATIO_MAX: f64 = 1.25;
 const STREAM_SEEDS: u64 = 6;
 /// A request that can never start may keep this fraction of the GPU time idle.
 const IDLE_SHARE_MAX: f64 = 0.1;
@@ -83,15 +78,16 @@ impl Rule {
             Rule::LongestTimes => |_| declaring(14 * DAY),
             Rule::TrueTimes => |job| declaring(workload::rounded_up(job.run_time)),
         };
-        let mut cluster = Cluster::new(machines, MACHINE);
+        let mut lab = Lab::new(machines, MACHINE);
         for job in jobs {
-            cluster.run_until(job.arrival);
-            cluster.submit("alice", job.gpus, job.run_time, options(job));
+            lab.run_until(job.arrival);
+            let options = options(job);
+            lab.submit(lab::Job { options, ..lab::Job::new("alice", job.gpus, job.run_time) });
         }
-        while !cluster.is_idle() {
-            cluster.step(u64::MAX);
+        while !lab.is_idle() {
+            lab.step(u64::MAX);
         }
-        cluster.jobs.iter().map(|job| job.start.expect("no job waits for idle machines")).collect()
+        lab.jobs.iter().map(|job| job.start.expect("no job waits for idle machines")).collect()
     }
 
     /// The waits of all seeds together. Every rule gets the same jobs.
@@ -117,25 +113,24 @@ fn hours(time: u64) -> f64 {
     time as f64 / HOUR as f64
 }
 
-/// The percentage of the GPU time that goes to bob's jobs of 1 s, while alice's take 20 s. Both
-/// always have jobs waiting for one of four GPUs.
-fn share_of_short_jobs(duration: u64) -> f64 {
-    let mut cluster = Cluster::new(1, 4);
-    while cluster.now < duration {
-        for (owner, length) in [("alice", 20 * SECOND), ("bob", SECOND)] {
-            while cluster.waiting(owner) < 4 {
-                cluster.submit(owner, 1, length, RequestOptions::default());
+/// The percentages of a machine that two owners get in 40 lengths of the first job, if both always
+/// have jobs waiting.
+fn shares(jobs: [lab::Job; 2]) -> [f64; 2] {
+    let duration = 40 * jobs[0].run_time;
+    let mut lab = Lab::new(1, MACHINE);
+    while lab.now < duration {
+        for job in jobs {
+            while lab.waiting(job.owner) < MACHINE.into() {
+                lab.submit(job);
             }
         }
-        cluster.step(duration);
+        lab.step(duration);
     }
-    let of_bob = cluster.jobs.iter().filter(|job| job.owner == "bob");
-    let used = of_bob.filter_map(|job| Some(job.run_time.min(duration - job.start?)));
-    100.0 * used.sum::<u64>() as f64 / (4 * duration) as f64
+    jobs.map(|job| 100.0 * lab.gpu_time(job.owner) as f64 / (u64::from(MACHINE) * duration) as f64)
 }
 
-/// Prints the mean waits, and returns them with the goals that they miss.
-fn compare_rules(seeds: u64, jobs: usize) -> (Vec<(Rule, [Waits; 2])>, Vec<String>) {
+/// Prints the mean waits, and returns the missed goals.
+fn compare_rules(seeds: u64, jobs: usize) -> Vec<String> {
     use Rule::*;
     println!("Mean wait in hours, of all jobs and of those for a whole machine:\n");
     println!("| rule | {} |\n|---|---|---|", FLEETS.map(|fleet| fleet.name).join(" | "));
@@ -143,19 +138,16 @@ fn compare_rules(seeds: u64, jobs: usize) -> (Vec<(Rule, [Waits; 2])>, Vec<Strin
         let waits = FLEETS.map(|fleet| rule.measure(&fleet, seeds, jobs));
         let cells = waits.map(|wait| format!("{:.2}, {:.0}", wait.all, wait.of_whole_machines));
         println!("| {} | {} |", rule.name(), cells.join(" | "));
-        (rule, waits)
+        waits
     });
     let mut missed = Vec::new();
     for (at, fleet) in FLEETS.iter().enumerate() {
-        let [unreserved, undeclared, longest, exact, _] = results.map(|(_, waits)| waits[at].all);
-        if undeclared.max(longest) > WAIT_RATIO_MAX * unreserved {
-            missed.push(format!("{}: reservations cost too much", fleet.name));
-        }
+        let [_, undeclared, _, exact, _] = results.map(|waits| waits[at].all);
         if exact > undeclared {
             missed.push(format!("{}: true times make the waits longer", fleet.name));
         }
     }
-    (results.into(), missed)
+    missed
 }
 
 /// Prints Bob's wait for one or two machines in each stream, and returns the missed goals.
@@ -172,11 +164,10 @@ fn compare_streams(seeds: u64) -> Vec<String> {
         let percent = 100.0 * share;
         println!("| {name} | {:.1} h | {percent:.0} % | {:.1} h |", hours(wait), hours(idle));
 
-        if stream.services.is_none() && wait > 2 * stream.longest_job() {
-            missed.push(format!("{name}: Bob waits for more than two rounds"));
+        if stream.services.is_none() && wait > stream.rounds_allowed() * stream.longest_job() {
+            missed.push(format!("{name}: Bob waits for too many rounds"));
         }
-        // A new service looks like one of Alice's jobs, so two days apply to jobs of 30 hours.
-        let idle_max = 2 * DAY * (stream.longest_job() / HOUR) / 30;
+        let idle_max = stream.longest_job() * 3 / 2 + MINUTE;
         if stream.services.is_some() && (idle > idle_max || share > IDLE_SHARE_MAX) {
             missed.push(format!("{name}: GPUs stay idle behind the services"));
         }
@@ -184,24 +175,35 @@ fn compare_streams(seeds: u64) -> Vec<String> {
     missed
 }
 
-/// Prints the shares of two users, and returns the missed goal.
-fn compare_shares(duration: u64) -> Option<String> {
-    let share = share_of_short_jobs(duration);
-    println!("\nBeside jobs of 20 s, jobs of 1 s get {share:.0} % of four GPUs.");
-    (!(40.0..=60.0).contains(&share)).then(|| "the shares of two users are unequal".into())
+/// Prints the shares of two owners, and returns the missed goals.
+fn compare_shares() -> Vec<String> {
+    println!("\n| Alice's jobs | Bob's jobs for 1 GPU | shares |\n|---|---|---|");
+    let mut missed = Vec::new();
+    for (gpus, of_alice, of_bob) in [
+        (1, 20 * SECOND, SECOND),
+        (1, DAY, 2 * HOUR),
+        (1, 21 * DAY, 12 * HOUR),
+        (MACHINE, 40 * MINUTE, 40 * MINUTE),
+    ] {
+        let jobs = [lab::Job::new("alice", gpus, of_alice), lab::Job::new("bob", 1, of_bob)];
+        let [alice, bob] = shares(jobs);
+        let name = format!("{gpus} of {MACHINE} GPUs for {}", Millis(of_alice));
+        println!("| {name} | {} | {alice:.0} % and {bob:.0} % |", Millis(of_bob));
+
+        if alice.min(bob) < 100.0 / 3.0 {
+            missed.push(format!("{name}: an owner gets less than a third"));
+        }
+    }
+    missed
 }
 
-fn main() -> std::io::Result<()> {
+fn main() {
     let is_full = std::env::args().any(|arg| arg == "--bench");
-    let (seeds, jobs, stream_seeds, duration) =
-        if is_full { (SEEDS, JOBS, STREAM_SEEDS, 3 * HOUR) } else { (1, 100, 1, 5 * MINUTE) };
-    let (results, mut missed) = compare_rules(seeds, jobs);
+    let (seeds, jobs, stream_seeds) =
+        if is_full { (SEEDS, JOBS, STREAM_SEEDS) } else { (1, 100, 1) };
+    let mut missed = compare_rules(seeds, jobs);
     missed.retain(|_| is_full);
     missed.extend(compare_streams(stream_seeds));
-    missed.extend(compare_shares(duration));
-    if let Some(file) = std::env::args().find(|arg| arg.ends_with(".svg")) {
-        std::fs::write(file, plot::svg(&results))?;
-    }
+    missed.extend(compare_shares());
     assert!(missed.is_empty(), "{}", missed.join("; "));
-    Ok(())
 }

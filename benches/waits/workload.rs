@@ -2,14 +2,10 @@
 //! may not be redistributed. All times are in milliseconds.
 
 use itertools::Itertools as _;
+use portwarden_table::lab::SECOND;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
-
-pub const SECOND: u64 = 1000;
-pub const MINUTE: u64 = 60 * SECOND;
-pub const HOUR: u64 = 60 * MINUTE;
-pub const DAY: u64 = 24 * HOUR;
 
 /// The number of GPUs of each machine.
 pub const MACHINE: u32 = 8;

@@ -131,7 +131,7 @@ pub use state::port_states::Kept;
 pub use state::queue::scans::Scan;
 pub use state::worker::{Gpu, HeldAmounts, Worker, WorkerPhase};
 #[cfg(any(test, feature = "testing"))]
-pub use testing::{make, promises};
+pub use testing::{lab, make, promises};
 pub use values::allocation::{
     Allocation, Cause, ChangeKind, Grant, HeldGpu, HeldPort, HeldPorts, LastChange, Lease,
     Observations, PortConflicts, ReleaseReason, Replacement, Tombstone,

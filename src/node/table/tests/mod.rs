@@ -4,6 +4,7 @@
 //! - [`properties`] compares the table with a simple [`model`] over random commands.
 //! - [`queue_model`] checks the promises of the queue over random commands, and [`restart_model`]
 //!   follows the slots in them.
+//! - [`labs`] checks the bounds on waits and shares over generated workloads.
 //! - [`golden`] compares it with the recorded behavior of each feature level.
 //! - The other files each test the rules of one subject. A test creates a [`Table`], applies
 //!   commands to it, and checks the outcomes and the events. The functions in [`make`] build the
@@ -21,6 +22,7 @@ mod golden;
 mod gpu_choice;
 mod gpus;
 mod guards;
+mod labs;
 mod late_copies;
 mod leases;
 mod levels;

@@ -1,0 +1,243 @@
+//! Runs jobs on the real table in simulated time, for `tests/labs` and the benchmark `waits`. A job
+//! starts at its grant, and is released after its run time. All times are in milliseconds.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+
+use crate::limits::QUEUE_MAX;
+use crate::make::{self, Ask as _, ORIGIN};
+use crate::*;
+
+pub const SECOND: u64 = 1000;
+pub const MINUTE: u64 = 60 * SECOND;
+pub const HOUR: u64 = 60 * MINUTE;
+pub const DAY: u64 = 24 * HOUR;
+
+/// Equal machines, whose GPUs have 80 GiB.
+pub struct Lab {
+    pub state: State,
+    pub now: u64,
+    /// The position of a job in this list is its id.
+    pub jobs: Vec<Submitted>,
+    /// The allocations of the running jobs, by their end.
+    running: BTreeMap<(u64, InstanceName), Arc<Allocation>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Job {
+    pub owner: &'static str,
+    pub ranks: u32,
+    /// The GPUs of each rank.
+    pub gpus: u32,
+    pub share: GpuShare,
+    /// The index of the only machine that the job accepts.
+    pub machine: Option<u32>,
+    pub run_time: u64,
+    /// A service never ends. It crashes after each `run_time`, and its scheduler restarts it.
+    pub is_service: bool,
+    pub options: RequestOptions,
+}
+
+pub struct Submitted {
+    pub job: Job,
+    pub arrival: u64,
+    pub start: Option<u64>,
+}
+
+impl Submitted {
+    pub fn has_ended(&self, now: u64) -> bool {
+        self.start.is_some_and(|start| start + self.job.run_time <= now)
+    }
+}
+
+impl Job {
+    /// A job with one rank, for whole GPUs of any machine.
+    pub fn new(owner: &'static str, gpus: u32, run_time: u64) -> Job {
+        Job {
+            owner,
+            ranks: 1,
+            gpus,
+            share: GpuShare::Exclusive,
+            machine: None,
+            run_time,
+            is_service: false,
+            options: RequestOptions::default(),
+        }
+    }
+}
+
+/// The id of the job to which a request or an allocation belongs.
+pub fn job_id(name: &InstanceName) -> usize {
+    let id = name.as_str().split_once('-').and_then(|(id, _)| id.parse().ok());
+    id.expect("the name begins with the id of the job")
+}
+
+impl Lab {
+    pub fn new(machines: u32, gpus: u32) -> Lab {
+        Lab::at_level(FEATURE_LEVEL, machines, gpus)
+    }
+
+    pub fn at_level(feature_level: u32, machines: u32, gpus: u32) -> Lab {
+        let state = State::at_level(feature_level);
+        let mut lab = Lab { state, now: 0, jobs: Vec::new(), running: BTreeMap::new() };
+        for i in 0..machines {
+            let spec = make::machine(&[(gpus as usize, "A100", 80)]);
+            lab.apply(&ORIGIN, &make::register(&format!("w{i}"), spec));
+        }
+        let quota = Quota { max_waiting: Some(QUEUE_MAX as u64), ..Quota::default() };
+        lab.apply(&ORIGIN, &make::set_quota(None, quota));
+        lab
+    }
+
+    /// Submits a job that waits on a lease of its own, and returns its id.
+    pub fn submit(&mut self, job: Job) -> usize {
+        let id = self.jobs.len();
+        self.jobs.push(Submitted { job, arrival: self.now, start: None });
+
+        let origin = make::origin_of(job.owner);
+        let wait = Some(LeaseId(self.state.revision.0 + 1));
+        self.apply(&origin, &make::grant_lease(DAY));
+
+        let claims = (0..job.ranks).map(|rank| self.claim(id, rank)).collect_vec();
+        self.apply(&origin, &make::submit(&claims, RequestOptions { wait, ..job.options }));
+        id
+    }
+
+    fn claim(&self, id: usize, rank: u32) -> Claim {
+        let job = self.jobs[id].job;
+        let name = format!("{id}-{rank}-{}", self.state.revision);
+        let claim = match job.machine {
+            Some(machine) => make::claim(&name, &format!("w{machine}")),
+            None => make::claim(&name, "any").select("", Policy::Binpack),
+        };
+        claim.gpus(GpuChoice::Count(job.gpus, job.share))
+    }
+
+    fn claim_with_slot(&self, id: usize) -> Claim {
+        Claim { slot: Some(make::instance(&id.to_string())), ..self.claim(id, 0) }
+    }
+
+    /// The positions of the idle GPUs among those of all machines.
+    pub fn idle_gpus(&self) -> Vec<usize> {
+        let gpus = self.state.workers_after(None).flat_map(|worker| &worker.gpus);
+        gpus.positions(|gpu| gpu.is_idle()).collect()
+    }
+
+    /// The heads of the lines, in the order of the queue.
+    pub fn heads(&self) -> impl Iterator<Item = &Request> {
+        let queue = &self.state.queue;
+        queue.heads.iter().map(|order_key| &**queue.get(order_key.arrived))
+    }
+
+    /// The number of waiting jobs of an owner.
+    pub fn waiting(&self, owner: &str) -> u64 {
+        self.state.waiting_of(&make::owner(owner))
+    }
+
+    /// The sum of the times for which the owner's jobs have held each GPU.
+    pub fn gpu_time(&self, owner: &str) -> u64 {
+        let own = self.jobs.iter().filter(|submitted| submitted.job.owner == owner);
+        let time = |Submitted { job, start, .. }: &Submitted| {
+            let held = start.map_or(0, |start| job.run_time.min(self.now - start));
+            held * u64::from(job.ranks * job.gpus)
+        };
+        own.map(time).sum()
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    pub fn run_until(&mut self, time: u64) {
+        while self.now < time {
+            self.step(time);
+        }
+    }
+
+    /// The time of the next end of a job, or of the next review of the queue that matters.
+    ///
+    /// A real leader reviews the queue each minute, which is too slow to simulate for years.
+    /// Between the ends of jobs, a review starts a job only by ending or moving a reservation,
+    /// because a holder has become too old. So all other ticks are combined.
+    pub fn next_event(&self) -> u64 {
+        let mut next = self.running.first_key_value().map_or(u64::MAX, |((end, _), _)| *end);
+        for head in self.heads() {
+            for held in self.state.obstacles(head, |_| true) {
+                let horizon = self.state.horizon(head, held);
+                let reviews = [horizon.typical_age, horizon.age()]
+                    .map(|age| (held.grant.clock.0 + age.0).next_multiple_of(MINUTE));
+                next = reviews.into_iter().filter(|time| *time > self.now).fold(next, u64::min);
+            }
+        }
+        next
+    }
+
+    /// Advances to the next event, but not beyond `limit`.
+    pub fn step(&mut self, limit: u64) {
+        self.now = self.next_event().min(limit);
+
+        // The first ticks after a grant with a time limit count for one second at most.
+        while self.state.clock().now.0 < self.now {
+            let tick = make::tick(&self.state, self.now - self.state.clock().now.0);
+            apply(&mut self.state, &ORIGIN, &tick).0.outcome.expect("the tick is valid");
+        }
+        self.apply(&ORIGIN, &Command::Dispatch);
+
+        if let Some(ended) = self.running.first_entry().filter(|entry| entry.key().0 == self.now) {
+            let held = ended.remove();
+            self.end(&held);
+        }
+    }
+
+    /// Releases a rank of a job, or restarts a service.
+    fn end(&mut self, held: &Allocation) {
+        let id = job_id(held.name());
+        let origin = make::origin_of(self.jobs[id].job.owner);
+        let release = make::release(held.name().as_str(), held.token);
+        if !self.jobs[id].job.is_service {
+            return self.apply(&origin, &release);
+        }
+
+        // A server that was never confirmed counts as a failed start.
+        self.apply(&origin, &make::confirm(held.name().as_str(), held.token, 0));
+        self.apply(&origin, &release);
+        self.apply(&origin, &make::allocate(&[self.claim_with_slot(id)]));
+    }
+
+    /// Applies a command, serves the queue, and starts the granted jobs.
+    pub fn apply(&mut self, origin: &Origin, command: &Command) {
+        let (applied, events) = apply(&mut self.state, origin, command);
+        applied.outcome.expect("the command is not refused");
+
+        let later = settle(&mut self.state, &ORIGIN).into_iter().flat_map(|(_, events)| events);
+        for event in events.into_iter().chain(later) {
+            let Event::Allocated(held) = event else { continue };
+            let Submitted { job, start, .. } = &mut self.jobs[job_id(held.name())];
+            start.get_or_insert(self.now);
+            if job.is_service && held.claim.slot.is_none() {
+                self.move_into_slot(&held);
+            } else {
+                self.running.insert((self.now + job.run_time, held.name().clone()), held);
+            }
+        }
+    }
+
+    /// A claim with a slot cannot wait. So a service waits without one, and then exchanges its
+    /// grant before the queue is served. It has a higher priority only for that exchange.
+    fn move_into_slot(&mut self, held: &Allocation) {
+        let id = job_id(held.name());
+        let origin = make::origin_of(self.jobs[id].job.owner);
+        let release = make::release(held.name().as_str(), held.token);
+        apply(&mut self.state, &origin, &release).0.outcome.expect("the release is valid");
+
+        let claim = self.claim_with_slot(id);
+        let name = claim.name.clone();
+        let urgent = RequestOptions { priority: 1, ..RequestOptions::default() };
+        self.apply(&origin, &make::submit(&[claim], urgent));
+
+        let token = self.state.allocation(&name).expect("the claim is granted").token;
+        self.apply(&origin, &make::update_options(name.as_str(), token, None, Some(0)));
+    }
+}

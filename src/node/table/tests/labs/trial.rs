@@ -1,0 +1,190 @@
+//! Runs the plan of a lab, and checks the bounds on each wait and on idle GPUs.
+
+use std::collections::BTreeMap;
+
+use itertools::Itertools as _;
+use rand::rngs::StdRng;
+
+use super::plan::{Plan, Supply};
+use crate::lab::{DAY, HOUR, Job, Lab, MINUTE, job_id};
+use crate::make::{self, ORIGIN};
+use crate::{Allocation, Millis, Quota, Request, Status, check_invariants};
+
+/// A request may be first in the order for this many lengths of the longest job.
+const FIRST_LENGTHS_MAX: u64 = 20;
+/// The head of a line starves if it waits for this many lengths, in addition to the days for which
+/// other owners and earlier requests of its own may pass it.
+const STARVATION_LENGTHS: u64 = 60;
+
+pub struct Trial {
+    plan: Plan,
+    pub lab: Lab,
+    rng: StdRng,
+    /// For each stream, the waiting jobs of its backlog, or the unfinished job of its chain.
+    pending: Vec<Vec<usize>>,
+    /// The waits of the jobs that have been the heads of their lines.
+    waits: BTreeMap<usize, Wait>,
+}
+
+#[derive(Default)]
+struct Wait {
+    as_head: u64,
+    as_first: u64,
+}
+
+impl Trial {
+    pub fn new(feature_level: u32, plan: Plan, rng: StdRng) -> Trial {
+        let mut lab = Lab::at_level(feature_level, plan.machines, plan.gpus);
+        let quota = Quota { gpus: plan.quota_of_ann, ..Quota::default() };
+        lab.apply(&ORIGIN, &make::set_quota(Some("ann"), quota));
+
+        let pending = vec![Vec::new(); plan.streams.len()];
+        Trial { plan, lab, rng, pending, waits: BTreeMap::new() }
+    }
+
+    /// Runs until Bob and the services have sent their requests, all heads of that moment have
+    /// started or cannot fit, and the services are old. The streams continue meanwhile.
+    pub fn run(&mut self) -> Result<(), String> {
+        while !self.plan.arrivals.is_empty() {
+            self.step()?;
+        }
+
+        let watched = self.possible_heads().map(|head| job_id(head.name())).collect_vec();
+        while self.possible_heads().any(|head| watched.contains(&job_id(head.name()))) {
+            self.step()?;
+        }
+
+        while self.services().any(|held| self.lab.now <= self.blocks_until(held)) {
+            self.step()?;
+        }
+
+        check_invariants(&self.lab.state)?;
+        if make::rebuilt(&self.lab.state)? != self.lab.state {
+            return Err("a snapshot changes the table".into());
+        }
+        Ok(())
+    }
+
+    pub fn forget_waits(&mut self) {
+        self.waits.clear();
+    }
+
+    /// The longest time for which a request was first, in percent of the longest job.
+    pub fn longest_wait_percent(&self) -> u64 {
+        let longest = self.waits.values().map(|wait| wait.as_first).fold(0, u64::max);
+        100 * longest / self.plan.longest_job()
+    }
+
+    /// The time from Bob's request to his start, in percent of the longest job. `None` if his job
+    /// does not fit beside the services.
+    pub fn wait_of_bob_percent(&self) -> Option<u64> {
+        let large = self.lab.jobs.iter().find(|submitted| submitted.job.owner == "bob")?;
+        Some(100 * (large.start? - large.arrival) / self.plan.longest_job())
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        let now = self.lab.now;
+        let starts = self.plan.streams.iter().map(|stream| stream.start).filter(|at| *at > now);
+        let arrivals = self.plan.arrivals.iter().map(|(time, _)| *time);
+        let next = starts.chain(arrivals).fold(now + self.plan.longest_job(), u64::min);
+        let next = next.min(self.lab.next_event());
+
+        // The table stays as it is until then.
+        self.check_waits(next - now)?;
+        self.check_services(next)?;
+        self.lab.step(next);
+
+        if let Some((_, job)) = self.plan.arrivals.pop_if(|(time, _)| *time == next) {
+            self.lab.submit(job);
+        }
+        self.continue_streams();
+        Ok(())
+    }
+
+    fn continue_streams(&mut self) {
+        let Trial { plan, lab, rng, pending, .. } = self;
+        for (stream, pending) in plan.streams.iter().zip(pending) {
+            let count = match stream.supply {
+                _ if lab.now < stream.start => 0,
+                Supply::Backlog(count) => count,
+                Supply::Chain => 1,
+            };
+            loop {
+                pending.retain(|id| match stream.supply {
+                    Supply::Backlog(_) => lab.jobs[*id].start.is_none(),
+                    Supply::Chain => !lab.jobs[*id].has_ended(lab.now),
+                });
+                if pending.len() == count {
+                    break;
+                }
+                let run_time = stream.run_times.draw(rng, stream.job.run_time);
+                pending.push(lab.submit(Job { run_time, ..stream.job }));
+            }
+        }
+    }
+
+    /// Adds the elapsed time to the waits of the heads, and checks their bounds.
+    fn check_waits(&mut self, elapsed: u64) -> Result<(), String> {
+        let longest_job = self.plan.longest_job();
+        let first = self.possible_heads().find(|head| !matches!(head.status, Status::OverQuota(_)));
+        let first = first.map(|head| job_id(head.name()));
+
+        for id in self.possible_heads().map(|head| job_id(head.name())).collect_vec() {
+            let wait = self.waits.entry(id).or_default();
+            wait.as_head += elapsed;
+            if first == Some(id) {
+                wait.as_first += elapsed;
+            }
+
+            let job = self.lab.jobs[id].job;
+            if wait.as_first > FIRST_LENGTHS_MAX * longest_job {
+                return Err(format!("job {id} is first for {}: {job:?}", Millis(wait.as_first)));
+            }
+            if wait.as_head > 2 * DAY + STARVATION_LENGTHS * longest_job {
+                return Err(format!("job {id} starves for {}: {job:?}", Millis(wait.as_head)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no reservation waits for a service that is too old at this time.
+    fn check_services(&self, time: u64) -> Result<(), String> {
+        for held in self.services().filter(|held| time > self.blocks_until(held)) {
+            let mut reserved = self.lab.state.reserved_gpus(&held.worker);
+            if let Some((_, name)) = reserved.find(|(index, _)| *index == held.gpus[0].index) {
+                return Err(format!("{name} keeps GPUs idle behind the service {}", held.name()));
+            }
+        }
+        Ok(())
+    }
+
+    /// The time until which a service may keep reserved GPUs idle. It counts from the first start,
+    /// and the queue can lag by a minute.
+    fn blocks_until(&self, service: &Allocation) -> u64 {
+        let start = self.lab.jobs[job_id(service.name())].start.expect("the service runs");
+        start + HOUR.max(self.plan.longest_job() * 3 / 2) + MINUTE
+    }
+
+    fn services(&self) -> impl Iterator<Item = &Allocation> {
+        let all = self.lab.state.allocations_after(None).map(|held| &**held);
+        all.filter(|held| self.lab.jobs[job_id(held.name())].job.is_service)
+    }
+
+    /// The heads that fit beside the services, in the order of the queue.
+    fn possible_heads(&self) -> impl Iterator<Item = &Request> {
+        let mut gpus_left = vec![self.plan.gpus; self.plan.machines as usize];
+        for held in self.services() {
+            let service = self.lab.jobs[job_id(held.name())].job;
+            gpus_left[service.machine.expect("a service names its machine") as usize] -= 1;
+        }
+
+        self.lab.heads().filter(move |head| {
+            let job = self.lab.jobs[job_id(head.name())].job;
+            let ranks = match job.machine {
+                Some(machine) => gpus_left[machine as usize] / job.gpus,
+                None => gpus_left.iter().map(|left| left / job.gpus).sum(),
+            };
+            ranks >= job.ranks
+        })
+    }
+}
