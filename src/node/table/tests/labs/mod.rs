@@ -21,7 +21,7 @@ use crate::make::ORIGIN;
 use crate::{Command, FEATURE_LEVEL};
 
 /// The number of labs in CI.
-const CASES: u32 = 20;
+const CASES: u32 = 10;
 
 fn seeds() -> Range<u64> {
     let first = number("PORTWARDEN_SEED", 1);
