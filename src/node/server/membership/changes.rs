@@ -137,7 +137,7 @@ impl Membership {
                 }
                 roster.successor()
             };
-            let successor = self.assessor.verify(view, deadline, rule).await?;
+            let successor = self.assessor.verify_transfer(view, deadline, rule).await?;
             hand_over_to(&self.replica, successor).await;
             return Err(CallError::NotLeader { leader: Some(successor) }.into());
         }
@@ -171,7 +171,7 @@ impl Membership {
         if !view.voters().contains(&id) {
             return Err(NotChanged::Learner(id));
         }
-        self.assessor.verify(view, deadline, |roster| roster.check_transfer(id)).await?;
+        self.assessor.verify_transfer(view, deadline, |roster| roster.check_transfer(id)).await?;
 
         info!(to = id, "transferring leadership at an operator's request");
         let started = Instant::now();

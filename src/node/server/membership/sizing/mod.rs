@@ -31,9 +31,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval until a new cluster has its size. It is short, so that the size is set before the
 /// cluster is stopped.
 const INITIAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// A stalled leader hands over only if a majority stores the test entry within this time. Slower
-/// votes would miss the election timeout, and this leader could not be elected again.
-const VOTE_SYNC_TIMEOUT: Duration = Duration::from_millis(300);
 /// The values of the label `kind` of the metric for automatic changes.
 pub(crate) const KINDS: [&str; 3] = ["growth", "replacement", "removal"];
 
@@ -102,13 +99,7 @@ async fn take(
                 roster.check_quorum(&roster.voters())?;
                 roster.successor()
             };
-            let started = Instant::now();
-            let successor = assessor.verify(view, deadline, rule).await?;
-            if started.elapsed() > VOTE_SYNC_TIMEOUT {
-                warn!("the disk of this leader hangs, and the others are too slow for an election");
-                return Ok(());
-            }
-
+            let successor = assessor.verify_transfer(view, deadline, rule).await?;
             info!(successor, "the disk of this leader hangs; transferring leadership");
             transfer::hand_over_to(replica, successor).await;
         }
