@@ -29,7 +29,7 @@ const NOT_SIMULATED: [(Bug, &str); 11] = [
     (Bug::WipedNodeVotes, "wiped_node_is_refused"),
     (Bug::MoveWithOldSelfAlive, "copy_is_refused_while_the_original_runs"),
     (Bug::SecondReplacementEarly, "membership::sizing::"),
-    (Bug::ReadJoinsRound, "reads::"),
+    (Bug::ReadJoinsRound, "read_rounds::"),
     (Bug::DeposedExpiry, "deposed"),
     (Bug::RenewedTooLate, "timer_queue::"),
     (Bug::GangInPart, "gang"),
