@@ -20,7 +20,7 @@ use portwarden_dialer::error::{describe_cause, is_tls_mismatch, nobody_listens};
 use portwarden_proto::v1::ListMembersRequest;
 use portwarden_proto::v1::cluster_client::ClusterClient;
 use tokio::time::{Instant, timeout_at};
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use super::affinity::OtherNode;
 use super::endpoints::{Endpoints, NamedChannel};
@@ -34,7 +34,7 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) enum Finding {
     OwnCluster,
     OtherCluster(String),
-    /// The node and the client do not accept each other's credentials, for this reason.
+    /// The node and the client have different CAs or TLS settings, as this text describes.
     OtherCredentials(String),
     /// The node has no table yet, or its cluster has never had a quorum.
     Undecided,
@@ -126,17 +126,16 @@ pub(super) async fn probe(endpoint: &NamedChannel, deadline: Instant) -> Probed 
                 Finding::OtherCluster(other.cluster_id)
             }
             Some(_) => Finding::Undecided,
-            None => credentials_error(&status).map_or(Finding::Unknown, Finding::OtherCredentials),
+            None => tls_mismatch(&status).map_or(Finding::Unknown, Finding::OtherCredentials),
         },
         Err(_) => Finding::Unknown,
     };
     Probed { name, finding }
 }
 
-fn credentials_error(status: &Status) -> Option<String> {
-    if status.code() == Code::Unauthenticated {
-        return Some(status.message().into());
-    }
+/// A refused token or a revoked certificate does not count. A node checks the expected cluster
+/// first, so such a refusal comes from the client's own cluster.
+fn tls_mismatch(status: &Status) -> Option<String> {
     describe_cause(status).filter(|why| is_tls_mismatch(why))
 }
 
