@@ -1,4 +1,4 @@
-# Three nodes on one machine, to try a cluster: docs/guides/operations.md, "Docker Compose".
+# Three nodes on one machine, to try a cluster: docs/guides/nodes.md, "Docker Compose".
 # They have no TLS, so everybody who reaches them can change the cluster. Keep the ports on 127.0.0.1.
 name: portwarden
 

@@ -1,4 +1,4 @@
-# An agent on each machine, which is a worker with the name of its Kubernetes node. docs/guides/operations.md shows how to
+# An agent on each machine, which is a worker with the name of its Kubernetes node. docs/guides/kubernetes.md shows how to
 # create the Secret with the access tokens.
 apiVersion: apps/v1
 kind: DaemonSet

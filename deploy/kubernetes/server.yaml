@@ -1,4 +1,4 @@
-# A cluster of three nodes. docs/guides/operations.md shows how to create the Secrets.
+# A cluster of three nodes. docs/guides/kubernetes.md shows how to create the Secrets.
 apiVersion: v1
 kind: Service
 metadata:

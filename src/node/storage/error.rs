@@ -10,7 +10,7 @@ use super::codec::{self, CodecError, Position};
 /// The remedy for data that is too old for this build.
 const START_ANEW: &str = "to start anew, move the old data directory of every machine away, start \
                           without a backup, and record each program that still runs with \
-                          `portwarden adopt` (\"Start anew\" in docs/guides/operations.md)";
+                          `portwarden adopt` (\"Start anew\" in docs/guides/upgrades.md)";
 
 /// A problem with a data directory. Most messages name the affected file, and what the operator can
 /// do.

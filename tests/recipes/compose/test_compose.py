@@ -1,4 +1,4 @@
-"""Runs deploy/compose.yaml with a real Docker, as docs/guides/operations.md describes it.
+"""Runs deploy/compose.yaml with a real Docker, as docs/guides/nodes.md describes it.
 
 "Containers" in docs/internals/testing.md says what replaces the base images.
 """
@@ -14,8 +14,8 @@ import pytest
 from machine import HOMES, PROGRAMS, Machine, wait_for
 from pages import ROOT, blocks
 
-GUIDE = (ROOT / "docs/guides/operations.md").read_text()
-QUICK_START = blocks(GUIDE.partition("### Docker Compose")[2])[0]
+GUIDE = (ROOT / "docs/guides/nodes.md").read_text()
+QUICK_START = blocks(GUIDE.partition("## Docker Compose")[2])[0]
 EXPORTS = "".join(re.findall(r"(?m)^export .*\n", QUICK_START))
 NODES = ["pw1", "pw2", "pw3"]
 HOME = HOMES / "root"

@@ -1,4 +1,4 @@
-//! Upgrades three busy machines of the last release, with the steps of `docs/guides/operations.md`.
+//! Upgrades three busy machines of the last release, with the steps of `docs/guides/upgrades.md`.
 
 use std::path::Path;
 use std::process::Command;
