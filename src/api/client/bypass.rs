@@ -89,7 +89,7 @@ impl Client {
 fn describe_foreign(finding: &Finding) -> Option<String> {
     match finding {
         Finding::OtherCluster(id) => Some(format!("{OTHER_CLUSTER}, {id}")),
-        Finding::OtherCredentials(why) => Some(why.clone()),
+        Finding::TlsMismatch(why) => Some(why.clone()),
         Finding::Undecided => Some("the node has not joined a cluster with a quorum yet".into()),
         Finding::OwnCluster | Finding::ClosedOnLoopback | Finding::Unknown => None,
     }

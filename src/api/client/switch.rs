@@ -35,7 +35,7 @@ pub(super) enum Finding {
     OwnCluster,
     OtherCluster(String),
     /// The node and the client have different CAs or TLS settings, as this text describes.
-    OtherCredentials(String),
+    TlsMismatch(String),
     /// The node has no table yet, or its cluster has never had a quorum.
     Undecided,
     ClosedOnLoopback,
@@ -97,10 +97,9 @@ fn choose<'a>(configured: &'a [Finding], members: &[Finding]) -> Option<&'a str>
     let is_gone = |member: &Finding| match member {
         Finding::OtherCluster(id) => id == new,
         Finding::ClosedOnLoopback => true,
-        Finding::OwnCluster
-        | Finding::OtherCredentials(_)
-        | Finding::Undecided
-        | Finding::Unknown => false,
+        Finding::OwnCluster | Finding::TlsMismatch(_) | Finding::Undecided | Finding::Unknown => {
+            false
+        }
     };
     members.iter().all(is_gone).then_some(new)
 }
@@ -126,7 +125,7 @@ pub(super) async fn probe(endpoint: &NamedChannel, deadline: Instant) -> Probed 
                 Finding::OtherCluster(other.cluster_id)
             }
             Some(_) => Finding::Undecided,
-            None => tls_mismatch(&status).map_or(Finding::Unknown, Finding::OtherCredentials),
+            None => tls_mismatch(&status).map_or(Finding::Unknown, Finding::TlsMismatch),
         },
         Err(_) => Finding::Unknown,
     };

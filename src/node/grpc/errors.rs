@@ -539,7 +539,7 @@ pub fn membership(why: &NotChanged) -> Status {
         "members",
         text.as_str(),
     );
-    if why.is_lagging() {
+    if why.is_transient() {
         details.set_error_info(Reason::Lagging, DOMAIN, HashMap::new());
     }
     Status::with_error_details(Code::FailedPrecondition, text, details)

@@ -119,7 +119,7 @@ impl Assessor {
 
         let test = self.start_test();
         let decision = self.wait_until_allowed(base, Some(test), deadline, &mut rule).await;
-        if decision.as_ref().is_err_and(NotChanged::is_lagging) {
+        if decision.as_ref().is_err_and(NotChanged::is_transient) {
             *guard(&self.unfinished_test) = Some((test, Instant::now()));
         }
         decision

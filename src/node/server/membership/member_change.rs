@@ -143,7 +143,7 @@ pub enum NotChanged {
 
 impl NotChanged {
     /// Whether the change only waits for members to catch up, so that the client should retry.
-    pub fn is_lagging(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             // The node of a new member may still be starting.
             NotChanged::Pending(_) => true,

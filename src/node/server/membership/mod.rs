@@ -27,6 +27,7 @@
 //! never used again. Steps 3 and 4 can happen together, in a joint configuration (`editor`).
 //! A step is done only when its last log entry is committed (`changes`). A node reports that
 //! it is ready only after step 3 is done (`readiness`).
+//! A *spare* is a learner that the leader may promote without an operator.
 //!
 //! The leader also has a [`Verdict`] about each member, which is not stored:
 //!

@@ -185,7 +185,7 @@ pub(super) mod tests {
 
     #[test]
     fn refusal_is_transient_only_if_lagging_members_complete_the_quorum() {
-        let is_transient = |members| roster(members).check_removal(2).unwrap_err().is_lagging();
+        let is_transient = |members| roster(members).check_removal(2).unwrap_err().is_transient();
         assert!(is_transient("1 2 3:slow 4:stalled 5"));
         assert!(!is_transient("1 2 3:slow 4:stalled 5:away"));
     }
@@ -214,6 +214,6 @@ pub(super) mod tests {
         assert_eq!(members.successors(), [4, 3]);
 
         assert_eq!(roster("1 2:stalled 3:away").successor(), Err(NotChanged::NoSuccessor(1)));
-        assert!(roster("1 2:away 3:slow").successor().unwrap_err().is_lagging());
+        assert!(roster("1 2:away 3:slow").successor().unwrap_err().is_transient());
     }
 }
