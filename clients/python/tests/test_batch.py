@@ -157,6 +157,16 @@ def test_refused_repeat_is_final_only_if_the_batch_did_not_run(
     assert [type(one) for one in allocate(node, "abc")] == [NoCapacity, expected, expected]
 
 
+def test_unknown_outcome_names_the_request_that_carried_the_call(node: Fake) -> None:
+    node.answers[BATCH].append(LOST_RESPONSE)
+    node.answers["Allocator/Allocate"].extend([reason("resource_exhausted", "CAPACITY")] * 3)
+    _, *batched = allocate(node, "abc")
+
+    batch = max(node.headers, key=lambda headers: int(headers["Content-Length"]))
+    for error in batched:
+        assert f"(request id {batch['X-Request-Id']})" in str(error)
+
+
 def test_denied_batch_is_not_tried_again(node: Fake) -> None:
     async def test(pw: AsyncClient) -> None:
         held = await pw.allocate(claim("a"))

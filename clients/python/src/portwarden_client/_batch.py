@@ -18,6 +18,7 @@ import asyncio
 import functools
 import math
 import time
+import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -51,6 +52,13 @@ READS = {"Cluster/ListMembers", "Allocator/List"}
 never stale, because the request is sent after all of its calls have begun."""
 
 
+@dataclass
+class RequestId:
+    """Identifies a call in the logs of the nodes. Calls that share a request get the same value."""
+
+    value: str = field(default_factory=lambda: str(uuid.uuid4()))
+
+
 class _Call(NamedTuple):
     body: bytes
     limit: float
@@ -62,6 +70,7 @@ class _Call(NamedTuple):
 class _Group:
     """The calls that share a request."""
 
+    request_id: str
     calls: list[_Call] = field(default_factory=list)
     size_bytes: int = 0
     waiting: int = 0
@@ -78,7 +87,14 @@ class Batcher:
         self._in_flight = 0
 
     async def send(
-        self, send: Send, endpoint: str, path: str, request: Message, body: bytes, limit: float
+        self,
+        send: Send,
+        request_id: RequestId,
+        endpoint: str,
+        path: str,
+        request: Message,
+        body: bytes,
+        limit: float,
     ) -> Message:
         """Returns the response to a request, or raises `NotDone`, `Uncertain` or `Refused`."""
         adopts = any("adopt" in claim for claim in request.get("claims", ()))
@@ -89,7 +105,7 @@ class Batcher:
         try:
             if self._in_flight > 1:
                 began = time.monotonic()
-                result = await self._join(send, endpoint, path, body, limit)
+                result = await self._join(send, request_id, endpoint, path, body, limit)
                 if result is not None:
                     return result if path in READS else _answer(result, path, "token" in request)
                 spent = time.monotonic() - began
@@ -101,7 +117,7 @@ class Batcher:
             self._in_flight -= 1
 
     async def _join(
-        self, send: Send, endpoint: str, path: str, body: bytes, limit: float
+        self, send: Send, request_id: RequestId, endpoint: str, path: str, body: bytes, limit: float
     ) -> Message | None:
         loop = asyncio.get_running_loop()
         # The shortest limit ends the request, so the limits of a group differ by less than half.
@@ -109,10 +125,11 @@ class Batcher:
         key = loop, endpoint, path, magnitude, body if path in READS else None
         group = self._open.get(key)
         if group is None or not group.waiting or not group.has_room_for(body):
-            group = self._open[key] = _Group()
+            group = self._open[key] = _Group(request_id.value)
             group.task = loop.create_task(self._send_group(send, path, key, group))
             group.task.add_done_callback(functools.partial(self._finish, key, group))
 
+        request_id.value = group.request_id
         call = _Call(body, limit, loop.create_future())
         group.calls.append(call)
         group.size_bytes += len(body)

@@ -13,13 +13,12 @@ import functools
 import json
 import logging
 import time
-import uuid
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from . import errors
 from ._affinity import OTHER_CLUSTER, Finding, Found, choose, is_closed_on_loopback
-from ._batch import Batcher, Message
+from ._batch import Batcher, Message, RequestId
 from ._credentials import Credentials
 from ._endpoints import Endpoints, Rotation
 from ._http import Broken, NotSent, Reply, Server
@@ -265,7 +264,7 @@ class Caller(Generic[E]):
     ) -> tuple[T, bool]:
         """Like `call`, and also returns whether an earlier attempt may still take effect."""
         deadline = self.deadline() if deadline is None else deadline
-        request_id = str(uuid.uuid4())
+        request_id = RequestId()
         rotation = Rotation(self.endpoints)
         failures: dict[str, str] = {}
 
@@ -293,7 +292,7 @@ class Caller(Generic[E]):
                 if isinstance(error, NotDone):
                     requested_pause = error.pause
                 elif method.effect is not Effect.READ:
-                    uncertain = failure
+                    uncertain = f"{failure} (request id {request_id.value})"
             else:
                 self.answered(rotation)
                 return response, bool(uncertain)
@@ -318,18 +317,21 @@ class Caller(Generic[E]):
         method: Method[T],
         request: dict[str, Any],
         limit: float,
-        request_id: str = "",
+        request_id: RequestId | None = None,
         is_retry: bool = False,
     ) -> T:
         """Sends a request to one endpoint, once. Raises `NotDone`, `Uncertain` or `Refused`."""
         if limit <= 0:
             raise NotDone("no time was left to send the request")
         body = json.dumps(request).encode()
-        send = functools.partial(self._send, endpoint, request_id, "token" in request)
+        request_id = request_id or RequestId()
+        send = functools.partial(self._send, endpoint, request_id.value, "token" in request)
         if self._batcher is None or is_retry:
             message = await send(method.path, lambda: body, limit)
         else:
-            message = await self._batcher.send(send, endpoint, method.path, request, body, limit)
+            message = await self._batcher.send(
+                send, request_id, endpoint, method.path, request, body, limit
+            )
         try:
             return decode(method.response, message)
         except (TypeError, ValueError, AttributeError) as error:
@@ -343,9 +345,8 @@ class Caller(Generic[E]):
             "Content-Type": "application/json",
             "Connect-Protocol-Version": "1",
             "Connect-Timeout-Ms": str(max(int(limit * 1000), 1)),
+            "X-Request-Id": request_id,
         }
-        if request_id:
-            headers["X-Request-Id"] = request_id
 
         server = self.server(endpoint)
         try:
