@@ -34,6 +34,7 @@ use super::batch_state::{Batches, Member, OpenBatch};
 use super::call::send_unary;
 use super::endpoints::NamedChannel;
 use super::error::{AttemptError, classify};
+use super::request_id::RequestId;
 
 /// The longest time for which a batch collects commands while others are in flight.
 const COLLECT_TIMEOUT: Duration = Duration::from_millis(10);
@@ -86,11 +87,12 @@ fn first_field(mut item: Bytes) -> Option<Bytes> {
 }
 
 /// Makes one attempt, in a batch if other attempts are in flight. Returns the encoded response of
-/// the unary method.
+/// the unary method. In a batch, it sets `request_id` to the id of the batch.
 pub(super) async fn send(
     path: &'static str,
     endpoint: &Arc<NamedChannel>,
     request: &Payload,
+    request_id: &mut RequestId,
     mut time_limit: Duration,
 ) -> Result<Bytes, AttemptError> {
     let Batches { attempts, is_denied, .. } = &endpoint.batches;
@@ -104,7 +106,8 @@ pub(super) async fn send(
     {
         let deadline = Instant::now() + time_limit;
         let (done, result) = oneshot::channel();
-        join(endpoint, Member { command: command.clone(), deadline, done }, *size, time_limit);
+        let member = Member { command: command.clone(), deadline, done };
+        *request_id = join(endpoint, member, *size, *request_id, time_limit);
         match result.await.unwrap_or_else(|_| Err(uncertain("the batch has no result for it"))) {
             // The node has executed nothing, perhaps because of another command. So each command is
             // sent alone.
@@ -117,29 +120,37 @@ pub(super) async fn send(
     }
 
     // The box keeps this large future out of the calls that share a request.
-    Box::pin(send_unary(path, endpoint, request.unary.clone(), time_limit)).await
+    Box::pin(send_unary(path, endpoint, request.unary.clone(), *request_id, time_limit)).await
 }
 
-/// Adds a command to the open batch, or opens a new one for it.
-fn join(endpoint: &Arc<NamedChannel>, mut member: Member, size: Size, time_limit: Duration) {
+/// Adds a command to the open batch, or opens one with `request_id`. Returns the id of the batch.
+fn join(
+    endpoint: &Arc<NamedChannel>,
+    mut member: Member,
+    size: Size,
+    request_id: RequestId,
+    time_limit: Duration,
+) -> RequestId {
     let mut open = guard(&endpoint.batches.open);
     if let Some(batch) = open.as_mut().filter(|batch| batch.accepts(size, time_limit)) {
         batch.size = batch.size.plus(size);
         match batch.members.send(member) {
-            Ok(()) => return,
+            Ok(()) => return batch.request_id,
             Err(too_late) => member = too_late.0,
         }
     }
     let (members, joined) = mpsc::unbounded_channel();
     let (_is_open, closed) = oneshot::channel();
     let _ = members.send(member); // the receiver exists
-    *open = Some(OpenBatch { members, size, time_limit, _is_open });
-    tokio::spawn(send_batch(endpoint.clone(), joined, closed));
+    *open = Some(OpenBatch { members, size, request_id, time_limit, _is_open });
+    tokio::spawn(send_batch(endpoint.clone(), request_id, joined, closed));
+    request_id
 }
 
 /// Collects the commands of one batch, sends it, and passes the results to the callers.
 async fn send_batch(
     endpoint: Arc<NamedChannel>,
+    request_id: RequestId,
     mut joined: mpsc::UnboundedReceiver<Member>,
     closed: oneshot::Receiver<()>,
 ) {
@@ -161,7 +172,8 @@ async fn send_batch(
     let items = members.iter().map(|member| member.command.clone()).collect();
     let request = Envelope { items }.encode_to_vec().into();
     let time_limit = deadline.saturating_duration_since(Instant::now());
-    let response = send_unary(methods::BATCH.info.path, &endpoint, request, time_limit).await;
+    let response =
+        send_unary(methods::BATCH.info.path, &endpoint, request, request_id, time_limit).await;
 
     let results = response.and_then(|response| results_in(response, members.len()));
     for (at, member) in members.into_iter().enumerate() {

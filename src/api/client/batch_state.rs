@@ -10,6 +10,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::error::AttemptError;
+use super::request_id::RequestId;
 
 /// While this many batches are in flight, the next one collects commands until it is full.
 const PARTIAL_BATCHES_MAX: usize = 2;
@@ -37,6 +38,7 @@ impl Default for Batches {
 pub(super) struct OpenBatch {
     pub members: mpsc::UnboundedSender<Member>,
     pub size: Size,
+    pub request_id: RequestId,
     /// The time limit of its first command.
     pub time_limit: Duration,
     pub _is_open: oneshot::Sender<()>,

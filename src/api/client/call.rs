@@ -27,6 +27,7 @@ use super::batch::{self, Command, Payload};
 use super::endpoints::NamedChannel;
 use super::error::{AttemptError, ClientError, Result, classify};
 use super::replaced::predecessors_in;
+use super::request_id::RequestId;
 use super::rotation::EndpointRotation;
 
 /// Minimum time for another attempt, or a twentieth of the timeout if that is less. An attempt that
@@ -106,6 +107,7 @@ impl Client {
         let MethodInfo { path, effect, .. } = method;
         let deadline = Instant::now() + self.timeout;
         let mut rotation = self.rotation();
+        let mut request_id = self.shared.request_ids.generate();
         // Whether all endpoints that answered were overloaded.
         let mut overloaded = None;
 
@@ -117,7 +119,7 @@ impl Client {
 
             let mut gives_up = false;
             let requested_pause = match self
-                .attempt_next(method, &mut rotation, &request, deadline)
+                .attempt_next(method, &mut rotation, &request, &mut request_id, deadline)
                 .await
             {
                 Ok(response) => {
@@ -155,6 +157,7 @@ impl Client {
                 }
                 Err(AttemptError::Uncertain { why }) => {
                     rotation.failed(&why);
+                    let why = format!("{why} (request id {request_id})");
                     let why = with_endpoint(rotation.endpoint(), why);
                     overloaded = Some(false);
                     match effect {
@@ -170,6 +173,7 @@ impl Client {
 
             tracing::debug!(
                 method = path,
+                %request_id,
                 attempt,
                 errors = rotation.errors(),
                 "an attempt failed"
@@ -203,12 +207,14 @@ impl Client {
         MethodInfo { path, effect, .. }: MethodInfo,
         rotation: &mut EndpointRotation,
         request: &Payload,
+        request_id: &mut RequestId,
         deadline: Instant,
     ) -> Result<Bytes, AttemptError> {
         rotation.find(effect, deadline).await?;
         let left = deadline.saturating_duration_since(Instant::now());
         if effect == Effect::Once {
-            return Box::pin(send_unary(path, rotation.endpoint(), request.unary.clone(), left))
+            let request = request.unary.clone();
+            return Box::pin(send_unary(path, rotation.endpoint(), request, *request_id, left))
                 .await;
         }
         // An idempotent call divides its time among the endpoints of a round, since one of them may
@@ -216,7 +222,7 @@ impl Client {
         // time.
         let shares = if path == STATUS.info.path { 1 } else { rotation.untried() };
         let time_limit = (left / shares).min(self.shared.attempt_timeout);
-        let attempt = pin!(batch::send(path, rotation.endpoint(), request, time_limit));
+        let attempt = pin!(batch::send(path, rotation.endpoint(), request, request_id, time_limit));
         rotation.abort_if_silent(attempt).await
     }
 
@@ -233,7 +239,9 @@ impl Client {
         Res: Message + Default,
     {
         let request = request.encode_to_vec().into();
-        let response = send_unary(method.info.path, endpoint, request, time_limit).await?;
+        let request_id = self.shared.request_ids.generate();
+        let response =
+            send_unary(method.info.path, endpoint, request, request_id, time_limit).await?;
         Res::decode(response).map_err(|error| AttemptError::Uncertain {
             why: format!("cannot decode the response: {error}"),
         })
@@ -316,10 +324,12 @@ pub(super) async fn send_unary(
     path: &'static str,
     endpoint: &NamedChannel,
     request: Bytes,
+    request_id: RequestId,
     time_limit: Duration,
 ) -> Result<Bytes, AttemptError> {
     let mut request = Request::new(request);
     request.set_timeout(time_limit);
+    request_id.add_header(request.metadata_mut());
     endpoint.add_headers(request.metadata_mut());
     let path = PathAndQuery::from_static(path);
     call_endpoint(endpoint, time_limit, async |grpc| grpc.unary(request, path, BytesCodec).await)

@@ -108,6 +108,7 @@ mod queue;
 mod release;
 mod replaced;
 mod replicas;
+mod request_id;
 mod rotation;
 mod saved_members;
 mod stop;
@@ -156,6 +157,7 @@ pub use self::keeper::{Clock, Holding, Keeper, LeaseStatus};
 use self::replaced::ReplacedClusters;
 pub use self::replaced::replaced_clusters_dir;
 pub use self::replicas::Ensured;
+use self::request_id::RequestIds;
 use self::saved_members::SavedMembers;
 pub use self::tokens::{TOKEN_PREFIX, TokenFile, TokenFileError, read_token};
 pub use self::waiter::{Progress, WaitError, Waiter};
@@ -252,6 +254,7 @@ struct Shared {
     attempt_timeout: Duration,
     combines_calls: bool,
     rng: Mutex<StdRng>,
+    request_ids: RequestIds,
     /// The newest revision in any response; 0 before the first response.
     revision: AtomicU64,
     /// The claims whose withdrawal the cluster has not acknowledged yet, by their slot or name.
@@ -372,6 +375,7 @@ impl Client {
             attempt_timeout: options.attempt_timeout,
             combines_calls: options.combines_calls,
             rng: Mutex::new(rng),
+            request_ids: RequestIds::new(options.seed),
             revision: AtomicU64::new(0),
             withdrawals: Default::default(),
         };

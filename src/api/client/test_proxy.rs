@@ -47,6 +47,8 @@ pub struct Proxy {
     pub lost_responses: Mutex<usize>,
     /// The proxy denies this many batches as a whole.
     pub batch_denials: Mutex<usize>,
+    /// The request id of the first batch.
+    pub batch_id: Mutex<Option<String>>,
 }
 
 impl Proxy {
@@ -61,6 +63,7 @@ impl Proxy {
             reads: Mutex::default(),
             lost_responses: Mutex::default(),
             batch_denials: Mutex::default(),
+            batch_id: Mutex::default(),
         })
     }
 
@@ -166,6 +169,11 @@ async fn connect(node: TestNode) -> (TestNode, Channel) {
 
 async fn respond(State(proxy): State<Arc<Proxy>>, request: Request) -> impl IntoResponse {
     let method = *methods::ALL.iter().find(|method| method.path == request.uri().path()).unwrap();
+    if method == methods::BATCH.info {
+        let id = request.headers()["x-request-id"].to_str().unwrap();
+        proxy.batch_id.lock().unwrap().get_or_insert_with(|| id.into());
+    }
+
     let relay = service_fn(move |request: tonic::Request<Bytes>| {
         let proxy = proxy.clone();
         async move { proxy.relay(method, request.into_inner()).await.map(tonic::Response::new) }

@@ -547,6 +547,24 @@ async fn command_that_is_cancelled_in_an_open_batch_is_not_sent() {
 }
 
 #[tokio::test]
+async fn unknown_outcome_names_the_batch_that_carried_the_call() {
+    let (proxy, address) = proxied().await;
+    let client = patient(&address);
+    client.get("a", None).await.unwrap();
+    // The retries are refused, because the name is taken.
+    proxy.failures.lock().unwrap().extend(vec![CallError::Unknown("it broke".into()); 3]);
+    let claims = ["1", "2", "3"].map(|uid| v1::Claim { uid: uid.into(), ..claim("a") });
+
+    let answers = join_all(claims.map(|claim| client.allocate(vec![claim]))).await;
+
+    let batch_id = proxy.batch_id.lock().unwrap().clone().unwrap();
+    for batched in answers.into_iter().skip(1) {
+        let error = batched.unwrap_err().to_string();
+        assert!(error.contains(&format!("(request id {batch_id})")), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn commands_of_a_denied_batch_are_sent_alone() {
     let (proxy, address) = proxied().await;
     let client = patient(&address);
