@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use portwarden_identity::{CertificateId, Principal, Role};
 use portwarden_listener::connections::Caller;
+use portwarden_server::request_trace::{self, Stage};
 use portwarden_server::{Deadline, why_refused};
 use portwarden_table::TokenHash;
 use portwarden_util::guard;
@@ -164,6 +165,7 @@ impl Api {
         if is_confirmed() {
             return Ok(());
         }
+        let _stage = request_trace::enter(Stage::Read);
         let Ok(_turn) = timeout_at(deadline, check.turn.lock()).await else {
             return Err(errors::not_ready("the leader did not confirm the credential in time"));
         };

@@ -9,15 +9,13 @@
 //!
 //! A call with a large response first waits for the permit of its caller, and is parsed only then.
 //!
-//! Each call has a request id, a tracing span and a sample in the latency histogram, also if a
-//! check fails.
+//! Each call has a tracing span and a sample in the latency histogram, also if a check fails.
 
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 
 use portwarden_listener::connections::Caller;
-use portwarden_listener::request_id;
 use portwarden_proto::methods::MethodInfo;
 use portwarden_server::{Deadline, RETRY_AFTER};
 use prost::bytes::Bytes;
@@ -32,7 +30,7 @@ use super::authentication::Authenticated;
 use super::bodies::LargeResponse;
 use super::errors;
 use super::handler::{Handler, Route};
-use super::telemetry::{Timer, code_name, record_denial, span};
+use super::telemetry::{Timer, record_denial, span};
 
 /// Longest `x-request-id` that a caller may choose.
 const REQUEST_ID_MAX_BYTES: usize = 128;
@@ -42,8 +40,6 @@ pub(super) struct Call {
     pub identity: Authenticated,
     /// The address of the client, for the log.
     pub address: Option<SocketAddr>,
-    /// The header `x-request-id`.
-    pub request_id: Option<HeaderValue>,
     pub arrived: Instant,
     pub deadline: Deadline,
     /// Set if the response can be large.
@@ -142,8 +138,8 @@ impl Api {
         self.admit(method, false, call, run).await
     }
 
-    /// Runs a call within the limit on concurrent calls, with its request id, its span and its
-    /// metrics. An `urgent` call may use the additional capacity.
+    /// Runs a call within the limit on concurrent calls, with its span and its metrics. An `urgent`
+    /// call may use the additional capacity.
     ///
     /// `run` is pinned because it is large: each wrapper would otherwise contain a copy of it.
     async fn admit<T>(
@@ -160,15 +156,11 @@ impl Api {
             return Err(errors::overloaded(RETRY_AFTER));
         };
 
-        let request_id = self.request_id(call.request_id.as_ref());
-        let span = span(method.path, &request_id, &call.identity.caller, false);
-        let result = request_id::under(request_id, run).instrument(span.clone()).await;
+        let result = run.instrument(span(method.path, &call.identity.caller, false)).await;
 
         timer.code = result.as_ref().err().map_or(Code::Ok, Status::code);
         if let Err(status) = &result {
             record_denial(method.path, &call.identity.caller, call.address, status);
-            let why = status.message();
-            span.in_scope(|| tracing::debug!(code = code_name(timer.code), why, "refused"));
         }
         result
     }
@@ -189,7 +181,7 @@ impl Api {
     }
 
     /// Returns the caller's `x-request-id`, or a new id that is unique in this process.
-    fn request_id(&self, given: Option<&HeaderValue>) -> String {
+    pub(super) fn request_id(&self, given: Option<&HeaderValue>) -> String {
         let given = given.and_then(|value| value.to_str().ok());
         match given.filter(|id| !id.is_empty() && id.len() <= REQUEST_ID_MAX_BYTES) {
             Some(id) => id.to_string(),

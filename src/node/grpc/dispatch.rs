@@ -19,6 +19,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use portwarden_proto::Reason;
 use portwarden_proto::methods::MethodInfo;
+use portwarden_server::request_trace::{self, Stage};
 use portwarden_server::{CallError, Deadline, ForwardError, NodeId};
 use prost::bytes::Bytes;
 use tokio::time::{Instant, sleep};
@@ -126,6 +127,7 @@ impl Api {
             }
 
             tracing::debug!(method = method.path, tried, why, "waiting for a leader");
+            let _stage = request_trace::enter(Stage::NoLeader);
             tokio::select! {
                 () = sleep(backoff) => backoff = (backoff * 2).min(LONGEST_RETRY_DELAY),
                 () = self.inner.node.led_by_another(tried) => backoff = FIRST_RETRY_DELAY,
@@ -195,6 +197,7 @@ impl Api {
         request: Bytes,
         context: &Context,
     ) -> Attempt {
+        tracing::debug!(to, "forwarding the request");
         let caller = context.caller.principal();
         let certificate = context.certificate.as_ref();
         let sent = self.inner.node.forward(

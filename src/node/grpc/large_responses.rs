@@ -15,6 +15,7 @@
 
 use std::sync::Arc;
 
+use portwarden_server::request_trace::{self, Stage};
 use portwarden_server::{CallError, Deadline, RETRY_AFTER};
 use portwarden_util::spawn_blocking;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -82,6 +83,7 @@ pub(super) async fn acquire_before(
     permits: &Arc<Semaphore>,
     deadline: Deadline,
 ) -> Result<OwnedSemaphorePermit, CallError> {
+    let _stage = request_trace::enter(Stage::Queue);
     match timeout_at(deadline, permits.clone().acquire_owned()).await {
         Ok(Ok(permit)) => Ok(permit),
         Ok(Err(_)) => Err(CallError::NotReady("the node is stopping".into())),

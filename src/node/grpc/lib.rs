@@ -17,6 +17,7 @@
 //!
 //! [`errors`] converts a failure into a status with details for programs. [`large_responses`] are
 //! built outside the async runtime. [`startup`] starts a node with all its listeners.
+//! [`request_log`] logs the requests that were slow or abandoned.
 
 mod account;
 mod address;
@@ -35,6 +36,7 @@ mod json;
 mod large_responses;
 mod limits;
 mod request;
+mod request_log;
 mod revision;
 mod server;
 mod services;

@@ -5,13 +5,16 @@
 //!
 //! 1. [`Router::respond`] selects the protocol. A request with JSON passes the checks of [`json`]
 //!    first.
-//! 2. [`Router::serve`] identifies the caller, before it reads the body, and selects the method.
+//! 2. [`Router::serve`] selects the method, and starts the [`RequestLog`]. [`Router::identify`]
+//!    identifies the caller, before the body is read.
 //! 3. [`Router::unary`] or [`Router::stream`] counts the call and its bytes against the budget of
 //!    the caller.
 //! 4. [`call`](super::call) checks the limits of the node and the role of the caller, and
 //!    dispatches the call.
 
 use std::any::Any;
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -21,12 +24,14 @@ use portwarden_identity::Role;
 use portwarden_listener::budget::ConnectionBudget;
 use portwarden_listener::connections::{Caller, ConnectInfo};
 use portwarden_proto::{BytesCodec, methods, v1};
+use portwarden_server::Deadline;
+use portwarden_server::request_trace::RequestTrace;
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::Codec;
-use tonic::codegen::http::{Request, Response, Version};
+use tonic::codegen::http::{HeaderMap, Request, Response, Version};
 use tonic::server::Grpc;
 use tonic::service::Routes;
 use tonic::transport::server::Connected;
@@ -35,12 +40,14 @@ use tower::{ServiceExt as _, service_fn};
 
 use super::account::Account;
 use super::affinity;
+use super::authentication::Authenticated;
 use super::bodies::{CallBudget, EndingBody, count_error};
 use super::call::Call;
 use super::deadline::timeout_of;
 use super::handler::Handler;
 use super::json::{self, WebAccess};
 use super::limits::{BATCH_RESPONSE_MAX_BYTES, RESPONSE_MAX_BYTES};
+use super::request_log::{Outcome, RequestLog, Source};
 use super::services::{self, Services, cluster, queue, watch};
 use super::telemetry::record_denial;
 
@@ -96,6 +103,10 @@ impl Client {
                 caller.role.allows(Role::Scheduler) && !caller.is_limited_to_own()
             }
         }
+    }
+
+    fn address(&self) -> Option<SocketAddr> {
+        self.connection.as_ref()?.tcp.remote_addr()
     }
 
     pub fn account(&self) -> Account {
@@ -157,54 +168,84 @@ impl Router {
         client: &Client,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        let shown = &client.caller;
-        let connection = client.connection.as_ref();
-        let address = connection.and_then(|connection| connection.tcp.remote_addr());
-        let path = request.uri().path();
-        let headers = request.headers();
         let arrived = Instant::now();
-        let deadline = arrived + timeout_of(headers);
+        let deadline = arrived + timeout_of(request.headers());
+        let path = if protocol == Protocol::Targets {
+            methods::LIST.info.path
+        } else {
+            request.uri().path()
+        };
+        let handler = services::handler(path);
 
+        let id = self.services.api.request_id(request.headers().get("x-request-id"));
+        let trace = RequestTrace::new(id, arrived);
+        let mut log = RequestLog {
+            trace: trace.clone(),
+            method: handler.map(|handler| handler.method.path),
+            caller: client.caller.clone(),
+            source: Source::Client(client.address()),
+            arrived,
+            deadline,
+            outcome: Outcome::Abandoned,
+        };
+
+        let run = pin!(async move {
+            let identity = self.identify(client, request.uri().path(), request.headers(), deadline);
+            let result = match identity.await {
+                Ok(identity) => {
+                    log.caller = identity.caller.clone();
+                    let address = client.address();
+                    let call = Call { identity, address, arrived, deadline, large_response: None };
+                    let budget = CallBudget::of(client.connection.as_ref());
+                    let _busy = budget.busy();
+                    match handler {
+                        Some(handler) => {
+                            self.unary(protocol, handler, call, &budget, request).await
+                        }
+                        None => Box::pin(self.stream(protocol, &call, &budget, request)).await,
+                    }
+                }
+                Err(status) => {
+                    if protocol == Protocol::Json {
+                        Box::pin(json::discard(request)).await;
+                    }
+                    Err(status)
+                }
+            };
+            log.finish(error_of(&result));
+            result
+        });
+        trace.scope(run).await
+    }
+
+    /// Checks that a request is meant for this cluster, and identifies its caller.
+    async fn identify(
+        &self,
+        client: &Client,
+        path: &str,
+        headers: &HeaderMap,
+        deadline: Deadline,
+    ) -> Result<Authenticated, Status> {
         // These checks come first, because the wrong cluster would refuse the credentials as
         // invalid.
-        let node = self.services.api.node();
-        let not_replaced = affinity::check_not_replaced(node, headers);
+        let api = &self.services.api;
+        let not_replaced = affinity::check_not_replaced(api.node(), headers);
         if not_replaced.is_err() && client.may_raise_alerts() {
-            node.report_replacement();
+            api.node().report_replacement();
         }
-        if let Err(status) = not_replaced.and_then(|()| affinity::check_expected(node, headers)) {
-            if protocol == Protocol::Json {
-                Box::pin(json::discard(request)).await;
-            }
-            return Err(status);
-        }
+        not_replaced?;
+        affinity::check_expected(api.node(), headers)?;
 
+        let connection = client.connection.as_ref();
         let certificate = connection.and_then(|connection| connection.certificate.as_ref());
-        let identity = self.services.api.identify(shown, certificate, headers, deadline).await;
-        let identity = match identity {
-            Ok(identity) => identity,
-            Err(status) => {
-                record_denial(path, &Caller::Anonymous, address, &status);
-                if protocol == Protocol::Json {
-                    Box::pin(json::discard(request)).await;
-                }
-                return Err(status);
-            }
-        };
+        let identity =
+            api.identify(&client.caller, certificate, headers, deadline).await.inspect_err(
+                |status| record_denial(path, &Caller::Anonymous, client.address(), status),
+            )?;
         if let Some(connection) = connection {
             connection.set_proven(&identity.caller);
         }
-
-        let budget = CallBudget::of(connection);
-        let _busy = budget.busy();
-        let request_id = headers.get("x-request-id").cloned();
-        let call = Call { identity, address, request_id, arrived, deadline, large_response: None };
-
-        let path = if protocol == Protocol::Targets { methods::LIST.info.path } else { path };
-        match services::handler(path) {
-            Some(handler) => self.unary(protocol, handler, call, &budget, request).await,
-            None => Box::pin(self.stream(protocol, &call, &budget, request)).await,
-        }
+        Ok(identity)
     }
 
     async fn unary(
@@ -320,6 +361,14 @@ impl Router {
         };
 
         Ok(response.map(|body| Body::new(budget.count_response(body, permits))))
+    }
+}
+
+/// Returns the status of a failed request. For gRPC, tonic has already converted it to a response.
+fn error_of(result: &Result<Response<Body>, Status>) -> Option<&Status> {
+    match result {
+        Ok(response) => response.extensions().get(),
+        Err(status) => Some(status),
     }
 }
 

@@ -7,6 +7,7 @@
 use futures::FutureExt as _;
 use portwarden_proto::{methods, peer};
 use portwarden_server::Deadline;
+use portwarden_server::request_trace::{self, Stage};
 use portwarden_table::Revision;
 use prost::Message as _;
 use prost::bytes::Bytes;
@@ -54,6 +55,8 @@ impl Api {
         let response = peer::RevisionResponse::decode(response)
             .map_err(|error| errors::not_ready(&format!("cannot decode the revision: {error}")))?;
         let revision = Revision(response.revision);
+
+        let _stage = request_trace::enter(Stage::Read);
         match timeout_at(deadline, self.inner.node.hub().reached(revision)).await {
             Ok(()) => Ok(revision),
             Err(_) => Err(errors::not_ready("this node has not yet applied the newest changes")),

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use metrics::counter;
 use portwarden_listener::connections::Caller;
 use portwarden_proto::methods;
+use portwarden_server::request_trace;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use tracing::{Span, warn};
@@ -62,13 +63,13 @@ pub(super) fn record_denial(
 ///
 /// Calls of the `Cluster` service have spans at all log levels. Other calls have them only at debug
 /// level, because spans would cost the leader 5 % of its time.
-pub(super) fn span(method: &str, request_id: &str, caller: &Caller, forwarded: bool) -> Span {
+pub(super) fn span(method: &str, caller: &Caller, forwarded: bool) -> Span {
     let forwarded = forwarded.then_some(true);
     let caller = caller.principal().map(|caller| &*caller.name);
     if method.starts_with("/portwarden.v1.Cluster/") {
-        tracing::info_span!("rpc", method, request_id, caller, forwarded)
+        tracing::info_span!("rpc", method, request_id = request_trace::id(), caller, forwarded)
     } else {
-        tracing::debug_span!("rpc", method, request_id, caller, forwarded)
+        tracing::debug_span!("rpc", method, request_id = request_trace::id(), caller, forwarded)
     }
 }
 

@@ -413,7 +413,6 @@ pub(super) async fn call<Req: Message, Res: Message + Default>(
     let call = Call {
         identity: Authenticated::UNCHECKED,
         address: None,
-        request_id: None,
         arrived,
         deadline: arrived + TIMEOUT,
         large_response: None,

@@ -7,7 +7,6 @@
 //! - [`tls`] accepts TLS connections, identifies callers by their certificates, and signs
 //!   certificates.
 //! - [`relay`] carries the connections of Unix users from their machine to a node.
-//! - [`request_id`] keeps the id of the current request, for the logs.
 
 pub mod budget;
 pub mod caps;
@@ -16,7 +15,6 @@ mod handshakes;
 pub mod pool;
 pub mod refusal;
 pub mod relay;
-pub mod request_id;
 pub mod tls;
 pub mod turns;
 mod unauthenticated;

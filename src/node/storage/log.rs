@@ -76,6 +76,9 @@ const UNFLUSHED_MAX_BYTES: usize = 64 << 20;
 const DECODED_BYTES: usize = 256 << 10;
 /// The same limit for entries that are not flushed or not committed yet.
 const DECODED_AHEAD_BYTES: usize = 8 << 20;
+/// A flush that takes this long is logged. A write can wait for two flushes, so this is half of the
+/// time after which a request counts as slow.
+const SLOW_FLUSH_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// Completion callback. The writer thread calls it once the append is durable, so it must not
 /// block.
@@ -795,7 +798,11 @@ impl Writer {
 
         let began = Instant::now();
         self.or_exit(self.disk.flush());
-        histogram!("portwarden_log_flush_seconds").record(began.elapsed().as_secs_f64());
+        let took = began.elapsed();
+        histogram!("portwarden_log_flush_seconds").record(took.as_secs_f64());
+        if took >= SLOW_FLUSH_THRESHOLD {
+            tracing::warn!(took_ms = took.as_millis() as u64, "slow disk sync");
+        }
 
         self.durable = round.log_end;
         let committed = *self.state.committed();

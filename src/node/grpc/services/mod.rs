@@ -37,8 +37,10 @@ use std::sync::Arc;
 use portwarden_identity::{CertificateId, Principal};
 use portwarden_listener::connections::Caller;
 use portwarden_proto::methods;
+use portwarden_server::request_trace::RequestTrace;
 use portwarden_server::{Deadline, LocalCalls};
 use prost::bytes::Bytes;
+use tokio::time::Instant;
 use tonic::Status;
 use tracing::Instrument as _;
 
@@ -46,6 +48,7 @@ use self::method::{listing, method, read, write};
 pub(crate) use self::state::Services;
 use crate::api::Context;
 use crate::handler::{Handler, Route, decode};
+use crate::request_log::{Outcome, RequestLog, Source};
 use crate::telemetry::span;
 
 /// The services for clients. The peer protocol has its own listener.
@@ -145,18 +148,43 @@ impl LocalCalls for Services {
         }
 
         let unknown = || Status::unimplemented(format!("nodes do not forward {path}"));
-        let call = self.api.parse(handler(path).ok_or_else(unknown)?, request, deadline).await?;
+        let handler = handler(path).ok_or_else(unknown)?;
         let caller = caller.map_or(Caller::Unchecked, Caller::Known);
-        let span = span(path, request_id, &caller, true);
         let context = Context { caller, certificate, deadline };
 
-        let run_locally = || call.run(self, &context);
+        let arrived = Instant::now();
+        let log = RequestLog {
+            trace: RequestTrace::new(request_id.into(), arrived),
+            method: Some(handler.method.path),
+            caller: context.caller.clone(),
+            source: Source::Peer,
+            arrived,
+            deadline,
+            outcome: Outcome::Abandoned,
+        };
+        let result = log.trace.clone().scope(self.run_forwarded(handler, request, &context)).await;
+        log.finish(result.as_ref().err());
+        result
+    }
+}
+
+impl Services {
+    async fn run_forwarded(
+        &self,
+        handler: &Handler<Services>,
+        request: Bytes,
+        context: &Context,
+    ) -> Result<Bytes, Status> {
+        let call = self.api.parse(handler, request, context.deadline).await?;
+        let span = span(handler.method.path, &context.caller, true);
+
+        let run_locally = || call.run(self, context);
         Ok(match call.route() {
             Route::UpToDate | Route::PagesOn(_) => {
-                self.api.run_read(&run_locally, &context).instrument(span).await?
+                self.api.run_read(&run_locally, context).instrument(span).await?
             }
             Route::Leader | Route::Local => {
-                self.api.run_as_leader(&run_locally, &context).instrument(span).await?
+                self.api.run_as_leader(&run_locally, context).instrument(span).await?
             }
         })
     }

@@ -23,6 +23,7 @@ use portwarden_table::{Leader, Predecessor, State};
 use tokio::time::timeout_at;
 
 use crate::common::outcome::{CallError, Deadline};
+use crate::common::request_trace::{self, Stage};
 
 pub(crate) struct Replica {
     id: NodeId,
@@ -212,11 +213,14 @@ impl Replica {
             match leader {
                 Some(id) if id == self.id() => return Ok(None),
                 Some(id) => return Ok(Some(id)),
-                None => match timeout_at(deadline, metrics.changed()).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(_)) => return Err(CallError::NotReady("the node is stopping".into())),
-                    Err(_) => return Err(CallError::NotReady(self.why_no_leader())),
-                },
+                None => {}
+            }
+
+            let _stage = request_trace::enter(Stage::NoLeader);
+            match timeout_at(deadline, metrics.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return Err(CallError::NotReady("the node is stopping".into())),
+                Err(_) => return Err(CallError::NotReady(self.why_no_leader())),
             }
         }
     }

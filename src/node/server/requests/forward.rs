@@ -24,6 +24,7 @@ use prost::bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
 use crate::common::outcome::{Deadline, ForwardError};
+use crate::common::request_trace::{self, Stage};
 use crate::replica::Replica;
 
 /// Maximum number of abandoned calls that are remembered. The oldest is dropped first.
@@ -71,6 +72,7 @@ pub(crate) async fn forward(
     let request =
         peer::ForwardRequest { certificate, ..forwarded(method, request, caller, deadline) };
     let remaining = deadline.saturating_duration_since(Instant::now());
+    let _stage = request_trace::enter(Stage::Forward);
     let sent = replica.network.forward(to, &member.peer, request);
     let answer = match timeout(remaining, sent).await {
         Ok(answer) => answer?,
@@ -101,7 +103,7 @@ fn forwarded(
         method: method.into(),
         request,
         remaining_ms: remaining.as_millis() as u64,
-        request_id: portwarden_listener::request_id::id(),
+        request_id: request_trace::id(),
         call: 0,
         caller: caller.map(|caller| (&**caller).into()),
         certificate: None,

@@ -44,6 +44,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::common::outcome::{CallError, RETRY_AFTER, write_error};
+use crate::common::request_trace::{self, Stage, StageGuard};
 use crate::common::wall_clock::entry_time;
 
 /// Maximum number of commands that wait in each lane.
@@ -107,6 +108,7 @@ struct Group {
     state: Arc<AtomicU8>,
     answer: Answer,
     _permits: OwnedSemaphorePermit,
+    _queue_stage: Option<StageGuard>,
 }
 
 // The states of a group. The packer moves it from `QUEUED` to `PROPOSED`; a caller that stops
@@ -220,6 +222,7 @@ impl Proposer {
                 .increment(count as u64);
         }
 
+        let _stage = request_trace::enter(Stage::Commit);
         let state = Arc::new(AtomicU8::new(QUEUED));
         let (answer, answered) = oneshot::channel();
         let queued = Instant::now();
@@ -232,6 +235,7 @@ impl Proposer {
             state: state.clone(),
             answer,
             _permits: permits,
+            _queue_stage: request_trace::enter(Stage::Queue),
         };
 
         let stopping = || CallError::NotReady("the node is stopping".into());
@@ -820,6 +824,25 @@ mod tests {
         assert_eq!(entries((100, 1), (600, 1)).await, [(100, 412), (0, 188)], "urgent goes first");
         let groups = [(512, 256), (512, 256), (0, 256)];
         assert_eq!(entries((4, 256), (3, 256)).await, groups, "groups are not split");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn trace_separates_the_queue_from_the_commit() {
+        let (proposer, mut lanes) = Proposer::with_lanes();
+        let trace = request_trace::RequestTrace::new("a".into(), Instant::now());
+        let deadline = Instant::now() + Duration::from_secs(9);
+        let write = proposer.propose(Command::GrantLease { ttl: Millis(1000) }, deadline);
+        let mut entry = Entry::default();
+        let pack = async {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            entry.add(lanes.normal.recv().await.unwrap());
+        };
+
+        let (written, ()) = tokio::join!(trace.clone().scope(write), pack);
+
+        assert!(matches!(written, Err(CallError::Unknown(_))), "{written:?}");
+        assert_eq!(trace.time_in(Stage::Queue), Duration::from_secs(2));
+        assert_eq!(trace.time_in(Stage::Commit), Duration::from_secs(7));
     }
 
     #[tokio::test]

@@ -27,6 +27,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::common::outcome::{CallError, RETRY_AFTER, read_error};
+use crate::common::request_trace::{self, Stage};
 
 /// Maximum number of readers that wait for the next round.
 const READERS_MAX: usize = 16_384;
@@ -70,6 +71,8 @@ impl Reads {
     pub async fn read_urgently(&self, deadline: Instant) -> Result<Arc<Table>, CallError> {
         let (answer, answered) = oneshot::channel();
         self.waiting.try_send(answer).map_err(|_| OVERLOADED)?;
+
+        let _stage = request_trace::enter(Stage::Read);
         match timeout_at(deadline, answered).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(CallError::NotReady("the node is stopping".into())),

@@ -10,6 +10,7 @@ use tokio::time::timeout_at;
 
 use super::read_rounds::Reads;
 use crate::common::outcome::{CallError, Deadline, RETRY_AFTER};
+use crate::common::request_trace::{self, Stage};
 use crate::replica::Replica;
 
 /// Maximum number of stale reads that wait until this node has reached their `min_revision`.
@@ -104,6 +105,7 @@ impl Reader {
         let Ok(_room) = self.stale_readers.try_acquire() else {
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
         };
+        let _stage = request_trace::enter(Stage::Requested);
         let reached = self.replica.view.wait_for(|t| t.state.revision >= min_revision);
         match timeout_at(deadline, reached).await {
             Ok(table) => Ok(table),

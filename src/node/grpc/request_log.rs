@@ -1,0 +1,180 @@
+//! Logs the end of each request, with its outcome and the time of each [`Stage`].
+//!
+//! The message is a warning if the request was slow or abandoned, or if its outcome is unknown.
+//! Otherwise it has the level debug, and nothing is formatted by default.
+//!
+//! The logger limits the rate of each log statement. Each kind of warning has its own statement, so
+//! thousands of slow keepalives cannot hide a write with an unknown outcome.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use portwarden_listener::connections::Caller;
+use portwarden_proto::{methods, ms};
+use portwarden_server::Deadline;
+use portwarden_server::request_trace::{RequestTrace, Stage};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+use tracing::Level;
+
+use super::telemetry::code_name;
+
+/// A request is slow after this time, or after half of its timeout if that is less.
+const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
+
+/// These methods wait on purpose: for a grant, or for members that may be down or far behind.
+const WAITING_METHODS: [&str; 7] = [
+    methods::AWAIT.info.path,
+    methods::STATUS.info.path,
+    methods::MEMBERS.info.path,
+    methods::MEMBER_ADD.info.path,
+    methods::MEMBER_PROMOTE.info.path,
+    methods::MEMBER_REMOVE.info.path,
+    methods::TRANSFER_LEADER.info.path,
+];
+
+/// Logs a request when it is dropped, which also happens when the caller stops waiting.
+pub(super) struct RequestLog {
+    pub trace: Arc<RequestTrace>,
+    /// The path of the method, if it is unary. Streams cause no warnings.
+    pub method: Option<&'static str>,
+    pub caller: Caller,
+    pub source: Source,
+    pub arrived: Instant,
+    pub deadline: Deadline,
+    pub outcome: Outcome,
+}
+
+pub(super) enum Source {
+    Client(Option<SocketAddr>),
+    /// Another node has forwarded the request.
+    Peer,
+}
+
+pub(super) enum Outcome {
+    /// The request has no response. This is its outcome until [`RequestLog::finish`].
+    Abandoned,
+    Succeeded,
+    Failed {
+        code: Code,
+        why: String,
+    },
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Warning {
+    Abandoned,
+    OutcomeUnknown,
+    Slow,
+}
+
+impl RequestLog {
+    /// Logs a request that has a response.
+    pub fn finish(mut self, error: Option<&Status>) {
+        self.outcome = match error {
+            Some(status) => Outcome::Failed { code: status.code(), why: status.message().into() },
+            None => Outcome::Succeeded,
+        };
+    }
+
+    fn warning(&self, took: Duration) -> Option<Warning> {
+        let threshold = SLOW_THRESHOLD.min((self.deadline - self.arrived) / 2);
+        let warning = match self.outcome {
+            Outcome::Failed { code: Code::Unknown, .. } => return Some(Warning::OutcomeUnknown),
+            Outcome::Abandoned => Warning::Abandoned,
+            _ if took >= threshold => Warning::Slow,
+            _ => return None,
+        };
+
+        let waits_on_purpose = WAITING_METHODS.contains(&self.method?)
+            || !self.trace.time_in(Stage::Requested).is_zero();
+        (!waits_on_purpose).then_some(warning)
+    }
+
+    /// Returns the time in a stage. `None` omits the field of a stage that took less than 1 ms.
+    fn stage_ms(&self, stage: Stage) -> Option<u64> {
+        let time_ms = ms(self.trace.time_in(stage));
+        (time_ms > 0).then_some(time_ms)
+    }
+}
+
+impl Drop for RequestLog {
+    fn drop(&mut self) {
+        let took = self.arrived.elapsed();
+        let (outcome, why) = match &self.outcome {
+            Outcome::Abandoned => (Code::Cancelled, None),
+            Outcome::Succeeded => (Code::Ok, None),
+            Outcome::Failed { code, why } => (*code, Some(why)),
+        };
+        let (address, forwarded) = match self.source {
+            Source::Client(address) => (address, None),
+            Source::Peer => (None, Some(true)),
+        };
+
+        macro_rules! log {
+            ($level:expr, $message:literal) => {
+                tracing::event!(
+                    $level,
+                    request_id = self.trace.id,
+                    method = self.method,
+                    caller = self.caller.name(),
+                    address = address.map(tracing::field::display),
+                    forwarded,
+                    outcome = code_name(outcome),
+                    took_ms = ms(took),
+                    no_leader_ms = self.stage_ms(Stage::NoLeader),
+                    forward_ms = self.stage_ms(Stage::Forward),
+                    queue_ms = self.stage_ms(Stage::Queue),
+                    commit_ms = self.stage_ms(Stage::Commit),
+                    read_ms = self.stage_ms(Stage::Read),
+                    why,
+                    $message
+                )
+            };
+        }
+        match self.warning(took) {
+            Some(Warning::Abandoned) => log!(Level::WARN, "abandoned request"),
+            Some(Warning::OutcomeUnknown) => log!(Level::WARN, "request with an unknown outcome"),
+            Some(Warning::Slow) => log!(Level::WARN, "slow request"),
+            None => log!(Level::DEBUG, "request ended"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quick_requests_and_intended_waits_cause_no_warning() {
+        let write = Some(methods::ALLOCATE.info.path);
+        let long_poll = Some(methods::AWAIT.info.path);
+        let failed = |code| Outcome::Failed { code, why: String::new() };
+
+        for (method, outcome, took_ms, timeout_ms, expected) in [
+            (write, Outcome::Succeeded, 499, 9000, None),
+            (write, Outcome::Succeeded, 500, 9000, Some(Warning::Slow)),
+            (write, failed(Code::Unavailable), 99, 200, None),
+            (write, failed(Code::Unavailable), 100, 200, Some(Warning::Slow)),
+            (write, failed(Code::Unknown), 1, 9000, Some(Warning::OutcomeUnknown)),
+            (write, Outcome::Abandoned, 1, 9000, Some(Warning::Abandoned)),
+            (long_poll, Outcome::Succeeded, 8000, 9000, None),
+            (long_poll, Outcome::Abandoned, 8000, 9000, None),
+            (None, Outcome::Abandoned, 8000, 9000, None),
+        ] {
+            let arrived = Instant::now();
+            let log = RequestLog {
+                trace: RequestTrace::new("a".into(), arrived),
+                method,
+                caller: Caller::Unchecked,
+                source: Source::Peer,
+                arrived,
+                deadline: arrived + Duration::from_millis(timeout_ms),
+                outcome,
+            };
+            let warning = log.warning(Duration::from_millis(took_ms));
+            assert_eq!(warning, expected, "{method:?} after {took_ms} ms");
+        }
+    }
+}
