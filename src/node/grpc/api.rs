@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::large_responses::Builders;
 use super::limits::{CALLS_IN_FLIGHT_MAX, URGENT_CALLS_MAX};
+use super::unknown_fields;
 
 /// Authenticates, admits and dispatches the calls of one node. Clones share their state.
 #[derive(Clone)]
@@ -48,6 +49,7 @@ pub(super) struct TokenCheck {
 impl Api {
     /// Creates the API of a node.
     pub fn new(node: Node) -> Self {
+        unknown_fields::prepare();
         Api {
             inner: Arc::new(Inner {
                 node,

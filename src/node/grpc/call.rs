@@ -6,6 +6,7 @@
 //! 2. The role of the caller allows the method.
 //! 3. The request is valid, and the caller may send it.
 //! 4. The access token of the caller has not been revoked.
+//! 5. The cluster has the feature level that the request needs.
 //!
 //! A call with a large response first waits for the permit of its caller, and is parsed only then.
 //!
@@ -18,6 +19,7 @@ use std::sync::atomic::Ordering;
 use portwarden_listener::connections::Caller;
 use portwarden_proto::methods::MethodInfo;
 use portwarden_server::{Deadline, RETRY_AFTER};
+use portwarden_table::{FEATURE_LEVEL_MIN, Refusal};
 use prost::bytes::Bytes;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
@@ -94,6 +96,7 @@ impl Api {
             let route = parsed.route();
             if route != Route::Local {
                 self.check_token(&call.identity, deadline).await?;
+                self.check_feature_level(parsed.feature_level(), deadline).await?;
             }
 
             let certificate = call.identity.certificate.clone();
@@ -118,6 +121,23 @@ impl Api {
         });
 
         self.admit(method, urgent, call, run).await
+    }
+
+    /// Refuses a request that needs a higher feature level than the cluster has. This node cannot
+    /// leave that to the leader, which may have an older version and skip the new fields.
+    async fn check_feature_level(&self, needed: u32, deadline: Deadline) -> Result<(), Status> {
+        let level = || self.node().with_state(|state| state.feature_level);
+        if needed <= FEATURE_LEVEL_MIN || needed <= level() {
+            return Ok(());
+        }
+
+        // The level may have risen in an entry that this node has not applied yet.
+        Box::pin(self.latest_revision(deadline)).await?;
+        let held = level();
+        if needed > held {
+            return Err(errors::refusal(Refusal::NeedsFeatureLevel { needed, held }));
+        }
+        Ok(())
     }
 
     /// Runs `start`, which opens the stream of a method, after the checks of a call.

@@ -9,13 +9,14 @@
 use portwarden_identity::Principal;
 use portwarden_proto::methods::MethodInfo;
 use portwarden_server::{Deadline, NodeId};
+use portwarden_table::FEATURE_LEVEL_MIN;
 use prost::Message;
 use prost::bytes::Bytes;
 use tonic::Status;
 
 use super::api::{Api, Context};
 use super::errors::{self, Failure};
-use super::{decoded_size, descriptors};
+use super::{decoded_size, descriptors, unknown_fields};
 
 /// The node estimates the memory of a larger request first, and decodes it outside the async
 /// runtime.
@@ -58,6 +59,11 @@ pub(super) trait ParsedCall<S>: Send + Sync {
         false
     }
 
+    /// Returns the feature level that the cluster needs for this request.
+    fn feature_level(&self) -> u32 {
+        FEATURE_LEVEL_MIN
+    }
+
     /// Returns why the caller cannot send this request, although its role allows the method.
     fn denial(&self, _: &Principal) -> Option<&'static str> {
         None
@@ -91,7 +97,10 @@ pub(super) fn decode<M: Message + Default>(
     method: MethodInfo,
     request: Bytes,
 ) -> Result<M, Status> {
-    M::decode(request).map_err(|error| errors::undecodable(method.path, &error))
+    let message =
+        M::decode(&request[..]).map_err(|error| errors::undecodable(method.path, &error))?;
+    unknown_fields::check(method.path, &request)?;
+    Ok(message)
 }
 
 pub(super) fn encode(message: &impl Message) -> Bytes {

@@ -27,7 +27,7 @@ use super::authentication::Authenticated;
 use super::call::Call;
 use super::dispatch::Attempt;
 use super::errors::{self, Failure};
-use super::handler::encode;
+use super::handler::{Handler, ParsedCall, encode};
 use super::limits::{CALLS_IN_FLIGHT_MAX, RESPONSE_MAX_BYTES, URGENT_CALLS_MAX};
 use super::services::method::Method as _;
 use super::services::pagination::{PAGE_SIZE_MAX, PAGE_SOFT_BYTES, SCAN_MAX, fill, page_size};
@@ -403,20 +403,24 @@ async fn services() -> Services {
     TestNode::start().await.services
 }
 
+fn unchecked_call() -> Call {
+    let arrived = Instant::now();
+    Call {
+        identity: Authenticated::UNCHECKED,
+        address: None,
+        arrived,
+        deadline: arrived + TIMEOUT,
+        large_response: None,
+    }
+}
+
 /// Calls a unary method like a client.
 pub(super) async fn call<Req: Message, Res: Message + Default>(
     services: &Services,
     method: Method<Req, Res>,
     request: Req,
 ) -> Result<Res, Status> {
-    let arrived = Instant::now();
-    let call = Call {
-        identity: Authenticated::UNCHECKED,
-        address: None,
-        arrived,
-        deadline: arrived + TIMEOUT,
-        large_response: None,
-    };
+    let call = unchecked_call();
     let handler = services::handler(method.info.path).expect("a unary method");
     let response = services.api.serve_unary(handler, services, &call, encode(&request)).await?;
     Ok(Res::decode(response).expect("a response of the method"))
@@ -706,6 +710,86 @@ async fn node_errors_have_codes_and_reasons() {
         let wanted = [Reason::Overloaded, Reason::LowSpace].contains(&expected_reason);
         assert_eq!(retry.is_some(), wanted);
     }
+}
+
+/// Encodes a request whose only content is the field 999, inside these nested fields.
+fn with_unknown_field(method: MethodInfo, fields: &[&str]) -> Bytes {
+    let mut kind = crate::descriptors::request_type(method.path).unwrap();
+    let mut numbers = Vec::new();
+    for name in fields {
+        let field = kind.get_field_by_name(name).unwrap();
+        numbers.push(field.number());
+        kind = field.kind().as_message().unwrap().clone();
+    }
+
+    let mut message = Vec::new();
+    prost::encoding::bool::encode(999, &true, &mut message);
+    for number in numbers.into_iter().rev() {
+        let content = std::mem::take(&mut message);
+        prost::encoding::bytes::encode(number, &content, &mut message);
+    }
+    message.into()
+}
+
+/// An older follower forwards the bytes of a request unchanged, so the leader must refuse them.
+#[tokio::test]
+async fn only_requests_for_a_grant_refuse_unknown_fields() {
+    let services = services().await;
+    let send = async |method: MethodInfo, request| {
+        services.call(method.path, request, "id", None, None, Instant::now() + TIMEOUT).await
+    };
+    let valid = v1::AllocateRequest { claims: vec![claim("b")], ..Default::default() };
+    let command = v1::BatchCommand { command: Some(BatchCommand::Allocate(valid.clone())) };
+    let (single, batch) = (encode(&valid), encode(&v1::BatchRequest { commands: vec![command] }));
+
+    for (method, start, fields, message) in [
+        (methods::ALLOCATE.info, &single, &[][..], "AllocateRequest"),
+        (methods::ALLOCATE.info, &single, &["claims", "ports"], "PortRequest"),
+        (methods::ENSURE.info, &single, &["claims", "select"], "Selection"),
+        (methods::EXPLAIN.info, &single, &["claims"], "Claim"),
+        (methods::BATCH.info, &batch, &["commands", "allocate"], "AllocateRequest"),
+        (methods::BATCH.info, &batch, &["commands", "allocate", "claims", "gpus"], "GpuRequest"),
+    ] {
+        let request = [start.clone(), with_unknown_field(method, fields)].concat();
+        let status = send(method, request.into()).await.unwrap_err();
+        assert_eq!(status.code(), Code::InvalidArgument);
+        let expected = format!("unknown field 999 in portwarden.v1.{message}:");
+        assert!(status.message().starts_with(&expected), "{status:?}");
+    }
+    assert_eq!(call(&services, methods::GET, get("b")).await.unwrap_err().code(), Code::NotFound);
+
+    for (method, fields) in [
+        (methods::LIST.info, &[][..]),
+        (methods::BATCH.info, &[]),
+        (methods::BATCH.info, &["commands", "release"]),
+    ] {
+        send(method, with_unknown_field(method, fields)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn request_above_the_feature_level_is_not_dispatched() {
+    struct NewFeature;
+
+    #[tonic::async_trait]
+    impl ParsedCall<()> for NewFeature {
+        fn feature_level(&self) -> u32 {
+            table::FEATURE_LEVEL + 1
+        }
+
+        async fn run(&self, _: &(), _: &Context) -> Result<Bytes, Failure> {
+            Ok(Bytes::new())
+        }
+    }
+
+    let api = services().await.api;
+    let handler = Handler {
+        method: methods::ALLOCATE.info,
+        is_large: false,
+        parse: |_| Ok(Box::new(NewFeature)),
+    };
+    let status = api.serve_unary(&handler, &(), &unchecked_call(), Bytes::new()).await.unwrap_err();
+    assert_eq!(status.code(), Code::FailedPrecondition, "{status:?}");
 }
 
 #[tokio::test]

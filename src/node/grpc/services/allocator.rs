@@ -54,6 +54,10 @@ impl Claims {
         Command::Allocate { claims, confirm_within, known, options }
     }
 
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.command(Millis(limits::SPAN_MAX_MS)).properties().feature_level
+    }
+
     /// Keeps the names of a user's jobs for that user. A node has no list of the accounts, so every
     /// prefix counts as one.
     pub(crate) fn denial(&self, caller: &Principal) -> Option<&'static str> {
@@ -95,6 +99,10 @@ impl Method for Allocate {
         };
         parsed.command(Millis(limits::SPAN_MAX_MS)).validate().map_err(errors::invalid)?;
         Ok(parsed)
+    }
+
+    fn feature_level(parsed: &Claims) -> u32 {
+        parsed.feature_level()
     }
 
     fn denial(parsed: &Claims, caller: &Principal) -> Option<&'static str> {
@@ -498,6 +506,10 @@ impl Method for Explain {
         let claims = request.claims.clone();
         let claims = Allocate::parse(&v1::AllocateRequest { claims, ..Default::default() })?;
         Ok((Freshness::parse(request.read.as_ref())?, claims))
+    }
+
+    fn feature_level((_, claims): &Self::Parsed) -> u32 {
+        claims.feature_level()
     }
 
     fn route((freshness, _): &Self::Parsed) -> Route {

@@ -11,7 +11,7 @@ use portwarden_listener::caps::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
 use portwarden_proto::batch::Size;
 use portwarden_proto::{methods, v1};
 use portwarden_server::{CallError, Table, Written};
-use portwarden_table::{Command, InstanceName, Invalid, Millis, Outcome};
+use portwarden_table::{Command, FEATURE_LEVEL_MIN, InstanceName, Invalid, Millis, Outcome};
 use tonic::Status;
 use v1::batch_command::Command as CommandMessage;
 use v1::batch_result::Answer;
@@ -72,6 +72,16 @@ impl Method for Batch {
 
     fn is_urgent(batch: &ParsedBatch) -> bool {
         batch.urgent
+    }
+
+    /// A batch is forwarded unchanged, so one command above the cluster's level fails all of it.
+    fn feature_level(batch: &ParsedBatch) -> u32 {
+        let levels = batch.commands.iter().map(|command| match command {
+            ParsedCommand::Allocate(claims) => claims.feature_level(),
+            ParsedCommand::Write(command) => command.properties().feature_level,
+            ParsedCommand::Read(_) | ParsedCommand::Rejected(_) => FEATURE_LEVEL_MIN,
+        });
+        levels.max().unwrap_or(FEATURE_LEVEL_MIN)
     }
 
     fn denial(batch: &ParsedBatch, caller: &Principal) -> Option<&'static str> {

@@ -29,6 +29,10 @@ impl Method for Ensure {
         Allocate::parse(request)
     }
 
+    fn feature_level(parsed: &Claims) -> u32 {
+        parsed.feature_level()
+    }
+
     fn denial(parsed: &Claims, caller: &Principal) -> Option<&'static str> {
         parsed.denial(caller)
     }

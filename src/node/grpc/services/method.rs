@@ -16,7 +16,7 @@ use std::sync::Arc;
 use portwarden_identity::{Principal, Role};
 use portwarden_proto::methods;
 use portwarden_server::{CallError, Node, Written};
-use portwarden_table::{Command, Outcome, State};
+use portwarden_table::{Command, FEATURE_LEVEL_MIN, Outcome, State};
 use prost::Message;
 use prost::bytes::Bytes;
 use tonic::Status;
@@ -50,6 +50,11 @@ pub(crate) trait Method: Send + Sync + 'static {
     /// See [`ParsedCall::is_urgent`].
     fn is_urgent(_: &Self::Parsed) -> bool {
         false
+    }
+
+    /// See [`ParsedCall::feature_level`].
+    fn feature_level(_: &Self::Parsed) -> u32 {
+        FEATURE_LEVEL_MIN
     }
 
     /// See [`ParsedCall::denial`].
@@ -98,6 +103,10 @@ impl<M: Method> ParsedCall<Services> for MethodCall<M> {
         M::is_urgent(&self.0)
     }
 
+    fn feature_level(&self) -> u32 {
+        M::feature_level(&self.0)
+    }
+
     fn denial(&self, caller: &Principal) -> Option<&'static str> {
         M::denial(&self.0, caller)
     }
@@ -144,6 +153,10 @@ struct WriteCall {
 
 #[tonic::async_trait]
 impl ParsedCall<Services> for WriteCall {
+    fn feature_level(&self) -> u32 {
+        self.command.properties().feature_level
+    }
+
     fn denial(&self, caller: &Principal) -> Option<&'static str> {
         denial_of(&self.command, caller)
     }
