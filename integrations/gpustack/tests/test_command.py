@@ -38,14 +38,22 @@ def start(directory: Path, version: str, hooks: tuple[str, ...]) -> tuple[int, s
 
 
 def test_a_version_without_a_hook_is_refused(tmp_path: Path) -> None:
-    code, output = start(tmp_path, "2.2.3", tuple(h for h in HOOKS if "ResourceView" not in h))
+    code, output = start(tmp_path, "2.3.1", tuple(h for h in HOOKS if "ResourceView" not in h))
     assert code == 1
-    assert output.startswith("error: GPUStack 2.2.3 lacks ResourceView.allocatable,")
+    assert output.startswith("error: GPUStack 2.3.1 lacks ResourceView.allocatable,")
     assert "started" not in output
 
 
-@pytest.mark.parametrize(("version", "is_untested"), [("2.3.0", False), ("9.0.0", True)])
-def test_an_untested_version_starts_with_a_warning(
+@pytest.mark.parametrize("version", ["2.2.3", "2.4.0rc1", "2.30.0", "3.3.0"])
+def test_an_untested_minor_version_is_refused(tmp_path: Path, version: str) -> None:
+    code, output = start(tmp_path, version, HOOKS)
+    assert code == 1
+    assert output.startswith(f"error: GPUStack {version} is untested")
+    assert "started" not in output
+
+
+@pytest.mark.parametrize(("version", "is_untested"), [("2.3.0", False), ("2.3.1", True)])
+def test_an_untested_patch_starts_with_a_warning(
     tmp_path: Path, version: str, is_untested: bool
 ) -> None:
     code, output = start(tmp_path, version, HOOKS)

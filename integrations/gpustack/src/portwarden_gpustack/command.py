@@ -36,6 +36,13 @@ def main() -> None:
     except metadata.PackageNotFoundError:
         sys.exit(f"error: GPUStack is not installed in {sys.prefix}; install both packages there")
 
+    # The private functions that this package wraps can keep their names, and change their meaning.
+    if version.split(".")[:2] != TESTED_VERSION.split(".")[:2]:
+        sys.exit(
+            f"error: GPUStack {version} is untested, and might start models without a grant; "
+            f"install GPUStack {TESTED_VERSION}, or a portwarden-gpustack that supports {version}"
+        )
+
     gpustack = import_module("gpustack.main")
     if missing := [hook.partition(":")[2] for hook in HOOKS if _original(hook) is None]:
         sys.exit(
