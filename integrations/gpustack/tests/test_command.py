@@ -11,13 +11,19 @@ import pytest
 
 from portwarden_gpustack.command import HOOKS
 
+MAIN = """
+import os
+ignored = os.environ.get("GPUSTACK_RUNTIME_DEPLOY_MIRRORED_DEPLOYMENT_IGNORE_VOLUMES")
+def main(): print(ignored, "started")
+"""
+
 
 def start(directory: Path, version: str, hooks: tuple[str, ...]) -> tuple[int, str]:
     """Returns the exit code and the output of the command."""
     files = {
         "gpustack-0.dist-info/METADATA": f"Name: gpustack\nVersion: {version}\n",
         "gpustack/__init__.py": "",
-        "gpustack/main.py": "def main(): print('started')",
+        "gpustack/main.py": MAIN,
     }
     for hook in hooks:
         module, name = hook.split(":")
@@ -35,6 +41,11 @@ def start(directory: Path, version: str, hooks: tuple[str, ...]) -> tuple[int, s
         text=True,
     )
     return result.returncode, result.stderr + result.stdout
+
+
+def test_the_socket_is_hidden_before_gpustack_is_imported(tmp_path: Path) -> None:
+    _, output = start(tmp_path, "2.3.0", HOOKS)
+    assert "/run/portwarden;" in output
 
 
 def test_a_version_without_a_hook_is_refused(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from gpustack_runtime.deployer import docker
 from nodes import Cluster
 from portwarden_client import Claim, Client, Gpus, Ports, Unavailable, discover
 
-from portwarden_gpustack import grants, worker
+from portwarden_gpustack import command, grants, worker
 
 
 class Instances:
@@ -394,6 +394,23 @@ def test_containers_get_the_name_and_no_credentials(monkeypatch: pytest.MonkeyPa
     base.InferenceServer._transform_workload_plan(MagicMock(), plan)
     assert {one.name: one.value for one in sidecar.envs}["PORTWARDEN_NAME"] == "qwen-1-f0.gpu2"
     assert "secret" not in os.environ.values()
+
+
+def test_worker_in_a_container_passes_on_no_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
+    ignored = {"GPUSTACK_RUNTIME_DEPLOY_MIRRORED_DEPLOYMENT_IGNORE_VOLUMES": "/private"}
+    monkeypatch.setattr(os, "environ", {**ignored, "PORTWARDEN_ACCESS_TOKEN": "secret"})
+    deployer = MagicMock(_mutate_create_options=None)
+    deployer._find_self_container().attrs = {
+        "HostConfig": {},
+        "Config": {"Env": ["PORTWARDEN_ACCESS_TOKEN=secret", "TZ=UTC"]},
+        "Mounts": [{"Destination": path} for path in ("/run/portwarden", "/private", "/models")],
+    }
+
+    command.hide_credentials_from_models()
+    docker.DockerDeployer._prepare_mirrored_deployment(deployer)
+    options = deployer._mutate_create_options({})
+    assert [mount["Target"] for mount in options["mounts"]] == ["/models"]
+    assert options["environment"] == {"TZ": "UTC"}
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import pkgutil
 import sys
 import threading
@@ -28,6 +29,12 @@ HOOKS = (
     "worker.worker:ServeManager._stop_model_instance",
 )
 """The functions of GPUStack that this package wraps, and the lock that it shares."""
+CLIENT_PATHS = (
+    "/run/portwarden",
+    "/run/portwarden/portwarden.sock",
+    "/etc/portwarden",
+    "/etc/portwarden/client.toml",
+)
 
 
 def main() -> None:
@@ -43,6 +50,7 @@ def main() -> None:
             f"install GPUStack {TESTED_VERSION}, or a portwarden-gpustack that supports {version}"
         )
 
+    hide_credentials_from_models()
     gpustack = import_module("gpustack.main")
     if missing := [hook.partition(":")[2] for hook in HOOKS if _original(hook) is None]:
         sys.exit(
@@ -55,6 +63,18 @@ def main() -> None:
     start: Any = import_module("gpustack.cmd.start")
     start.run_server, start.run_worker = run_server, run_worker
     gpustack.main()
+
+
+def hide_credentials_from_models() -> None:
+    """A worker in a container copies its mounts and variables into each container that it starts.
+
+    With portwarden's socket, a model could cordon other workers. GPUStack caches the lists of
+    exceptions, so this must run before it reads them.
+    """
+    variables = [name for name in os.environ if name.startswith("PORTWARDEN_")]
+    for kind, hidden in (("VOLUMES", CLIENT_PATHS), ("ENVIRONMENTS", variables)):
+        setting = f"GPUSTACK_RUNTIME_DEPLOY_MIRRORED_DEPLOYMENT_IGNORE_{kind}"
+        os.environ[setting] = ";".join(filter(None, [os.environ.get(setting), *hidden]))
 
 
 def run_server(config: Any) -> None:
