@@ -39,15 +39,11 @@ POSTGRES = """sh -ec '
 PATH=$(dirname "$(ls /usr/lib/postgresql/*/bin/initdb | tail -1)"):$PATH
 initdb --username=postgres --auth=trust --no-sync --encoding=UTF8 data >/dev/null
 exec postgres -D data -c fsync=off -k ""'"""
-SERVER_FLAGS = (
-    f"--enable-worker --api-port=80 --bootstrap-password={PASSWORD}"
-    " --database-url=postgresql://postgres@127.0.0.1/postgres"
-)
+DATABASE_URL = "postgresql://postgres@127.0.0.1/postgres"
 # Without `resources`, GPUStack would ask tools that it downloads.
 CONFIG = {
     "resources": {"cpu": {"total": 64}, "memory": {"total": 256 << 30}},
     "data_dir": "/run/gpustack",
-    "gateway_mode": "disabled",
     "disable_update_check": True,
     "disable_metrics": True,
     "disable_worker_metrics": True,
@@ -174,7 +170,8 @@ class Deployment:
         self.is_integrated = is_integrated
 
         wait_for(lambda: "ready to accept" in self.gpu1.log("postgres"), "PostgreSQL listens")
-        self._start_gpustack(self.gpu1, f"{START_SERVER} {SERVER_FLAGS}")
+        server = START_SERVER.replace("$DATABASE_URL", DATABASE_URL)
+        self._start_gpustack(self.gpu1, f"{server} --bootstrap-password={PASSWORD}")
         login = {"username": "admin", "password": PASSWORD}
         wait_for(lambda: self.api.post(f"{SERVER}/auth/login", data=login).is_success, "the login")
         [self.cluster] = [one["id"] for one in self.call("GET", "/clusters")["items"]]
