@@ -24,7 +24,7 @@ import fleet
 import httpx
 import ledger
 from engine import SHARED
-from host import LOGS, Host, create_hosts
+from host import LOGS, USABLE_MIB, Host, create_hosts
 from machine import HOMES, TIMEOUT, Machine
 from pages import ROOT, blocks, sections
 from portwarden_client import Allocation, Client, PortwardenError
@@ -70,11 +70,12 @@ MODEL_CONFIG = {
     "num_attention_heads": 32,
 }
 
+QUARTER = f"{USABLE_MIB // 4}MiB"
 SERVICE = {
     "name": "alice/chat",
     "version": 1,
     "command": "vllm --port {port} --gpu-memory-utilization 0.25",
-    "gpu_memory": "6GiB",
+    "gpu_memory": QUARTER,
     "stop_delay": "0s",
 }
 

@@ -18,6 +18,9 @@ from machine import HOMES, PROGRAMS, TIMEOUT, Machine, wait_for
 from pages import ROOT
 
 GPU_MIB = 24 << 10
+RESERVED_MIB = 434
+"""The driver of an RTX 4080 reserves this much."""
+USABLE_MIB = GPU_MIB - RESERVED_MIB
 LOGS = HOMES / "root"
 DRIVER = "/run/driver/libnvidia-ml.so.1"
 
@@ -108,8 +111,9 @@ class Host:
             loaded = [one for one in ledger.running() if one.host == self.name and one.has_loaded()]
             text = ""
             for gpu in (0, 1):
-                used = {one.pid: int(one.share * GPU_MIB) for one in loaded if gpu in one.gpus}
+                used = {one.pid: int(one.share * USABLE_MIB) for one in loaded if gpu in one.gpus}
                 text += f"gpu GPU-{self.name}-{gpu} {GPU_MIB} {sum(used.values())}\n"
+                text += f"value reserved_mib {RESERVED_MIB}\n"
                 text += "".join(f"process C {pid} {mib}\n" for pid, mib in used.items())
             report.with_suffix(".new").write_text(text)
             report.with_suffix(".new").replace(report)

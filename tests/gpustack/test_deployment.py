@@ -12,13 +12,12 @@ from collections.abc import Iterator
 
 import ledger
 import pytest
-from deployment import Deployment, Model, endless, terminate, wait_for
-from host import GPU_MIB, LOGS, Host
+from deployment import QUARTER, Deployment, Model, endless, terminate, wait_for
+from host import LOGS, USABLE_MIB, Host
 from machine import new_machine
 from nodes import BINARY
 from portwarden_client import Claim, Gpus, NoCapacity
 
-GPU_BYTES = GPU_MIB << 20
 ON_GPU2 = {"worker-name": "gpu2"}
 # The worker receives no events from the server, but still answers its requests.
 DELAY_EVENTS = """nft 'table ip delay {
@@ -70,9 +69,10 @@ def assert_held(deployment: Deployment, program: ledger.Program) -> None:
         deployment.pw.allocate(Claim("late", gpus=Gpus(indexes=program.gpus), worker=program.host))
 
 
-def wait_until_accounted(deployment: Deployment, model: Model, gpus_per_part: float) -> None:
+def wait_until_accounted(deployment: Deployment, model: Model, share: float) -> None:
     """Waits until the agents attribute the memory of the model to it, and see no problem."""
-    expected = {held.name: gpus_per_part * GPU_BYTES for held in model.allocations()}
+    share_bytes = int(share * USABLE_MIB) << 20
+    expected = {held.name: len(held.gpus) * share_bytes for held in model.allocations()}
     assert expected
     wait_for(lambda: expected.items() <= deployment.gpu_use().items(), "the use is attributed")
     wait_for(lambda: deployment.query("status")["problems"] == [], "no problem remains")
@@ -130,7 +130,7 @@ def test_three_schedulers_share_ports_and_gpus_through_an_outage(deployment: Dep
         deployment.scale_scheduler(count=3)
         small = deployment.deploy("small", 0.125)
         wait_for(lambda: "no grant from portwarden" in small.messages(), "GPUStack gets no grant")
-        run_as_bob(deployment.gpu2, "eval", "--gpus 1 --gpu-memory 6GiB --ports 1", 0.25)
+        run_as_bob(deployment.gpu2, "eval", f"--gpus 1 --gpu-memory {QUARTER} --ports 1", 0.25)
         assert not small.programs()
         wait_for(lambda: len(model.serving()) == 2, "both replicas answer")
 
@@ -175,7 +175,7 @@ def test_model_spans_both_machines(deployment: Deployment) -> None:
     for part in model.programs():
         assert part.gpus == [gpu.index for gpu in grants[part.host].gpus] == [0, 1]
         assert set(part.ports) <= {port.number for port in grants[part.host].ports}
-    wait_until_accounted(deployment, model, 2 * 0.75)
+    wait_until_accounted(deployment, model, 0.75)
 
     # Only the main part may be listed.
     wait_for(lambda: all(held.confirmed for held in model.allocations()), "both are confirmed")

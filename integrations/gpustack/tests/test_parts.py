@@ -22,7 +22,8 @@ def worker(*gpus: GpuSpec) -> Worker:
 
 
 def device(uuid: str = "GPU-a", vendor: str = "nvidia", type: str = "cuda") -> SimpleNamespace:
-    return SimpleNamespace(index=0, uuid=uuid, vendor=vendor, type=type)
+    memory = SimpleNamespace(total=24 * GIB)
+    return SimpleNamespace(index=0, uuid=uuid, vendor=vendor, type=type, memory=memory)
 
 
 @pytest.mark.parametrize(
@@ -37,7 +38,7 @@ def device(uuid: str = "GPU-a", vendor: str = "nvidia", type: str = "cuda") -> S
 )
 def test_gpus_match_by_uuid_or_else_by_index(found: SimpleNamespace, indexes: list[int]) -> None:
     matches = match_gpus(worker(GPU, replace(GPU, index=1, uuid="GPU-b")), [found], None)
-    assert [gpu.index for gpu in matches.values()] == indexes
+    assert [gpu.spec.index for gpu in matches.values()] == indexes
 
 
 @pytest.mark.parametrize(
@@ -53,6 +54,13 @@ def test_gpus_match_by_uuid_or_else_by_index(found: SimpleNamespace, indexes: li
 def test_impossible_share_takes_the_whole_gpu(gpu: GpuSpec, gib: int) -> None:
     part = replace(PART, vram={0: gib * GIB})
     assert part.claim(worker(gpu), [device()]).gpus == Gpus(indexes=[0])
+
+
+@pytest.mark.parametrize(("usable_gib", "share_gib"), [(24, 12), (22, 11), (16, 12), (25, 12)])
+def test_share_shrinks_only_for_the_reserve_of_the_driver(usable_gib: int, share_gib: int) -> None:
+    gpu = replace(GPU, memory_bytes=usable_gib * GIB)
+    half = replace(PART, vram={0: 12 * GIB})
+    assert half.claim(worker(gpu), [device()]).gpus == Gpus(memory={0: share_gib * GIB})
 
 
 def test_claim_has_the_http_port_first() -> None:

@@ -65,11 +65,14 @@ def test_only_current_instances_are_not_subtracted(view: View, pw: Client) -> No
         return ResourceView(list(instances)).allocatable(rows.worker(1)).vram[0] / GIB
 
     assert free_gib() == 24
-    hold(pw, "alice/train", 0, memory="5GiB")
-    assert free_gib(rows.instance(1)) == 10
-    hold(pw, "qwen-1.gpu1", 0, memory="8GiB")
-    assert free_gib(rows.instance(1)) == 10
-    assert free_gib(rows.instance(2)) == 2
+    assert free_gib(rows.instance(1, 12)) == 12, "the driver's reserve leaves room for two halves"
+
+    quarter = f"{23 * 256}MiB"
+    hold(pw, "alice/train", 0, memory=quarter)
+    assert free_gib(rows.instance(1, 6)) == 12
+    hold(pw, "qwen-1.gpu1", 0, memory=quarter)
+    assert free_gib(rows.instance(1, 6)) == 12
+    assert free_gib(rows.instance(2, 6)) == 6
 
 
 def test_manual_selection_waits_for_its_holder(view: View, pw: Client) -> None:

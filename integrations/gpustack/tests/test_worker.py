@@ -146,7 +146,7 @@ def test_grant_follows_the_container(site: Site, pw: Client) -> None:
     row = site.start(rows.instance(1))
     [held] = pw.allocations()
     assert (held.name, held.phase, held.port("http")) == ("qwen-1.gpu1", "RESERVED", row.port)
-    assert [(gpu.index, gpu.memory_bytes) for gpu in held.gpus] == [(0, 8 * GIB)]
+    assert [(gpu.index, gpu.memory_bytes) for gpu in held.gpus] == [(0, 23 * GIB // 3)]
 
     container = site.run_container("qwen-1")
     site.reconcile()
@@ -159,6 +159,13 @@ def test_grant_follows_the_container(site: Site, pw: Client) -> None:
 
     site.main._stop_model_instance(row)
     assert not names(pw)
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_equal_replicas_fill_a_gpu_with_a_reserve(site: Site, pw: Client, count: int) -> None:
+    for id in range(1, count + 2):
+        site.start(rows.instance(id, gib=24 // count))
+    assert len(names(pw)) == count
 
 
 def test_unreported_gpus_do_not_count_as_unmanaged(

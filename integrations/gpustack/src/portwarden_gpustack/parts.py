@@ -8,9 +8,11 @@ the workloads `llama-x7k2p` and `llama-x7k2p-f0`, and the allocations `llama-x7k
 from __future__ import annotations
 
 import logging
+import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 from functools import cache
 from typing import Any
 
@@ -24,6 +26,32 @@ WORKER_LABEL = "gpustack-worker"
 MODEL_LABEL = "gpustack-model"
 LABEL_MAX_CHARS = 63
 SHARE_MIN_BYTES = 1 << 20
+DRIVER_RESERVE_MAX = Fraction(1, 10)
+"""Drivers reserve a few percent. A GPU that lacks more was registered smaller on purpose."""
+
+
+@dataclass(frozen=True)
+class ManagedGpu:
+    """Converts between the sizes that GPUStack and portwarden have for one GPU.
+
+    An RTX 4080 has 16 376 MiB for GPUStack. portwarden counts 15 942 MiB, because the driver
+    reserves the rest. A model at 50 % gets half of either, so two of them fit in both systems.
+    """
+
+    spec: GpuSpec
+    usable: Fraction
+
+    @classmethod
+    def of(cls, spec: GpuSpec, device: Any) -> ManagedGpu:
+        total = (device.memory and device.memory.total) or 0
+        has_reserve = 0 < total - spec.memory_bytes <= total * DRIVER_RESERVE_MAX
+        return cls(spec, Fraction(spec.memory_bytes, total) if has_reserve else Fraction(1))
+
+    def to_share(self, vram_bytes: int) -> int:
+        return math.floor(vram_bytes * self.usable)
+
+    def to_vram(self, share_bytes: int) -> int:
+        return math.ceil(share_bytes / self.usable)
 
 
 @dataclass(frozen=True)
@@ -76,7 +104,7 @@ class Part:
         matches = match_gpus(worker, devices, self.gpu_type)
         if self.vram.keys() - matches.keys():
             _warn_once_of_unmanaged_gpus(self.worker, self.gpu_type)
-        shares = {matches[index]: size for index, size in self.vram.items() if index in matches}
+        shares = shares_of(self.vram, matches)
 
         ports, gpus = _port_requests(self.ports), _gpu_request(worker, shares)
         return Claim(self.name, ports, gpus, worker=self.worker, labels=labels, program="gpustack")
@@ -99,14 +127,21 @@ def vram_of(placed: Any) -> dict[int, int]:
     return {index: vram.get(index, 0) for index in placed.gpu_indexes or []}
 
 
-def match_gpus(worker: Worker, devices: Iterable[Any], gpu_type: str | None) -> dict[int, GpuSpec]:
+def match_gpus(
+    worker: Worker, devices: Iterable[Any], gpu_type: str | None
+) -> dict[int, ManagedGpu]:
     """Returns the GPUs of this type that portwarden manages, by GPUStack's index."""
     return {
-        device.index: gpu
+        device.index: ManagedGpu.of(gpu, device)
         for device in devices
         for gpu in worker.spec.gpus
         if gpu_type in (None, device.type) and _is_same_gpu(device, gpu)
     }
+
+
+def shares_of(vram: Mapping[int, int], gpus: Mapping[int, ManagedGpu]) -> dict[GpuSpec, int]:
+    """Returns the bytes to claim on each managed GPU. Both arguments use GPUStack's indexes."""
+    return {gpu.spec: gpu.to_share(vram[index]) for index, gpu in gpus.items() if index in vram}
 
 
 def _is_same_gpu(device: Any, gpu: GpuSpec) -> bool:

@@ -13,7 +13,7 @@ from gpustack.scheduler import scheduler
 from gpustack.schemas.models import ModelInstance, role_effective_model
 from gpustack.server import server
 
-from .parts import Part, match_gpus, needs_whole_gpus, vram_of
+from .parts import Part, match_gpus, needs_whole_gpus, shares_of, vram_of
 from .view import View
 
 PREFIX = "portwarden: "
@@ -74,11 +74,10 @@ def allocatable(view: View, resources: Any, worker: Any, gpu_type: str | None = 
 
     own, own_vram = _own_use(resources, worker, gpu_type)
     for index, gpu in match_gpus(seen.worker, _devices(worker), gpu_type).items():
-        free = seen.free_bytes(gpu, own, own_vram.get(index, 0))
+        free = seen.free_bytes(gpu.spec, own, gpu.to_share(own_vram.get(index, 0)))
         if free is not None and index in result.vram:
-            result.vram[index] = max(
-                min(result.vram[index] - seen.foreign_bytes(gpu, own), free), 0
-            )
+            rest = result.vram[index] - seen.foreign_bytes(gpu.spec, own)
+            result.vram[index] = max(min(rest, gpu.to_vram(free)), 0)
     return result
 
 
@@ -128,11 +127,12 @@ def _refused_gpus(
 
         gpus = match_gpus(seen.worker, _devices(worker), placed.gpu_type)
         vram = {index: size for index, size in vram_of(placed).items() if index in gpus}
-        is_whole = needs_whole_gpus(seen.worker, {gpus[index]: vram[index] for index in vram})
+        is_whole = needs_whole_gpus(seen.worker, shares_of(vram, gpus))
         own, own_vram = _own_use(resources, worker, placed.gpu_type)
         for index, size in vram.items():
-            free = seen.free_bytes(gpus[index], own, own_vram.get(index, 0))
-            if free is not None and (is_whole or size > free):
+            gpu = gpus[index]
+            free = seen.free_bytes(gpu.spec, own, gpu.to_share(own_vram.get(index, 0)))
+            if free is not None and (is_whole or gpu.to_share(size) > free):
                 yield worker.id, index
 
 
@@ -180,8 +180,8 @@ def _describe_gpus(view: View, workers: list[Any], model: Any) -> list[str]:
             if not selected or f"{worker.name}:{gpu.type}:{gpu.index}" in selected
         ]
         for gpu in match_gpus(seen.worker, devices, None).values():
-            if line := seen.describe(gpu):
-                lines.append((seen.has_only_models(gpu), line))
+            if line := seen.describe(gpu.spec):
+                lines.append((seen.has_only_models(gpu.spec), line))
     return [line for _, line in sorted(lines)]
 
 
