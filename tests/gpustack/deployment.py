@@ -104,7 +104,7 @@ def wait_for(condition: Callable[[], object], goal: str) -> None:
 
 @contextmanager
 def endless(phase: str) -> Iterator[None]:
-    """Keeps programs in the phase `loading` or `ending` until the end of the block."""
+    """Keeps programs in the phase `creating`, `loading` or `ending` during the block."""
     (SHARED / phase).touch()
     try:
         yield
@@ -245,6 +245,12 @@ class Model:
 
     def messages(self) -> str:
         return "\n".join(instance["state_message"] or "" for instance in self.instances())
+
+    def previous_log(self) -> str:
+        """Returns the log of the only instance from before its last restart."""
+        [instance] = self.instances()
+        path = f"/model-instances/{instance['id']}/logs?previous=true"
+        return self._deployment.api.get(path).text
 
     def programs(self) -> list[ledger.Program]:
         return ledger.running(self._name)

@@ -85,6 +85,7 @@ def main() -> None:
         share=args.gpu_memory_utilization,
     )
 
+    print(f"process {pid} loads", flush=True)
     wait_while("loading")
     (SHARED / f"loaded/{pid}").touch()
     if args.headless:

@@ -22,6 +22,7 @@ RESERVED_MIB = 434
 """The driver of an RTX 4080 reserves this much."""
 USABLE_MIB = GPU_MIB - RESERVED_MIB
 LOGS = HOMES / "root"
+CREATION_WAITS = SHARED / "creation-waits"
 DRIVER = "/run/driver/libnvidia-ml.so.1"
 
 # GPUStack mounts the parent directory of a model into its container. So the image needs only links
@@ -62,14 +63,19 @@ exec sleep inf
 DOCKER = "dockerd --data-root=/run/docker-data --storage-driver=vfs --bridge=none --iptables=false"
 IMAGE = """tar -C image -c . | docker import --change 'CMD ["busybox", "sleep", "inf"]' - engine"""
 # GPUStack requests two privileges that a replica does not need, and that root lacks in some VMs.
-RUNC = """
+# The file `creating` holds up the container of a replica.
+RUNC = f"""
 for word; do
     if [ "$previous" = --bundle ]; then
         sed -i 's/"oomScoreAdj":-998/"oomScoreAdj":0/; s/"CAP_SYS_RESOURCE",//g' "$word/config.json"
+        while [ -e {SHARED}/creating ] && grep -q PORTWARDEN_NAME "$word/config.json"; do
+            touch {CREATION_WAITS}
+            sleep 0.2
+        done
     fi
     previous=$word
 done
-PATH=${PATH#*:} exec runc "$@"
+PATH=${{PATH#*:}} exec runc "$@"
 """
 
 

@@ -13,7 +13,8 @@ from collections.abc import Iterator
 import ledger
 import pytest
 from deployment import QUARTER, Deployment, Model, endless, terminate, wait_for
-from host import LOGS, USABLE_MIB, Host
+from engine import start_time
+from host import CREATION_WAITS, LOGS, USABLE_MIB, Host
 from machine import new_machine
 from nodes import BINARY
 from portwarden_client import Claim, Gpus, NoCapacity
@@ -62,6 +63,15 @@ def print_logs() -> None:
 def run_as_bob(host: Host, name: str, flags: str, share: float = 1) -> None:
     program = f"vllm --port {{port}} --gpu-memory-utilization {share}"
     host.start(name, f"portwarden run {name}-{host.name} --wait 1h {flags} -- {program}", "bob")
+
+
+def crash(model: Model) -> ledger.Program:
+    """Kills the only program of a model, once the agent can notice that."""
+    wait_for(lambda: any(held.liveness for held in model.allocations()), "it is confirmed")
+    [program] = model.programs()
+    os.kill(program.pid, signal.SIGKILL)
+    wait_for(lambda: not program.is_running(), "the program ends")
+    return program
 
 
 def assert_held(deployment: Deployment, program: ledger.Program) -> None:
@@ -222,6 +232,45 @@ def test_killed_replicas_keep_their_ports(deployment: Deployment) -> None:
     assert model.listed() == before
 
 
+def test_crash_on_full_gpus_costs_no_gpu(deployment: Deployment) -> None:
+    def deploy(name: str, share: float, gpu: int, **fields: object) -> Model:
+        selector = {"gpu_ids": [f"gpu2:cuda:{gpu}"]}
+        return deployment.deploy(name, share, gpu_selector=selector, **fields)
+
+    run_as_bob(deployment.gpu1, "train", "--gpus 2 --ports 1")
+    once = deploy("once", 0.9, gpu=1, restart_on_error=False)
+    crashing = deploy("crashing", 0.5, gpu=0)
+    once.wait_until_listed()
+    crashing.wait_until_listed()
+    # The scheduler must find the other half of GPU 0, despite the reserve of the driver.
+    neighbor = deployment.deploy("neighbor", 0.5)
+    neighbor.wait_until_listed()
+    [instance], endpoints = crashing.instances(), crashing.listed()
+
+    run_as_bob(deployment.gpu2, "job-whole", "--gpu 0 --ports 1")
+    flags = f"--preemptible --gpus 1 --gpu-memory {QUARTER} --ports 1"
+    run_as_bob(deployment.gpu2, "job-spare", flags, 0.25)
+    wait_for(lambda: len(deployment.pw.queue()) == 2, "both jobs wait")
+
+    # GPUStack's backoff grows to 80 s, which is longer than a vacancy.
+    with endless("loading"):
+        for _ in range(5):
+            crashed = crash(crashing)
+            wait_for(lambda: crashing.programs() or ledger.running("bob/job"), "a program starts")
+            assert len(deployment.pw.queue()) == 2
+    crashing.wait_until_listed()
+    assert (crashing.instances()[0]["id"], crashing.listed()) == (instance["id"], endpoints)
+    assert f"process {crashed.pid} loads" in crashing.previous_log()
+
+    crash(once)
+    wait_for(lambda: ledger.running("bob/job-spare"), "a job gets the GPU of the failed model")
+    assert once.instances() and not once.allocations()
+
+    crashing.delete()
+    neighbor.delete()
+    wait_for(lambda: ledger.running("bob/job-whole"), "a job gets the GPU of the deleted models")
+
+
 def test_instance_deleted_while_portwarden_is_down_is_released(deployment: Deployment) -> None:
     model = deployment.deploy("missed", 0.25, worker_selector=ON_GPU2)
     model.wait_until_listed()
@@ -232,6 +281,30 @@ def test_instance_deleted_while_portwarden_is_down_is_released(deployment: Deplo
         failure = f"cannot release {held.name} yet"
         wait_for(lambda: failure in deployment.gpu2.log("gpustack"), "the release fails")
     wait_for(lambda: not model.allocations(), "the release is repeated")
+
+
+def test_killed_worker_frees_no_gpu(deployment: Deployment) -> None:
+    """The worker dies between the restart of a container and its confirmation."""
+    model = deployment.deploy("alone", 0.5, worker_selector=ON_GPU2)
+    model.wait_until_listed()
+    run_as_bob(deployment.gpu2, "next", f"--gpu {model.programs()[0].gpus[0]} --ports 1")
+    wait_for(deployment.pw.queue, "Bob waits")
+
+    with endless("loading"):
+        with endless("creating"):
+            crash(model)
+            wait_for(CREATION_WAITS.exists, "Docker creates the next container")
+            deployment.gpu2.kill("gpustack")
+            provisioning = model.instances()[0]["pid"]
+            wait_for(lambda: not start_time(provisioning), "no process can start more containers")
+        wait_for(model.programs, "the container starts")
+        [program], [held] = model.programs(), model.allocations()
+        assert not held.confirmed
+        deployment.start_worker()
+
+    model.wait_until_listed()
+    assert (model.programs(), model.allocations()[0].token) == ([program], held.token)
+    assert deployment.pw.queue()
 
 
 def test_instance_deleted_while_the_worker_is_down_is_released(deployment: Deployment) -> None:

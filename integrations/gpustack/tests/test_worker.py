@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,7 +25,7 @@ from gpustack.worker import serve_manager
 from gpustack.worker.backends import base
 from gpustack_runtime.deployer import docker
 from nodes import Cluster
-from portwarden_client import Claim, Client, Gpus, Ports, Unavailable, discover
+from portwarden_client import Allocation, Claim, Client, Gpus, Ports, Unavailable, discover
 
 from portwarden_gpustack import command, grants, worker
 
@@ -100,6 +103,21 @@ class Site:
         self.reconcile()
         return row
 
+    def crash(self, row: Any) -> None:
+        self.run_container(row.name, "exited")
+        row.state, row.state_message = State.ERROR, "out of memory"
+
+    def restart(self, row: Any) -> None:
+        """Does what GPUStack does at the end of its backoff."""
+        row.last_restart_time = row.updated_at = None
+        self.main._restart_error_model_instance(self.instances.get(row.id))
+        if row.state == State.SCHEDULED:
+            self.main._restart_model_instance(self.instances.get(row.id))
+
+    def delete(self, row: Any) -> None:
+        self.instances.rows.pop(row.id, None)
+        self.main._stop_model_instance(row, delete_logs=True)
+
     def reconcile(self) -> None:
         for manager in (self.follower, self.main):
             manager.reconcile()
@@ -134,6 +152,27 @@ def site(pw: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
     return site
 
 
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
+    clock = MagicMock(return_value=0)
+    monkeypatch.setattr(worker, "time", SimpleNamespace(monotonic=clock))
+    return clock
+
+
+@contextmanager
+def waiting_job(pw: Client, worker: str = "gpu1") -> Iterator[Future[Allocation]]:
+    """Lets Bob wait for the whole of GPU 0."""
+    claim = Claim("bob/job", gpus=Gpus(indexes=[0]), worker=worker)
+    with ThreadPoolExecutor() as pool:
+        job = pool.submit(lambda: pw.allocate(claim, wait=120))
+        while not (job.done() or pw.queue()):
+            time.sleep(0.1)
+        try:
+            yield job
+        finally:
+            pw.stop(claim.name)
+
+
 def names(pw: Client) -> list[str]:
     return [held.name for held in pw.allocations()]
 
@@ -157,8 +196,9 @@ def test_grant_follows_the_container(site: Site, pw: Client) -> None:
     site.reconcile()
     assert discover(pw.allocations()) == [f"{WORKERS['gpu1']}:{row.port}"]
 
-    site.main._stop_model_instance(row)
+    site.delete(row)
     assert not names(pw)
+    hold_gpu(pw)
 
 
 @pytest.mark.parametrize("count", [2, 3])
@@ -188,6 +228,7 @@ def test_pull_outlasts_the_confirm_deadline(site: Site, pw: Client) -> None:
     site.main._grants.update(replace(pw.get("qwen-1.gpu1"), granted_at_ms=0), None, is_ready=False)
     [held] = pw.allocations()
     assert held.phase == "BOUND" and not discover([held])
+    assert held.liveness is None, "the end of the worker must not free the GPUs"
 
     container = site.run_container("qwen-1")
     site.reconcile()
@@ -213,11 +254,7 @@ def test_each_worker_claims_its_own_part(site: Site, pw: Client, cluster: Cluste
     assert discover(pw.allocations()) == [f"{WORKERS['gpu1']}:{row.port}"]
 
 
-def test_lost_races_are_repeated_with_a_backoff(
-    site: Site, pw: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    clock = MagicMock(return_value=0)
-    monkeypatch.setattr(worker, "time", SimpleNamespace(monotonic=clock))
+def test_lost_races_are_repeated_with_a_backoff(site: Site, pw: Client, clock: MagicMock) -> None:
     hold_gpu(pw)
     for id in (1, 2):
         assert "alice/train" in site.start(rows.instance(id)).state_message
@@ -251,9 +288,112 @@ def test_restart_keeps_its_port_unless_it_is_taken(site: Site, pw: Client) -> No
     site.main._restart_model_instance(site.instances.get(1))
     assert row.port == first.port() and pw.get(first.name).token > first.token
 
-    site.main._stop_model_instance(row)
+    site.crash(row)
+    pw.release(pw.get(first.name))
     pw.allocate(Claim("game", Ports(number=row.port), worker="gpu1"))
+    site.reconcile()
+    assert pw.get(first.name).gpus == first.gpus
     assert site.start(row).port == pw.get(first.name).port() != first.port()
+
+
+@pytest.mark.parametrize("is_reclaimed", [False, True])
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_crashed_instance_keeps_its_gpu_while_a_job_waits(
+    site: Site, pw: Client, replicas: int, is_reclaimed: bool
+) -> None:
+    row, *_ = [site.serve(rows.instance(id + 1)) for id in range(replicas)]
+    first = pw.get("qwen-1.gpu1")
+    with waiting_job(pw):
+        site.crash(row)
+        if is_reclaimed:
+            pw.release(first)
+        site.reconcile()
+        kept = pw.get(first.name)
+        assert (kept.phase, kept.gpus, kept.ports) == ("RESERVED", first.gpus, first.ports)
+
+        site.restart_workers(pw)
+        site.reconcile()
+        site.restart(row)
+        assert (row.state, pw.get(first.name).token) == (State.INITIALIZING, kept.token)
+
+
+def test_crashed_follower_keeps_its_gpu_while_a_job_waits(site: Site, pw: Client) -> None:
+    row = site.start(rows.instance(1, spans=True))
+    site.run_container("qwen-1-f0")
+    site.reconcile()
+    with waiting_job(pw, "gpu2"):
+        site.run_container("qwen-1-f0", "exited")
+        row.state = State.ERROR
+        site.reconcile()
+        kept = pw.get("qwen-1-f0.gpu2")
+
+        site.restart(row)
+        site.follower._restart_model_instance(site.instances.get(1))
+        assert (kept.phase, pw.get(kept.name).token) == ("RESERVED", kept.token)
+
+
+def test_instance_yields_after_failing_for_half_an_hour(
+    site: Site, pw: Client, clock: MagicMock
+) -> None:
+    row = site.start(rows.instance(1))
+    site.reconcile()
+    clock.return_value += worker.FAILED_STARTS_TIMEOUT
+    site.serve(row)
+
+    with waiting_job(pw) as job:
+        for _ in range(6):
+            site.crash(row)
+            site.reconcile()
+            clock.return_value += worker.FAILED_STARTS_TIMEOUT / 6
+            site.restart(row)
+            site.run_container(row.name)
+            site.reconcile()
+            assert names(pw) == ["qwen-1.gpu1"]
+        site.crash(row)
+        site.reconcile()
+        assert names(pw) == [job.result().name]
+
+    site.restart(row)
+    site.main.reconcile()
+    assert site.instances.get(1).state_message == "out of memory"
+
+    pw.release(job.result())
+    site.main.reconcile()
+    assert not names(pw)
+    site.restart(row)
+    assert (row.state, names(pw)) == (State.INITIALIZING, ["qwen-1.gpu1"])
+
+
+def test_crash_during_an_outage_costs_no_gpu(site: Site, pw: Client, unreachable: Client) -> None:
+    row = site.serve(rows.instance(1))
+    with waiting_job(pw):
+        site.restart_workers(unreachable)
+        site.crash(row)
+        site.restart(row)
+        assert row.state_message == "out of memory"
+        assert "127.71.250.9:7601" in site.start(row).state_message
+
+        site.restart_workers(pw)
+        site.reconcile()
+        site.restart(row)
+        assert (row.state, names(pw)) == (State.INITIALIZING, ["qwen-1.gpu1"])
+
+
+def test_log_of_a_crash_outlasts_a_replacement(site: Site, cluster: Cluster) -> None:
+    row = site.serve(rows.instance(1))
+    log = Path(site.main._get_numbered_log_path(row))
+    log.parent.mkdir(parents=True)
+    log.write_text("Xid 79")
+
+    cluster.run("worker", "quarantine", "gpu1", "--gpu=0")
+    site.crash(row)
+    site.restart(row)
+    site.restart(row)
+    site.reconcile()
+    assert not site.instances.rows
+
+    site.delete(row)
+    assert (site.directory / "replaced/1/0" / log.name).read_text() == "Xid 79"
 
 
 def test_port_that_is_lost_in_a_race_is_replaced(
@@ -285,13 +425,15 @@ def test_instance_leaves_a_worker_with_another_name(
 @pytest.mark.parametrize(
     ("status", "is_kept"), [("exited", False), ("created", False), ("paused", True)]
 )
-def test_failed_instance_holds_only_while_it_has_processes(
+def test_instance_without_restarts_holds_only_while_it_has_processes(
     site: Site, pw: Client, status: str, is_kept: bool
 ) -> None:
+    site.main._clientset.models.get().restart_on_error = False
     site.start(rows.instance(1)).state = State.ERROR
     site.run_container("qwen-1", status)
     site.reconcile()
     assert bool(names(pw)) == is_kept
+    assert not any(usage.reserved_for for usage in pw.usage())
 
 
 def test_stop_deletes_the_instance(site: Site, pw: Client) -> None:
@@ -313,8 +455,7 @@ def test_outage_stops_no_container(site: Site, pw: Client, unreachable: Client) 
     site.restart_workers(unreachable)
     assert site.start(loading).state != State.ERROR
     assert "127.71.250.9:7601" in site.start(rows.instance(3)).state_message
-    site.instances.delete(2)
-    site.main._stop_model_instance(stopped)
+    site.delete(stopped)
 
     site.restart_workers(pw)
     site.reconcile()
@@ -330,7 +471,7 @@ def test_events_do_not_wait_during_an_outage(site: Site, pw: Client) -> None:
         site.main.reconcile()
 
     client.reset_mock(side_effect=True)
-    site.main._stop_model_instance(site.start(rows.instance(1)))
+    site.delete(site.start(rows.instance(1)))
     assert not client.mock_calls
 
     site.reconcile()

@@ -25,6 +25,7 @@ HOOKS = (
     "worker.backends.base:transform_workload_plan",
     "worker.serve_manager:_model_lifecycle",
     "worker.worker:ServeManager._assign_ports",
+    "worker.worker:ServeManager._restart_error_model_instance",
     "worker.worker:ServeManager._serve_model_instance",
     "worker.worker:ServeManager._stop_model_instance",
 )

@@ -5,15 +5,20 @@
 | downloads its model, or pulls its image | RESERVED |
 | has a running container | BOUND with the container's handle, and marked as starting |
 | is ready | BOUND without the mark, and so in service discovery |
-| is stopped | released; it lingers if the container may still run |
+| has crashed, and awaits its restart | replaced by a new one, which is RESERVED |
+| will not start again | released; it lingers if the container may still run |
 
-An allocation has no lease, so it survives outages of portwarden and of GPUStack's worker.
+An allocation has no lease, so it survives outages of portwarden and of GPUStack's worker. Its
+handle is never the worker's process, whose end proves nothing about the container.
+
+The allocations of a part have the same slot. After the end of one, the cluster keeps its GPUs as a
+vacancy for 30 s, so the next one gets them even if jobs wait.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
-import os
 import socket
 import time
 from collections.abc import Callable, Iterable
@@ -21,7 +26,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from portwarden_client import Allocation, Claim, Client, Gpus, Liveness, NotFound, Worker
+from portwarden_client import (
+    Allocation,
+    Claim,
+    Client,
+    Gpus,
+    Liveness,
+    NoCapacity,
+    NotFound,
+    Refused,
+    Worker,
+)
 
 from .parts import Part
 
@@ -82,8 +97,24 @@ class Grants:
         if held := self.find(part.name):
             if _is_unused_grant_of(held, part, claim):
                 return held
-            self.release(held, container)
+            self._end(held, container)
         return self._portwarden.allocate(claim)
+
+    def keep_for_restart(self, part: Part) -> None:
+        """Replaces the allocation of a crashed part, whose backoff can outlast the vacancy."""
+        try:
+            self.claim(part, None)
+        except NoCapacity as error:
+            if "port" not in error.metadata or not part.vram:
+                raise
+            # The restart will choose other ports.
+            self.claim(replace(part, ports=[]), None)
+
+    def check_gpus(self, part: Part) -> None:
+        """Raises `NoCapacity` if a part without an allocation would not get its GPUs now."""
+        claim = replace(part, ports=[]).claim(self.worker(part.worker), self._devices(part))
+        if claim.gpus and (refusal := self._portwarden.explain(claim).refusal):
+            raise NoCapacity(refusal)
 
     def adopt(self, part: Part, container: Container, is_ready: bool) -> Allocation:
         """Allocates for a container that runs without a grant."""
@@ -117,14 +148,25 @@ class Grants:
             if held.phase != "BOUND" or container_of(held) != container.id:
                 self._portwarden.confirm(held, container=container.id)
         elif not held.confirmed and time.time() - held.granted_at_ms / 1000 > CONFIRM_TIMEOUT / 2:
-            # This process is the handle until the container exists. It is not used earlier, because
-            # its end frees the GPUs even if the container has just started.
-            self._portwarden.confirm(held, pid=os.getpid())
+            # Without a handle, the allocation can stay unused for another `CONFIRM_TIMEOUT`.
+            self._portwarden.confirm(held)
 
         if is_ready and held.unhealthy:
             self._portwarden.set_health(held, healthy=True)
 
     def release(self, held: Allocation, container: Container | None) -> None:
+        """Frees the allocation of a part that will not restart, and ends its vacancy."""
+        self._end(held, container)
+        if container or not (held.slot and held.gpus):
+            return
+
+        # The vacancy would delay jobs, and the instance that replaces this one. Each allocation of
+        # the slot ends it, and one without GPUs leaves none. After a refusal, it simply expires.
+        last = Claim(held.name, ports=1, worker=held.worker, labels=held.labels, slot=held.slot)
+        with contextlib.suppress(Refused):
+            self._end(self._portwarden.allocate(last), None)
+
+    def _end(self, held: Allocation, container: Container | None) -> None:
         """Frees an allocation: at once without a container, and otherwise after its end."""
         if container is None:
             # With `closed`, a restart need not wait for the agent's next report.
@@ -144,6 +186,12 @@ def is_released(held: Allocation) -> bool:
     return held.stop is not None and held.stop.cause in ("RELEASED", "FORCED")
 
 
+def is_unused(held: Allocation) -> bool:
+    """Whether no container was reported for the allocation, so that the next one can use it."""
+    was_ready = held.confirmed and not (held.unhealthy and held.unhealthy.starting)
+    return not (held.liveness or was_ready or held.stop or held.phase == "LINGERING")
+
+
 def _is_unused_grant_of(held: Allocation, part: Part, claim: Claim) -> bool:
     """Whether an earlier attempt has got exactly this claim, and has started no container."""
     shares = Gpus(memory={gpu.index: gpu.memory_bytes for gpu in held.gpus if not gpu.exclusive})
@@ -151,7 +199,7 @@ def _is_unused_grant_of(held: Allocation, part: Part, claim: Claim) -> bool:
     has_gpus = claim.gpus in (shares, whole) if held.gpus else claim.gpus is None
     has_ports = [port.number for port in held.ports] == part.ports
     is_own = (held.worker, held.labels) == (claim.worker, claim.labels)
-    return held.phase == "RESERVED" and not held.stop and is_own and has_ports and has_gpus
+    return is_unused(held) and is_own and has_ports and has_gpus
 
 
 def _is_closed(port: int) -> bool:

@@ -107,7 +107,15 @@ class Part:
         shares = shares_of(self.vram, matches)
 
         ports, gpus = _port_requests(self.ports), _gpu_request(worker, shares)
-        return Claim(self.name, ports, gpus, worker=self.worker, labels=labels, program="gpustack")
+        return Claim(
+            self.name,
+            ports,
+            gpus,
+            worker=self.worker,
+            labels=labels,
+            program="gpustack",
+            slot=self.name,
+        )
 
 
 def allocation_name(workload: str, worker: str) -> str:

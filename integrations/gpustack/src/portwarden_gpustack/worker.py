@@ -7,6 +7,9 @@ If portwarden refuses a part, the whole instance is placed again:
 3. The main worker deletes the instance, with a backoff for each model. GPUStack creates another.
 
 These steps follow from GPUStack's state, so they continue after a restart of a worker.
+
+A crashed part keeps its GPUs while GPUStack restarts it, until the instance has not been RUNNING
+for `FAILED_STARTS_TIMEOUT`. From then on, it holds them only for each attempt.
 """
 
 from __future__ import annotations
@@ -14,18 +17,21 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import multiprocessing
 import os
 import re
+import shutil
 import threading
 import time
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from gpustack.api.exceptions import NotFoundException
 from gpustack.schemas.models import ModelInstanceStateEnum as State
 from gpustack.utils.network import PortRangeExhaustedError
-from gpustack.worker import serve_manager, worker
+from gpustack.worker import log_sources, serve_manager, worker
 from gpustack.worker.backends import base
 from gpustack_runtime.deployer import ContainerEnv, WorkloadStatusStateEnum
 from portwarden_client import (
@@ -38,7 +44,7 @@ from portwarden_client import (
     Unavailable,
 )
 
-from .grants import Container, Grants, container_of, is_released
+from .grants import Container, Grants, is_released, is_unused
 from .parts import WORKER_LABEL, Part, allocation_name, placements
 from .view import describe_port_holders
 
@@ -51,6 +57,8 @@ RECONCILE_INTERVAL = 2.0
 DEVICES_TIMEOUT = 60.0
 RETRY_DELAY_MIN = 5.0
 RETRY_DELAY_MAX = 300.0
+FAILED_STARTS_TIMEOUT = 1800.0
+"""The cluster has the same limit for the vacancies of a slot."""
 
 _serve_model_instance = serve_manager.ServeManager._serve_model_instance
 
@@ -92,6 +100,8 @@ class ServeManager(serve_manager.ServeManager):
         self._assigned_ports[UNAVAILABLE] = set()
         self._refusals: dict[int, str] = {}
         """The refusals that the states of their instances do not show yet."""
+        self._down_since: dict[int, float] = {}
+        """The monotonic time since which each instance has not been RUNNING."""
         self._replacements = Backoff()
         self._adoptions = Backoff()
         self._outage: str | None = None
@@ -99,12 +109,18 @@ class ServeManager(serve_manager.ServeManager):
         self._problems: set[str] = set()
 
     def _assign_ports(self, mi: Any, model: Any, backend: Any) -> None:
-        container = find_container(self._part(mi).workload)
+        workload = self._part(mi).workload
+        container = find_container(workload)
         if mi.port and container and container.is_running:
             # A restarted worker repeats the start of a model that still loads. An error would make
             # GPUStack delete that container, so its grant is left to `reconcile`.
             super()._assign_ports(mi, model, backend)
             return
+
+        if container and container.id:
+            # The remains of a crash, such as Ray's sidecar, would keep the old allocation alive.
+            serve_manager.delete_workload(workload)
+            container = find_container(workload)
 
         with self._claim_lock, self._claiming(mi):
             self._fail_fast_in_outage()
@@ -159,27 +175,63 @@ class ServeManager(serve_manager.ServeManager):
     @contextlib.contextmanager
     def _claiming(self, mi: Any) -> Iterator[None]:
         self._refusals.pop(mi.id, None)
+        may_have_grant = bool(mi.port)
         try:
             yield
         except PortwardenError as error:
+            if may_have_grant and not isinstance(error, Refused) and self._auto_restart_enabled(mi):
+                # An outage must not cost the instance its place. GPUStack repeats the start.
+                raise
             if mi.worker_id != self._worker_id:
                 self._refusals[mi.id] = f"{NO_GRANT}{error}"
             raise RuntimeError(f"{NO_GRANT}{error}") from error
 
-    @serve_manager._model_lifecycle
-    def _stop_model_instance(self, mi: Any, *args: Any, **kwargs: Any) -> None:
-        super()._stop_model_instance(mi, *args, **kwargs)
-        self._refusals.pop(mi.id, None)
-        part = Part.of(mi, self._worker_id)
-        if part is None:
+    def _restart_error_model_instance(self, mi: Any) -> None:
+        """Postpones a restart that cannot succeed, because GPUStack keeps only two starts' logs."""
+        if _is_refused(mi):
             return
 
+        with self._reporting(f"restart {mi.name}"):
+            self._fail_fast_in_outage()
+            part = self._part(mi)
+            if not self._grants.find(part.name) and self._has_failed_too_long(mi):
+                # A refusal would replace the instance, and the next one would probably fail too.
+                self._grants.check_gpus(part)
+            super()._restart_error_model_instance(mi)
+
+    @serve_manager._model_lifecycle
+    def _stop_model_instance(
+        self, mi: Any, clear_restart_backoff: bool = True, delete_logs: bool = False
+    ) -> None:
+        """GPUStack also calls this before a restart. It sets `delete_logs` for a final stop."""
+        if delete_logs and _is_refused(mi):
+            with self._reporting(f"save the logs of {mi.model_name}"):
+                self._save_logs(mi)
+
+        super()._stop_model_instance(mi, clear_restart_backoff, delete_logs)
+        self._refusals.pop(mi.id, None)
+        part = Part.of(mi, self._worker_id)
+        if part is None or not (delete_logs or _is_refused(mi)):
+            return
+
+        self._down_since.pop(mi.id, None)
         try:
             self._fail_fast_in_outage()
             if held := self._grants.find(part.name):
                 self._grants.release(held, find_container(part.workload))
         except Exception as error:
             log.warning("cannot release %s yet: %s", part.name, error)
+
+    def _save_logs(self, mi: Any) -> None:
+        """Keeps the logs of a crashed instance that is replaced, but only the last of a model."""
+        logs = log_sources.find_instance_log_dir(Path(self._serve_log_dir), mi.id)
+        if not (logs and mi.restart_count):
+            return
+
+        saved = Path(self._config.log_dir, "replaced", str(mi.model_id))
+        shutil.rmtree(saved, ignore_errors=True)
+        shutil.copytree(logs, saved)
+        log.warning("saved the logs of %s in %s", mi.name, saved)
 
     def _fail_fast_in_outage(self) -> None:
         """GPUStack handles one event at a time, so each timeout would delay all other models."""
@@ -201,6 +253,11 @@ class ServeManager(serve_manager.ServeManager):
 
         for mi in instances:
             part = Part.of(mi, self._worker_id)
+            if part and mi.state != State.RUNNING:
+                self._down_since.setdefault(mi.id, time.monotonic())
+            else:
+                self._down_since.pop(mi.id, None)
+
             if part and not _is_settled(mi, unmatched.pop(part.name, None)):
                 with self._reporting(f"update the grant of {part.name}"):
                     self._reconcile_part(mi)
@@ -235,6 +292,9 @@ class ServeManager(serve_manager.ServeManager):
         part = Part.of(mi, self._worker_id)
         if part is None:
             return
+
+        # The order matters: the provisioning process creates the container, and then ends.
+        is_provisioning = self._is_provisioning(mi)
         held, container = self._grants.find(part.name), find_container(part.workload)
         if mi.state == State.ERROR and (held or container):
             # An error can end the part, and the cache may not show its restart yet.
@@ -254,10 +314,12 @@ class ServeManager(serve_manager.ServeManager):
         elif held.must_end:
             log.warning("deleting %s, because %s was asked to end", mi.name, held.name)
             self._clientset.model_instances.delete(mi.id)
-        elif mi.state == State.ERROR and not container and not self._is_provisioning(mi):
-            self._grants.release(held, None)
-        else:
+        elif container or is_provisioning or (is_unused(held) and mi.state != State.ERROR):
             self._grants.update(held, container, mi.state == State.RUNNING)
+        elif not self._keeps_grant_for_restart(mi):
+            self._grants.release(held, None)
+        elif not is_unused(held):
+            self._grants.keep_for_restart(part)
 
     def _allocate_missing(self, mi: Any, part: Part, container: Container | None) -> None:
         if container and container.is_running:
@@ -267,6 +329,16 @@ class ServeManager(serve_manager.ServeManager):
                 self._grants.claim(part, None)
             except Refused as error:
                 self._refusals[mi.id] = f"{NO_GRANT}{error}"
+        elif part.ports and self._keeps_grant_for_restart(mi):
+            # The agent has noticed the crash first.
+            self._grants.keep_for_restart(part)
+
+    def _keeps_grant_for_restart(self, mi: Any) -> bool:
+        return not self._has_failed_too_long(mi) and self._auto_restart_enabled(mi)
+
+    def _has_failed_too_long(self, mi: Any) -> bool:
+        now = time.monotonic()
+        return now - self._down_since.get(mi.id, now) >= FAILED_STARTS_TIMEOUT
 
     def _awaits_container(self, mi: Any) -> bool:
         """GPUStack starts subordinate parts only after the download, which can take hours."""
@@ -371,8 +443,7 @@ def _is_settled(mi: Any, held: Allocation | None) -> bool:
     """Whether the model serves, and its allocation shows that."""
     if held is None or mi.state != State.RUNNING:
         return False
-    has_interim_handle = held.liveness is not None and not container_of(held)
-    return held.phase == "BOUND" and not (held.unhealthy or held.must_end or has_interim_handle)
+    return held.phase == "BOUND" and not (held.unhealthy or held.must_end)
 
 
 def find_container(workload: str) -> Container | None:
@@ -400,6 +471,8 @@ def serve_model_instance(mi: Any, *args: Any) -> None:
 
     A handle covers one container, but vLLM with Ray uses its GPUs from a second one.
     """
+    threading.Thread(target=_exit_with_worker, daemon=True).start()
+
     # GPUStack copies its environment to the containers, which would include an access token.
     for name in [name for name in os.environ if name.startswith("PORTWARDEN_")]:
         del os.environ[name]
@@ -418,6 +491,13 @@ def serve_model_instance(mi: Any, *args: Any) -> None:
 
     base.transform_workload_plan = with_name
     _serve_model_instance(mi, *args)
+
+
+def _exit_with_worker() -> None:
+    """An orphaned process could start its container after the next worker has freed the grant."""
+    if parent := multiprocessing.parent_process():
+        parent.join()
+        os._exit(1)
 
 
 def install() -> None:
