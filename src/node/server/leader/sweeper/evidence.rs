@@ -42,6 +42,7 @@
 //! | the worker has booted since | an allocation that was confirmed with a handle of an earlier boot | reclaimed | one sample |
 //! | the worker has booted since, the ports are closed, and the GPUs are vacant | an allocation that was confirmed without a handle, or that was already lingering | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a hold with a stop mark; the rules below do not end a hold | reclaimed | [`GONE_SAMPLES`] |
+//! | a process of its own is on a GPU, or a whole GPU is not vacant | an allocation of this boot | kept | |
 //! | its `run` has ended, the ports are closed, and its whole GPUs are vacant | an unconfirmed allocation that lingers | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an allocation that was not confirmed by its confirm deadline | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an unconfirmed allocation whose lease expired before its confirm deadline | reclaimed | its whole `confirm_within` |
@@ -353,9 +354,9 @@ fn end_evidence(held: &Allocation, context: SampleContext<'_>, was_open: bool) -
         return held.stop.as_deref().and_then(|_| unused_evidence(held, context.sample));
     }
 
-    // A process on a GPU that only this allocation holds must be its instance, even if the ports
-    // are closed: a model may load for longer than the confirm deadline.
-    if facts.gpus.may_use_whole_gpu && !facts.of_earlier_boot {
+    // The instance may run although its ports are closed: a model may load for longer than the
+    // confirm deadline. Each process on a GPU that only this allocation holds counts as its own.
+    if (facts.gpus.has_own_process || facts.gpus.may_use_whole_gpu) && !facts.of_earlier_boot {
         return None;
     }
     // The rule for a boot decides once the driver has responded.
@@ -411,6 +412,8 @@ struct GpuFacts {
     in_use: bool,
     /// Such a GPU lists its processes.
     visibly_in_use: bool,
+    /// The agent attributes memory on such a GPU to this allocation.
+    has_own_process: bool,
     /// A GPU that is held exclusively is not vacant, or its data is pending.
     may_use_whole_gpu: bool,
     /// The sample has no data for a GPU.
@@ -431,6 +434,7 @@ impl GpuFacts {
                 Some(seen) if seen.vacated.contains(&held.token) => {}
                 Some(seen) => {
                     facts.in_use = true;
+                    facts.has_own_process |= seen.holders.contains_key(held.name());
                     facts.may_use_whole_gpu |= gpu.exclusive;
                     facts.visibly_in_use |= !seen.hides_processes;
                 }

@@ -292,3 +292,21 @@ async fn gpu_allocation_is_reclaimed_after_its_gpu_stays_idle() {
     s.report(1).await;
     assert!(!s.is_held("a"));
 }
+
+/// The holder has died before it could confirm a headless rank of vLLM, which opens no port.
+#[tokio::test(start_paused = true)]
+async fn own_process_on_a_shared_gpu_keeps_an_unconfirmed_allocation() {
+    let mut s = Scene::new();
+    let ports = vec![PortRequest { name: None, range: None, ports: Ports::Count(1) }];
+    let held = s.grant("a", ports, Some(SHARED.into()));
+    s.miss_deadline("a");
+
+    let holders = [(held.name().clone(), 1 << 30)].into();
+    s.sample.gpus.insert(0, GpuUse { holders, ..gpu_use(1) });
+    s.report(9).await;
+    assert!(s.is_held("a"));
+
+    s.sample.gpus.insert(0, gpu_use(1));
+    s.report(3).await;
+    assert!(!s.is_held("a"), "the remaining process may belong to another holder");
+}
