@@ -616,6 +616,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("--timeout 366d status", "1ms to 365d"),
         ("stop a --wait 366d", "0s to 365d"),
         ("run --ports 1 --unhealthy-after 5s -- true", "--ready"),
+        ("run --ports 1 --ready /health --ready-command true -- true", "--ready-command"),
         ("run --gpus 1 --stop-delay 25h -- true", "0s to 24h"),
         ("run --grant 7 -- serve", "NAME"),
         ("run web --grant 7 --ports 1 -- serve", "--ports"),

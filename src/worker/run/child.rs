@@ -57,6 +57,18 @@ pub struct Program {
     pub entry: Option<Arc<Call>>,
 }
 
+impl Program {
+    /// A command with the arguments and the environment of the program.
+    pub fn command(&self) -> Command {
+        let mut command = Command::new(&self.path);
+        for key in &self.unset {
+            command.env_remove(key);
+        }
+        command.args(&self.args).envs(self.env.iter().cloned());
+        command
+    }
+}
+
 /// A change of the program to which the supervisor reacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChildEvent {
@@ -94,11 +106,7 @@ pub fn start(program: Program) -> io::Result<Child> {
     let has_siblings = has_children();
     let has_terminal = processes::foreground_group().is_some();
 
-    let mut command = Command::new(&program.path);
-    for key in &program.unset {
-        command.env_remove(key);
-    }
-    command.args(&program.args).envs(program.env);
+    let mut command = program.command();
     if !has_terminal {
         command.process_group(0);
     }
@@ -372,6 +380,21 @@ impl Child {
             all.iter().filter(move |process| !process.dead && below.contains(&process.pid));
         living.filter(|process| self.has_started(process.pid, all))
     }
+}
+
+/// Sends SIGKILL to the living descendants of a child of this process. Returns whether it had any.
+pub fn kill_descendants(child: &v1::Process) -> bool {
+    let all = scan(may_signal);
+    if !all.iter().any(|process| process.is(child)) {
+        return false;
+    }
+
+    let below = all.descendants(child.pid);
+    let living: Vec<_> = all.select(&below).filter(|process| !process.dead).collect();
+    for process in &living {
+        send(process, Signal::KILL);
+    }
+    !living.is_empty()
 }
 
 fn is_foreground(group: Pid) -> bool {

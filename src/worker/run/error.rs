@@ -35,10 +35,10 @@ pub enum RunError {
     )]
     NotListening { program: String, ports: String, within: Duration },
     #[error(
-        "{path} did not respond with success within {within:?}, so the program was stopped; see \
+        "{check} did not respond with success within {within:?}, so the program was stopped; see \
          --start-timeout and --ready"
     )]
-    NotHealthy { path: String, within: Duration },
+    NotHealthy { check: String, within: Duration },
     #[error(
         "the lease could not be kept alive, or the allocation was not confirmed in time; the \
          program must not run, because the cluster then reuses the ports of a worker without an \

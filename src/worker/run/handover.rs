@@ -9,8 +9,8 @@ use portwarden_proto::v1::port_request::Ports;
 
 use super::acquire::Acquirer;
 use super::error::RunError;
+use super::health::Probe;
 use super::holder::Grant;
-use super::program;
 use super::spec::JobSpec;
 
 /// Collects the grant with the name of the job and this token. The job gets a claim that describes
@@ -48,10 +48,10 @@ fn check(allocation: &v1::Allocation, job: &JobSpec, token: u64) -> Result<(), S
     if !allocation.is_handover() {
         return Err("its claim is not for a handover; see `portwarden allocate --handover`".into());
     }
-    if job.ready_path.is_some() && allocation.ports.is_empty() {
+    if Probe::of(job).is_some() && allocation.ports.is_empty() {
         return Err("it has no port for --ready; request one in its claim".into());
     }
-    program::check(&job.command, &job.grant.claim)
+    job.check_placeholders()
 }
 
 /// A claim with the same kinds of ports and GPUs as an allocation. The cluster does not return the

@@ -91,9 +91,7 @@ pub use self::holder::Grant;
 use self::holder::Holder;
 pub use self::inherited::inherited_variables;
 pub use self::machine::{Machine, ThisMachine, check_host, host};
-pub use self::program::{
-    check as check_command, check_executable, names_cidfile, summary, tunnel_advice,
-};
+pub use self::program::{check_executable, names_cidfile, summary, tunnel_advice};
 pub use self::ranks::{MASTER_PORT, rank_name, rank_of, split_rank};
 pub use self::remains::Remains;
 use self::signals::{Received, Sender, Signals, raise_with_default_action};

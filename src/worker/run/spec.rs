@@ -10,7 +10,7 @@ use portwarden_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use super::container::ContainerSource;
-use super::ranks;
+use super::{program, ranks};
 
 /// The log target of the lines that show the user the place in the queue, the grant, and a
 /// requested stop.
@@ -84,7 +84,10 @@ pub struct JobSpec {
     /// The HTTP path at the first port that must respond with success before the allocation is
     /// confirmed.
     pub ready_path: Option<String>,
-    /// How long that path may fail later, until the allocation is marked as unhealthy. `None`: the
+    /// A shell command that must exit with 0, in place of that request.
+    #[serde(default)]
+    pub ready_command: Option<String>,
+    /// How long the check may fail later, until the allocation is marked as unhealthy. `None`: the
     /// checks end once the program is ready.
     #[serde(default)]
     pub unhealthy_after: Option<Duration>,
@@ -99,6 +102,20 @@ pub struct JobSpec {
     /// The result of [`crate::may_span_machines`]. torchrun then keeps its default port.
     #[serde(default)]
     pub may_span_machines: bool,
+}
+
+impl JobSpec {
+    /// Checks that the claim has the ports and GPUs which the commands name in placeholders.
+    pub fn check_placeholders(&self) -> Result<(), String> {
+        program::check(&self.command, &self.grant.claim)?;
+
+        let Some(ready_command) = &self.ready_command else { return Ok(()) };
+        let words = [OsString::from(ready_command)];
+        if program::names_cidfile(&words) {
+            return Err("--ready-command cannot use {cidfile}; give the container a name".into());
+        }
+        program::check(&words, &self.grant.claim)
+    }
 }
 
 /// Whether the program continues when its lease is lost, see [`super::holder`].

@@ -28,7 +28,7 @@ use super::container::Running;
 use super::deadlines::{KILL_PERCENT, STOP_TIMEOUT, TERM_PERCENT, torchrun_timeout};
 use super::drain::Drain;
 use super::gpu_names::{self, Indexes};
-use super::health::HealthCheck;
+use super::health::{HealthCheck, Probe};
 use super::holder::{Holder, find_again};
 use super::monitor::{own_process, stop_reason};
 use super::notice::{Notice, STOP_FILE_VARIABLE};
@@ -415,8 +415,11 @@ impl<'a> Supervisor<'a> {
 
     /// The error of a program that is not ready after [`JobSpec::start_timeout`].
     fn timed_out(&self, held: &v1::Allocation, listens: bool) -> RunError {
-        if listens && let Some(path) = &self.job.ready_path {
-            return RunError::NotHealthy { path: path.to_string(), within: self.job.start_timeout };
+        if listens && let Some(probe) = Probe::of(self.job) {
+            return RunError::NotHealthy {
+                check: probe.name().into(),
+                within: self.job.start_timeout,
+            };
         }
         let ports: Vec<_> = held.port_numbers().iter().map(u16::to_string).collect();
         RunError::NotListening {

@@ -82,6 +82,33 @@ fn gpustack_3189() {
     assert_eq!(unchecked.stderr().matches("GET /health").count(), 1);
 }
 
+/// Field failure vllm-24207: a stuck engine still responded at `/health`. Here the server hangs at
+/// a real request once the file `answer` is a pipe.
+#[test]
+fn vllm_24207() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 2);
+    let (dir, answer) = (cluster.dir().display().to_string(), cluster.dir().join("answer"));
+    let flags = ["run", "a", "--worker", "w", "--ports", "1", "--unhealthy-after", "1s"];
+    let check = ["--ready-command", "timeout 1h curl -fsS http://127.0.0.1:{port}/answer"];
+    let server = ["--", "python3", "-m", "http.server", "-d", &dir, "{port}"];
+    let mut run = Spawned::cli(&cluster, &[&flags[..], &check, &server].concat());
+    let is_unhealthy = || cluster.line("get a").stdout().contains("unhealthy for");
+
+    run.wait_for_stderr(": exit code 22");
+    cluster.line("resolve a").refused(3, "a is RESERVED");
+    fs::write(&answer, "").expect("a directory");
+    wait_until_bound(&cluster, "a");
+
+    fs::remove_file(&answer).expect("the file");
+    assert!(Command::new("mkfifo").arg(&answer).status().expect("mkfifo").success());
+    wait_for("the mark", || is_unhealthy().then_some(()));
+
+    // The check still hangs, and must not keep the allocation.
+    assert_eq!(run.terminate(), 143);
+    assert_eq!(get(&cluster, "a"), None);
+}
+
 /// Starts a server that prints each signal, and exits with 3 after SIGUSR1. Returns when it is
 /// discoverable.
 fn run_stubborn_server(cluster: &Cluster, flags: &str) -> Spawned {

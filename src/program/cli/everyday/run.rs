@@ -259,17 +259,28 @@ pub struct JobFlags {
         long,
         value_name = "PATH",
         value_parser = http_path,
-        requires = "some-ports"
+        requires = "some-ports",
+        group = "health-check"
     )]
     ready: Option<PathAndQuery>,
-    /// Take the server out of discovery once --ready has not passed for this long, until it passes
+    /// Like --ready, but with a shell command that must exit with 0, such as a real request with
+    /// curl. It can use {port} or $PORT, and repeats every 10s
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        value_parser = clap::builder::NonEmptyStringValueParser::new(),
+        requires = "some-ports",
+        group = "health-check"
+    )]
+    ready_command: Option<String>,
+    /// Take the server out of discovery once its check has failed for this long, until it passes
     /// again. The program is never stopped for that (up to 24h; 0s: no checks after the start)
     #[arg(
         long,
         value_name = "DURATION",
         default_value = "30s",
         value_parser = parse::duration_or_zero,
-        requires = "ready"
+        requires = "health-check"
     )]
     unhealthy_after: Duration,
     /// Time between the notice to stop ($PORTWARDEN_STOP_FILE appears) and SIGTERM, in which a
@@ -405,7 +416,7 @@ async fn mention_other_machines(client: Client, claim: v1::Claim) {
 
 pub(crate) fn to_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec> {
     let job = to_unchecked_job(args, globals)?;
-    run::check_command(&job.command, &job.grant.claim).map_err(usage)?;
+    job.check_placeholders().map_err(usage)?;
     mention_accelerate(&job);
     Ok(job)
 }
@@ -469,6 +480,7 @@ fn to_unchecked_job(args: JobFlags, globals: &Globals) -> anyhow::Result<JobSpec
         start_timeout: args.start_timeout,
         ready: args.listens,
         ready_path: args.ready.map(|path| path.to_string()),
+        ready_command: args.ready_command,
         unhealthy_after: (!args.unhealthy_after.is_zero()).then_some(args.unhealthy_after),
         stop_delay: args.stop_delay,
         stop_grace: args.stop_timeout,

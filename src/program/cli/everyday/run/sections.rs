@@ -12,8 +12,8 @@ const SECTIONS: [(&str, &str); 8] = [
     ("Containers", "container cgroup"),
     (
         "Servers",
-        "ports port contiguous range private listens ready unhealthy-after start-timeout retries \
-         grant",
+        "ports port contiguous range private listens ready ready-command unhealthy-after \
+         start-timeout retries grant",
     ),
     ("Tuning", "label policy stop-timeout all-gpus-visible confirm-within"),
     ("Lease", "lease-ttl on-lease-lost"),
