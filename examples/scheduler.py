@@ -30,6 +30,7 @@ class Service:
     start_timeout: str = "1h"
     unhealthy_after: str = "30s"
     stable_seconds: float = 60
+    overload_seconds: float = 600
 
     def __post_init__(self) -> None:
         user, _, self.app = self.name.rpartition("/")
@@ -123,6 +124,10 @@ class Memory:
         for times in self.failures.values():
             times -= {at for at in times if now - at > 600}
 
+    def unhealthy_seconds(self, held: Allocation) -> float:
+        now = time.monotonic()
+        return now - self.since.get((held.name, False), now)
+
     def workers_to_avoid(self) -> list[str]:
         return [
             worker
@@ -156,7 +161,11 @@ def to_heal(service: Service, servers: list[Allocation], memory: Memory) -> list
 
     newest = max(unhealthy, key=lambda held: held.granted_at_ms)
     begins_rollout = len(servers) >= service.count and not any(map(service.wants, servers))
-    return [newest] if begins_rollout or (memory.is_calm and newest in broken) else []
+    if begins_rollout:
+        return [newest]
+    if len(servers) == 1 and memory.unhealthy_seconds(newest) < service.overload_seconds:
+        raise Wait(f"waiting, because {newest.name} is the only server, and may be overloaded")
+    return [newest] if memory.is_calm and newest in broken else []
 
 
 def to_retire(service: Service, servers: list[Allocation], memory: Memory) -> list[Allocation]:

@@ -109,6 +109,19 @@ def test_overload_restarts_only_one_slot(fleet: Fleet, wanted: int) -> None:
     assert len({held.slot for held in fleet.stopped}) == 1
 
 
+@pytest.mark.parametrize("count", [1, 10])
+def test_only_server_is_replaced_only_after_ten_unhealthy_minutes(count: int) -> None:
+    fleet = Fleet()
+    fleet.capacity = 1
+    fleet.configure(version=1, count=count)
+    fleet.fate = lambda held: "healthy" if fleet.age(held) in range(500, 510) else "unhealthy"
+    fleet.run(1100)
+    assert not fleet.stopped
+
+    fleet.run(20)
+    assert len(fleet.stopped) == 1
+
+
 def test_overloaded_servers_stay_while_no_replacement_starts(fleet: Fleet) -> None:
     fleet.fate = lambda held: "unhealthy" if fleet.age(held) > 33 else "crashed"
     fleet.run(1000)
