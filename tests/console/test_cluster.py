@@ -89,14 +89,14 @@ def test_foreign_process_is_named(page: Page, link: str, cluster: Cluster, tmp_p
     process = f"900 {os.getpid()} 900 100"
     gpus = f"gpu GPU-a 8192 {process}\ngpu GPU-b 8192 {process}\n"
     (tmp_path / "nvml.so.gpus").write_text(gpus)
-    flags = ["--worker=shared", "--address=shared.example", "--range=service=20000-20009"]
+    flags = ["--address=shared.example", "--range=service=20000-20009"]
     with ExitStack() as stack:
         holder = stack.enter_context(Popen(["sleep", "1000"]))
         stack.callback(holder.terminate)
-        agent = cluster.start_agent(*flags, "--interval=1s", f"--nvidia-library={library}")
+        cluster.start_agent("shared", *flags, f"--nvidia-library={library}")
         remove = ["worker", "remove", "shared", "--force", "--yes", "--reason=done"]
         stack.callback(cluster.run, *remove)
-        stack.callback(agent.terminate)
+        stack.callback(cluster.kill_agent, "shared")
         visit(page, link, "worker?name=shared")
         expect(page.get_by_text("in foreign use: granted last")).to_have_count(2)
         token = cluster.run("allocate", "victim", "--worker=shared", "--gpus=1")["token"]

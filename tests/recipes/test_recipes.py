@@ -110,17 +110,11 @@ class Host:
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     directory = tmp_path_factory.mktemp("host")
     with running(directory, 1) as cluster:
-        flags = ["--worker=gpu1", "--address=127.0.0.1", "--interval=1s"]
-        flags += [f"--range=service={PORTS[0]}-{PORTS[-1]}", *["--gpu=memory=24GiB"] * GPUS]
-        agent = cluster.start_agent(*flags)
-        try:
-            host = Host(cluster, directory)
-            wait_for(lambda: bool(host.client.workers()), "the agent registers its worker")
+        flags = [f"--range=service={PORTS[0]}-{PORTS[-1]}", *["--gpu=memory=24GiB"] * GPUS]
+        cluster.start_agent("gpu1", "--address=127.0.0.1", *flags)
+        host = Host(cluster, directory)
+        with host.client:
             yield host
-            host.client.close()
-        finally:
-            agent.terminate()
-            agent.wait()
 
 
 def test_every_section_has_both_forms() -> None:

@@ -19,7 +19,7 @@ READY_TIMEOUT = testing.READY_TIMEOUT
 
 
 class Cluster(testing.Cluster):
-    """The cluster that the client offers to its users, with TLS and agents."""
+    """The cluster that the client offers to its users, with TLS."""
 
     @property
     def ca(self) -> Path:
@@ -53,13 +53,12 @@ class Cluster(testing.Cluster):
 
     def unlist(self, name: str) -> None:
         """Takes an instance out of service discovery, as `run` does after SIGTERM."""
-        ca, token_file = (self.ca, self.token_file) if self.ca.exists() else (None, None)
-        with Client(self.endpoints, ca=ca, token_file=token_file, timeout=READY_TIMEOUT) as pw:
+        with self._client() as pw:
             pw.unlist(pw.get(name))
 
-    def start_agent(self, *flags: str) -> subprocess.Popen[bytes]:
-        """Starts an agent, which the caller must stop."""
-        return self._spawn("agent", *self.client_flags, "agent", *flags)
+    def _client(self) -> Client:
+        ca, token_file = (self.ca, self.token_file) if self.ca.exists() else (None, None)
+        return Client(self.endpoints, ca=ca, token_file=token_file, timeout=READY_TIMEOUT)
 
 
 @contextmanager

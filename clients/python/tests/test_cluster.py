@@ -364,7 +364,12 @@ def test_running_process_is_adopted(cluster: Cluster) -> None:
 
 @pytest.mark.usefixtures("program")
 @pytest.mark.parametrize(
-    "test", ["test_port_survives_the_leader", "test_replica_is_fenced_after_a_cut"]
+    "test",
+    [
+        "test_port_survives_the_leader",
+        "test_replica_is_fenced_after_a_cut",
+        "test_server_outlives_its_replica",
+    ],
 )
 def test_code_of_the_readme(
     test: str,

@@ -1,7 +1,7 @@
 """A real cluster for the tests of a scheduler. pytest loads this module as a plugin.
 
-The nodes are processes of the program `portwarden`. The variable `PORTWARDEN_BINARY` names it, if
-it is neither in this Python environment nor in `PATH`.
+The nodes and agents are processes of the program `portwarden`. The variable `PORTWARDEN_BINARY`
+names it, if it is neither in this Python environment nor in `PATH`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from ._client import Client
 from ._command import find_binary
 from ._link import Link
 
@@ -31,7 +32,7 @@ POLL_INTERVAL = 0.1
 
 @pytest.fixture
 def portwarden_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes of portwarden without workers. Each test gets a new cluster."""
+    """Three new nodes for each test. `Cluster.start_agent` adds a worker."""
     with Cluster(tmp_path_factory.mktemp("portwarden")) as cluster:
         yield cluster
 
@@ -60,6 +61,7 @@ class Cluster:
         self._peers = {id: self._reserve_address() for id in range(1, size + 1)}
         self._serve_flags = {id: list(serve_flags) for id in self._peers}
         self._nodes: dict[int, subprocess.Popen[bytes]] = {}
+        self._agents: dict[str, subprocess.Popen[bytes]] = {}
         self._paused: set[int] = set()
         self._links: list[Link] = []
         self.endpoints = [self._reserve_address() for _ in self._peers]
@@ -76,6 +78,8 @@ class Cluster:
         return self
 
     def __exit__(self, *exception: object) -> None:
+        for worker in list(self._agents):
+            self.kill_agent(worker)
         self.kill_all()
         for link in self._links:
             link._close()
@@ -128,6 +132,27 @@ class Cluster:
         self._nodes[id].send_signal(signal.SIGCONT)
         self._paused.discard(id)
 
+    def start_agent(self, worker: str, *flags: str) -> None:
+        """Starts an agent that watches this machine, and waits until its worker is `READY`.
+
+        `flags` are those of `portwarden agent`. A new worker needs `--address` and `--range`.
+        """
+        if worker in self._agents:
+            raise ValueError(f"worker {worker} already has an agent; call kill_agent first")
+
+        command = [*self.client_flags, "agent", f"--worker={worker}", "--interval=1s", *flags]
+        agent = self._agents[worker] = self._spawn(f"agent-{worker}", *command)
+        deadline = time.monotonic() + READY_TIMEOUT
+        while not self._is_watched(worker):
+            self._check_running(f"agent-{worker}", agent)
+            self._wait_to_retry(deadline, f"worker {worker} does not become READY")
+
+    def kill_agent(self, worker: str) -> None:
+        """Ends an agent with SIGKILL. Its worker becomes `LOST` about 30 s later."""
+        agent = self._agents.pop(worker)
+        agent.kill()
+        agent.wait()
+
     def link(self) -> Link:
         """Returns new endpoints for one client, whose network the test can then break."""
         link = Link(self.endpoints)
@@ -148,11 +173,22 @@ class Cluster:
         while self._spawn("status", *check).wait() != 0:
             self._wait_to_retry(deadline, "the cluster does not become healthy")
 
+    def _client(self) -> Client:
+        return Client(self.endpoints, timeout=READY_TIMEOUT)
+
+    def _is_watched(self, worker: str) -> bool:
+        with self._client() as pw:
+            ready = [found for found in pw.workers() if found.phase == "READY"]
+        return any(found.name == worker and found.booted for found in ready)
+
+    def _check_running(self, log: str, process: subprocess.Popen[bytes]) -> None:
+        if process.poll() is not None:
+            output = (self.directory / f"{log}.log").read_text()
+            raise RuntimeError(f"{log} has exited:\n{output}")
+
     def _wait_to_retry(self, deadline: float, problem: str) -> None:
         for id, node in self._nodes.items():
-            if node.poll() is not None:
-                log = (self.directory / f"node{id}.log").read_text()
-                raise RuntimeError(f"node {id} has exited:\n{log}")
+            self._check_running(f"node{id}", node)
         if time.monotonic() > deadline:
             raise TimeoutError(f"{problem}; the logs are in {self.directory}")
         time.sleep(POLL_INTERVAL)
