@@ -183,7 +183,7 @@ def test_gpu_is_held_while_a_server_shuts_down_after_ctrl_c(host: Host) -> None:
 
 
 def test_hold_frees_its_gpu_only_after_its_process_has_ended(host: Host) -> None:
-    pw, claim = host.client, Claim("job", worker="gpu1", gpus=Gpus(1))
+    pw, claim = host.client.with_timeout(TIMEOUT), Claim("job", worker="gpu1", gpus=Gpus(1))
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as server:
         with pw.hold(claim) as held:
             held.confirm(pid=server.pid)

@@ -35,7 +35,7 @@ def test_hold_allocates_confirms_and_releases(node: Fake, pw: Client) -> None:
         server.kill()
         assert held.allocation.phase == "BOUND"
         assert not held.lost.is_set()
-    assert node.methods() == ["Grant", "Allocate", "Get", "Confirm", "Release", "Revoke"]
+    assert node.methods() == ["Grant", "Allocate", "Get", "Confirm", "Release", "Revoke", "Get"]
     confirm = node.requests[3][1]
     assert confirm["liveness"]["process"]["pid"] == server.pid
     assert confirm["lease"] == node.requests[1][1]["claims"][0]["lease"]
@@ -63,7 +63,7 @@ def test_release_does_not_state_the_end_of_a_running_process(node: Fake, pw: Cli
 
 
 @pytest.mark.parametrize("is_reaped", [False, True])
-def test_release_states_the_end_of_an_ended_process(
+def test_agent_checks_the_children_of_an_ended_process(
     node: Fake, pw: Client, is_reaped: bool
 ) -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as server, pw.hold(WEB) as held:
@@ -73,7 +73,26 @@ def test_release_states_the_end_of_an_ended_process(
             server.wait()
         else:
             os.waitid(os.P_PID, server.pid, os.WEXITED | os.WNOWAIT)
-    assert statement(node) == {"now"}
+    assert not statement(node)
+
+
+@pytest.mark.parametrize(
+    ("handle", "ended", "expected"),
+    [
+        (Liveness("boot", Process(7, 1)), False, set()),
+        (Liveness("boot", cgroup="web"), False, set()),
+        (Liveness("boot", Process(7, 1)), True, {"now", "exitCode"}),
+        (Liveness("boot", container="0123456789ab"), False, {"exitCode"}),
+        (None, False, {"exitCode"}),
+    ],
+)
+def test_exit_code_of_one_process_does_not_state_the_end(
+    node: Fake, pw: Client, handle: Liveness | None, ended: bool, expected: set[str]
+) -> None:
+    outdated = pw.allocate(WEB)
+    pw.confirm(outdated, liveness=handle)
+    pw.release(outdated, exit_code=1, ended=ended)
+    assert statement(node) == expected
 
 
 def test_own_process_counts_as_ended(node: Fake, pw: Client) -> None:
@@ -97,7 +116,7 @@ def test_oldest_handle_is_forgotten_above_the_limit() -> None:
     handles, own = Handles(), local_handle(os.getpid(), None) or {}
     for token in range(HANDLES_MAX):
         handles.record("web", token, own)
-    assert handles.check("web", 0) is Instance.ENDED
+    assert handles.check("web", 0) is Instance.CALLER
     handles.record("web", HANDLES_MAX, own)
     assert handles.check("web", 0) is Instance.UNKNOWN
 
@@ -266,7 +285,7 @@ def test_async_hold_is_released_when_its_task_is_cancelled(node: Fake) -> None:
 
 def test_handle_of_another_machine_is_not_checked_here(node: Fake, pw: Client) -> None:
     with pw.hold(WEB) as held:
-        # On this machine, the pid has another start time, so the process would count as ended.
+        # On this machine, the pid is that of the caller.
         held.confirm(liveness=Liveness("other-boot", Process(os.getpid(), 1)))
     [release] = [request for method, request in node.requests if method.endswith("Release")]
     assert not release["now"]

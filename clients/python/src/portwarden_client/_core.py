@@ -67,6 +67,7 @@ CONFIRM_WITHIN_MAX = 24 * 3600.0
 LIST_RESTARTS_MAX = 8
 """How often a listing starts again because the node no longer has its revision."""
 RETRY_DELAY = 1.0
+FREED_POLL_INTERVAL = 0.25
 CANCELLED_EXIT_TIMEOUT = 0.5
 """A cancelled block tries this long to end its lease. Further retries run in the background."""
 SAME_START = {"lease", "confirm_within", "bound", "labels"}
@@ -404,7 +405,8 @@ class Core(Generic[E]):
         Without this, the allocation ends after some time.
 
         `pid` or `container` identifies the instance on this machine, and `liveness` on any machine.
-        The agent of the worker then notices when the instance has ended.
+        The agent of the worker then notices when the instance has ended. Start the process with
+        `start_new_session=True`, so that the agent also finds the children that outlive it.
 
         Raises `StaleToken` if the allocation has ended: then stop the instance. Raises
         `InvalidRequest` if the handle is from another machine or boot than the worker's agent.
@@ -470,20 +472,26 @@ class Core(Generic[E]):
     ) -> bool:
         """Ends an allocation after its instance has ended. Returns false if it did not exist.
 
-        If the allocation was confirmed with a handle, its GPUs are free at once only if this
-        client has confirmed it with `pid`, and the process has ended or is the caller itself.
-        Otherwise the allocation lingers until the worker's agent has seen the instance end.
+        If it was confirmed with a handle, it keeps its name and its GPUs until the worker's agent
+        has seen the instance end. The exit of a server does not show that, because its children
+        can keep the GPU. Only a `pid` of the caller itself needs no such check.
 
-        On a worker with an agent, the ports can be granted again after the agent has seen them
-        closed. `closed`: you have checked that by binding them. `exit_code` is for the history. It
-        also states that the instance has ended, unless the client sees its process run. `ended`
-        states the same without an exit code, for example after you have removed a container.
-
-        `may_run`: the instance may not have ended yet, so the agent must check that. It overrides
-        the other arguments.
+        - `ended`: all processes of the instance have ended, so the GPUs are free at once. It is
+          ignored if this client still sees the confirmed process run.
+        - `closed`: you have bound the ports, so the agent need not check that they are closed.
+        - `exit_code`: for the history. With the handle of another process or of a cgroup, it is
+          recorded only together with `ended`.
+        - `may_run`: the agent must check the end in any case. It overrides the other arguments.
         """
-        request = self._release_request(allocation, closed, exit_code, may_run, ended)
-        response = await self._caller.call(calls.RELEASE, request)
+        deadline = self._caller.deadline()
+        request = self._release_request(allocation, closed, may_run, ended)
+
+        # The API takes an exit code for the end of the whole instance.
+        has_exit_code = exit_code is not None and "mayRun" not in request
+        if has_exit_code and (request["now"] or not await self._may_leave_children(allocation)):
+            request["exitCode"] = exit_code
+
+        response = await self._caller.call(calls.RELEASE, request, deadline)
         self._handles.forget(allocation.name, allocation.token)
         self._revision.record(response.revision)
         return response.released
@@ -492,19 +500,23 @@ class Core(Generic[E]):
         self,
         allocation: Allocation,
         closed: bool = False,
-        exit_code: int | None = None,
         may_run: bool = False,
         ended: bool = False,
     ) -> dict[str, Any]:
-        request = _target(allocation)
+        target = _target(allocation)
         instance = self._handles.check(allocation.name, allocation.token)
         if may_run or instance is Instance.RUNNING:
-            request["mayRun"] = True
-        else:
-            request.update(closed=closed, now=ended or instance is Instance.ENDED)
-            if exit_code is not None:
-                request["exitCode"] = exit_code
-        return request
+            return {**target, "mayRun": True}
+        return {**target, "closed": closed, "now": ended or instance is Instance.CALLER}
+
+    async def _may_leave_children(self, allocation: Allocation) -> bool:
+        """Whether the agent watches processes that can outlive the main one of the instance."""
+        try:
+            # The caller's copy may be older than the confirmation.
+            handle = allocation.liveness or (await self.get(allocation.name)).liveness
+        except errors.NotFound:
+            return False
+        return handle is not None and not handle.container
 
     async def stop(self, allocation: Allocation | WaitingRequest | str, reason: str = "") -> None:
         """Asks the holder of an allocation to end its instance, and does not wait for that.
@@ -788,6 +800,9 @@ class Core(Generic[E]):
         inside the block: see `release`. To start a program, prefer `run`. An instance that should
         outlive this process needs `ensure`. An allocation that was taken over is not released.
 
+        If the confirmed process has ended, the end of the block waits until the worker's agent has
+        seen its children end too, for at most the timeout of the client.
+
         The instance starts on this machine. So a claim without `worker`, `selector` and `spread`
         gets the worker that `PORTWARDEN_WORKER` or `client.toml` names, if there is one.
 
@@ -914,7 +929,9 @@ class Core(Generic[E]):
         if not lease._is_own():
             return
 
+        instance = Instance.UNKNOWN
         if held is not None:
+            instance = self._handles.check(held.allocation.name, held.allocation.token)
             held._has_ended = True
             lease = held._lease  # an outage may have replaced the first one
         self._keeper.remove(lease)
@@ -932,6 +949,21 @@ class Core(Generic[E]):
             if not isinstance(error, errors.PortwardenError):
                 raise
             log.warning("cannot end lease %d yet: %s", lease.id, error)
+            return
+
+        if held is not None and instance is Instance.EXITED:
+            await self._wait_until_freed(held.allocation)
+
+    async def _wait_until_freed(self, released: Allocation) -> None:
+        """Waits within the timeout for the agent's check, so that the same claim fits again."""
+        deadline = self._caller.deadline()
+        # The usual end is `NotFound`. The release has succeeded, so no other error matters either.
+        with contextlib.suppress(errors.PortwardenError):
+            while time.monotonic() < deadline:
+                found = await self._caller.call(calls.GET, {"name": released.name}, deadline)
+                if found.allocation.token != released.token:
+                    return
+                await self._caller.transport.sleep(FREED_POLL_INTERVAL)
 
     async def _end_unused(self, lease: Lease[E], cause: BaseException) -> None:
         """Ends the lease of a call that has failed. It waits only if the cluster has responded."""

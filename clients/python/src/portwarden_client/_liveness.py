@@ -17,7 +17,10 @@ class Instance(enum.Enum):
     """The result of checking a handle."""
 
     RUNNING = enum.auto()
-    ENDED = enum.auto()
+    EXITED = enum.auto()
+    """The process of the handle has ended, but its children may still use the GPUs."""
+    CALLER = enum.auto()
+    """The handle is this process, whose release states that it no longer uses the GPUs."""
     UNKNOWN = enum.auto()
 
 
@@ -40,7 +43,7 @@ class Handles:
         self._confirmed.pop((name, token), None)
 
     def check(self, name: str, token: int) -> Instance:
-        """The caller's own process counts as ended. Only the agent can check a container."""
+        """Checks the process of a handle. Only the agent can check a container."""
         process = self._confirmed.get((name, token), {}).get("process")
         if process is None:
             return Instance.UNKNOWN
@@ -49,12 +52,13 @@ class Handles:
             os.kill(process["pid"], 0)
             stat = _read_stat(process["pid"])
         except ProcessLookupError:
-            return Instance.ENDED
+            return Instance.EXITED
         except OSError:
             return Instance.UNKNOWN
-        is_other = str(stat.start_ticks) != process["startTicks"]
-        has_ended = is_other or stat.has_exited or process["pid"] == os.getpid()
-        return Instance.ENDED if has_ended else Instance.RUNNING
+
+        if stat.has_exited or str(stat.start_ticks) != process["startTicks"]:
+            return Instance.EXITED
+        return Instance.CALLER if process["pid"] == os.getpid() else Instance.RUNNING
 
 
 def local_handle(pid: int | None, container: str | None) -> dict[str, Any] | None:
