@@ -9,6 +9,7 @@ import sys
 
 from machine import HOMES, PROGRAMS, Machine, own_root_cgroup, wait_for
 from pages import ROOT, blocks, sections
+from portwarden_client import Client
 
 # The binary of the tests takes the place of the build. The tests of Rust run anyway.
 CARGO = f"""
@@ -50,7 +51,10 @@ def test_readme_replicas_and_replaced_node(machine: Machine) -> None:
     python = shlex.join(["env", f"PYTHONPATH={':'.join(sys.path)}", sys.executable])
     machine.stand_in("python3", f'out=$({python} "$@"); echo "$out" | tee -a started')
     with_prompts = re.sub(r"(?m)^(?=\S)", "$ ", start)
-    machine.replay(with_prompts + race + replace, RAFT_STATE, LAG_OR_TOKEN)
+    machine.replay(with_prompts + race)
+    with Client("127.0.0.1:7601") as pw:
+        assert [held.phase for held in pw.allocations()] == ["BOUND"] * 3
+    machine.replay(replace, RAFT_STATE, LAG_OR_TOKEN)
     assert (HOMES / "root/started").read_text().count("start") == 3
 
 

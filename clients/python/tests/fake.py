@@ -159,7 +159,11 @@ class Fake:
         fields = {"lease": request["lease"]} if request["lease"] != "0" else {}
         if "liveness" in request:
             fields["liveness"] = request["liveness"]
-        return self.update(request, phase="BOUND", **fields)
+        return self.update(request, phase="BOUND", confirmed=True, **fields)
+
+    def allocator_sethealth(self, request: Json) -> Answer:
+        mark = {"reason": request["reason"]} if request.get("unhealthy") else None
+        return self.update(request, unhealthy=mark)
 
     def allocator_attach(self, request: Json) -> Answer:
         return self.update(request, lease=request["lease"])

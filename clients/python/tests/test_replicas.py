@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
-from fake import LOST_REQUEST, Fake
+from fake import LOST_REQUEST, Fake, problem
 from nodes import BINARY, READY_TIMEOUT
 
 from portwarden_client import (
@@ -31,6 +32,7 @@ from portwarden_client.testing import Cluster
 pytestmark = pytest.mark.skipif(not BINARY, reason="PORTWARDEN_BINARY is not set")
 
 WEB = Claim("web", ports=[Ports("http")])
+LOADING = Claim("web", [Ports(number=40000)], worker="gpu1", adopt=os.getpid(), ready=False)
 
 
 @pytest.fixture
@@ -61,6 +63,38 @@ def test_server_marked_before_its_confirmation_is_hidden_until_it_is_ready(pw: C
     pw.set_health(held, healthy=True)
     pw.set_health(held, healthy=False)
     assert discover(pw.allocations()), "the only server stays once it has been ready"
+
+
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_loading_server_has_a_handle_and_is_hidden(pw: Client, is_adopted: bool) -> None:
+    if is_adopted:
+        pw.allocate(LOADING)
+    else:
+        pw.confirm(pw.allocate(WEB), pid=os.getpid(), ready=False)
+
+    with pw.lease() as lease:
+        held = pw.confirm(pw.take_over(pw.get("web"), lease.id))
+        assert held.liveness
+        assert not discover(pw.allocations())
+
+        assert not pw.confirm(held, ready=True).unhealthy
+        assert discover(pw.allocations())
+
+        pw.set_health(held, healthy=False, reason="stuck")
+        assert pw.confirm(held, ready=True).unhealthy
+
+
+@pytest.mark.parametrize("code", ["failed_precondition", "invalid_argument"])
+def test_older_cluster_adopts_a_loading_server_in_two_steps(node: Fake, code: str) -> None:
+    violations = [{"type": "FEATURE_LEVEL"}] if code == "failed_precondition" else []
+    refusal = problem(code, PreconditionFailure={"violations": violations})
+    node.answers["Allocator/Allocate"].append(refusal)
+
+    with Client(node.url) as pw:
+        held = pw.allocate(LOADING)
+        assert held.unhealthy
+        assert not pw.confirm(held, ready=True).unhealthy
+    assert sum("'ready'" in str(request) for request in node.requests) == 1
 
 
 def test_unhealthy_server_leaves_discovery_until_it_recovers(pw: Client) -> None:

@@ -162,9 +162,14 @@ class Client:
         pid: int | None = None,
         container: str | None = None,
         liveness: Liveness | None = None,
+        ready: bool | None = None,
     ) -> Allocation:
-        """Reports that the instance runs and listens on its ports."""
-        return run(self._core.confirm(allocation, pid=pid, container=container, liveness=liveness))
+        """Reports that the instance runs, and whether it is ready."""
+        return run(
+            self._core.confirm(
+                allocation, pid=pid, container=container, liveness=liveness, ready=ready
+            )
+        )
 
     def release(
         self,
@@ -388,9 +393,10 @@ class Held:
         pid: int | None = None,
         container: str | None = None,
         liveness: Liveness | None = None,
+        ready: bool | None = None,
     ) -> Allocation:
-        """Reports that the instance runs and listens on its ports: see `confirm` of the client."""
-        return run(self._core.confirm(pid=pid, container=container, liveness=liveness))
+        """Reports that the instance runs, and whether it is ready: see `confirm` of the client."""
+        return run(self._core.confirm(pid=pid, container=container, liveness=liveness, ready=ready))
 
     def report_conflict(self, port: int, *, or_keep: bool = False) -> Allocation:
         """Replaces a port that another program uses: see `report_conflict` of the client."""

@@ -74,6 +74,8 @@ SAME_START = {"lease", "confirm_within", "bound", "labels"}
 """For a claim with a uid, `ensure` finds an allocation that differs only in these fields."""
 ANY_START = {"uid", "occupant"}
 """For a claim without a uid, it finds every allocation that has the name or fills the slot."""
+STARTING = "starting"
+"""The reason in the unhealthy mark of an instance that is not ready yet."""
 NAME_SUFFIX_CHARS = 8
 """The name of an instance in a slot ends with this many characters of its uid."""
 
@@ -239,7 +241,30 @@ class Core(Generic[E]):
     async def _allocate(
         self, claims: Sequence[Claim], options: dict[str, Any], deadline: float
     ) -> calls.AllocationsResponse:
-        return await self._request_grant(self._send_allocate, claims, options, deadline)
+        states_readiness = any(claim.ready is False for claim in claims)
+        send = self._send_adoption if states_readiness else self._send_allocate
+        return await self._request_grant(send, claims, options, deadline)
+
+    async def _send_adoption(
+        self, request: dict[str, Any], deadline: float
+    ) -> calls.AllocationsResponse:
+        """Adopts instances that are not ready. Below feature level 10, it marks them afterwards."""
+        try:
+            return await self._send_allocate(request, deadline)
+        except errors.Refused as refused:
+            # A node of 0.6.0 refuses the unknown field. Any other invalid value is refused again.
+            is_invalid = isinstance(refused, errors.InvalidRequest)
+            if not is_invalid and "FEATURE_LEVEL" not in refused.preconditions:
+                raise
+
+        claims = copy.deepcopy(request["claims"])
+        readiness = [claim.pop("ready", True) for claim in claims]
+        response = await self._send_allocate({**request, "claims": claims}, deadline)
+        allocations = [
+            adopted if is_ready else await self._complete_readiness(adopted, False, deadline)
+            for adopted, is_ready in zip(response.allocations, readiness)
+        ]
+        return replace(response, allocations=allocations)
 
     async def _send_allocate(
         self, request: dict[str, Any], deadline: float
@@ -399,14 +424,19 @@ class Core(Generic[E]):
         pid: int | None = None,
         container: str | None = None,
         liveness: Liveness | None = None,
+        ready: bool | None = None,
     ) -> Allocation:
-        """Reports that the instance runs and listens on its ports.
+        """Reports that the instance runs, and whether it is ready.
 
         Without this, the allocation ends after some time.
 
         `pid` or `container` identifies the instance on this machine, and `liveness` on any machine.
         The agent of the worker then notices when the instance has ended. Start the process with
         `start_new_session=True`, so that the agent also finds the children that outlive it.
+
+        For a server that loads a model, pass its handle and `ready=False` directly after its start.
+        It then stays out of service discovery, without a deadline, until you confirm again with
+        `ready=True`. A first confirmation without `ready` lists the server at once.
 
         Raises `StaleToken` if the allocation has ended: then stop the instance. Raises
         `InvalidRequest` if the handle is from another machine or boot than the worker's agent.
@@ -416,19 +446,44 @@ class Core(Generic[E]):
 
         request = {**_holder(allocation), "lease": str(allocation.lease)}
         handle = liveness._message() if liveness else local_handle(pid, container)
-        if handle is None:
-            return await self._confirm(allocation, request)
+        deadline = self._caller.deadline()
+        if ready is False and not allocation.confirmed:
+            await self._set_readiness(allocation, False, deadline)
 
-        # If the call fails, the cluster may have the old handle or the new one.
-        self._handles.forget(allocation.name, allocation.token)
-        confirmed = await self._confirm(allocation, {**request, "liveness": handle})
+        if handle is not None:
+            request["liveness"] = handle
+            # If the call fails, the cluster may have the old handle or the new one.
+            self._handles.forget(allocation.name, allocation.token)
+        confirmed = await self._confirm(allocation, request, deadline)
         # The pid of another machine would look like an ended process here.
-        if liveness is None:
+        if handle is not None and liveness is None:
             self._handles.record(allocation.name, allocation.token, handle)
+
+        # The mark of a failed health check stays.
+        mark = confirmed.unhealthy
+        if ready and mark and (mark.starting or mark.reason == STARTING):
+            return await self._complete_readiness(confirmed, True, deadline)
         return confirmed
 
-    async def _confirm(self, allocation: Allocation, request: dict[str, Any]) -> Allocation:
-        deadline = self._caller.deadline()
+    async def _complete_readiness(
+        self, changed: Allocation, is_ready: bool, deadline: float
+    ) -> Allocation:
+        """Sets the readiness after a write, so a failure must not claim that nothing changed."""
+        try:
+            return await self._set_readiness(changed, is_ready, deadline)
+        except errors.Unavailable as error:
+            why = f"{changed.name} is confirmed, but its readiness is not recorded: {error}"
+            raise errors.OutcomeUnknown(why) from error
+
+    async def _set_readiness(self, held: Allocation, is_ready: bool, deadline: float) -> Allocation:
+        """Uses `SetHealth`, because the API's field `ready` needs feature level 10."""
+        mark = {} if is_ready else {"unhealthy": True, "reason": STARTING}
+        response = await self._caller.call(calls.SET_HEALTH, {**_target(held), **mark}, deadline)
+        return response.allocation
+
+    async def _confirm(
+        self, allocation: Allocation, request: dict[str, Any], deadline: float
+    ) -> Allocation:
         unknown = ""
         try:
             return (await self._caller.call(calls.CONFIRM, request, deadline)).allocation
@@ -564,7 +619,7 @@ class Core(Generic[E]):
         A marked server leaves service discovery, unless the service has no better one. It keeps
         its ports, its GPUs and its slot. Call this only when the health changes.
 
-        A mark from before `confirm` means that the server still starts, and always hides it.
+        A mark from before `confirm` has the effect of `ready=False`, and always hides the server.
         """
         request = {**_target(allocation), "unhealthy": not healthy, "reason": reason}
         await self._caller.call(calls.SET_HEALTH, request)
@@ -1091,8 +1146,9 @@ class AsyncHeld(Generic[E]):
         pid: int | None = None,
         container: str | None = None,
         liveness: Liveness | None = None,
+        ready: bool | None = None,
     ) -> Allocation:
-        """Reports that the instance runs and listens on its ports: see `confirm` of the client."""
+        """Reports that the instance runs, and whether it is ready: see `confirm` of the client."""
         if pid or container or liveness:
             found = await self._core._caller.call(
                 calls.WORKER_GET, {"name": self.allocation.worker}
@@ -1100,7 +1156,7 @@ class AsyncHeld(Generic[E]):
             self._has_agent = found.worker.booted > 0
 
         self.allocation = await self._core.confirm(
-            self.allocation, pid=pid, container=container, liveness=liveness
+            self.allocation, pid=pid, container=container, liveness=liveness, ready=ready
         )
         return self.allocation
 

@@ -181,6 +181,9 @@ class Claim:
     handover: bool = False
     """Leaves the instance to `portwarden run NAME --grant TOKEN`, which the caller starts on the
     granted worker within a minute. The claim cannot have `lease`, `bound` or `adopt`."""
+    ready: bool | None = None
+    """With `adopt`: False hides a server that still loads, until `confirm(ready=True)`. Below
+    feature level 10, it is only marked as unhealthy, so it is listed if no other server is."""
 
     def __post_init__(self) -> None:
         check_type("selector", self.selector or "", str, 'a text, such as "zone=a"')
@@ -229,6 +232,8 @@ class Claim:
             raise ValueError(f"Claim.confirm_within {self.confirm_within} must be at least 1 s")
         if self.adopt == 0:
             raise ValueError("Claim.adopt 0 must be the pid of a process")
+        if self.ready is not None and not self.adopt:
+            raise ValueError("Claim.ready needs Claim.adopt; otherwise pass `ready` to `confirm`")
 
         select = {"selector": self.selector, "policy": "SPREAD" if self.spread else "BINPACK"}
         exclude = [{"worker": name, "gpus": list(gpus)} for name, gpus in self.exclude.items()]
@@ -251,6 +256,7 @@ class Claim:
             **({"holder": {"handover": {}}} if self.handover else {}),
             **({"distinctWorker": True} if self.distinct_worker else {}),
             **({"adopt": self._adopted()} if self.adopt else {}),
+            **({"ready": False} if self.ready is False else {}),
         }
 
 
@@ -328,7 +334,7 @@ class Unhealthy:
     reason: str = ""
     at_ms: int = 0
     starting: bool = False
-    """The mark was set before `confirm`, so the instance has not been ready yet."""
+    """The instance has not been ready yet: see `ready` of `confirm`."""
 
 
 @dataclass(frozen=True)
