@@ -147,9 +147,21 @@ class Client:
         )
         return run(call)
 
-    def ensure(self, claim: Claim) -> Ensured:
+    def ensure(
+        self,
+        claim: Claim,
+        *,
+        wait: Duration = 0,
+        priority: int = 0,
+        preemptible: bool = False,
+        time: Duration | None = None,
+    ) -> Ensured:
         """Returns the allocation that has the name or the slot of the claim, or creates it."""
-        return run(self._core.ensure(claim))
+        return run(
+            self._core.ensure(
+                claim, wait=wait, priority=priority, preemptible=preemptible, time=time
+            )
+        )
 
     def take_over(self, found: Allocation, lease: int, *, force: bool = False) -> Allocation:
         """Makes the caller the holder of an allocation, for example after its replica has died."""

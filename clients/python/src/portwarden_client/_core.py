@@ -194,16 +194,22 @@ class Core(Generic[E]):
         options = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
 
         if wait > 0:
-            allocations, lease = await self._wait(lambda _: gang, options, wait, LEASE_TTL)
-            try:
-                await self._end(lease)
-            except BaseException:
-                if not _has_uid(gang):
-                    self._withdrawals.add(allocations)
-                raise
+            allocations = await self._allocate_in_queue(gang, options, wait)
         else:
             allocations = (await self._allocate(gang, options, self._caller.deadline())).allocations
         return allocations[0] if isinstance(claims, Claim) else allocations
+
+    async def _allocate_in_queue(
+        self, gang: Sequence[Claim], options: dict[str, Any], wait: float
+    ) -> list[Allocation]:
+        allocations, lease = await self._wait(lambda _: gang, options, wait, LEASE_TTL)
+        try:
+            await self._end(lease)
+        except BaseException:
+            if not _has_uid(gang):
+                self._withdrawals.add(allocations)
+            raise
+        return allocations
 
     async def _wait(
         self,
@@ -343,7 +349,15 @@ class Core(Generic[E]):
             self._revision.record(response.revision)
         return self._revision.value
 
-    async def ensure(self, claim: Claim) -> Ensured:
+    async def ensure(
+        self,
+        claim: Claim,
+        *,
+        wait: Duration = 0,
+        priority: int = 0,
+        preemptible: bool = False,
+        time: Duration | None = None,
+    ) -> Ensured:
         """Returns the allocation that has the name or the slot of the claim, or creates it.
 
         Of racing callers, at most one gets `created`, and it must start the instance. An allocation
@@ -354,6 +368,11 @@ class Core(Generic[E]):
         slot, this call also starts the one replacement for an instance on a lost worker. That
         instance is asked to end only when its replacement is confirmed.
 
+        `wait`, `priority`, `preemptible` and `time` are those of `allocate`. To wait, the claim
+        needs a slot and no uid, and the cluster feature level 10. Racing callers share one request,
+        and if its caller dies or gives up, another one joins the queue. The call returns as soon
+        as any allocation fills the slot.
+
         A claim with a uid finds only that start of the instance. Replicas may share such a uid, so
         after a lost response `created` is false for all of them.
 
@@ -361,10 +380,46 @@ class Core(Generic[E]):
         ended, and `NameTaken` if it has another uid, or other ports or GPUs.
         """
         _check_claim(claim)
+        wait = to_seconds("wait", wait)
+        options = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
+        if wait <= 0:
+            return await self._ensure_now(claim, options)
+
+        if not claim.slot or claim.uid or claim.adopt:
+            raise ValueError("to wait in `ensure`, a claim needs a slot, and neither uid nor adopt")
+        return await self._ensure_in_queue(claim, options, wait)
+
+    async def _ensure_now(self, claim: Claim, options: dict[str, Any]) -> Ensured:
         deadline = self._caller.deadline()
         if claim.uid or claim.adopt:
-            return await self._allocate_or_get(claim, deadline)
-        return await self._request_grant(self._send_ensure, [claim], {}, deadline)
+            return await self._allocate_or_get(claim, options, deadline)
+        return await self._request_grant(self._send_ensure, [claim], options, deadline)
+
+    async def _ensure_in_queue(self, claim: Claim, options: dict[str, Any], wait: float) -> Ensured:
+        """Repeats until the slot is filled, by the request of this call or by a rival."""
+        until = time.monotonic() + wait
+        while True:
+            try:
+                # A claim that fits now needs neither a lease nor feature level 10.
+                with contextlib.suppress(errors.NoCapacity, errors.WorkerNotReady):
+                    return await self._ensure_now(claim, options)
+                granted = await self._allocate_in_queue([claim], options, until - time.monotonic())
+                return Ensured(granted[0], True)
+            except errors.NameTaken as taken:
+                facts = taken.metadata
+                if facts.get("difference") not in ANY_START:
+                    raise
+                if "ticket" in facts:
+                    rival = Claim(facts.get("name", claim.name), uid=facts["uid"])
+                    await self._queue.wait_for_rival(rival, until)
+            except errors.RequestEnded:
+                if found := await self._find_occupant(claim.slot):
+                    return Ensured(found, False)
+                raise
+
+    async def _find_occupant(self, slot: str) -> Allocation | None:
+        found = await self.allocations(name_prefix=slot)
+        return next((held for held in found if held.slot == slot and held.fills_slot), None)
 
     async def _send_ensure(self, request: dict[str, Any], deadline: float) -> Ensured:
         response, was_retried = await self._caller.call_tracked(calls.ENSURE, request, deadline)
@@ -382,14 +437,16 @@ class Core(Generic[E]):
                 raise errors.OutcomeUnknown(why) from error
         return Ensured(response.allocation, response.created)
 
-    async def _allocate_or_get(self, claim: Claim, deadline: float) -> Ensured:
+    async def _allocate_or_get(
+        self, claim: Claim, options: dict[str, Any], deadline: float
+    ) -> Ensured:
         """Serves the claims that `Allocator.Ensure` cannot.
 
         That method refuses adoptions, and would report `created` to all replicas that share a uid.
         """
         while True:
             try:
-                granted = await self._allocate([claim], {}, deadline)
+                granted = await self._allocate([claim], options, deadline)
                 # Only a retry within this call can repeat a uid that the client has chosen.
                 created = not claim.uid or not granted.repeated_request
                 return Ensured(granted.allocations[0], created)

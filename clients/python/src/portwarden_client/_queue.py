@@ -73,6 +73,16 @@ class Queue:
             await self._withdraw(claims, cause)
             raise
 
+    async def wait_for_rival(self, rival: Claim, until: float) -> None:
+        """Waits until another caller's request has left the queue, or raises `NoCapacity`."""
+        try:
+            await self._wait_for_grant([rival], until)
+        except errors.RequestEnded as ended:
+            if time.monotonic() >= until:
+                why = f"the slot of {rival.name} was not filled in time"
+                raise errors.NoCapacity(why, "resource_exhausted", "CAPACITY") from ended
+            await self._caller.transport.sleep(POLL_INTERVAL)
+
     async def _withdraw(self, claims: Sequence[Claim], cause: BaseException) -> None:
         self._withdrawals.add(claims)
         # After a cancellation or a timeout, the caller must not wait for the cluster any longer.

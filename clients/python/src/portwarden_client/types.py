@@ -523,6 +523,9 @@ class WaitingRequest:
     """An estimate of the time until the grant. None: unknown."""
     cpus: int = 0
     memory_bytes: int = 0
+    slot: str = ""
+    labels: dict[str, str] = field(default_factory=dict)
+    """Like `slot`, they are those of the first claim."""
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,113 @@
+"""Replicas of a scheduler wait in `ensure`, while a job holds the only GPU."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from fake import Fake
+from nodes import READY_TIMEOUT, Cluster, running
+
+from portwarden_client import AsyncClient, Claim, Client, NoCapacity, RequestEnded, WaitingRequest
+
+WEB = Claim(slot="web", gpus=1, labels={"version": "1"})
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with running(tmp_path, 1) as cluster:
+        resources = ["--gpu=memory=24GiB", "--range=service=40000-40009"]
+        cluster.run("worker", "register", "gpu1", "--address=127.0.0.1", *resources)
+        yield cluster
+
+
+@pytest.fixture
+def pw(cluster: Cluster) -> Iterator[Client]:
+    with Client(cluster.endpoints, timeout=READY_TIMEOUT) as client:
+        client.allocate(Claim("job", gpus=1), preemptible=True)
+        yield client
+
+
+def wait_for_request(pw: Client) -> WaitingRequest:
+    deadline = time.monotonic() + READY_TIMEOUT
+    while not (requests := pw.queue()):
+        assert time.monotonic() < deadline, "no request joins the queue"
+        time.sleep(0.05)
+    [request] = requests
+    return request
+
+
+@pytest.mark.parametrize("claim", [WEB, replace(WEB, name="web")])
+def test_racing_replicas_share_a_request_that_preempts(pw: Client, claim: Claim) -> None:
+    with ThreadPoolExecutor(4) as pool:
+        calls = [pool.submit(pw.ensure, claim, wait=READY_TIMEOUT, priority=7) for _ in range(4)]
+        request = wait_for_request(pw)
+        assert (request.slot, request.labels, request.priority) == ("web", WEB.labels, 7)
+        with pytest.raises(NoCapacity, match="not granted in time"):
+            pw.ensure(claim, wait=1)
+
+        job = pw.get("job")
+        assert job.stop and job.stop.cause == "PREEMPTED"
+        pw.release(job)
+        results = [call.result() for call in calls]
+
+    assert [result.created for result in results].count(True) == 1
+    assert {result.allocation.uid for result in results} == {request.uid}
+
+
+def test_replica_asks_again_after_the_sender_has_died(cluster: Cluster, pw: Client) -> None:
+    link = cluster.link()
+
+    async def main() -> None:
+        async with AsyncClient(link.endpoints) as first, AsyncClient(cluster.endpoints) as second:
+            dead = asyncio.create_task(first.ensure(WEB, wait=READY_TIMEOUT))
+            request = await asyncio.to_thread(wait_for_request, pw)
+            alive = asyncio.create_task(second.ensure(WEB, wait=READY_TIMEOUT))
+            with pytest.raises(NoCapacity):
+                await second.ensure(WEB, wait=1)
+
+            link.cut()
+            cluster.run("lease", "revoke", str(request.lease))
+            assert (await asyncio.to_thread(wait_for_request, pw)).uid != request.uid
+            pw.release(pw.get("job"))
+            held, created = await alive
+            assert created
+
+            link.heal()
+            assert await dead == (held, False)
+
+    asyncio.run(main())
+
+
+def test_wait_ends_when_the_slot_is_filled_otherwise(pw: Client) -> None:
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(pw.ensure, WEB, wait=READY_TIMEOUT)
+        wait_for_request(pw)
+        held, _ = pw.ensure(Claim(slot="web", ports=1))
+        assert call.result() == (held, False)
+    assert not pw.queue()
+
+
+def test_request_leaves_after_a_stop_or_a_timeout(pw: Client) -> None:
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(pw.ensure, WEB, wait=READY_TIMEOUT)
+        pw.stop(wait_for_request(pw))
+        with pytest.raises(RequestEnded):
+            call.result()
+
+    with pytest.raises(NoCapacity):
+        pw.ensure(WEB, wait=1)
+    assert not pw.queue()
+
+
+def test_claim_that_fits_needs_no_new_feature(node: Fake) -> None:
+    with Client(node.url) as pw:
+        assert pw.ensure(WEB, wait=1).created
+        with pytest.raises(ValueError, match="needs a slot"):
+            pw.ensure(Claim("web", gpus=1), wait=1)
+    assert "waitLease" not in str(node.requests)
