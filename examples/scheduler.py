@@ -5,18 +5,21 @@ servers. docs/tutorials/scheduler.md builds this program step by step.
 """
 
 import json
+import math
 import shlex
 import subprocess
 import sys
 import time
 from collections import defaultdict
 from collections.abc import Hashable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
+from threading import Thread
 
-from portwarden_client import Allocation, Claim, Client, Gpus, NoCapacity, PortwardenError
+from portwarden_client import Allocation, Claim, Client, Ensured, Gpus, WaitingRequest
+from portwarden_client.errors import NoCapacity, PortwardenError
 
 
 @dataclass
@@ -27,6 +30,7 @@ class Service:
     command: str
     gpu_memory: str
     stop_delay: str
+    priority: int = 0
     start_timeout: str = "1h"
     unhealthy_after: str = "30s"
     stable_seconds: float = 60
@@ -38,7 +42,7 @@ class Service:
             raise ValueError(f"any user can take the name {self.name}; write USER/{self.name}")
         self.slots = [f"{self.name}-{number}" for number in range(self.count)]
 
-    def wants(self, held: Allocation) -> bool:
+    def wants(self, held: "Allocation | WaitingRequest") -> bool:
         return held.slot in self.slots and int(held.labels["version"]) >= self.version
 
 
@@ -64,18 +68,35 @@ def fill(pw: Client, service: Service, slot: str, memory: "Memory") -> None:
         spread=True,
         labels={"app": service.app, "version": str(service.version)},
     )
-    avoided = {worker: [] for worker in memory.workers_to_avoid()}
     try:
-        held, created = pw.ensure(replace(claim, exclude=avoided))
+        held, created = place(pw, service, claim, memory)
     except NoCapacity:
-        if not avoided or time.monotonic() < memory.retry_at.get(slot, 0):
-            raise
-        held, created = pw.ensure(claim)
+        if slot not in memory.waiters or not memory.waiters[slot].is_alive():
+            memory.waiters[slot] = Thread(target=queue_up, args=(pw, service, claim), daemon=True)
+            memory.waiters[slot].start()
+        return
 
     if held.labels == claim.labels:
         memory.starts[held.name] = held
     if created:
         launch(service, held)
+
+
+def place(pw: Client, service: Service, claim: Claim, memory: "Memory") -> Ensured:
+    """Prefers the workers on which no start has failed recently."""
+    if avoided := {worker: [] for worker in memory.workers_to_avoid()}:
+        with suppress(NoCapacity):
+            return pw.ensure(replace(claim, exclude=avoided), priority=service.priority)
+        if time.monotonic() < memory.retry_at.get(claim.slot, 0):
+            raise Wait("waiting after a failed start")
+    return pw.ensure(claim, priority=service.priority)
+
+
+def queue_up(pw: Client, service: Service, claim: Claim) -> None:
+    with reporting_errors(claim.slot):
+        held, created = pw.ensure(claim, wait=math.inf, priority=service.priority)
+        if created:
+            launch(service, held)
 
 
 def answers(held: Allocation) -> bool:
@@ -103,6 +124,7 @@ class Memory:
         self.starts: dict[str, Allocation] = {}  # new servers, until they have stayed healthy
         self.failures: dict[str, set[float]] = defaultdict(set)  # times of failed starts by worker
         self.retry_at: dict[str, float] = {}  # when each slot may use an avoided worker
+        self.waiters: dict[str, Thread] = {}  # the threads that wait in the queue, by slot
 
     def observe(self, service: Service, servers: list[Allocation]) -> None:
         now = time.monotonic()
@@ -137,7 +159,7 @@ class Memory:
 
 
 class Wait(Exception):
-    """The reason why the service cannot spare a server yet."""
+    """The reason why the scheduler cannot stop or start a server yet."""
 
 
 def to_heal(service: Service, servers: list[Allocation], memory: Memory) -> list[Allocation]:
@@ -207,7 +229,8 @@ def reporting_errors(subject: str) -> Iterator[None]:
 
 
 def reconcile(pw: Client, service: Service, memory: Memory) -> None:
-    found = pw.allocations(name_prefix=f"{service.name}-", selector=f"app={service.app}")
+    filters = {"name_prefix": f"{service.name}-", "selector": f"app={service.app}"}
+    requests, found = pw.queue(**filters), pw.allocations(**filters)
     ours = [held for held in found if held.labels.get("version", "").isdecimal()]
     # The cluster itself stops a server that is out of contact, once its replacement is ready.
     lost = [held for held in ours if held.out_of_contact and held.slot in service.slots]
@@ -219,7 +242,16 @@ def reconcile(pw: Client, service: Service, memory: Memory) -> None:
             reason = "unhealthy" if held.unhealthy else "surplus or outdated"
             pw.stop(held, reason)
             print(f"stopping {held.name}: {reason}", flush=True)
-    for slot in set(service.slots) - {held.slot for held in found if held.fills_slot}:
+
+    for request in requests:
+        with reporting_errors(request.slot):
+            is_foreign = not request.labels.get("version", "").isdecimal()
+            if is_foreign or service.wants(request):
+                raise Wait(f"number {request.position} in the queue: {request.reason}")
+            pw.stop(request, "surplus or outdated")
+
+    filled = {held.slot for held in found if held.fills_slot}
+    for slot in set(service.slots) - filled - {request.slot for request in requests}:
         with reporting_errors(slot):
             fill(pw, service, slot, memory)
 

@@ -171,6 +171,16 @@ class Deployment:
         yield
         self.start_replicas()
 
+    def start_job(self, name: str, worker: str, flags: str) -> None:
+        """Starts the endless job `bob/NAME-WORKER`, and returns once it runs or waits."""
+        job = f"bob/{name}-{worker}"
+        command = f"portwarden run {job} --gpus 1 {flags} -- sleep infinity"
+        self.machine.start(f"ip netns exec {worker} {AS_USER} bob {command}")
+        wait_for(lambda: self.pw.queue(name_prefix=job) or job in self.jobs(), job, interval=0.5)
+
+    def jobs(self) -> set[str]:
+        return {held.name for held in self.pw.allocations(name_prefix="bob/")}
+
     def configure(self, **changes: object) -> None:
         self.service.update(changes)
         (HOMES / "root/new.json").write_text(json.dumps(self.service))

@@ -1,4 +1,4 @@
-"""A server dies while its child keeps the model on the GPU, as in field failure vllm-55510."""
+"""A server dies while its child keeps the model on the GPU, as in vLLM's issue 55510."""
 
 from __future__ import annotations
 

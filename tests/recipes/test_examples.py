@@ -89,6 +89,16 @@ def test_service_keeps_its_gpus_while_jobs_wait(machine: Machine, tmp_path: Path
     wait_for(lambda: pw.allocations(name_prefix="job"), "a job gets the surplus GPU", timeout=120)
     assert [held.slot or held.name for held in pw.allocations()] == ["alice/llm-0", "job"]
 
+    # With a priority, the service grows before the job that has waited longer.
+    machine.start(f"{endpoints} portwarden allocate job-next --gpus 1 --wait 1h")
+    wait_for(lambda: pw.queue(name_prefix="job-next"), "another job waits")
+    configure(version=3, count=3, priority=10)
+    wait_for(lambda: len(pw.queue(name_prefix="alice/")) == 2, "both new slots wait")
+    configure(version=3, count=2, priority=10)
+    wait_for(lambda: len(pw.queue(name_prefix="alice/")) == 1, "the surplus request leaves")
+    pw.release(pw.get("job"))
+    wait_for(lambda: len(serving(3)) == 2, "the service gets the GPU")
+
 
 def wait_for_ten(pw: Client, *workers: str) -> list[Allocation]:
     """Waits until these workers run the servers of ten confirmed allocations, and no others."""

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from pages import ROOT
-from portwarden_client import Allocation, Claim, NoCapacity, Unhealthy
+from portwarden_client import Allocation, Claim, NoCapacity, Unhealthy, WaitingRequest
 
 STABLE_SECONDS = 60
 
@@ -22,6 +22,7 @@ class Fleet:
         self.now = 0
         self.capacity = 20
         self.servers: dict[str, Allocation] = {}
+        self.waiting: dict[str, Claim] = {}
         self.started: list[Allocation] = []
         self.stopped: list[Allocation] = []
         self.fate: Callable[[Allocation], str] = lambda held: "healthy"
@@ -30,6 +31,9 @@ class Fleet:
         self.example["time"] = SimpleNamespace(monotonic=lambda: self.now)
         self.example["launch"] = lambda _, held: self.started.append(held)
         self.example["answers"] = lambda held: self.fate(held) == "healthy"
+        self.example["Thread"] = lambda target, args, daemon: SimpleNamespace(
+            start=lambda: target(*args), is_alive=lambda: False
+        )
         self.configure(version=1)
 
     def configure(self, version: int, count: int = 10) -> None:
@@ -45,6 +49,8 @@ class Fleet:
                 self.servers[held.name] = replace(held, phase=phase, unhealthy=mark)
                 if self.fate(held) == "crashed":
                     del self.servers[held.name]
+            while self.waiting and len(self.servers) < self.capacity:
+                self.started.append(self.ensure(self.waiting.popitem()[1])[0])
             self.example["reconcile"](self, self.service, self.memory)
 
     def age(self, held: Allocation) -> int:
@@ -56,10 +62,21 @@ class Fleet:
     def allocations(self, **_: str) -> list[Allocation]:
         return [self.servers[name] for name in sorted(self.servers)]
 
-    def stop(self, held: Allocation, _: str) -> None:
-        self.stopped.append(self.servers.pop(held.name))
+    def queue(self, **_: str) -> list[WaitingRequest]:
+        claims = self.waiting.values()
+        return [WaitingRequest(slot=claim.slot, labels=dict(claim.labels)) for claim in claims]
 
-    def ensure(self, claim: Claim) -> tuple[Allocation, bool]:
+    def stop(self, target: Allocation | WaitingRequest, _: str) -> None:
+        if isinstance(target, WaitingRequest):
+            del self.waiting[target.slot]
+        else:
+            self.stopped.append(self.servers.pop(target.name))
+
+    def ensure(self, claim: Claim, wait: float = 0, priority: int = 0) -> tuple[Allocation, bool]:
+        if wait:  # the thread ends here, and `run` starts the server later
+            self.waiting[claim.slot] = claim
+            return Allocation(), False
+
         allowed = [worker for worker in ["gpu1", "gpu2"] if worker not in claim.exclude]
         if not allowed or len(self.servers) >= self.capacity:
             raise NoCapacity("nothing fits")
@@ -180,6 +197,27 @@ def test_count_falls_although_an_empty_slot_has_no_room(fleet: Fleet) -> None:
     fleet.configure(version=1, count=5)
     fleet.run(30)
     assert [held.slot for held in fleet.allocations()] == fleet.service.slots
+
+
+def test_requests_follow_the_count_and_the_version(fleet: Fleet) -> None:
+    fleet.capacity = 10
+    fleet.configure(version=1, count=13)
+    fleet.run(5)
+    assert len(fleet.waiting) == 3
+
+    fleet.configure(version=2, count=11)
+    fleet.run(5)
+    [request] = fleet.queue()
+    assert (request.slot, request.labels["version"]) == ("alice/llm-10", "2")
+
+
+def test_request_accepts_a_worker_with_failed_starts(fleet: Fleet) -> None:
+    fleet.fate = lambda held: "crashed"
+    fleet.run(200)
+    fleet.capacity = 0
+    fleet.run(20)
+    assert fleet.memory.workers_to_avoid()
+    assert [claim.exclude for claim in fleet.waiting.values()] == [{}] * 10
 
 
 def test_surplus_server_on_a_lost_worker_is_stopped(fleet: Fleet) -> None:

@@ -4,7 +4,7 @@ The test prints the table of docs/tutorials/scheduler.md. It has two forms:
 
 - By default, the servers are examples/server.py, and only the short events run.
 - `.ci/run llama` sets LLAMA_DIR, a directory with bin/llama-server and tiny.gguf. All events run,
-  and each outage lasts longer than the lease of `run`.
+  and each outage lasts longer than the lease of `run`. A second test fills the GPUs with jobs.
 
 `EVENTS="hang_server cut_workers"` runs only the functions with these names.
 """
@@ -15,7 +15,7 @@ import os
 import re
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -105,17 +105,32 @@ def test_service_keeps_answering(machine: Machine, capsys: pytest.CaptureFixture
         " --worker node1 --port http=any --bound --confirm-within 24h --timeout 60s"
         " --label app=llm --label version=v2"
     )
-    site.converge()
-    wait_for(lambda: not any(post().error for _ in range(10)), "nginx has loaded the servers")
 
     events = [fail_schedulers, fail_nodes, kill_server, fail_checks, kill_worker, change_count]
     if LLAMA_DIR:
         events += [kill_ssh, hang_server, lose_model, roll_out_and_back, stop_up, cut_workers]
     chosen = [globals()[name] for name in os.environ.get("EVENTS", "").split()]
+    run_events(site, chosen or events, capsys)
+
+
+@needs_nginx
+@pytest.mark.skipif(not LLAMA_DIR, reason="a part of `.ci/run llama`")
+def test_service_on_full_gpus(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
+    events = [fill_gpus, restart_before_jobs, shrink_and_grow, lose_worker_on_full_gpus]
+    run_events(Deployment(machine), events, capsys)
+
+
+def run_events(
+    site: Deployment,
+    events: list[Callable[[Deployment, Observer], None]],
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    site.converge()
+    wait_for(lambda: not any(post().error for _ in range(10)), "nginx has loaded the servers")
 
     observer = Observer(site)
     try:
-        for event in chosen or events:
+        for event in events:
             event(site, observer)
     finally:
         with capsys.disabled():
@@ -295,3 +310,75 @@ def cut_workers(site: Deployment, observer: Observer) -> None:
             site.machine.run(f"ip netns exec {worker} nft delete table ip cut")
         site.wait_for_workers("READY")
         site.converge(min_listed=1)
+
+
+def fill_gpus(site: Deployment, observer: Observer) -> None:
+    """Bob takes the free 10 GiB of each GPU, and waits for the memory of a server on each."""
+    with observer.harmless_event("jobs fill both GPUs, and ordinary and preemptible ones wait"):
+        for worker in WORKERS:
+            assert len(fleet.servers(worker)) == 5
+            site.start_job("large", worker, "--gpu-memory 6GiB")
+            site.start_job("small", worker, "--gpu-memory 4GiB")
+            site.start_job("next", worker, "--gpu-memory 2GiB")
+            site.start_job("spare", worker, "--gpu-memory 2GiB --preemptible")
+        assert len(site.jobs()) == len(site.pw.queue()) == 4
+
+
+def restart_before_jobs(site: Deployment, observer: Observer) -> None:
+    """A job that got a GPU even for a moment would have left the queue."""
+    tickets = {request.ticket for request in site.pw.queue()}
+    kill_server(site, observer)
+    with observer.event("a new version replaces all ten servers"):
+        site.configure(version=site.service["version"] + 1)
+        site.converge(min_listed=9)
+    assert {request.ticket for request in site.pw.queue()} == tickets
+
+
+def shrink_and_grow(site: Deployment, observer: Observer) -> None:
+    def tickets() -> set[int]:
+        return {request.ticket for request in site.pw.queue(name_prefix="alice/")}
+
+    with observer.event("the count falls to 9, and a job gets the memory"):
+        before = site.jobs()
+        site.configure(count=9)
+        site.converge(min_listed=9)
+        wait_for(lambda: site.jobs() > before, "a job starts", RECOVERY_TIMEOUT, interval=0.5)
+        [job] = site.jobs() - before
+        assert job.startswith("bob/next")
+
+    with observer.event("the count rises to 10, the waiting replicas are killed, and a job ends"):
+        site.configure(count=10)
+        wait_for(tickets, "the slot waits", interval=0.5)
+        with site.without_replicas():
+            [orphaned] = tickets()
+        wait_for(lambda: tickets() - {orphaned}, "a new request", RECOVERY_TIMEOUT, interval=0.5)
+        site.pw.stop(job)
+        site.converge(min_listed=9)
+
+
+def lose_worker_on_full_gpus(site: Deployment, observer: Observer) -> None:
+    def wait_for_servers(count: int) -> None:
+        def has_count() -> bool:
+            return len(site.listed() - observer.broken) == count
+
+        wait_for(has_count, f"{count} servers on gpu1", RECOVERY_TIMEOUT)
+
+    # Preemptible jobs replace the large one. An ordinary job that waited would preempt them.
+    for request in site.pw.queue(name_prefix="bob/next"):
+        site.pw.stop(request)
+    site.start_job("sweep", "gpu1", "--gpu-memory 4GiB --preemptible --requeue")
+    site.pw.stop("bob/large-gpu1")
+    wait_for(lambda: site.jobs() > {"bob/spare-gpu1", "bob/sweep-gpu1"}, "they start", interval=0.5)
+
+    with observer.event("a worker dies, and three servers preempt jobs on the other one"):
+        observer.choose_victims(5, "gpu2")
+        fleet.cut_power("gpu2")
+        observer.wait_until_unlisted()
+        wait_for_servers(8)
+        assert {job for job in site.jobs() if job.endswith("gpu1")} == {"bob/small-gpu1"}
+
+    with observer.event("ordinary jobs end, and the other two servers start"):
+        site.start_job("short", "gpu1", "--gpu-memory 2GiB --time 10s")
+        site.pw.stop("bob/small-gpu1")
+        wait_for_servers(10)
+        assert not site.pw.queue(name_prefix="alice/")
