@@ -220,7 +220,7 @@ def cordoned(site: Deployment, worker: str) -> Iterator[None]:
 
 
 def kill_worker(site: Deployment, observer: Observer) -> None:
-    title = "a worker dies, nothing else fits, and the worker returns"
+    title = "a worker dies, the other one has no room, and the worker returns"
     with observer.event(title), cordoned(site, "gpu1"):
         survivors = fleet.servers("gpu1")
         observer.choose_victims(10, "gpu2")
