@@ -8,12 +8,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_proto::v1::name_taken::Difference as ApiDifference;
 use portwarden_proto::{CLUSTER_FACT, DOMAIN, Precondition, REPLACED_FACT, Reason};
 use portwarden_server::membership::NotChanged;
 use portwarden_server::{CallError, Node, RETRY_AFTER};
 use portwarden_table::{
-    Allocation, InstanceName, Invalid, Lack, PortUnavailable, Refusal, ReleaseReason, Request,
-    Revision, Shortage, Tombstone, WorkerName,
+    Allocation, Difference, InstanceName, Invalid, Lack, PortUnavailable, Refusal, ReleaseReason,
+    Request, Revision, Shortage, Tombstone, WorkerName,
 };
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -92,8 +93,12 @@ pub fn refusal(refusal: Refusal) -> Status {
             Status::with_error_details(Code::NotFound, text.as_str(), details)
         }
         Refusal::NoLease(id) => not_found("lease", &id.to_string()),
-        Refusal::NameTaken { holder, difference, .. } => name_taken(&text, holder, difference),
-        Refusal::SlotFilled { occupant, .. } => name_taken(&text, occupant, "occupant"),
+        Refusal::NameTaken { holder, difference, .. } => {
+            name_taken(&text, holder, api_difference(*difference))
+        }
+        Refusal::SlotFilled { occupant, .. } => {
+            name_taken(&text, occupant, ApiDifference::Occupant)
+        }
         Refusal::IdentityTaken { what, value, owner } => {
             let mut details = ErrorDetails::with_resource_info(*what, value, owner.as_str(), &text);
             details.set_error_info(
@@ -187,7 +192,7 @@ pub fn refusal(refusal: Refusal) -> Status {
         }
         Refusal::NameWaits { name, request, difference } => {
             let mut facts = request_facts(name, request);
-            facts.insert("difference".into(), difference.to_string());
+            facts.insert("difference".into(), difference_fact(api_difference(*difference)));
             with_facts(Code::AlreadyExists, text, Reason::NameTaken, facts)
         }
         Refusal::Overloaded => overloaded(RETRY_AFTER),
@@ -246,7 +251,7 @@ pub fn refusal_on_leader(refused: Refusal, node: &Node) -> Status {
 
 /// `ALREADY_EXISTS` with the current holder of the name, and the first field in which the requests
 /// differ.
-fn name_taken(text: &str, holder: &Allocation, difference: &str) -> Status {
+fn name_taken(text: &str, holder: &Allocation, difference: ApiDifference) -> Status {
     let mut details = ErrorDetails::with_resource_info(
         "allocation",
         holder.name().as_str(),
@@ -260,10 +265,35 @@ fn name_taken(text: &str, holder: &Allocation, difference: &str) -> Status {
         ("token", holder.token.to_string()),
         ("version", holder.version.to_string()),
         ("phase", holder.phase().name().to_string()),
-        ("difference", difference.to_string()),
+        ("difference", difference_fact(difference)),
     ]);
     details.set_error_info(Reason::NameTaken, DOMAIN, facts);
     Status::with_error_details(Code::AlreadyExists, text, details)
+}
+
+fn api_difference(difference: Difference) -> ApiDifference {
+    match difference {
+        Difference::Uid => ApiDifference::Uid,
+        Difference::Owner => ApiDifference::Owner,
+        Difference::Slot => ApiDifference::Slot,
+        Difference::Placement => ApiDifference::Placement,
+        Difference::Ports => ApiDifference::Ports,
+        Difference::Gpus => ApiDifference::Gpus,
+        Difference::Cpus => ApiDifference::Cpus,
+        Difference::Memory => ApiDifference::Memory,
+        Difference::Lease => ApiDifference::Lease,
+        Difference::ConfirmWithin => ApiDifference::ConfirmWithin,
+        Difference::Bound => ApiDifference::Bound,
+        Difference::Labels => ApiDifference::Labels,
+        Difference::Adopt => ApiDifference::Adopt,
+        Difference::Gang => ApiDifference::Gang,
+        Difference::Preemptible => ApiDifference::Preemptible,
+        Difference::Wait => ApiDifference::Wait,
+    }
+}
+
+fn difference_fact(difference: ApiDifference) -> String {
+    difference.as_str_name().to_lowercase()
 }
 
 /// `NOT_FOUND` with reason `WAITING`: the name has no allocation yet.

@@ -271,7 +271,14 @@ fn every_refusal_has_a_code_and_details() {
         (Refusal::Lingers { name: name.clone(), reason: "x".into() }, precondition),
         (Refusal::NotProven { name: name.clone(), what: "x".into() }, precondition),
         (Refusal::Deposed { proposed: leader, leader }, precondition),
-        (Refusal::NameTaken { name: name.clone(), holder, difference: "uid" }, Code::AlreadyExists),
+        (
+            Refusal::NameTaken {
+                name: name.clone(),
+                holder,
+                difference: portwarden_table::Difference::Uid,
+            },
+            Code::AlreadyExists,
+        ),
         (Refusal::WrongToken { name: name.clone(), given, held }, precondition),
         (
             Refusal::UidExpired { name: name.clone(), uid: "u".parse().unwrap(), revision: new },

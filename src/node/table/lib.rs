@@ -143,6 +143,7 @@ pub use values::claim::{
 pub use values::clock::{Clock, Restart, TimeLimit};
 pub use values::collections::{SmallList, SmallMap};
 pub use values::counted_resources::Counted;
+pub use values::difference::Difference;
 pub use values::digest::Digest;
 pub use values::extensions::{
     AllocationExtensions, ClaimExtensions, QuotaExtensions, RequestExtensions, WorkerExtensions,

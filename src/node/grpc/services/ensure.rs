@@ -6,7 +6,7 @@
 
 use portwarden_identity::Principal;
 use portwarden_proto::{methods, v1};
-use portwarden_table::{Allocation, Invalid, Outcome, Refusal};
+use portwarden_table::{Allocation, Difference, Invalid, Outcome, Refusal};
 use tonic::Status;
 
 use super::allocator::{Allocate, Claims};
@@ -74,7 +74,7 @@ fn check(request: &v1::AllocateRequest) -> Result<(), Invalid> {
 /// The allocation to return in place of a refusal.
 pub(crate) fn existing<'a>(parsed: &Claims, refusal: &'a Refusal) -> Option<&'a Allocation> {
     let found: &Allocation = match refusal {
-        Refusal::NameTaken { holder, difference: "uid", .. } => holder,
+        Refusal::NameTaken { holder, difference: Difference::Uid, .. } => holder,
         Refusal::SlotFilled { occupant, .. } => occupant,
         _ => return None,
     };

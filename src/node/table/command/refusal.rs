@@ -7,6 +7,7 @@ use crate::state::addresses::Site;
 use crate::state::port_pool::PortUnavailable;
 use crate::state::worker::WorkerPhase;
 use crate::values::allocation::{Allocation, Tombstone};
+use crate::values::difference::Difference;
 use crate::values::formatting::number_of;
 use crate::values::invalid::Invalid;
 use crate::values::names::{InstanceName, Leader, LeaseId, Port, Revision, Token, Uid, WorkerName};
@@ -43,9 +44,9 @@ pub enum Refusal {
         "{name} is already allocated on worker {}; the request has another {difference}",
         .holder.worker
     )]
-    NameTaken { name: InstanceName, holder: Arc<Allocation>, difference: &'static str },
+    NameTaken { name: InstanceName, holder: Arc<Allocation>, difference: Difference },
     #[error("{name} is already waiting in the queue; the request has another {difference}")]
-    NameWaits { name: InstanceName, request: Arc<Request>, difference: &'static str },
+    NameWaits { name: InstanceName, request: Arc<Request>, difference: Difference },
     #[error("{name}: uid {uid} has been used, or was chosen too long ago to tell; use a new uid")]
     UidExpired {
         name: InstanceName,

@@ -22,6 +22,7 @@ use crate::state::accounts::Cap;
 use crate::state::worker::WorkerPhase;
 use crate::values::allocation::{Allocation, Grant, Observations, PortConflicts};
 use crate::values::claim::Claim;
+use crate::values::difference::Difference;
 use crate::values::extensions::AllocationExtensions;
 use crate::values::holder::Holder;
 use crate::values::lifecycle::{Collection, Confirmation, Lifecycle};
@@ -119,10 +120,10 @@ impl Change<'_> {
             let is_foreign =
                 self.caller.is_some_and(|caller| !may_change(caller, held.grant.by.as_ref()));
             let difference = match claim.first_difference(&held.claim) {
-                _ if is_foreign => Some("owner"),
+                _ if is_foreign => Some(Difference::Owner),
                 // The former holder must not receive the new token.
-                None if held.taken_from.is_some() => Some("lease"),
-                None if is_other_grant => Some("gang"),
+                None if held.taken_from.is_some() => Some(Difference::Lease),
+                None if is_other_grant => Some(Difference::Gang),
                 difference => difference,
             };
             if let Some(difference) = difference {
@@ -135,7 +136,7 @@ impl Change<'_> {
         match found.first() {
             None => Ok(None),
             Some(_) if planted::is(Bug::RetryGrantsAnew) => Ok(None),
-            Some(first) if found.len() < claims.len() => Err(name_taken(first, "gang")),
+            Some(first) if found.len() < claims.len() => Err(name_taken(first, Difference::Gang)),
             Some(_) => Ok(Some(found)),
         }
     }
@@ -374,6 +375,6 @@ fn initial_state(claim: &Claim) -> (Lifecycle, Collection) {
     (Lifecycle::Bound { lease, confirmation }, collection)
 }
 
-fn name_taken(holder: &Arc<Allocation>, difference: &'static str) -> Refusal {
+fn name_taken(holder: &Arc<Allocation>, difference: Difference) -> Refusal {
     Refusal::NameTaken { name: holder.name().clone(), holder: holder.clone(), difference }
 }

@@ -147,7 +147,10 @@ fn user_changes_only_its_own_allocations() {
         }
         // Everybody can read the uid, so a copy of the request must not count as a retry.
         let copy = t.apply_as(&bob, request(name));
-        assert!(matches!(copy, Err(Refusal::NameTaken { difference: "owner", .. })), "{copy:?}");
+        assert!(
+            matches!(copy, Err(Refusal::NameTaken { difference: Difference::Owner, .. })),
+            "{copy:?}"
+        );
         let adoption = allocate(&[claim("of-bob", "w").specific(port).adopts("b")]);
         assert!(matches!(t.apply_as(&bob, adoption), Err(Refusal::NothingFits { .. })));
         t.ok_as(&root, confirm(name, token, 0));

@@ -4,7 +4,7 @@
 use super::*;
 
 /// The holder of a name that is taken, and the first field in which the refused request differs.
-fn conflict(refusal: Refusal) -> (String, &'static str) {
+fn conflict(refusal: Refusal) -> (String, Difference) {
     match refusal {
         Refusal::NameTaken { holder, difference, .. } => (holder.name().to_string(), difference),
         other => panic!("refused for another reason: {other}"),
@@ -46,12 +46,12 @@ fn refusal_of_a_taken_name_shows_the_difference() {
     t.grant(claim("a", "w").count(2));
     let same = || claim("a", "w").count(2);
     for (other, difference) in [
-        (same().uid("u2"), "uid"),
-        (same().select("", Policy::Binpack), "placement"),
-        (same().count(1), "ports"),
-        (same().gpu_gib(1, 1), "gpus"),
-        (with(same(), |c| c.bound = true), "bound"),
-        (with(same(), |c| c.labels = labels(&[("k", "v")])), "labels"),
+        (same().uid("u2"), Difference::Uid),
+        (same().select("", Policy::Binpack), Difference::Placement),
+        (same().count(1), Difference::Ports),
+        (same().gpu_gib(1, 1), Difference::Gpus),
+        (with(same(), |c| c.bound = true), Difference::Bound),
+        (with(same(), |c| c.labels = labels(&[("k", "v")])), Difference::Labels),
     ] {
         let refusal = t.refused(allocate(&[other]));
         assert!(refusal.to_string().contains("already allocated on worker w; the request"));
@@ -106,15 +106,23 @@ fn repeated_gang_must_match_completely() {
         other => panic!("{other:?}"),
     }
     let wider = [claims[0].clone(), claims[1].clone(), claim("c", "w").count(1)];
-    assert_eq!(conflict(t.refused(allocate(&wider))), ("a".into(), "gang"));
+    assert_eq!(conflict(t.refused(allocate(&wider))), ("a".into(), Difference::Gang));
     t.ok(release("a", gang[0].token));
-    assert_eq!(conflict(t.refused(allocate(&claims))), ("b".into(), "gang"), "a has ended");
+    assert_eq!(
+        conflict(t.refused(allocate(&claims))),
+        ("b".into(), Difference::Gang),
+        "a has ended"
+    );
     let renewed = [claims[0].clone().uid("u2"), claims[1].clone()];
     t.grant(renewed[0].clone());
-    assert_eq!(conflict(t.refused(allocate(&renewed))), ("b".into(), "gang"), "another grant");
+    assert_eq!(
+        conflict(t.refused(allocate(&renewed))),
+        ("b".into(), Difference::Gang),
+        "another grant"
+    );
     let mut other_uids = renewed.clone();
     other_uids[1] = other_uids[1].clone().uid("u2");
-    assert_eq!(conflict(t.refused(allocate(&other_uids))), ("b".into(), "uid"));
+    assert_eq!(conflict(t.refused(allocate(&other_uids))), ("b".into(), Difference::Uid));
 }
 
 /// Field failure gpustack-4312: an engine chose a second port itself, and another instance held it.

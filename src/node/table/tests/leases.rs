@@ -243,5 +243,8 @@ fn repeated_request_is_recognised_after_a_change_of_lease() {
         Outcome::Allocated { repeated: true, .. }
     ));
     let refusal = t.refused(allocate(&[asked.on(new)]));
-    assert!(matches!(refusal, Refusal::NameTaken { difference: "lease", .. }), "{refusal}");
+    assert!(
+        matches!(refusal, Refusal::NameTaken { difference: Difference::Lease, .. }),
+        "{refusal}"
+    );
 }

@@ -10,6 +10,7 @@ use bincode::{BorrowDecode, Encode};
 use itertools::Either;
 
 use super::collections::{SmallList, SmallMap};
+use super::difference::Difference;
 use super::extensions::ClaimExtensions;
 use super::gpu_filter::{GpuFilter, GpuKind};
 use super::holder::Holder;
@@ -392,25 +393,26 @@ impl Claim {
     }
 
     /// The first field in which another request for the same name differs. The refusal of a name
-    /// that is taken mentions it, and `NameTaken.Difference` in errors.proto lists the fields.
-    pub fn first_difference(&self, other: &Claim) -> Option<&'static str> {
+    /// that is taken mentions it.
+    pub fn first_difference(&self, other: &Claim) -> Option<Difference> {
         // A new extension does not compile until it is compared or ignored here.
         let ClaimExtensions {} = &self.extensions;
 
         [
-            ("uid", self.uid != other.uid),
-            ("slot", self.slot != other.slot),
-            ("placement", self.placement != other.placement || self.exclusions != other.exclusions),
-            ("placement", self.distinct_worker != other.distinct_worker),
-            ("ports", self.ports != other.ports),
-            ("gpus", self.gpus != other.gpus),
-            ("cpus", self.cpus != other.cpus),
-            ("memory", self.memory_bytes != other.memory_bytes),
-            ("lease", self.lease != other.lease),
-            ("confirm_within", self.confirm_within != other.confirm_within),
-            ("bound", self.bound != other.bound),
-            ("labels", self.labels != other.labels),
-            ("adopt", self.adopt != other.adopt),
+            (Difference::Uid, self.uid != other.uid),
+            (Difference::Slot, self.slot != other.slot),
+            (Difference::Placement, self.placement != other.placement),
+            (Difference::Placement, self.exclusions != other.exclusions),
+            (Difference::Placement, self.distinct_worker != other.distinct_worker),
+            (Difference::Ports, self.ports != other.ports),
+            (Difference::Gpus, self.gpus != other.gpus),
+            (Difference::Cpus, self.cpus != other.cpus),
+            (Difference::Memory, self.memory_bytes != other.memory_bytes),
+            (Difference::Lease, self.lease != other.lease),
+            (Difference::ConfirmWithin, self.confirm_within != other.confirm_within),
+            (Difference::Bound, self.bound != other.bound),
+            (Difference::Labels, self.labels != other.labels),
+            (Difference::Adopt, self.adopt != other.adopt),
         ]
         .into_iter()
         .find_map(|(field, differs)| differs.then_some(field))

@@ -8,6 +8,7 @@ pub(crate) mod claim;
 pub(crate) mod clock;
 pub(crate) mod collections;
 pub(crate) mod counted_resources;
+pub(crate) mod difference;
 pub(crate) mod digest;
 mod encoding;
 pub(crate) mod extensions;

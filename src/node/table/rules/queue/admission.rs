@@ -17,6 +17,7 @@ use crate::rules::change::{Change, check_token};
 use crate::state::accounts::Cap;
 use crate::state::queue::named_workers;
 use crate::values::claim::Claim;
+use crate::values::difference::Difference;
 use crate::values::extensions::RequestExtensions;
 use crate::values::names::{InstanceName, LeaseId, Millis, Token, Uid};
 use crate::values::request::{Departure, Request, RequestOptions, Shape, Standing, Status, shape};
@@ -37,19 +38,19 @@ impl Change<'_> {
         let RequestExtensions {} = options.extensions;
         let in_claim = |claim: &Arc<Claim>| {
             let same = request.claims.iter().find(|other| other.name == claim.name);
-            same.map_or(Some("gang"), |same| claim.first_difference(same))
+            same.map_or(Some(Difference::Gang), |same| claim.first_difference(same))
         };
         let is_owner = |caller| may_change(caller, request.requested_by.as_ref());
         let difference = match claims.iter().find_map(in_claim) {
-            _ if !self.caller.is_none_or(is_owner) => "owner",
+            _ if !self.caller.is_none_or(is_owner) => Difference::Owner,
             Some(difference) => difference,
             None if !claims.iter().map(|c| &c.name).eq(request.claims.iter().map(|c| &c.name)) => {
-                "gang"
+                Difference::Gang
             }
             // The priority and the time limit are not compared, because `Update` may have changed
             // them.
-            None if options.preemptible != request.preemptible => "preemptible",
-            None if options.wait != Some(request.lease) => "wait",
+            None if options.preemptible != request.preemptible => Difference::Preemptible,
+            None if options.wait != Some(request.lease) => Difference::Wait,
             None => return Ok(Some(request.clone())),
         };
 
