@@ -1,10 +1,7 @@
-//! Releases an allocation, and states that its instance has ended if its liveness handle shows
-//! that.
+//! Releases an allocation, and states that its instance has ended only if that is the caller.
 
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
-use rustix::io::Errno;
-use rustix::process::{Pid, getpid, test_kill_process};
 
 use super::{Client, Result};
 
@@ -15,9 +12,10 @@ const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
 impl Client {
     /// Releases an allocation, as its last confirmation returned it.
     ///
-    /// Its GPUs are free at once if its handle is a process of this machine that no longer exists,
-    /// or the calling process. With any other handle, or if the caller is in a container, the
-    /// allocation lingers until the worker's agent has seen the instance end.
+    /// Its GPUs are free at once if it has no handle, or if that is the calling process outside of
+    /// a container. Otherwise it lingers until the worker's agent has seen the instance end. The
+    /// exit of a server does not show that, because its children can keep the GPU.
+    /// If you have checked those too, set `now` in [`Client::release_with`].
     ///
     /// # Errors
     ///
@@ -26,7 +24,7 @@ impl Client {
         self.release_with(v1::ReleaseRequest {
             name: held.name.clone(),
             authority: Some(v1::release_request::Authority::Token(held.token)),
-            now: sees_all_processes() && held.liveness.as_ref().is_some_and(has_certainly_ended),
+            now: has_pids_of_host() && held.liveness.as_ref().is_some_and(is_own_process),
             ..Default::default()
         })
         .await
@@ -49,18 +47,17 @@ impl Client {
     }
 }
 
-/// In another pid namespace than that of the host, a live process can seem not to exist.
-fn sees_all_processes() -> bool {
+/// In another pid namespace, the pid of the caller may be that of another process.
+fn has_pids_of_host() -> bool {
     std::fs::read_link("/proc/self/ns/pid").is_ok_and(|link| link.as_os_str() == HOST_PID_NAMESPACE)
 }
 
 /// A holder's own process counts as ended: it has finished its work, but it cannot exit before the
 /// release.
-fn has_certainly_ended(liveness: &v1::Liveness) -> bool {
+fn is_own_process(liveness: &v1::Liveness) -> bool {
     let Some(Handle::Process(process)) = &liveness.handle else { return false };
-    let Some(pid) = i32::try_from(process.pid).ok().and_then(Pid::from_raw) else { return false };
     std::fs::read_to_string(BOOT_ID_PATH).is_ok_and(|id| id.trim() == liveness.boot_id)
-        && (pid == getpid() || test_kill_process(pid) == Err(Errno::SRCH))
+        && process.pid == std::process::id()
 }
 
 #[cfg(test)]
@@ -70,18 +67,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_ended_or_own_process_of_this_boot_counts_as_ended() {
+    fn only_the_own_process_of_this_boot_counts_as_ended() {
         let this_boot = std::fs::read_to_string(BOOT_ID_PATH).unwrap();
         let has_ended = |boot: &str, handle| {
-            has_certainly_ended(&v1::Liveness { boot_id: boot.trim().into(), handle: Some(handle) })
+            is_own_process(&v1::Liveness { boot_id: boot.trim().into(), handle: Some(handle) })
         };
         let process = |pid| Handle::Process(v1::Process { pid, start_ticks: 1 });
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         assert!(!has_ended(&this_boot, process(child.id())));
         child.wait().unwrap();
-        assert!(has_ended(&this_boot, process(child.id())));
+        assert!(!has_ended(&this_boot, process(child.id())), "it may have left children");
         assert!(has_ended(&this_boot, process(std::process::id())));
-        assert!(!has_ended("another machine", process(child.id())));
+        assert!(!has_ended("another machine", process(std::process::id())));
         assert!(!has_ended(&this_boot, Handle::Container("0123456789ab".into())));
     }
 }

@@ -38,7 +38,7 @@ fn release_frees_the_gpu_of_a_handle_only_after_its_end() {
     assert!(runtime.block_on(client.release_allocation(&held)).unwrap().lingering);
     cluster.line("allocate b --gpus 1").refused(5, "");
     server.kill();
-    assert!(!runtime.block_on(client.release_allocation(&held)).unwrap().lingering);
+    wait_for("the agent's evidence", || get(&cluster, "a").is_none().then_some(()));
     cluster.line("allocate b --gpus 1").ok();
 }
 
