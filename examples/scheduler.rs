@@ -110,7 +110,7 @@ async fn supervise(client: &Client, held: &Allocation) -> Result<()> {
             // With a liveness handle, the server stays in discovery while all replicas are down.
             let Allocation { name, token, version, lease, .. } = held.clone();
             let liveness = Some(liveness);
-            let request = v1::ConfirmRequest { name, token, version, lease, liveness };
+            let request = v1::ConfirmRequest { name, token, version, lease, liveness, ready: None };
             client.confirm_with(request).await?;
             println!("{} runs at {}", held.name, held.endpoint(&held.ports[0]));
         }

@@ -529,7 +529,7 @@ impl Supervisor {
             claim.name = format!("{}.{}", claim.slot, claim.name);
         }
         let request = v1::AllocateRequest {
-            wait_lease: if claim.slot.is_empty() { claim.lease } else { 0 },
+            wait_lease: claim.lease,
             preemptible: self.rng.random_bool(0.3),
             claims: vec![claim],
             ..Default::default()
@@ -613,7 +613,8 @@ impl Supervisor {
             None
         };
         let (name, token) = (held.name.clone(), held.token);
-        let confirm = v1::ConfirmRequest { name, token, version: 0, lease, liveness };
+        let ready = self.rng.random_bool(0.3).then(|| self.rng.random());
+        let confirm = v1::ConfirmRequest { name, token, version: 0, lease, liveness, ready };
         let answer = self.call_until_answered(Request::Confirm(confirm), tries).await;
         let Some(Ok(Response::Confirm(confirmed))) = answer else { return false };
         self.has_handle = confirmed.allocation.is_some_and(|held| held.liveness.is_some());

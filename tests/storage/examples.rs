@@ -83,7 +83,15 @@ fn other_commands() -> Vec<Command> {
         make::collect("a", Token(7), LeaseId(8), 9),
         make::allocate(&holders.map(|holder| Claim { holder, ..make::claim("a", "w") })),
         handover(),
+        make::with_readiness(make::confirm("a", Token(7), 8), Some(true)),
+        adoption_of_loading_server(),
     ]
+}
+
+fn adoption_of_loading_server() -> Command {
+    let mut claim = make::claim("a", "w").specific(1).adopts("b");
+    claim.extensions.is_ready = Some(false);
+    make::allocate(&[claim])
 }
 
 fn handover() -> Command {
@@ -168,7 +176,26 @@ pub fn tables() -> Vec<(&'static str, State)> {
         ("table-members", with_members()),
         ("table-handover", with_handover()),
         ("table-vacancy", with_vacancy()),
+        ("table-waiting-slot", with_waiting_slot()),
     ]
+}
+
+/// The predecessor of the request has just ended, and the scan for its restart is pending.
+fn with_waiting_slot() -> State {
+    let slot = Some(make::instance("web"));
+    let server = |name| [Claim { slot: slot.clone(), ..make::claim(name, "w").gpus_alone(1) }];
+    let state = samples::state_of(&[
+        Command::SetFeatureLevel { level: 10 },
+        make::register("w", make::spec(&[], &[24])),
+        make::grant_lease(10_000),
+        make::allocate(&server("web.a")),
+        make::stop("web.a", Token(4), "outdated"),
+        make::submit(&server("web.b"), make::waiting(LeaseId(3))),
+        Command::Dispatch,
+        make::release("web.a", Token(4)),
+    ]);
+    assert_eq!(state.requests().next().unwrap().status, Status::AwaitsPredecessor);
+    state
 }
 
 /// The ended allocation was itself a restart, and its owner has stopped it.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use portwarden_proto::{Precondition, ms, v1};
 
-use super::{Client, ClientError, Holding, Keeper, Result, StartAttempt, StartError};
+use super::{Client, ClientError, Holding, Keeper, Readiness, Result, StartAttempt, StartError};
 
 /// The longest time that the cluster accepts. The lease protects the allocation, so its instance
 /// can take long to start.
@@ -101,6 +101,20 @@ impl Held {
     pub async fn confirm(&mut self) -> Result<()> {
         self.allocation =
             self.client.confirm(&self.allocation).await?.allocation.unwrap_or_default();
+        Ok(())
+    }
+
+    /// Reports the process of the instance, and whether it is ready: see [`Client::confirm_as`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::confirm_as`].
+    pub async fn confirm_as(
+        &mut self,
+        liveness: Option<v1::Liveness>,
+        readiness: Readiness,
+    ) -> Result<()> {
+        self.allocation = self.client.confirm_as(&self.allocation, liveness, readiness).await?;
         Ok(())
     }
 

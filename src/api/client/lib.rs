@@ -105,6 +105,7 @@ mod hold;
 mod keeper;
 mod leases;
 mod queue;
+mod readiness;
 mod release;
 mod replaced;
 mod replicas;
@@ -154,6 +155,7 @@ pub use self::follow::{Filter, Follow, FollowUpdate};
 pub use self::history::HistoryResult;
 pub use self::hold::{Ending, Held};
 pub use self::keeper::{Clock, Holding, Keeper, LeaseStatus};
+pub use self::readiness::Readiness;
 use self::replaced::ReplacedClusters;
 pub use self::replaced::replaced_clusters_dir;
 pub use self::replicas::Ensured;
@@ -657,7 +659,7 @@ impl Client {
             let name = name.clone();
             let token = *token;
             let lease = *lease;
-            let request = v1::ConfirmRequest { name, token, version, lease, liveness };
+            let request = v1::ConfirmRequest { name, token, version, lease, liveness, ready: None };
             let client = self.until(deadline);
             let command = Command::Confirm(request);
             async move { client.call_after(methods::CONFIRM, command, uncertain).await }
@@ -712,7 +714,7 @@ impl Client {
     /// an earlier attempt of the same call released it.
     ///
     /// An allocation with a liveness handle keeps its GPUs until the worker's agent has seen the
-    /// instance end. [`Client::release_allocation`] avoids that wait.
+    /// instance end. `now` in [`Client::release_with`] avoids that wait.
     ///
     /// # Errors
     ///

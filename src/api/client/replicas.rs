@@ -24,6 +24,9 @@ impl Client {
     /// before you change it. Without a uid in the claim, it can have other ports and GPUs, and be
     /// in any phase.
     ///
+    /// The call does not wait in the queue. If the cluster is full, pass the claim with its slot to
+    /// [`Keeper::wait_for`](crate::Keeper::wait_for).
+    ///
     /// A claim with a uid finds only that start of the instance, with the same ports and GPUs.
     /// Replicas may share such a uid, so after a lost response `created` is false for all of them.
     ///
@@ -86,11 +89,16 @@ impl Client {
         request: v1::AllocateRequest,
         is_retry: bool,
     ) -> Result<Ensured> {
+        if request.wait_lease != 0 {
+            let why = "wait_lease must be 0 for this call; use Keeper::wait_for".into();
+            return Err(ClientError::invalid(why));
+        }
+
         let deadline = Instant::now() + self.timeout;
         let ids: Vec<_> = request.claims.iter().map(v1::ClaimId::from).collect();
 
         let (response, was_retried) = self.call_tracked(methods::ENSURE, request).await?;
-        let v1::EnsureResponse { allocation: Some(allocation), created, revision } = response
+        let v1::EnsureResponse { allocation: Some(allocation), created, revision, .. } = response
         else {
             let why = "the response lacks the allocation".into();
             return Err(ClientError::OutcomeUnknown { why });

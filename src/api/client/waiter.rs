@@ -4,7 +4,7 @@
 //! |---|---|
 //! | the leader changes, or the cluster is unavailable | it continues, and the request keeps its place |
 //! | the waiting lease has ended, or a restore has dropped the queue | it submits the request again, with new uids |
-//! | somebody has stopped the request | [`WaitError::Removed`] |
+//! | somebody has stopped the request, or filled its slot | [`WaitError::Removed`] |
 //! | the waiter is dropped | it cancels the request, including a grant that it has not returned |
 
 use std::mem::replace;
@@ -44,8 +44,8 @@ pub enum WaitError {
     /// case, a further call of the waiter tries again.
     #[error(transparent)]
     Call(#[from] ClientError),
-    /// Somebody has stopped the request with this name, or the lease of one of its claims has
-    /// ended.
+    /// Somebody has stopped the request with this name or filled its slot, or the lease of one of
+    /// its claims has ended.
     #[error("{0} was removed from the queue")]
     Removed(String),
     /// The deadline has passed. The request is still in the queue, at this place.
@@ -91,6 +91,9 @@ impl Keeper {
     ///
     /// The waiter chooses missing uids. Without `wait_lease`, it grants a lease of its own and
     /// keeps it alive.
+    ///
+    /// A claim with a slot needs feature level 10. Of several replicas that wait for one slot, all
+    /// but one get [`Reason::NameTaken`]. They should try again later, because that one may die.
     pub fn wait_for(&self, request: v1::AllocateRequest) -> Waiter {
         Waiter {
             client: self.client().clone(),
@@ -149,7 +152,8 @@ impl Waiter {
     ///
     /// - [`WaitError::Call`] if the cluster refuses a call, or is unavailable before the request
     ///   has joined the queue.
-    /// - [`WaitError::Removed`] if the request was stopped, or the lease of a claim has ended.
+    /// - [`WaitError::Removed`] if the request was stopped, its slot was filled, or the lease of
+    ///   a claim has ended.
     /// - [`WaitError::Lost`] if the request has lost its place, and only the caller can resubmit
     ///   it.
     pub async fn next(&mut self) -> Result<Progress, WaitError> {
@@ -170,6 +174,19 @@ impl Waiter {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Like [`Waiter::next`], but returns the current place without waiting for a change. This
+    /// suits a scheduler that checks its requests in each round.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Waiter::next`].
+    pub async fn check(&mut self) -> Result<Progress, WaitError> {
+        if let Stage::Queued(wait) = &mut self.stage {
+            *wait = Duration::ZERO;
+        }
+        self.next().await
     }
 
     /// Leaves the queue, unless the grant was returned, and revokes the waiter's own lease. A drop

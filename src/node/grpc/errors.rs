@@ -195,6 +195,12 @@ pub fn refusal(refusal: Refusal) -> Status {
             facts.insert("difference".into(), difference_fact(api_difference(*difference)));
             with_facts(Code::AlreadyExists, text, Reason::NameTaken, facts)
         }
+        Refusal::SlotAwaited { request, .. } => {
+            let mut facts = request_facts(request.name(), request);
+            facts.insert("name".into(), request.name().to_string());
+            facts.insert("difference".into(), difference_fact(ApiDifference::Occupant));
+            with_facts(Code::AlreadyExists, text, Reason::NameTaken, facts)
+        }
         Refusal::Overloaded => overloaded(RETRY_AFTER),
         Refusal::Denied { .. } => Status::permission_denied(text),
         Refusal::AccessTokenTaken { name } => already_exists("token", name),

@@ -535,7 +535,7 @@ async fn ensure_reports_created_only_to_the_holder_of_the_uid() {
 }
 
 #[tokio::test]
-async fn ensure_refuses_gangs_adoptions_dry_runs_and_waiting() {
+async fn ensure_refuses_gangs_adoptions_dry_runs_and_waiting_without_a_slot() {
     let services = services().await;
     let adoption = v1::Claim { adopt: Some(v1::Liveness::default()), ..claim("b") };
     for request in [

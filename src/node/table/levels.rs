@@ -13,3 +13,7 @@ pub const FEATURE_LEVEL_MIN: u32 = 9;
 
 /// From this level on, a slot keeps its place through a restart (`rules/restarts.rs`).
 pub(crate) const RESTART_LEVEL: u32 = 10;
+/// From this level on, a claim with a slot can wait (`rules/queue/waiting_slots.rs`).
+pub(crate) const WAITING_SLOT_LEVEL: u32 = 10;
+/// From this level on, a confirmation and an adoption can state whether the instance is ready.
+pub(crate) const READINESS_LEVEL: u32 = 10;

@@ -255,6 +255,7 @@ impl Holder {
             version: self.held.version,
             liveness,
             lease: self.lease.id(),
+            ready: None,
         });
         self.held = answer.await?.allocation.unwrap_or_default();
         Ok(())

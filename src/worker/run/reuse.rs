@@ -149,7 +149,7 @@ pub async fn enter(
     }
 
     let v1::Allocation { name, token, version, .. } = held;
-    let request = v1::ConfirmRequest { name, token, version, liveness: own, lease: 0 };
+    let request = v1::ConfirmRequest { name, token, version, liveness: own, lease: 0, ready: None };
     match client.confirm_with(request).await {
         Err(error) if error.code() == Some(Code::FailedPrecondition) => Ok(None),
         confirmed => Ok(confirmed?.allocation),

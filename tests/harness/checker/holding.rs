@@ -198,7 +198,8 @@ fn resources(
     if !allocation.slot.is_empty() && !is_asked_to_end && !has_agent {
         whole.push(Resource::Slot(allocation.slot.clone()));
     }
-    if !allocation.slot.is_empty() && allocation.confirmed && allocation.stop.is_none() {
+    let is_ready = allocation.confirmed && !allocation.is_starting();
+    if !allocation.slot.is_empty() && is_ready && allocation.stop.is_none() {
         whole.push(Resource::ServedSlot(allocation.slot.clone()));
     }
 

@@ -181,7 +181,7 @@ impl Actor {
     async fn confirm(&mut self, held: &v1::Allocation, lease: u64) -> Ended {
         let version = if self.rng.random() { held.version } else { 0 };
         let (name, token) = (held.name.clone(), held.token);
-        let request = v1::ConfirmRequest { name, token, version, lease, liveness: None };
+        let request = v1::ConfirmRequest { name, token, version, lease, ..Default::default() };
         self.call(Request::Confirm(request)).await
     }
 }

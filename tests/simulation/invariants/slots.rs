@@ -14,7 +14,11 @@ pub fn check(
 ) -> Result<(), Violation> {
     if !matches!(
         command,
-        Command::Allocate { .. } | Command::Confirm { .. } | Command::SetHealth { .. }
+        Command::Allocate { .. }
+            | Command::Dispatch
+            | Command::Confirm { .. }
+            | Command::ConfirmReadiness { .. }
+            | Command::SetHealth { .. }
     ) {
         return Ok(());
     }

@@ -49,6 +49,8 @@ pub enum Call {
         #[arg(key, optional)]
         bound: bool,
     },
+    /// Claims port 40000 for the slot `web`, and waits for it on a lease. A repetition is a retry.
+    Ensure(String, #[arg(key = "wait")] String),
     Confirm(String),
     /// Releases an allocation with the token of its last grant.
     Release(String),
@@ -135,6 +137,7 @@ impl Scenario {
                 let granted = client.submit(allocate_request(call, &leases)).await;
                 Ok(grants.record(granted.map_err(describe_error)?))
             }),
+            Call::Ensure(name, lease) => self.ensure(&name, &lease, node.unwrap_or("leader")),
             Call::Confirm(name) => {
                 self.spawn_change(async move { client.confirm(&grants.last(&name)).await })
             }
@@ -246,6 +249,26 @@ impl Scenario {
             }
             _ => abort("this call does not support [once]"),
         }
+    }
+
+    fn ensure(&self, name: &str, lease: &str, node: &str) -> Task<Outcome> {
+        let ports = vec![ports(v1::port_request::Ports::Specific(40_000))];
+        let claim =
+            v1::Claim { slot: "web".into(), uid: name.into(), ports, ..claim(name, WORKER, 1) };
+        let (claims, wait_lease) = (vec![claim], self.leases.named(lease).id);
+        let request =
+            self.request(v1::AllocateRequest { claims, wait_lease, ..Default::default() });
+
+        let mut allocator = AllocatorClient::new(self.channel(node));
+        self.spawn(async move {
+            let response = allocator.ensure(request).await.map_err(describe_status)?.into_inner();
+            Ok(match response.allocation {
+                Some(held) => {
+                    format!("{}, created: {}", describe_allocation(&held), response.created)
+                }
+                None => format!("{} waits", response.waiting.expect("the request").name()),
+            })
+        })
     }
 
     fn forward(&self, from: &str, to: &str) -> Task<Outcome> {

@@ -1,7 +1,7 @@
 //! Tests of the calls for replicas of a scheduler, and of cancelled calls.
 
 use super::*;
-use crate::{Claim, Ending, Reason};
+use crate::{Claim, Ending, Keeper, Ports, Progress, Readiness, Reason, WaitError};
 
 /// Drops a call after the node has granted it.
 async fn cancel_after_grant(proxy: &Proxy, client: &Client, claim: Claim) {
@@ -121,4 +121,53 @@ async fn holder_sees_a_stop_and_leaves_nothing_behind() {
     drop(client.hold(Claim::new("dropped").port("http"), 10 * PATIENT).await.unwrap());
     let released = async { while client.get("dropped", None).await.is_ok() {} };
     timeout(PATIENT, released).await.unwrap();
+}
+
+#[tokio::test]
+async fn second_replica_waits_for_a_slot_once_the_first_has_left() {
+    let (_, address) = node().await;
+    let client = patient(&address);
+    let job = client.ensure(Claim::new("job").port("http")).await.unwrap().allocation;
+    let claim = Claim::for_slot("web").ports(Ports::specific(job.port("http").unwrap()));
+    let request = v1::AllocateRequest { claims: vec![claim.into()], ..Default::default() };
+    let keeper = Keeper::start(client.clone());
+    let [mut first, mut second] = [(); 2].map(|()| keeper.wait_for(request.clone()));
+
+    assert!(matches!(first.check().await, Ok(Progress::Waiting(place)) if place.slot == "web"));
+    let Err(WaitError::Call(refused)) = second.check().await else { panic!("both wait") };
+    assert_eq!(refused.reason(), Some(Reason::NameTaken));
+
+    first.cancel().await.unwrap();
+    assert!(matches!(second.check().await, Ok(Progress::Waiting(_))));
+    client.release("job", job.token).await.unwrap();
+    assert!(matches!(second.check().await, Ok(Progress::Granted(_))));
+}
+
+#[tokio::test]
+async fn server_is_marked_until_it_is_ready_at_each_feature_level() {
+    for level in [9, 10] {
+        let mut state = TestNode::start().await.state();
+        state.feature_level = level;
+        let node = TestNode::restored(&state).await;
+        let client = patient(&node.listen().await);
+        let handle = Some(v1::liveness::Handle::Process(v1::Process { pid: 7, start_ticks: 1 }));
+        let process = v1::Liveness { boot_id: "boot".into(), handle };
+
+        let granted = client.get("a", None).await.unwrap().allocation.unwrap();
+        let confirmed = client.confirm_as(&granted, Some(process.clone()), Readiness::Starting);
+        let confirmed = confirmed.await.unwrap();
+        assert!(confirmed.is_starting());
+        let claim = Claim::new("b").worker("w").ports(Ports::specific(40001));
+        let adopted = client.adopt(claim, process.clone(), Readiness::Starting).await.unwrap();
+        assert_eq!(adopted.unhealthy.as_ref().unwrap().starting, level == 10);
+
+        for held in [confirmed, adopted] {
+            let ready = client.confirm_as(&held, None, Readiness::Ready).await.unwrap();
+            assert_eq!((&ready.unhealthy, ready.liveness.as_ref()), (&None, Some(&process)));
+
+            client.set_health(&held.name, held.token, Some("stuck")).await.unwrap();
+            let stuck = client.confirm_as(&ready, None, Readiness::Ready).await.unwrap();
+            assert_eq!(stuck.unhealthy.unwrap().reason, "stuck");
+        }
+    }
 }

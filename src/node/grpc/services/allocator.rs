@@ -43,7 +43,7 @@ pub(crate) struct Claims {
     pub(super) claims: ClaimList,
     /// See [`convert::oldest_known_revision`].
     known: Revision,
-    options: RequestOptions,
+    pub(super) options: RequestOptions,
     dry_run: bool,
 }
 
@@ -156,17 +156,18 @@ impl Write for Confirm {
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::CONFIRM;
 
     fn command(request: &v1::ConfirmRequest) -> Result<Command, Status> {
-        Ok(Command::Confirm {
-            name: convert::instance(&request.name)?,
-            token: Token(request.token),
-            version: Revision(request.version),
-            liveness: request
-                .liveness
-                .as_ref()
-                .map(convert::parse_liveness)
-                .transpose()
-                .map_err(errors::invalid)?,
-            lease: convert::lease(request.lease),
+        let name = convert::instance(&request.name)?;
+        let token = Token(request.token);
+        let version = Revision(request.version);
+        let liveness = request.liveness.as_ref().map(convert::parse_liveness);
+        let liveness = liveness.transpose().map_err(errors::invalid)?;
+        let lease = convert::lease(request.lease);
+
+        Ok(match request.ready {
+            None => Command::Confirm { name, token, version, liveness, lease },
+            Some(is_ready) => {
+                Command::ConfirmReadiness { name, token, version, liveness, lease, is_ready }
+            }
         })
     }
 

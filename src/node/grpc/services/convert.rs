@@ -16,12 +16,12 @@ use portwarden_server::Node;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
 use portwarden_server::messages::{held_gpu, labels, stop_message};
 use portwarden_table::{
-    Allocation, Claim, ClaimList, Counted, Exclusions, Gpu, GpuChoice, GpuFilter, GpuLinks,
-    GpuRequest, GpuShare, GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue, Labels,
-    Lease, LeaseId, Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest,
-    Ports, RangeName, RangeSpec, Refusal, Revision, Selector, SmallList, Source, Specs, State,
-    Token, Uid, Worker, WorkerIdentity, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec,
-    check_count, check_text, limits,
+    Allocation, Claim, ClaimExtensions, ClaimList, Counted, Exclusions, Gpu, GpuChoice, GpuFilter,
+    GpuLinks, GpuRequest, GpuShare, GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue,
+    Labels, Lease, LeaseId, Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName,
+    PortRequest, Ports, RangeName, RangeSpec, Refusal, Revision, Selector, SmallList, Source,
+    Specs, State, Token, Uid, Worker, WorkerIdentity, WorkerName, WorkerPatch, WorkerPhase,
+    WorkerSpec, check_count, check_text, limits,
 };
 use tonic::Status;
 
@@ -120,7 +120,7 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
         bound: claim.bound,
         labels: parse_labels(&claim.labels)?,
         holder: holder::parse(claim.holder.as_ref())?,
-        extensions: Default::default(),
+        extensions: ClaimExtensions { is_ready: claim.ready },
         program: non_empty(&claim.program).map(Arc::from),
         adopt: claim
             .adopt

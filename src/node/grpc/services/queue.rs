@@ -66,10 +66,17 @@ pub(crate) fn message(request: &Request) -> v1::WaitingRequest {
     let gpus = claims().filter_map(|claim| claim.gpus.as_ref()).map(|gpus| gpus.which.count());
     let ports = claims().flat_map(|claim| &claim.ports).map(|request| request.ports.count());
 
+    let first = &request.claims[0];
     v1::WaitingRequest {
         names: claims().map(|claim| claim.name.to_string()).collect(),
-        uid: request.claims[0].uid.to_string(),
-        holder: super::holder::message(&request.claims[0].holder),
+        uid: first.uid.to_string(),
+        holder: super::holder::message(&first.holder),
+        slot: first.slot.as_ref().map(ToString::to_string).unwrap_or_default(),
+        labels: first
+            .labels
+            .iter()
+            .map(|(key, value)| (key.to_string(), value.to_string()))
+            .collect(),
         ticket: request.arrived.0,
         owner: request.owner.to_string(),
         priority: request.priority,
@@ -357,6 +364,34 @@ mod tests {
 
         submit(&node, "alice", busy("job")).await;
         assert_eq!(ensure("alice", busy("job")).await.unwrap_err().code(), Code::AlreadyExists);
+    }
+
+    #[tokio::test]
+    async fn racing_calls_of_ensure_share_one_request_and_only_its_sender_creates() {
+        let node = TestNode::start().await;
+        let grant = v1::GrantRequest { ttl_ms: 3_600_000 };
+        let lease = call(&node, "alice", methods::LEASE_GRANT, grant).await.unwrap().lease.unwrap();
+        let ensure = async |name: &str, uid: &str, wait_lease| {
+            let claims = vec![v1::Claim { uid: uid.into(), slot: "web".into(), ..busy(name) }];
+            let request = v1::AllocateRequest { claims, wait_lease, ..Default::default() };
+            call(&node, "alice", methods::ENSURE, request).await
+        };
+        let calls = [("web.1", "first"), ("web.1", "other"), ("web.2", "other")];
+
+        for (name, uid) in calls {
+            let response = ensure(name, uid, lease.id).await.unwrap();
+            assert_eq!((response.allocation, response.created), (None, false));
+            let waiting = response.waiting.unwrap();
+            assert_eq!((&*waiting.uid, &*waiting.slot), ("first", "web"));
+            ensure(name, "impatient", 0).await.unwrap_err();
+        }
+
+        node.apply(portwarden_table::make::force_now("a", "")).await;
+        for (name, uid) in calls {
+            let response = ensure(name, uid, lease.id).await.unwrap();
+            assert_eq!(response.created, uid == "first");
+            assert_eq!(response.allocation.unwrap().uid, "first");
+        }
     }
 
     #[tokio::test]

@@ -131,6 +131,7 @@ pub(crate) fn watch_event(
             let status = match request.status {
                 table::Status::Waiting => "waiting",
                 table::Status::OverQuota(_) => "over quota",
+                table::Status::AwaitsPredecessor => "awaits its predecessor",
                 table::Status::Reserved(_) => "reserved",
             };
             of_request("queue_changed", request, status)

@@ -114,12 +114,12 @@ impl Request {
     /// it.
     pub fn answer(&self, applied: Applied, view: &State) -> Result<Response, Status> {
         let at = applied.revision.0;
-        if let (Request::Ensure(request), Err(refusal)) = (self, &applied.outcome)
-            && let Some(found) = ensure::existing(&ensure::Ensure::parse(request)?, refusal)
-        {
-            let allocation = Some(convert::allocation(found, view));
-            let response = v1::EnsureResponse { allocation, created: false, revision: at };
-            return Ok(Response::Ensure(response));
+        if let Request::Ensure(request) = self {
+            let parsed = ensure::Ensure::parse(request)?;
+            let found = ensure::existing(&parsed, &applied, |held| convert::allocation(held, view));
+            if let Some(response) = found {
+                return Ok(Response::Ensure(response));
+            }
         }
 
         let outcome = applied.outcome.map_err(errors::refusal)?;

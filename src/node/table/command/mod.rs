@@ -329,6 +329,15 @@ pub enum Command {
         token: Token,
         failure: Option<String>,
     },
+    /// A [`Command::Confirm`] that also states whether the instance is ready for requests.
+    ConfirmReadiness {
+        name: InstanceName,
+        token: Token,
+        version: Revision,
+        liveness: Option<Liveness>,
+        lease: Option<LeaseId>,
+        is_ready: bool,
+    },
 }
 
 impl Command {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Command;
 use super::refusal::Refusal;
-use crate::levels::FEATURE_LEVEL_MIN;
+use crate::levels::{FEATURE_LEVEL_MIN, READINESS_LEVEL};
 use crate::values::claim::Claim;
 use crate::values::names::{InstanceName, Leader, LeaseId, Uid, WorkerName};
 
@@ -15,9 +15,9 @@ pub struct Properties<'a> {
     /// The feature level that the command needs. Nodes that lack this level cannot decode the
     /// command.
     ///
-    /// Only a new variant or a new field may raise it, and never a value that an older node can
-    /// encode. An older leader would log such a command, and only the newer replicas would refuse
-    /// it.
+    /// Only a new variant, a new field or a formerly invalid value may raise it, and never a value
+    /// that an older node accepts. An older leader would log such a command, and only the newer
+    /// replicas would refuse it.
     pub feature_level: u32,
     pub lane: Lane,
     pub growth: Growth,
@@ -123,7 +123,9 @@ impl Command {
                 let items = claims.iter().map(|claim| weight_items(claim)).sum();
                 (Normal, Grows, items, None, Claims(claims, options.wait))
             }
-            Command::Confirm { name, lease, .. } | Command::Attach { name, lease, .. } => {
+            Command::Confirm { name, lease, .. }
+            | Command::ConfirmReadiness { name, lease, .. }
+            | Command::Attach { name, lease, .. } => {
                 (Urgent, Steady, 0, None, Instance(name, *lease))
             }
             Command::TakeOver { name, lease, .. } => {
@@ -206,6 +208,7 @@ impl Command {
             Command::RegisterWorker { spec, .. } => spec.extensions.feature_level(),
             Command::UpdateWorker { patch, .. } => patch.extensions.feature_level(),
             Command::SetQuota { quota, .. } => quota.extensions.feature_level(),
+            Command::ConfirmReadiness { .. } => READINESS_LEVEL,
             _ => FEATURE_LEVEL_MIN,
         }
     }

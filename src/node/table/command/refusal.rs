@@ -68,6 +68,8 @@ pub enum Refusal {
     Leased { name: InstanceName, lease: LeaseId },
     #[error("slot {slot} is already filled by {} on worker {}", .occupant.name(), .occupant.worker)]
     SlotFilled { slot: InstanceName, occupant: Arc<Allocation> },
+    #[error("{} is already waiting in the queue for slot {slot}", .request.name())]
+    SlotAwaited { slot: InstanceName, request: Arc<Request> },
     #[error("{name} has changed: its version is {held}, and not {given}")]
     WrongVersion { name: InstanceName, given: Revision, held: Revision },
     #[error("{name} does not hold port {port}")]

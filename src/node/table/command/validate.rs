@@ -62,7 +62,8 @@ impl Command {
             Command::MarkForeignUse { gpus, .. } => {
                 check_count("gpus", gpus.len(), GPUS_PER_WORKER_MAX)
             }
-            Command::Confirm { liveness: Some(liveness), .. } => liveness.validate(),
+            Command::Confirm { liveness: Some(liveness), .. }
+            | Command::ConfirmReadiness { liveness: Some(liveness), .. } => liveness.validate(),
             Command::Collect { runner, .. } => runner.validate().map_err(|e| e.within("runner")),
             Command::GrantLease { ttl } => Millis::span("ttl", ttl.0).map(drop),
             Command::RemoveWorker { force: Some(reason), .. }
@@ -86,6 +87,7 @@ impl Command {
             Command::VerifyWorker { .. }
             | Command::RemoveWorker { .. }
             | Command::Confirm { .. }
+            | Command::ConfirmReadiness { .. }
             | Command::Attach { .. }
             | Command::TakeOver { .. }
             | Command::Release { .. }
@@ -144,12 +146,6 @@ pub(crate) fn check_options(claims: &[Arc<Claim>], options: RequestOptions) -> R
         if claim.adopt.is_some() && (options.wait.is_some() || options.priority != 0) {
             let limit = "absent in a request that waits or has a priority";
             return Err(Invalid::new(format!("claims[{i}].adopt"), "", limit));
-        }
-        if let Some(slot) = &claim.slot
-            && options.wait.is_some()
-        {
-            let limit = "empty in a request that waits";
-            return Err(Invalid::new(format!("claims[{i}].slot"), slot, limit));
         }
         if claim.bound && options.wait.is_some() {
             let limit = "false in a request that waits, so that an uncollected grant expires";

@@ -205,6 +205,7 @@ impl Change<'_> {
 
     fn place(&mut self, claims: &[Arc<Claim>], to: &Grantee) -> Result<Placed, Refusal> {
         if let Some(places) = self.find_restart(claims, to) {
+            self.check_lease(to.options.wait, 0)?;
             self.check_leases(claims)?;
             return Ok(Placed::InVacancies(places));
         }
@@ -319,7 +320,7 @@ impl Change<'_> {
             last_change: None,
             observed: Observations { worker_lost, ..Observations::default() },
             notice: None,
-            unhealthy: None,
+            unhealthy: (claim.extensions.is_ready == Some(false)).then(|| self.starting_mark()),
             draining: None,
             stop: None,
             overdue: false,

@@ -105,10 +105,10 @@ impl EntryBudget {
             }
             _ if is_over => Err(Refusal::Overloaded),
             _ => command.validate().map_err(Refusal::from).and_then(|()| {
+                command.check_level(change.state.feature_level)?;
                 if let Some(caller) = caller {
                     check_access(change.state, caller, target)?;
                 }
-                command.check_level(change.state.feature_level)?;
                 if must_await_scans(change.state, origin, command) {
                     return Err(Refusal::Overloaded);
                 }
@@ -117,6 +117,7 @@ impl EntryBudget {
         };
 
         change.end_displaced_vacancies();
+        change.review_awaited_slots();
         change.schedule_for_events();
         let Change { events, work, .. } = change;
         self.charge(origin, command, work);
@@ -186,6 +187,7 @@ fn must_await_scans(state: &State, origin: &Origin, command: &Command) -> bool {
             | Command::Collect { .. }
             | Command::Attach { .. }
             | Command::Confirm { .. }
+            | Command::ConfirmReadiness { .. }
     );
     state.needs_dispatch()
         && !starts_a_job
@@ -222,7 +224,10 @@ impl Command {
             Command::SetQuota { owner, quota } => change.set_quota(owner.as_ref(), *quota),
             Command::SetTeam { team, members } => change.set_team(team, members),
             Command::Confirm { name, token, version, liveness, lease } => {
-                change.confirm(name, *token, *version, liveness.as_ref(), *lease)
+                change.confirm(name, *token, *version, liveness.as_ref(), *lease, None)
+            }
+            Command::ConfirmReadiness { name, token, version, liveness, lease, is_ready } => {
+                change.confirm(name, *token, *version, liveness.as_ref(), *lease, Some(*is_ready))
             }
             Command::Attach { name, token, version, lease } => {
                 change.attach(name, *token, *version, *lease)

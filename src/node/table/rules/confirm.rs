@@ -41,6 +41,9 @@ impl Change<'_> {
 
     /// Marks an allocation as `Bound`, and stores the liveness handle and the lease if there are
     /// any. This also revives a `Lingering` allocation.
+    ///
+    /// Only the first confirmation can state that the instance is not ready. So a late copy of it
+    /// cannot take a ready server out of discovery.
     pub(crate) fn confirm(
         &mut self,
         name: &InstanceName,
@@ -48,9 +51,12 @@ impl Change<'_> {
         version: Revision,
         liveness: Option<&Liveness>,
         lease: Option<LeaseId>,
+        is_ready: Option<bool>,
     ) -> Result<Outcome, Refusal> {
         let held = self.changeable_allocation(name, token)?;
+        let becomes_ready = is_ready == Some(true) && held.is_starting();
         let changes_nothing = held.phase() == Phase::Bound
+            && !becomes_ready
             && (liveness.is_none() || liveness == held.liveness())
             && (lease.is_none() || lease == held.lease());
         if changes_nothing && is_done(&held, version, &ChangeKind::Confirmed) {
@@ -69,9 +75,16 @@ impl Change<'_> {
         let lease = lease.or(held.lease());
         let confirmation =
             Confirmation { liveness: liveness.or(held.liveness()).cloned().map(Arc::new) };
+        let unhealthy = if becomes_ready {
+            None
+        } else if is_ready == Some(false) && !held.is_confirmed() {
+            Some(self.starting_mark())
+        } else {
+            health_mark_on(&held, lease)
+        };
         let confirmed = self.put_changed_allocation(Allocation {
             lifecycle: Lifecycle::Bound { lease, confirmation },
-            unhealthy: health_mark_on(&held, lease),
+            unhealthy,
             overdue: held.overdue && held.stop.is_some(),
             last_change: Some(LastChange { from, kind: ChangeKind::Confirmed }),
             ..Allocation::clone(&held)
@@ -82,6 +95,11 @@ impl Change<'_> {
             self.state.schedule_worker_scan(&held.worker);
         }
         Ok(Outcome::Confirmed(confirmed))
+    }
+
+    /// The mark of an instance whose holder has stated that it is not ready yet.
+    pub(super) fn starting_mark(&self) -> Arc<Unhealthy> {
+        Arc::new(Unhealthy { starting: true, reason: "starting".into(), at: self.at })
     }
 
     /// Puts an allocation on a lease, or detaches it. A `Lingering` allocation must be confirmed

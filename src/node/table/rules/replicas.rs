@@ -111,6 +111,7 @@ impl Change<'_> {
                     check_access(self.state, caller, Target::Instance(occupant.name(), None))?;
                 }
             }
+            self.check_may_overtake(slot)?;
         }
         Ok(())
     }

@@ -74,8 +74,7 @@ impl Change<'_> {
         if matches!(why, ReleaseReason::Forced { .. }) || !self.state.keeps_place(held) {
             return self.record_end(held);
         }
-        let mut successors = held.claim.slot.iter().flat_map(|slot| self.state.occupants(slot));
-        if successors.any(|successor| !successor.is_out_of_contact()) {
+        if held.claim.slot.as_ref().is_some_and(|slot| self.state.is_filled(slot)) {
             return;
         }
 

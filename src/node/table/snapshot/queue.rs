@@ -160,6 +160,13 @@ fn check_request(state: &State, request: &Request) -> Result<(), &'static str> {
         }
     }
 
+    for slot in request.slots() {
+        let has_slot = state.queue.for_slot(slot).is_some_and(|r| r.arrived == request.arrived);
+        if !has_slot || state.is_filled(slot) {
+            return Err("another request or an allocation has one of its slots");
+        }
+    }
+
     for id in request.leases() {
         let lease = state.lease(id).ok_or("one of its leases does not exist")?;
         if lease.allocations.len() + state.queue.claims_on(id) > LEASE_ALLOCATIONS_MAX {

@@ -476,6 +476,11 @@ impl State {
         entries.filter_map(|(.., name)| self.allocation(name).cloned()).collect()
     }
 
+    /// Whether the slot has an occupant that is in contact, and so admits no other.
+    pub(crate) fn is_filled(&self, slot: &InstanceName) -> bool {
+        self.occupants(slot).iter().any(|occupant| !occupant.is_out_of_contact())
+    }
+
     pub(crate) fn drop_allocation(&mut self, name: &InstanceName) {
         let old = self.allocations.remove(name);
         self.update_allocation_indexes(old.as_deref(), None);

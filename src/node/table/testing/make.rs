@@ -336,6 +336,16 @@ pub fn confirm_with(
     Command::Confirm { name: instance(name), token, version: Revision(version), liveness, lease }
 }
 
+/// Adds a statement of readiness to a [`Command::Confirm`].
+pub fn with_readiness(command: Command, is_ready: Option<bool>) -> Command {
+    match (command, is_ready) {
+        (Command::Confirm { name, token, version, liveness, lease }, Some(is_ready)) => {
+            Command::ConfirmReadiness { name, token, version, liveness, lease, is_ready }
+        }
+        (command, _) => command,
+    }
+}
+
 /// The liveness handle of a process that runs during this boot.
 pub fn process(boot: &str, pid: u32) -> Option<Liveness> {
     let handle = Handle::Process { pid, start_ticks: 100 };

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use itertools::Itertools as _;
 
-use super::restart_promises::{self, filled_vacancy};
+use super::restart_promises::{self, awaits_predecessor, filled_vacancy};
 use crate::make::{ORIGIN, force_now};
 use crate::*;
 
@@ -67,13 +67,16 @@ pub fn check_step(before: &State, command: &Command, events: &[Event], after: &S
 /// Returns a description of the first broken promise.
 pub fn check_settled(state: &State) -> Checked {
     check_times(state)?;
+    restart_promises::check_waiting(state)?;
 
     for head in heads(state) {
         let name = head.name();
         if is_surely_within_quota(state, head) {
             ensure!(!head_fits(state, head), "{name} waits, but fits");
             ensure!(
-                !lacks_reservation(state, head) || defers(state, head),
+                !lacks_reservation(state, head)
+                    || awaits_predecessor(state, head)
+                    || defers(state, head),
                 "{name} is first, but has no reservation"
             );
 
@@ -82,6 +85,7 @@ pub fn check_settled(state: &State) -> Checked {
             let mut pools = state.workers_after(None).flat_map(|worker| &worker.pools);
             let could_preempt = !head.preemptible
                 && pools.all(|pool| pool.closing_count() == 0)
+                && !awaits_predecessor(state, head)
                 && !has_victims(head)
                 && fits(without(available_to(state, head), preemptible), &head.claims);
             ensure!(!could_preempt, "{name} waits for preemptible allocations, but has no victims");
@@ -238,9 +242,24 @@ struct Step<'a> {
 
 impl Step<'_> {
     /// Promise 1: no earlier head fits, and the owner's next equal request goes behind those of
-    /// other owners.
+    /// other owners. A restart only has to respect higher priorities.
     fn keeps_order(&self, granted: &Request) -> Checked {
         let name = granted.name();
+        let kept_priority = |claim: &Arc<Claim>| {
+            Some(filled_vacancy(self.before, self.after.allocation(&claim.name)?)?.ended.priority)
+        };
+        let kept: Option<Vec<_>> = granted.claims.iter().map(kept_priority).collect();
+        if let Some(priority) = kept.into_iter().flatten().max() {
+            let is_skipped = |head: &Arc<Request>| {
+                !head.preemptible
+                    && head.priority > priority.max(granted.priority)
+                    && is_surely_within_quota(self.before, head)
+                    && head_fits(self.before, head)
+            };
+            ensure!(!heads(self.before).any(is_skipped), "{name} passes a higher priority");
+            return Ok(());
+        }
+
         for other in self.before.requests() {
             let is_skipped = other.arrived < granted.arrived && is_same_line(other, granted);
             ensure!(!is_skipped, "{name} is granted before {} of its own line", other.name());
@@ -407,7 +426,10 @@ impl Step<'_> {
                     ensure!(grants == 1, "{name} shares its token with another request");
                 }
                 Some(_) => {
-                    let copy = Command::allocate(old.claims.clone(), old.confirm_within);
+                    // A filled slot would refuse the copy too, but only for now.
+                    let claims =
+                        old.claims.iter().map(|claim| Claim { slot: None, ..Claim::clone(claim) });
+                    let copy = Command::allocate(claims, old.confirm_within);
                     let outcome = apply(&mut self.after.clone(), &ORIGIN, &copy).0.outcome;
                     let is_fenced = matches!(outcome, Err(Refusal::UidExpired { .. }));
                     ensure!(is_fenced, "a late copy of {name} gets {outcome:?}");

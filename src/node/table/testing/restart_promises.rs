@@ -29,7 +29,63 @@ pub(super) fn check_step(before: &State, events: &[Event], after: &State) -> Res
             }
         }
     }
+
+    for event in events {
+        if let Event::Dequeued { request, why: Departure::SlotFilled } = event
+            && !in_slots_of(after, request).any(|held| held.stop.is_none())
+        {
+            return Err(format!("{} has left the queue, but its slot is empty", request.name()));
+        }
+    }
     Ok(())
+}
+
+/// Checks the waiting claims with slots, in a table that does not need a `Dispatch`.
+pub(super) fn check_waiting(state: &State) -> Result<(), String> {
+    for request in state.requests().filter(|request| request.slots().next().is_some()) {
+        let name = request.name();
+        let is_rival = |other: &Arc<Request>| {
+            other != request && other.slots().any(|slot| request.slots().any(|own| own == slot))
+        };
+        let fills = |held: &Arc<Allocation>| held.stop.is_none() && !held.observed.worker_lost;
+        if state.requests().any(is_rival) || in_slots_of(state, request).any(fills) {
+            return Err(format!("{name} waits for a slot that is taken"));
+        }
+        if state.vacancies().any(|vacancy| is_due(state, vacancy, request)) {
+            return Err(format!("{name} waits beside its own vacancy"));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the request asks for the same as the vacancy's last allocation, and nothing can be in
+/// its way. A vacancy has no ports.
+fn is_due(state: &State, vacancy: &Vacancy, request: &Request) -> bool {
+    let ([claim], ended) = (&request.claims[..], &vacancy.ended) else { return false };
+    let renamed =
+        Claim { name: claim.name.clone(), uid: claim.uid.clone(), ..Claim::clone(&ended.claim) };
+    let is_outranked = state.requests().any(|head| {
+        head.priority > ended.priority && head.reserved_workers().any(|on| *on == ended.worker)
+    });
+    **claim == renamed
+        && claim.ports.is_empty()
+        && state.worker(&ended.worker).is_some_and(|worker| claim.placement.accepts(worker))
+        && request.owner == ended.owner
+        && !request.preemptible
+        && !is_outranked
+}
+
+/// Whether an allocation of the head's owner and slot is about to end.
+pub(super) fn awaits_predecessor(state: &State, head: &Request) -> bool {
+    in_slots_of(state, head).any(|held| held.owner == head.owner && held.is_leaving())
+}
+
+fn in_slots_of<'a>(
+    state: &'a State,
+    request: &'a Request,
+) -> impl Iterator<Item = &'a Arc<Allocation>> {
+    let all = state.allocations_after(None);
+    all.filter(|held| request.slots().any(|slot| held.claim.slot.as_ref() == Some(slot)))
 }
 
 /// The vacancy of which a new allocation has got a part, and nothing else except ports.

@@ -255,6 +255,7 @@ fn status(request: &Request) -> &'static str {
     match &request.status {
         Status::Waiting => "waiting",
         Status::OverQuota(_) => "over quota",
+        Status::AwaitsPredecessor => "awaits its predecessor",
         Status::Reserved(reservation) if reservation.has_victims => "preempting",
         Status::Reserved(_) => "reserved",
     }

@@ -85,7 +85,8 @@ pub struct Held {
     pub liveness: Option<Liveness>,
     pub last: Option<LastChange>,
     pub swaps: u32,
-    pub unhealthy: Option<String>,
+    /// The reason of the mark, and whether the instance is still starting.
+    pub unhealthy: Option<(String, bool)>,
     pub draining: bool,
     pub stop: Option<StopCause>,
     pub seen_open: bool,
@@ -214,9 +215,20 @@ impl Model {
                     Err("NameTaken")
                 }
             }
-            Command::Confirm { name, token, version, liveness, lease } => {
+            Command::Confirm { name, token, version, liveness, lease }
+            | Command::ConfirmReadiness { name, token, version, liveness, lease, .. } => {
                 let held = self.unreleased(name, token.0)?;
+                let unhealthy = match command {
+                    Command::ConfirmReadiness { is_ready: true, .. } => {
+                        held.unhealthy.clone().filter(|(_, is_starting)| !is_starting)
+                    }
+                    Command::ConfirmReadiness { .. } if !held.confirmed => {
+                        Some(("starting".into(), true))
+                    }
+                    _ => held.unhealthy.clone(),
+                };
                 let next = Held {
+                    unhealthy,
                     phase: Phase::Bound,
                     confirmed: true,
                     lease: lease.or(held.lease),
@@ -300,7 +312,7 @@ impl Model {
             Command::SetHealth { name, token, failure } => {
                 let held = self.owned(name, token.0)?;
                 if held.unhealthy.is_none() || failure.is_none() {
-                    held.unhealthy.clone_from(failure);
+                    held.unhealthy = failure.clone().map(|reason| (reason, !held.confirmed));
                 }
                 Ok("updated")
             }

@@ -126,7 +126,7 @@ enum Op {
     Allocate(Vec<Claim>, Option<usize>, Option<i64>),
     /// Repeats the request of an existing allocation.
     Again(usize),
-    Confirm(Target, Option<Liveness>, Option<usize>),
+    Confirm(Target, Option<Liveness>, Option<usize>, Option<bool>),
     Attach(Target, Option<usize>),
     /// Takes an allocation over to the n-th lease. `true` forces that.
     TakeOver(Target, usize, bool),
@@ -204,9 +204,11 @@ impl Op {
                 allocate_knowing(known, &claims.iter().map(leased).collect::<Vec<_>>())
             }
             Op::Again(name) => allocate(&[model.held.get(&pick(model, *name))?.claim.clone()]),
-            Op::Confirm(target, liveness, lease) => {
+            Op::Confirm(target, liveness, lease, is_ready) => {
                 let (name, token, version) = target.choose(model);
-                confirm_with(name.as_str(), token, version.0, liveness.clone(), on(*lease))
+                let plain =
+                    confirm_with(name.as_str(), token, version.0, liveness.clone(), on(*lease));
+                with_readiness(plain, *is_ready)
             }
             Op::Attach(target, to) => {
                 let (name, token, version) = target.choose(model);
@@ -621,8 +623,8 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         4 => (proptest::collection::vec(any_claim(), 2..4), lease(), ago())
             .prop_map(|(gang, on, ago)| Op::Allocate(gang, on, ago)),
         2 => (0..=SOME).prop_map(Op::Again),
-        5 => (any_target(), any_handle(), lease())
-            .prop_map(|(target, how, on)| Op::Confirm(target, how, on)),
+        7 => (any_target(), any_handle(), lease(), proptest::option::weighted(0.3, any::<bool>()))
+            .prop_map(|(target, how, on, is_ready)| Op::Confirm(target, how, on, is_ready)),
         3 => (any_target(), lease()).prop_map(|(target, to)| Op::Attach(target, to)),
         3 => (any_target(), 0..=SOME, any::<bool>())
             .prop_map(|(target, to, force)| Op::TakeOver(target, to, force)),
@@ -692,6 +694,7 @@ fn is_in_table(
     let names: Vec<&InstanceName> = match command {
         Command::Allocate { claims, .. } => claims.iter().map(|c| &c.name).collect(),
         Command::Confirm { name, .. }
+        | Command::ConfirmReadiness { name, .. }
         | Command::Attach { name, .. }
         | Command::TakeOver { name, .. }
         | Command::Collect { name, .. }
@@ -800,7 +803,7 @@ fn held(state: &State, a: &Allocation) -> Held {
         swaps: a.conflicts.swaps,
         draining: a.draining.is_some(),
         stop: a.stop.as_ref().map(|stop| stop.cause),
-        unhealthy: a.unhealthy.as_ref().map(|mark| mark.reason.clone()),
+        unhealthy: a.unhealthy.as_ref().map(|mark| (mark.reason.clone(), mark.starting)),
         seen_open: a.observed.seen_open,
         uncollected: a.is_uncollected(),
         runner: a.runner().cloned().map(Arc::new),
@@ -983,7 +986,8 @@ fn replacements_in_a_slot_agree_with_model() {
     let op = prop_oneof![
         6 => (0..99u32, select(&WORKERS[..]), proptest::bool::weighted(0.1)).prop_map(start),
         6 => (select(&WORKERS[..]), phases).prop_map(set_phase),
-        3 => any_target().prop_map(|target| Op::Confirm(target, None, None)),
+        3 => (any_target(), any::<Option<bool>>())
+            .prop_map(|(target, is_ready)| Op::Confirm(target, None, None, is_ready)),
         1 => any_target().prop_map(|target| Op::Release(target, true)),
         1 => any_target().prop_map(Op::Stop),
         1 => any_target().prop_map(Op::Unlist),

@@ -6,6 +6,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -40,7 +41,13 @@ const RESULTS: [&str; 17] = [
 ];
 
 /// The same for the sequences with services.
-const RESTART_RESULTS: [&str; 7] = [
+const RESTART_RESULTS: [&str; 13] = [
+    "restarted from the queue",
+    "slot granted",
+    "slot_filled",
+    "awaits its predecessor",
+    "preempting for a slot",
+    "refused SlotAwaited",
     "restarted",
     "granted",
     "reserved",
@@ -60,6 +67,8 @@ enum Op {
     },
     /// The owner of a vacancy requests the same again.
     Restart(usize),
+    /// The owner of an allocation with a slot stops it, and waits for the same again.
+    RollOut(usize),
     /// Releases an allocation with a slot.
     Crash(usize),
     /// This caller asks an allocation with a slot to end.
@@ -221,9 +230,9 @@ fn any_op() -> impl Strategy<Value = Op> {
 
 /// A request whose claims mostly have slots. All owners use the same few.
 fn any_server() -> impl Strategy<Value = Op> {
-    (any_submit(), 0..4_usize).prop_map(|(mut op, first)| {
+    (any_submit(), 0..4_usize, any::<bool>()).prop_map(|(mut op, first, may_wait)| {
         if let Op::Submit { claims, options, .. } = &mut op {
-            options.wait = None;
+            options.wait = options.wait.filter(|_| may_wait);
             for (claim, number) in claims.iter_mut().zip(first..4) {
                 claim.slot = Some(instance(&format!("slot{number}")));
             }
@@ -239,11 +248,23 @@ fn any_op_with_services() -> impl Strategy<Value = Op> {
         20 => any_server(),
         12 => (0..64_usize).prop_map(Op::Crash),
         8 => (0..64_usize).prop_map(Op::Restart),
+        8 => (0..64_usize).prop_map(Op::RollOut),
+        3 => select(vec![WorkerPhase::Lost, WorkerPhase::Ready])
+            .prop_map(|phase| Op::As(agent_phase(phase).into())),
         5 => (0..64_usize).prop_map(Op::Confirm),
         5 => (0..64_usize, select(OWNERS.to_vec()), kind)
             .prop_map(|(n, by, kind)| Op::StopServer(n, by, kind)),
         5 => select(vec![10_000, 25_000, 1_000_000]).prop_map(|ms| Op::Wait(Millis(ms))),
     ]
+}
+
+/// The leader reports that the agent of `w0` is lost, or has returned.
+fn agent_phase(phase: WorkerPhase) -> Command {
+    Command::SetWorkerPhase { name: worker("w0"), phase, by: Actor::Leader(LEADER) }
+}
+
+fn nth_server(state: &State, n: usize) -> Option<&Arc<Allocation>> {
+    nth(state.allocations_after(None).filter(|held| held.claim.slot.is_some()), n)
 }
 
 fn nth<T>(items: impl Iterator<Item = T>, n: usize) -> Option<T> {
@@ -258,6 +279,7 @@ impl Op {
             Op::Restart(n) => {
                 nth(state.vacancies(), *n).and_then(|vacancy| vacancy.ended.grant.by.as_deref())
             }
+            Op::RollOut(n) => nth_server(state, *n).and_then(|held| held.grant.by.as_deref()),
             _ => None,
         };
         caller.map_or(ORIGIN, origin_of)
@@ -267,8 +289,7 @@ impl Op {
         let held =
             |n: &usize| nth(state.allocations_after(None), *n).map(|a| (a.name().as_str(), a));
         let lease = |n| nth(state.leases_after(None), n).map(|lease| lease.id);
-        let server =
-            |n: &usize| nth(state.allocations_after(None).filter(|a| a.claim.slot.is_some()), *n);
+        let server = |n: &usize| nth_server(state, *n);
         let name = |(i, claim): (usize, &Claim)| {
             let slot = claim.slot.as_ref().map_or("", InstanceName::as_str);
             Claim { name: instance(&format!("{slot}r{}-{i}", state.revision)), ..claim.clone() }
@@ -290,6 +311,12 @@ impl Op {
                 let options =
                     RequestOptions { priority: ended.priority, time, ..Default::default() };
                 submit(&[name((0, &ended.claim))], options)
+            }
+            Op::RollOut(n) => {
+                let old = server(n)?;
+                let options = RequestOptions { priority: old.priority, ..waiting(lease(0)?) };
+                let request = submit(&[name((0, &old.claim))], options);
+                return Some(vec![stop(old.name().as_str(), old.token, ""), request]);
             }
             Op::Crash(n) => server(n).map(|held| release(held.name().as_str(), held.token))?,
             Op::StopServer(n, _, kind) => {
@@ -365,15 +392,24 @@ impl Run {
             assert_eq!(apply(copy, origin, command).0.outcome, outcome);
             assert!(*copy == self.state, "the copy differs after {command:?}");
         }
+        let is_from_queue = *command == Command::Dispatch;
         let events = events.iter().filter_map(|event| match event {
             Event::Dequeued { why, .. } => Some(why.name()),
             Event::RequestChanged(head) if head.standing == Standing::PassedOver => {
                 Some("passed over")
             }
+            Event::RequestChanged(head) if head.has_victims() && head.slots().next().is_some() => {
+                Some("preempting for a slot")
+            }
             Event::RequestChanged(head) => Some(status(head)),
             Event::Stopping(held) => held.stop.as_ref().map(|stop| stop.cause.name()),
             Event::Allocated(held) if held.grant.backfilled => Some("backfilled"),
-            Event::Allocated(held) if held.extensions.restart.is_some() => Some("restarted"),
+            Event::Allocated(held) if held.extensions.restart.is_some() => {
+                Some(if is_from_queue { "restarted from the queue" } else { "restarted" })
+            }
+            Event::Allocated(held) if held.claim.slot.is_some() && is_from_queue => {
+                Some("slot granted")
+            }
             Event::Updated(_) => Some("updated"),
             Event::Overdue(_) => Some("overdue"),
             _ => None,
@@ -397,7 +433,7 @@ impl Run {
 
     /// Repairs the fleet, and ends allocations until nothing more is granted.
     fn drain(&mut self) {
-        let mut commands = vec![register("w1", worker_spec(1))];
+        let mut commands = vec![register("w1", worker_spec(1)), agent_phase(WorkerPhase::Ready)];
         for name in self.state.workers_after(None).map(|worker| worker.name.as_str()) {
             commands.extend([phase(name, WorkerPhase::Ready), lift_gpus(name, &[0, 1])]);
             commands.push(lift(name, &[40000, 40001, 40002, 40003]));

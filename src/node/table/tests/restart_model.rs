@@ -53,7 +53,9 @@ impl Servers {
                 Event::Released { allocation, .. } => {
                     let is_kept = after.vacancies().any(|vacancy| vacancy.ended == *allocation);
                     let is_filled = after.allocations_after(None).any(|other| {
-                        other.stop.is_none() && other.claim.slot == allocation.claim.slot
+                        other.stop.is_none()
+                            && !other.observed.worker_lost
+                            && other.claim.slot == allocation.claim.slot
                     });
                     let is_due = self.deserves_place(after, allocation) && !is_filled;
                     assert_eq!(is_kept, is_due, "the place of {}", allocation.name());

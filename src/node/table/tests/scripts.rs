@@ -185,7 +185,12 @@ enum Line {
     Explain(#[arg(key = "gpus")] u32),
     /// Replaces the table with the one that its snapshot contains.
     Restart,
-    Confirm(String, #[arg(key = "token")] Option<u64>, #[arg(key = "lease")] Option<u64>),
+    Confirm(
+        String,
+        #[arg(key = "token")] Option<u64>,
+        #[arg(key = "lease")] Option<u64>,
+        #[arg(key = "ready")] Option<bool>,
+    ),
     Attach {
         name: String,
         #[arg(key)]
@@ -221,6 +226,8 @@ enum Line {
         slot: Option<String>,
         #[arg(key)]
         run: Option<u32>,
+        #[arg(key)]
+        ready: Option<bool>,
     },
     /// With `force`, an operator releases the allocation for this reason. `may_run` and `now` are
     /// those of the API.
@@ -504,8 +511,9 @@ impl goldenscript::Runner for Runner {
                 self.table.state = rebuilt(state)?;
                 return Ok(String::new());
             }
-            Line::Confirm(name, token, lease) => {
-                confirm_with(name, token_of(name, *token), 0, None, lease.map(LeaseId))
+            Line::Confirm(name, token, lease, ready) => {
+                let plain = confirm_with(name, token_of(name, *token), 0, None, lease.map(LeaseId));
+                with_readiness(plain, *ready)
             }
             Line::Attach { name, token, version, lease } => {
                 attach(name, token_of(name, *token), *version, lease.map(LeaseId))
@@ -513,11 +521,12 @@ impl goldenscript::Runner for Runner {
             Line::TakeOver { name, token, lease, force } => {
                 take_over(name, token_of(name, *token), LeaseId(*lease), *force)
             }
-            Line::Adopt { name, worker, boot, port, gpu, preemptible, slot, run } => {
+            Line::Adopt { name, worker, boot, port, gpu, preemptible, slot, run, ready } => {
                 let whole = |index| GpuChoice::indexes([index], GpuShare::Exclusive);
                 let mut asked = port.iter().copied().fold(claim(name, worker), Ask::specific);
                 asked.slot = slot.as_deref().map(instance);
                 asked.holder = run.map(|pid| Holder::Run(runner(pid))).unwrap_or_default();
+                asked.extensions.is_ready = *ready;
                 let claims = [gpu.map(whole).into_iter().fold(asked, Ask::gpus).adopts(boot)];
                 if *preemptible {
                     submit(

@@ -164,6 +164,11 @@ impl Allocation {
         self.lifecycle.confirmation().is_some()
     }
 
+    /// Whether the holder has marked the instance as not ready yet.
+    pub fn is_starting(&self) -> bool {
+        self.unhealthy.as_ref().is_some_and(|mark| mark.starting)
+    }
+
     pub fn liveness(&self) -> Option<&Liveness> {
         self.lifecycle.confirmation()?.liveness.as_deref()
     }

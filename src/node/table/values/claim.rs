@@ -300,6 +300,8 @@ impl Claim {
         }
         if let Some(handle) = &self.adopt {
             self.validate_adoption(handle)?;
+        } else if let Some(is_ready) = self.extensions.is_ready {
+            return Err(Invalid::new("ready", is_ready, "absent in a claim that does not adopt"));
         }
         Ok(())
     }
@@ -396,7 +398,7 @@ impl Claim {
     /// that is taken mentions it.
     pub fn first_difference(&self, other: &Claim) -> Option<Difference> {
         // A new extension does not compile until it is compared or ignored here.
-        let ClaimExtensions {} = &self.extensions;
+        let ClaimExtensions { is_ready: _ } = &self.extensions;
 
         [
             (Difference::Uid, self.uid != other.uid),

@@ -5,7 +5,7 @@
 //!
 //! # Example
 //!
-//! A release adds `1 => disk_gib: u64, since 10;` to [`ClaimExtensions`]:
+//! A release adds `1 => disk_gib: u64, since 10;` to [`WorkerExtensions`]:
 //!
 //! ```text
 //! disk_gib  bytes   the leader accepts it   an older node
@@ -21,7 +21,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
 
 use super::clock::Restart;
-use crate::levels::{FEATURE_LEVEL_MIN, RESTART_LEVEL};
+use crate::levels::{FEATURE_LEVEL_MIN, READINESS_LEVEL, RESTART_LEVEL};
 
 const END_TAG: u8 = 0;
 
@@ -81,7 +81,10 @@ macro_rules! extensions {
 
 extensions! {
     /// The later fields of a [`Claim`](crate::Claim).
-    pub struct ClaimExtensions {}
+    pub struct ClaimExtensions {
+        /// Whether an adopted instance is ready for requests. A retry may have another value.
+        1 => is_ready: bool, since READINESS_LEVEL;
+    }
 }
 
 extensions! {

@@ -112,7 +112,7 @@ impl Collection {
 /// on it, because a busy server also misses checks.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Unhealthy {
-    /// The mark was set before the confirmation, so the instance has not been ready yet.
+    /// The mark was set before or with the confirmation, so the instance has not been ready yet.
     pub starting: bool,
     /// The reason that the caller gave; it may be empty.
     pub reason: String,

@@ -16,6 +16,7 @@ use super::names::{InstanceName, LeaseId, Millis, Revision, Token, WorkerName};
 use super::owner::Owner;
 use super::place::Place;
 use super::quota::Limit;
+use crate::levels::WAITING_SLOT_LEVEL;
 use crate::limits::PRIORITY_MAX;
 
 /// The conditions under which claims compete with others.
@@ -40,9 +41,11 @@ impl RequestOptions {
         (!self.preemptible).then_some(self.priority)
     }
 
-    /// The lowest feature level at which all nodes can decode a request for these claims.
+    /// The lowest feature level at which all nodes accept a request for these claims.
     pub(crate) fn feature_level_with(&self, claims: &[Arc<Claim>]) -> u32 {
         let levels = claims.iter().map(|claim| claim.extensions.feature_level());
+        let waits_for_slot = self.wait.is_some() && claims.iter().any(|claim| claim.slot.is_some());
+        let levels = levels.chain(waits_for_slot.then_some(WAITING_SLOT_LEVEL));
         levels.fold(self.extensions.feature_level(), u32::max)
     }
 }
@@ -108,6 +111,9 @@ pub enum Status {
     /// exceeds the quota, which was lowered after its arrival.
     OverQuota(Option<Limit>),
     Reserved(Arc<Reservation>),
+    /// An allocation of the request's slot is about to end and to leave a vacancy. Until then, the
+    /// request takes only resources that are free.
+    AwaitsPredecessor,
 }
 
 /// The position of a request in the order of the queue. The fields are compared from top to bottom,
@@ -172,6 +178,10 @@ impl Request {
         OrderKey { turn: self.turn, ..OrderKey::new(self.options(), self.standing, self.arrived) }
     }
 
+    pub(crate) fn slots(&self) -> impl Iterator<Item = &InstanceName> {
+        self.claims.iter().filter_map(|claim| claim.slot.as_ref())
+    }
+
     pub(crate) fn wants_gpus(&self) -> bool {
         self.claims.iter().any(|claim| claim.gpus.is_some())
     }
@@ -208,7 +218,7 @@ impl Request {
     pub fn reservation(&self) -> Option<&Reservation> {
         match &self.status {
             Status::Reserved(reservation) => Some(reservation),
-            Status::Waiting | Status::OverQuota(_) => None,
+            Status::Waiting | Status::OverQuota(_) | Status::AwaitsPredecessor => None,
         }
     }
 
@@ -261,6 +271,8 @@ pub enum Departure {
     },
     /// The waiting lease or the lease of a claim has ended.
     LeaseEnded,
+    /// Another allocation has filled the slot of a claim.
+    SlotFilled,
 }
 
 impl Departure {
@@ -294,7 +306,7 @@ pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
     let mut hasher = Hasher::default();
     hasher.add((options.priority, options.preemptible, options.time));
     for claim in claims {
-        let ClaimExtensions {} = &claim.extensions;
+        let ClaimExtensions { is_ready: _ } = &claim.extensions;
         hasher.add(claim.distinct_worker);
         hasher.add((&claim.placement, &claim.ports, &claim.gpus, claim.memory_bytes));
         hasher.add((claim.cpus, &claim.exclusions));

@@ -85,8 +85,7 @@ impl Allocation {
         let first_start = Restart { at: self.grant.clock, down_since: self.grant.clock };
         let start = self.extensions.restart.as_deref().unwrap_or(&first_start);
 
-        let is_loading = self.unhealthy.as_ref().is_some_and(|mark| mark.starting);
-        if self.is_confirmed() && !is_loading && end.since(start.at) >= STARTED_AFTER {
+        if self.is_confirmed() && !self.is_starting() && end.since(start.at) >= STARTED_AFTER {
             end
         } else {
             start.down_since

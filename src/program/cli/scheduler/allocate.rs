@@ -67,7 +67,7 @@ pub struct Args {
     /// Slot that the instance fills; NAME must begin with it, and should be new for each start
     #[arg(
         long,
-        conflicts_with_all = ["file", "wait"],
+        conflicts_with = "file",
         value_parser = parse::name::<InstanceName>,
         help_heading = "Replicas"
     )]

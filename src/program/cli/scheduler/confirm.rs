@@ -56,7 +56,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let liveness = args.liveness()?;
     let parse::Holder { name, token, version } = args.holder;
     let lease = args.lease.unwrap_or(0);
-    let request = v1::ConfirmRequest { name, token, version, lease, liveness };
+    let request = v1::ConfirmRequest { name, token, version, lease, liveness, ready: None };
     let response = globals.client()?.confirm_with(request).await.map_err(fenced_by(token))?;
     output::print_grant(globals.output, &response.allocation.unwrap_or_default())
 }

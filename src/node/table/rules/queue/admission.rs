@@ -88,6 +88,8 @@ impl Change<'_> {
         lease: LeaseId,
         to: Grantee,
     ) -> Result<Outcome, Refusal> {
+        self.check_slots_not_awaited(claims)?;
+
         let shape = shape(claims, options);
         let is_head = self.state.queue.head_of_line(shape, &to.owner).is_none();
         let request = Arc::new(Request {
@@ -175,9 +177,11 @@ impl Change<'_> {
 
     /// Schedules a new head whose owner has a quota, even if it is not the first of its shape.
     /// `Dispatch` must mark it if it is over quota, because only then do the owner's later requests
-    /// leave a part of the quota for it.
+    /// leave a part of the quota for it. A head with a slot may have a vacancy, and so may fit
+    /// although the first of its shape does not.
     fn schedule_new_head(&mut self, request: &Request) {
-        if self.state.is_limited(&request.owner) && self.state.queue.is_head(request) {
+        let is_special = self.state.is_limited(&request.owner) || request.slots().next().is_some();
+        if is_special && self.state.queue.is_head(request) {
             self.state.queue.scans.schedule_head(request.order_key());
         }
     }

@@ -32,6 +32,18 @@ impl Change<'_> {
             && let Some((cursor, scan)) = self.state.queue.scans.pop()
         {
             self.work += 1;
+            match &scan {
+                Scan::Restart(arrived) => {
+                    self.serve_restart(*arrived);
+                    continue;
+                }
+                // The reservation may have kept a restart from its vacancy.
+                Scan::ReservationEnded(worker) if cursor == OrderKey::default() => {
+                    self.state.schedule_restarts_on(worker);
+                }
+                _ => {}
+            }
+
             let Some(order_key) = self.state.next_head(&scan, cursor) else { continue };
             let scans = &mut self.state.queue.scans;
             if scans.lowest_cursor().is_some_and(|other| other < order_key) {
@@ -60,12 +72,17 @@ impl Change<'_> {
     }
 
     /// Takes the first of these steps that applies to a head: correct its standing, mark it as over
-    /// quota, grant it, or drop a reservation that can no longer be met. Returns true if none
-    /// applies. The search for its place starts at the worker `changed`.
+    /// quota, grant it, let it await its predecessor, or drop a reservation that can no longer be
+    /// met. Returns true if none applies. The search for its place starts at the worker `changed`.
     fn check(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) -> bool {
         if self.state.standing_of(head) != head.standing {
             let head = self.change_head(Request::clone(head));
             self.state.queue.scans.schedule_head(head.order_key());
+            return false;
+        }
+
+        if let Some(places) = self.find_around_vacancy(head) {
+            self.grant(head, places);
             return false;
         }
 
@@ -86,7 +103,12 @@ impl Change<'_> {
             return false;
         }
 
-        if matches!(head.status, Status::OverQuota(_))
+        if self.state.predecessor_of(head).is_some() {
+            self.set_status(head, Status::AwaitsPredecessor);
+            return false;
+        }
+
+        if matches!(head.status, Status::OverQuota(_) | Status::AwaitsPredecessor)
             || !self.with_budget(|state, budget| state.can_be_met(head, changed, budget))
         {
             // If the head is now the first of its shape, this change schedules it again, and it can
@@ -138,18 +160,25 @@ impl Change<'_> {
     }
 
     pub(super) fn grant(&mut self, head: &Arc<Request>, places: Vec<Place>) {
-        self.dequeue(head, Departure::Granted);
-        self.use_up_turns(head, &places);
-        let grantee = Grantee {
-            owner: head.owner.clone(),
-            by: head.requested_by.clone(),
-            order_key: head.order_key(),
-            options: head.options(),
-            confirm_within: head.confirm_within,
-            waited: Millis(self.at.0.saturating_sub(head.requested_at.0)),
+        self.grant_to(&self.grantee_of(head), head, places);
+    }
+
+    pub(super) fn grant_to(&mut self, to: &Grantee, request: &Arc<Request>, places: Vec<Place>) {
+        self.dequeue(request, Departure::Granted);
+        self.use_up_turns(request, &places);
+        self.commit(Decision::from_places(places), &request.claims, to);
+    }
+
+    pub(super) fn grantee_of(&self, request: &Request) -> Grantee {
+        Grantee {
+            owner: request.owner.clone(),
+            by: request.requested_by.clone(),
+            order_key: request.order_key(),
+            options: request.options(),
+            confirm_within: request.confirm_within,
+            waited: Millis(self.at.0.saturating_sub(request.requested_at.0)),
             fills_vacancies: false,
-        };
-        self.commit(Decision::from_places(places), &head.claims, &grantee);
+        }
     }
 
     /// Ends the owner's turn after a grant: each of its heads that arrived later and could have
@@ -251,7 +280,7 @@ impl Scan {
     fn worker(&self) -> Option<&WorkerName> {
         match self {
             Scan::WorkerChanged(worker) | Scan::ReservationEnded(worker) => Some(worker),
-            Scan::Head(_) | Scan::Owner(_) | Scan::All => None,
+            Scan::Head(_) | Scan::Owner(_) | Scan::All | Scan::Restart(_) => None,
         }
     }
 }

@@ -66,7 +66,9 @@ impl State {
         };
         let idle = idle.iter().filter(|held| !held.overdue && (!may_stop || is_allowed(held)));
         let idle = idle.collect_vec();
-        if idle.is_empty() || head.has_victims() || matches!(head.status, Status::OverQuota(_)) {
+        let waits_for_owner =
+            matches!(head.status, Status::OverQuota(_) | Status::AwaitsPredecessor);
+        if idle.is_empty() || head.has_victims() || waits_for_owner {
             return None;
         }
 

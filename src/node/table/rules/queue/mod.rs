@@ -45,6 +45,7 @@
 //! | `dispatch` | the grant of a head |
 //! | `reservation`, `horizon`, `preemption` | the rules of each |
 //! | `fair_share`, `idle_gpus` | the rules that depend on an owner's usage (decision 31) |
+//! | `waiting_slots` | the rules for claims with slots |
 //! | `wait_reason` | the order and the reasons that users see |
 //!
 //! `state/queue` stores the lines and the pending scans. `placement/queue_search.rs` finds a place
@@ -58,3 +59,4 @@ mod idle_gpus;
 mod preemption;
 mod reservation;
 pub(crate) mod wait_reason;
+mod waiting_slots;

@@ -42,6 +42,8 @@ pub enum WaitReason {
     },
     /// The request would start now, if no place were reserved for a restart.
     Restart(Arc<Vacancy>),
+    /// This allocation of the request's slot is about to end, and to leave its place to it.
+    Predecessor(Arc<Allocation>),
     /// The workers or GPUs that could serve the request are quarantined, removed or not ready. The
     /// value is an example of a worker that is not ready.
     Unavailable(Option<Arc<Worker>>),
@@ -107,6 +109,10 @@ impl State {
         let Some((request, shape)) = self.queue.requests.get(&request.arrived).cloned() else {
             return WaitReason::Turn;
         };
+
+        if let Some(predecessor) = self.predecessor_of(&request) {
+            return WaitReason::Predecessor(predecessor.clone());
+        }
 
         let head = self.queue.head_of_line(shape, &request.owner);
         let order_key =
@@ -325,6 +331,9 @@ impl WaitReason {
         match self {
             WaitReason::Behind(head) => {
                 format!("waits behind {}, which requests the same", of(head))
+            }
+            WaitReason::Predecessor(held) => {
+                format!("waits for the end of {}, which it replaces", held.name())
             }
             WaitReason::Quota(excess) => excess.to_string(),
             WaitReason::Resources(all) => {

@@ -53,6 +53,8 @@ pub(crate) struct Queue {
 
     /// The request of each claim.
     pub(crate) names: OrdMap<InstanceName, Revision>,
+    /// The request that waits for each slot.
+    slots: OrdMap<InstanceName, Revision>,
     lines: MultiMap<(Shape, Owner), Revision>,
     by_lease: MultiMap<LeaseId, Revision>,
     claims_by_lease: OrdMap<LeaseId, u64>,
@@ -103,6 +105,10 @@ impl Queue {
     /// request exists.
     pub(crate) fn get(&self, arrived: Revision) -> &Arc<Request> {
         &self.requests[&arrived].0
+    }
+
+    pub(crate) fn for_slot(&self, slot: &InstanceName) -> Option<&Arc<Request>> {
+        self.slots.get(slot).map(|arrived| self.get(*arrived))
     }
 
     pub(crate) fn horizon(&self, arrived: Revision) -> Horizon {
@@ -173,6 +179,13 @@ impl Queue {
                 self.names.remove(&claim.name);
             }
         }
+        for slot in request.slots() {
+            if is_present {
+                self.slots.insert(slot.clone(), *arrived);
+            } else {
+                self.slots.remove(slot);
+            }
+        }
         for lease in request.leases() {
             self.by_lease.set(lease, *arrived, is_present);
             count(&mut self.claims_by_lease, &lease, is_present);
@@ -206,6 +219,13 @@ impl Queue {
 
         match &head.status {
             Status::Waiting => self.index_group(head, (shape, None), is_present),
+            // The head does not preempt, so it cannot stand for the other heads of its shape.
+            Status::AwaitsPredecessor => {
+                for claim in &head.claims {
+                    let key = (ResourceKind::of(claim), claim.placement.worker().cloned());
+                    self.first_of_shape.set(key, order_key, is_present);
+                }
+            }
             Status::OverQuota(None) => {}
             Status::OverQuota(Some(limit)) => {
                 self.over_quota.set((owner.clone(), *limit), order_key, is_present);

@@ -29,6 +29,9 @@ pub enum Scan {
     /// A change may concern each head: a quota or the GPUs of a worker have changed, or a minute
     /// has passed.
     All,
+    /// The request that arrived at this revision may fit into the vacancies of its slots. It need
+    /// not be a head, and the cursor is before all requests of the vacancy's priority.
+    Restart(Revision),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -25,6 +25,7 @@ impl State {
             }
             Scan::Owner(owner) => return queue.reserved_by.first_from(owner, cursor),
             Scan::All => return queue.heads.get_next(&cursor).copied(),
+            Scan::Restart(_) => return None,
             Scan::ReservationEnded(name) => (name, true),
             Scan::WorkerChanged(name) => {
                 (name, self.worker(name).is_some_and(|w| self.may_grant_gpus(w)))
@@ -93,6 +94,19 @@ impl State {
         let scan = Scan::WorkerChanged(worker.clone());
         if let Some(first) = self.next_head(&scan, OrderKey::default()) {
             self.queue.scans.schedule(scan, first);
+        }
+        self.schedule_restarts_on(worker);
+    }
+
+    /// Schedules the requests that wait for the slots of the worker's vacancies.
+    pub(crate) fn schedule_restarts_on(&mut self, worker: &WorkerName) {
+        for vacancy in self.vacancies_on(worker).cloned().collect::<Vec<_>>() {
+            if let Some(request) = self.queue.for_slot(vacancy.slot())
+                && request.owner == vacancy.ended.owner
+            {
+                let scan = Scan::Restart(request.arrived);
+                self.queue.scans.schedule(scan, OrderKey::first_of(vacancy.ended.priority));
+            }
         }
     }
 

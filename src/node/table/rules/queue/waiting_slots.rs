@@ -1,0 +1,124 @@
+//! Claims with slots in the queue. This is how a service grows on a full cluster, or leaves a dead
+//! machine (decision 37).
+//!
+//! # Example
+//!
+//! All GPUs are busy. A and B are replicas of a scheduler, and web.a fills the slot `web`.
+//!
+//! ```text
+//!    the worker of web.a becomes LOST
+//! A: allocate web.b for slot web, wait   queued
+//! B: allocate web.c for slot web, wait   refused: web.b waits for the slot
+//!    the lease of A expires              web.b leaves the queue
+//! B: allocate web.d for slot web, wait   queued
+//!    the worker of web.a returns         web.d leaves the queue, because the slot is filled
+//! ```
+//!
+//! # Rules
+//!
+//! - A slot has at most one waiting request, and none while it is filled. So a grant from the queue
+//!   need not check the slot again.
+//! - A waiting request does not fill its slot. Another claim that fits now is granted, such as the
+//!   rollback of a version that is too large.
+//! - A request gets the vacancy of its slot like a claim that arrives then (`rules/restarts.rs`),
+//!   even if it is not the head of its line.
+//! - A head neither preempts nor reserves while its *predecessor* ends: the allocation that will
+//!   leave that vacancy. Otherwise each step of a rollout would preempt a job for nothing.
+//!
+//! `tests/scripts/queue_slots` runs these cases.
+
+use std::sync::Arc;
+
+use crate::command::outcome::Event;
+use crate::command::refusal::Refusal;
+use crate::placement::decision::Grantee;
+use crate::placement::queue_search::QueueSearch;
+use crate::rules::access::may_change;
+use crate::rules::change::Change;
+use crate::state::State;
+use crate::values::allocation::Allocation;
+use crate::values::claim::Claim;
+use crate::values::names::{InstanceName, Revision};
+use crate::values::place::Place;
+use crate::values::request::{Departure, Request};
+
+impl State {
+    /// Finds an allocation that is about to end, and to leave a vacancy for the request.
+    pub(super) fn predecessor_of(&self, request: &Request) -> Option<&Arc<Allocation>> {
+        if request.preemptible {
+            return None;
+        }
+        request.slots().find_map(|slot| self.outgoing(&(request.owner.clone(), slot.clone())))
+    }
+}
+
+impl Change<'_> {
+    /// Refuses a second waiting request for a slot.
+    pub(super) fn check_slots_not_awaited(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
+        for slot in claims.iter().filter_map(|claim| claim.slot.as_ref()) {
+            if let Some(request) = self.state.queue.for_slot(slot) {
+                return Err(Refusal::SlotAwaited { slot: slot.clone(), request: request.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a Unix user who would remove another person's request by filling its slot.
+    pub(crate) fn check_may_overtake(&self, slot: &InstanceName) -> Result<(), Refusal> {
+        if let (Some(caller), Some(request)) = (self.caller, self.state.queue.for_slot(slot))
+            && !may_change(caller, request.requested_by.as_ref())
+        {
+            let rival = request.owner.qualify(request.name());
+            let what = format!("cannot use slot {slot}, because {rival} waits for it");
+            return Err(Refusal::Denied { caller: caller.name.clone(), what });
+        }
+        Ok(())
+    }
+
+    /// Removes the requests whose slots the command has filled, and schedules those whose
+    /// predecessors it may have changed.
+    pub(crate) fn review_awaited_slots(&mut self) {
+        for at in 0..self.events.len() {
+            let event = &self.events[at];
+            let Some(slot) = event.allocation().and_then(|held| held.claim.slot.as_ref()) else {
+                continue;
+            };
+            let Some(request) = self.state.queue.for_slot(slot).cloned() else { continue };
+
+            let is_filled = matches!(event, Event::Allocated(_)) || self.state.is_filled(slot);
+            if is_filled {
+                self.dequeue(&request, Departure::SlotFilled);
+            } else if self.state.queue.is_head(&request) {
+                self.state.queue.scans.schedule_head(request.order_key());
+            }
+        }
+    }
+
+    /// Grants a request if it fits into the vacancies of its slots. Otherwise it competes in its
+    /// turn.
+    pub(super) fn serve_restart(&mut self, arrived: Revision) {
+        let Some((request, _)) = self.state.queue.requests.get(&arrived).cloned() else { return };
+
+        let to = Grantee { fills_vacancies: true, ..self.grantee_of(&request) };
+        if let Some(places) = self.find_restart(&request.claims, &to) {
+            self.grant_to(&to, &request, places);
+        } else if self.state.queue.is_head(&request) {
+            self.state.queue.scans.schedule_head(request.order_key());
+        }
+    }
+
+    /// Finds a place for a head that needs both its vacancy and further resources of that worker.
+    /// As at its arrival, a gang cannot do that.
+    pub(super) fn find_around_vacancy(&mut self, head: &Request) -> Option<Vec<Place>> {
+        if head.claims.len() > 1 {
+            return None;
+        }
+        self.without_own_vacancies(&head.owner, &head.claims, |change, own| {
+            let worker = &own.first()?.ended.worker;
+            if change.state.excess(&head.owner, &head.claims, head.order_key()).is_some() {
+                return None;
+            }
+            change.with_budget(|state, budget| QueueSearch::of(state, head).fit_on(worker, budget))
+        })
+    }
+}
