@@ -5,26 +5,42 @@
 //! them the same count. docs/guides/schedulers.md explains the calls. The scheduler of
 //! docs/tutorials/scheduler.md is simpler, because it leaves the supervision to `portwarden run`.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use portwarden_client::v1::{Allocation, Phase};
-use portwarden_client::{Claim, Client, Gpus, Keeper, Options, Policy, StartAttempt, v1};
+use anyhow::{Context as _, Result, bail};
+use portwarden_client::v1::Allocation;
+use portwarden_client::{
+    Claim, Client, Gpus, Keeper, Options, Policy, Progress, Readiness, Reason, StartAttempt,
+    WaitError, Waiter, v1,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The exit code of `ssh` for its own errors.
+const SSH_FAILED: i32 = 255;
 
 #[derive(PartialEq)]
 enum Health {
     Ready(v1::Liveness),
     /// The server responds with an error, such as "503 Loading model".
     NotReady,
-    Ended,
+    /// The server does not listen. It has ended, or it opens its port only after loading.
+    Closed,
+}
+
+/// This replica, for the duration of one lease.
+struct Replica {
+    client: Client,
+    keeper: Keeper,
+    lease: u64,
+    /// Its requests in the queue, by slot. They end with the lease, and another replica asks again.
+    waiters: BTreeMap<String, Waiter>,
 }
 
 #[tokio::main]
@@ -42,27 +58,68 @@ async fn main() -> Result<()> {
 }
 
 async fn work_on_new_lease(client: &Client, slots: &[String]) -> Result<()> {
-    let mut lease = Keeper::start(client.clone()).grant(5 * SECOND).await?;
+    let keeper = Keeper::start(client.clone());
+    let mut lease = keeper.grant(5 * SECOND).await?;
+    let mut replica =
+        Replica { client: client.clone(), keeper, lease: lease.id(), waiters: BTreeMap::new() };
+
     while timeout(SECOND, lease.lost()).await.is_err() {
-        reconcile(client, lease.id(), slots).await?;
+        report_error("cluster", replica.reconcile(slots).await);
     }
     Ok(())
 }
 
-/// Compares the allocations with the slots. The next round repeats a step that fails.
-async fn reconcile(client: &Client, lease: u64, slots: &[String]) -> Result<()> {
-    let ours = v1::ListRequest { name_prefix: "qwen-".into(), ..Default::default() };
-    let allocations = client.list(ours).await?.items;
+impl Replica {
+    /// Compares the allocations with the slots. The next round repeats a step that fails.
+    async fn reconcile(&mut self, slots: &[String]) -> Result<()> {
+        let ours = v1::ListRequest { name_prefix: "qwen-".into(), ..Default::default() };
+        let allocations = self.client.list(ours).await?.items;
 
-    for held in allocations.iter().filter(|held| is_our_slot(&held.slot) && !held.worker_lost) {
-        report_error(&held.name, tend(client, lease, held, slots).await);
+        for held in allocations.iter().filter(|held| is_our_slot(&held.slot) && !held.worker_lost) {
+            report_error(&held.name, tend(&self.client, self.lease, held, slots).await);
+        }
+        for slot in slots {
+            if let Some(waiter) = self.waiters.remove(slot) {
+                report_error(slot, self.check_request(slot, waiter).await);
+            } else if !allocations.iter().any(|held| held.slot == *slot && held.fills_slot()) {
+                report_error(slot, self.fill(slot).await);
+            }
+        }
+        Ok(())
     }
-    for slot in slots {
-        if !allocations.iter().any(|held| held.slot == *slot && held.fills_slot()) {
-            report_error(slot, fill(client, lease, slot).await);
+
+    /// Starts a server in a slot, unless another replica is faster. If the GPUs are full, the claim
+    /// waits in the queue.
+    async fn fill(&mut self, slot: &str) -> Result<()> {
+        let gpus = Gpus::count(1).memory_bytes(2 << 30);
+        let claim = Claim::for_slot(slot).port("http").gpus(gpus).select("", Policy::Spread);
+        let claim = claim.label("app", "qwen").lease(self.lease);
+
+        match self.client.ensure(claim.clone()).await {
+            Ok(ensured) if ensured.created => start(&self.client, ensured.allocation).await,
+            Ok(_) => Ok(()),
+            Err(error) if error.reason() == Some(Reason::Capacity) => {
+                let (claims, wait_lease) = (vec![claim.into()], self.lease);
+                let request = v1::AllocateRequest { claims, wait_lease, ..Default::default() };
+                self.check_request(slot, self.keeper.wait_for(request)).await
+            }
+            Err(error) => Err(error.into()),
         }
     }
-    Ok(())
+
+    /// Starts the server of a request that was granted, or keeps the request for the next round.
+    async fn check_request(&mut self, slot: &str, mut waiter: Waiter) -> Result<()> {
+        match waiter.check().await {
+            Ok(Progress::Granted(mut granted)) => start(&self.client, granted.remove(0)).await,
+            Ok(Progress::Waiting(_)) => {
+                self.waiters.insert(slot.into(), waiter);
+                Ok(())
+            }
+            // Another replica has asked first.
+            Err(WaitError::Call(error)) if error.reason() == Some(Reason::NameTaken) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
 }
 
 /// Accepts the slots of any count, but not those of another service, such as `qwen-large-0`.
@@ -70,21 +127,22 @@ fn is_our_slot(slot: &str) -> bool {
     slot.strip_prefix("qwen-").is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
-/// Starts a server in a slot, unless another replica is faster.
-async fn fill(client: &Client, lease: u64, slot: &str) -> Result<()> {
-    let gpus = Gpus::count(1).memory_bytes(2 << 30);
-    let claim = Claim::for_slot(slot).port("http").gpus(gpus).select("", Policy::Spread);
-    let ensured = client.ensure(claim.label("app", "qwen").lease(lease)).await?;
-    if ensured.created {
-        client.start_on(ensured.allocation, 10, launch).await?;
+/// Starts a server, and names its process at once. The worker's agent then notices its end, even
+/// while it loads or all replicas are down.
+async fn start(client: &Client, held: Allocation) -> Result<()> {
+    let (held, process) = client.start_on(held, 10, launch).await?;
+    if process.is_some() {
+        client.confirm_as(&held, process, Readiness::Starting).await?;
+        return Ok(());
     }
-    Ok(())
+    client.release_may_run(&held).await?;
+    bail!("{} has failed to start", held.name)
 }
 
 /// Takes the next step for an allocation of any replica.
 async fn tend(client: &Client, lease: u64, held: &Allocation, slots: &[String]) -> Result<()> {
     if held.request_to_end().is_some() {
-        if send(held, "DELETE").await? == Health::Ended {
+        if send(held, "DELETE").await? == Health::Closed {
             client.release_may_run(held).await?;
         }
     } else if !slots.contains(&held.slot) {
@@ -100,27 +158,26 @@ async fn tend(client: &Client, lease: u64, held: &Allocation, slots: &[String]) 
 
 /// Confirms a server of this replica that has become ready, and releases one that has ended.
 async fn supervise(client: &Client, held: &Allocation) -> Result<()> {
+    let was_ready = held.confirmed && !held.is_starting();
     match send(held, "GET").await? {
-        Health::Ended => {
+        Health::Closed if was_ready => {
             // A closed port does not prove that the process has left its GPU. The agent checks it.
             client.release_may_run(held).await?;
             println!("{} has ended", held.name);
         }
-        Health::Ready(liveness) if held.phase() == Phase::Reserved => {
-            // With a liveness handle, the server stays in discovery while all replicas are down.
-            let Allocation { name, token, version, lease, .. } = held.clone();
-            let liveness = Some(liveness);
-            let request = v1::ConfirmRequest { name, token, version, lease, liveness, ready: None };
-            client.confirm_with(request).await?;
+        Health::Ready(process) if !was_ready => {
+            // The replica that has started the server may have died before it named the process.
+            client.confirm_as(held, Some(process), Readiness::Ready).await?;
             println!("{} runs at {}", held.name, held.endpoint(&held.ports[0]));
         }
-        Health::Ready(_) | Health::NotReady => {}
+        Health::Ready(_) | Health::NotReady | Health::Closed => {}
     }
     Ok(())
 }
 
-/// Starts the server on its worker.
-async fn launch(held: &Allocation) -> io::Result<StartAttempt<()>> {
+/// Starts the server on its worker, in a session of its own. Returns its process, or `None` if it
+/// has failed. After an error it may run, so its grant stays until the confirm deadline.
+async fn launch(held: &Allocation) -> io::Result<StartAttempt<Option<v1::Liveness>>> {
     let (port, gpu) = (held.ports[0].number, &held.gpus[0]);
     let gpu = if gpu.uuid.is_empty() { gpu.index.to_string() } else { gpu.uuid.clone() };
     let mut command = Command::new("env");
@@ -131,11 +188,14 @@ async fn launch(held: &Allocation) -> io::Result<StartAttempt<()>> {
     command.arg(format!("PORTWARDEN_NAME={}", held.name));
     command.args(["python3", "-", &held.address, &port.to_string(), "--detach"]);
 
-    let mut start = command.stdin(Stdio::piped()).kill_on_drop(true).spawn()?;
+    let mut start =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
     start.stdin.take().expect("stdin is a pipe").write_all(include_bytes!("server.py")).await?;
-    Ok(match timeout(10 * SECOND, start.wait()).await??.code() {
+    let output = timeout(10 * SECOND, start.wait_with_output()).await??;
+    Ok(match output.status.code() {
         Some(libc::EADDRINUSE) => StartAttempt::InUse { port, why: "address in use".into() },
-        _ => StartAttempt::Started(()),
+        Some(SSH_FAILED) | None => return Err(io::Error::other("lost contact with the worker")),
+        _ => StartAttempt::Started(parse_liveness(&String::from_utf8_lossy(&output.stdout))),
     })
 }
 
@@ -143,7 +203,7 @@ async fn launch(held: &Allocation) -> io::Result<StartAttempt<()>> {
 async fn send(held: &Allocation, method: &str) -> Result<Health> {
     let address = (held.address.as_str(), held.port("http").context("no port")?);
     let mut server = match timeout(2 * SECOND, TcpStream::connect(address)).await? {
-        Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Ok(Health::Ended),
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Ok(Health::Closed),
         connected => connected?,
     };
 
@@ -153,12 +213,12 @@ async fn send(held: &Allocation, method: &str) -> Result<Health> {
     Ok(match response.split(' ').nth(1).context("the response has no status")? {
         "200" => Health::Ready(parse_liveness(&response).context("invalid header Liveness")?),
         // The path is the name of the server, so another one has the port now.
-        "404" => Health::Ended,
+        "404" => Health::Closed,
         _ => Health::NotReady,
     })
 }
 
-/// Parses the header `Liveness: BOOT_ID PID START_TICKS` of server.py.
+/// Parses the line `Liveness: BOOT_ID PID START_TICKS` of server.py.
 fn parse_liveness(response: &str) -> Option<v1::Liveness> {
     let mut words = response.lines().find_map(|line| line.strip_prefix("Liveness: "))?.split(' ');
     let (boot_id, pid, start_ticks) = (words.next()?, words.next()?, words.next()?);

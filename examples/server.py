@@ -4,7 +4,8 @@ Like llama-server, it listens at once, and responds with 503 until it has loaded
 Afterwards, `GET /health` and `POST /v1/completions` return its name, which is in PORTWARDEN_NAME.
 
 scheduler.rs checks it with `GET /NAME`, and ends it with `DELETE /NAME`. Other names get 404, so a
-late request cannot end another server that has the port by then.
+late request cannot end another server that has the port by then. With `--detach`, it listens only
+after it has loaded, like vLLM.
 """
 
 import json
@@ -63,16 +64,21 @@ address, port, *flags = sys.argv[1:]
 ThreadingTCPServer.allow_reuse_address = True
 ThreadingTCPServer.request_queue_size = 128
 try:
-    server = ThreadingTCPServer((address, int(port)), Handler)
+    server = ThreadingTCPServer((address, int(port)), Handler, bind_and_activate=False)
+    server.server_bind()
 except OSError as error:
     sys.exit(error.errno)
 
-# The command returns once the server listens, and the server continues in the background.
+# The command prints the process of the server, which continues in the background. Its own session
+# lets the agent tell its children from other users of a shared GPU.
 if "--detach" in flags:
     if os.fork() != 0:
         sys.exit()
     os.setsid()
+    print(f"Liveness: {liveness()}", flush=True)
     null = os.open(os.devnull, os.O_RDWR)
     for stream in range(3):
         os.dup2(null, stream)
+    time.sleep(max(0, LOADED_AT - time.monotonic()))
+server.server_activate()
 server.serve_forever()

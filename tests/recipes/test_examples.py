@@ -108,7 +108,8 @@ def wait_for_ten(pw: Client, *workers: str) -> list[Allocation]:
         allocations = pw.allocations()
         assert len({(held.worker, held.port()) for held in allocations}) == len(allocations)
         assert not any(held.swaps for held in allocations), "a server has found its port in use"
-        current[:] = [held for held in allocations if held.fills_slot and held.phase == "BOUND"]
+        ready = [held for held in allocations if held.phase == "BOUND" and not held.unhealthy]
+        current[:] = [held for held in ready if held.fills_slot]
         granted = sorted((held.name, f"{held.address}:{held.port()}") for held in current)
         return len(current) == 10 and granted == sorted(servers(*workers).values())
 
@@ -167,3 +168,14 @@ def test_rust_scheduler_keeps_its_count(machine: Machine, tmp_path: Path) -> Non
     replace_replicas(count=6)
     wait_for(lambda: len(pw.allocations(worker="gpu1")) == 6, "the surplus allocations end")
     assert len(servers("gpu1")) == 6
+
+    # A job takes the rest of the GPU. The service grows through the queue, also after the replicas
+    # that have asked are gone.
+    cluster.run("allocate", "job", "--gpus=1", "--gpu-memory=12GiB", "--priority=1")
+    replace_replicas(count=10)
+    wait_for(lambda: len(pw.queue()) == 4, "one request waits for each empty slot")
+    first = {request.ticket for request in pw.queue()}
+    replace_replicas(count=10)
+    wait_for(lambda: len({new.ticket for new in pw.queue()} - first) == 4, "others ask again")
+    cluster.run("release", "job", "--force", "--now")
+    wait_for_ten(pw, "gpu1")
