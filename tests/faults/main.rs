@@ -31,6 +31,7 @@ mod report;
 mod rig;
 mod run;
 mod scheduler;
+mod upgrade;
 mod verdicts;
 
 use std::path::{Path, PathBuf};
@@ -75,6 +76,9 @@ struct Args {
     /// Path of the portwarden binary to test
     #[arg(long)]
     binary: Option<PathBuf>,
+    /// Start the nodes with this earlier release, and upgrade them in stages of --seconds each
+    #[arg(long, value_name = "FILE", conflicts_with = "real")]
+    upgrade_from: Option<PathBuf>,
     /// Directory for the history, the logs and the report of each run
     #[arg(long, default_value = "target/faults")]
     keep: PathBuf,
@@ -92,6 +96,13 @@ impl Args {
         {
             return Err(format!("--nemesis {name} needs at least 3 nodes, and excludes --real"));
         }
+        if self.upgrade_from.is_some() && (scenario.is_some() || self.nodes < 3) {
+            return Err(
+                "--upgrade-from needs at least 3 nodes, and excludes --nemesis recover and \
+                        mistakes"
+                    .into(),
+            );
+        }
         if self.real && !rig::has_root() {
             return Err("--real needs root".into());
         }
@@ -107,9 +118,10 @@ impl Args {
             kinds: if scenario.is_some() { Vec::new() } else { self.kinds()? },
             scenario,
             binary,
+            upgrade_from: self.upgrade_from.clone(),
             dir: self.keep.join(format!("seed-{seed}-{}", std::process::id())),
         };
-        if scenario.is_none() && plan.faults().is_empty() {
+        if scenario.is_none() && plan.faults(0).is_empty() {
             let (seconds, long) = (self.seconds, nemesis::LONG);
             return Err(format!(
                 "no fault fits into --seconds {seconds}: the first begins after up to 3s, and a \

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use portwarden_client::{self as client, Client};
 use portwarden_grpc::replay::{Request, Response};
-use portwarden_harness::caller::{Caller, Credentials};
+use portwarden_harness::caller::{Caller, Credentials, Ended};
 use portwarden_harness::checker;
 use portwarden_harness::checker::inspect::{ADMIN, SCHEDULER, SMALL_WORKER};
 use portwarden_harness::history::{Header, Record, Recorder};
@@ -30,6 +30,7 @@ use crate::real::{self, Site};
 use crate::rig::certificates::TOKEN;
 use crate::rig::disk::Disk;
 use crate::rig::{NodeState, Options, Rig};
+use crate::upgrade::{self, ContendedWorker, Step};
 use crate::verdicts::successes_needed;
 use crate::{leaders, mistakes, recovery};
 
@@ -63,6 +64,8 @@ pub struct Plan {
     pub kinds: Vec<&'static Kind>,
     pub scenario: Option<Scenario>,
     pub binary: PathBuf,
+    /// The program of an earlier release, with which the nodes start.
+    pub upgrade_from: Option<PathBuf>,
     /// Directory for the history, the logs and the report.
     pub dir: PathBuf,
 }
@@ -90,8 +93,9 @@ impl Plan {
         self.real || self.kinds.iter().any(|kind| kind.needs != Needs::Nothing)
     }
 
-    pub fn faults(&self) -> Vec<Planned> {
-        let mut rng = StdRng::seed_from_u64(self.seed);
+    /// The faults of a stage. Only an upgrade has more stages than the first, which is 0.
+    pub fn faults(&self, stage: u64) -> Vec<Planned> {
+        let mut rng = StdRng::seed_from_u64(self.seed ^ (stage << 48));
         nemesis::plan(&mut rng, &self.kinds, Duration::from_secs(self.seconds))
     }
 }
@@ -151,6 +155,7 @@ struct Run {
     schedulers: [Credentials; 2],
     operator: Caller,
     clients: Vec<Host>,
+    faults_begun: usize,
 }
 
 impl Run {
@@ -208,6 +213,9 @@ impl Run {
             namespaces: plan.needs_root(),
         };
         let mut rig = Rig::prepare(&plan.dir, options, recorder.clone(), disk)?;
+        if let Some(old) = &plan.upgrade_from {
+            rig.nodes.iter_mut().for_each(|node| node.binary.clone_from(old));
+        }
         let host = rig.net.add_host();
         host.enter();
         let clients = (0..plan.clients).map(|_| rig.net.add_host()).collect();
@@ -225,7 +233,7 @@ impl Run {
         let operator = admin_caller(recorder.clone(), &admin, &rig.endpoints(), 0);
         let flags = flags.join(" ");
         recorder.fault(format!("flags of serve: {flags}"));
-        Ok(Run { plan, rig, recorder, admin, schedulers, operator, clients })
+        Ok(Run { plan, rig, recorder, admin, schedulers, operator, clients, faults_begun: 0 })
     }
 
     /// Starts the cluster, and executes the phases of the run.
@@ -258,7 +266,10 @@ impl Run {
         let (stop_watching, watching_stopped) = watch::channel(false);
         let watchers = self.watchers(&watching_stopped)?;
         let threads = self.clients(&stopped)?;
-        let injected = self.inject_faults().await;
+        let injected = match self.plan.upgrade_from.clone() {
+            Some(old) => self.upgrade_under_faults(&old).await,
+            None => self.inject_faults(0).await,
+        };
         stop.send_replace(true);
         join(threads).await;
         injected?;
@@ -298,7 +309,9 @@ impl Run {
         for name in &names {
             let worker = workload::workers().into_iter().find(|worker| worker.name == *name);
             match worker {
-                Some(worker) => drop(self.call_until_answered(Request::Register(worker)).await?),
+                Some(worker) => {
+                    drop(call_until_answered(&mut self.operator, Request::Register(worker)).await?)
+                }
                 None => self.wait_until_registered(name).await?,
             }
         }
@@ -391,13 +404,39 @@ impl Run {
         Ok(watchers)
     }
 
-    /// Injects all planned faults, and waits for their ends. On a slow machine this takes longer
+    /// Executes the stages of an [`upgrade`] from the program `old`.
+    async fn upgrade_under_faults(&mut self, old: &Path) -> Result<(), String> {
+        upgrade::record_first_level(&self.rig).await?;
+        let caller = admin_caller(self.recorder.clone(), &self.admin, &self.rig.endpoints(), 0);
+        let mut contended = ContendedWorker::create(caller).await?;
+
+        for (stage, step) in (0..).zip(upgrade::steps(self.rig.nodes.len(), self.plan.seed)) {
+            match step {
+                Step::Upgrade(at) => {
+                    upgrade::restart_with(&mut self.rig, at, &self.plan.binary).await?
+                }
+                Step::Downgrade(at) => upgrade::restart_with(&mut self.rig, at, old).await?,
+                Step::RaiseLevel => upgrade::raise_level(&self.rig).await?,
+            }
+            self.inject_faults(stage).await?;
+
+            self.heal().await?;
+            upgrade::wait_until_compared(&self.rig).await?;
+            contended.check().await?;
+        }
+
+        contended.restart_server().await?;
+        contended.finish().await?;
+        upgrade::wait_until_compared(&self.rig).await
+    }
+
+    /// Injects the faults of a stage, and waits for their ends. On a slow machine this takes longer
     /// than planned, because each fault waits until the clients have enough responses.
-    async fn inject_faults(&mut self) -> Result<(), String> {
+    async fn inject_faults(&mut self, stage: u64) -> Result<(), String> {
         let over = Duration::from_secs(self.plan.seconds);
         let addresses = self.clients.iter().map(|host| host.address).collect();
         let began = Instant::now();
-        let mut next = self.plan.faults().into_iter().enumerate().peekable();
+        let mut next = self.plan.faults(stage).into_iter().peekable();
         let mut ends: Vec<(Duration, End)> = Vec::new();
         let mut last_fault = began;
         while began.elapsed() < over || next.peek().is_some() || !ends.is_empty() {
@@ -418,10 +457,11 @@ impl Run {
             due.into_iter().for_each(|(_, end)| end(&mut self.rig));
 
             let successes = self.recorder.successes();
-            let ready = next.next_if(|(earlier, planned)| {
-                planned.at <= now && successes >= successes_needed(earlier + 1)
+            let ready = next.next_if(|planned| {
+                planned.at <= now && successes >= successes_needed(self.faults_begun + 1)
             });
-            let Some((_, planned)) = ready else { continue };
+            let Some(planned) = ready else { continue };
+            self.faults_begun += 1;
             if planned.kind.length == Length::Brief {
                 let end = planned.begin(&mut self.rig, &addresses);
                 ends.extend(end.map(|end| (began.elapsed() + planned.lasts, end)));
@@ -514,24 +554,6 @@ impl Run {
         caller.with_timeout(PROBE).serves().await
     }
 
-    /// Repeats a request until it has a definite outcome. Fails if the request is refused, or after
-    /// [`AVAILABLE_WITHIN`].
-    async fn call_until_answered(&mut self, request: Request) -> Result<Response, String> {
-        let began = Instant::now();
-        while began.elapsed() < AVAILABLE_WITHIN {
-            match self.operator.call(request.clone()).await {
-                portwarden_harness::caller::Ended::Ok(response) => return Ok(response),
-                portwarden_harness::caller::Ended::Refused(status) => {
-                    return Err(format!("{request:?}: {status}"));
-                }
-                portwarden_harness::caller::Ended::Lost => {
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-            }
-        }
-        Err(format!("{request:?}: no definite response within {AVAILABLE_WITHIN:?}"))
-    }
-
     /// Releases all allocations, and records that the table must be empty. Compares the tables of
     /// all nodes before and after.
     async fn release_everything(&mut self) -> Result<(), String> {
@@ -566,7 +588,7 @@ impl Run {
         self.is_queue_empty().await?;
         for name in self.workers() {
             let get = v1::GetWorkerRequest { name, read: None };
-            self.call_until_answered(Request::GetWorker(get)).await?;
+            call_until_answered(&mut self.operator, Request::GetWorker(get)).await?;
         }
         self.compare_copies().await
     }
@@ -574,18 +596,19 @@ impl Run {
     async fn release(&mut self, held: v1::Allocation) -> Result<(), String> {
         let authority = Some(v1::release_request::Authority::Token(held.token));
         let release = v1::ReleaseRequest { name: held.name, authority, ..Default::default() };
-        self.call_until_answered(Request::Release(release)).await.map(drop)
+        call_until_answered(&mut self.operator, Request::Release(release)).await.map(drop)
     }
 
     async fn is_queue_empty(&mut self) -> Result<bool, String> {
-        let listed = self.call_until_answered(Request::ListQueue(Default::default())).await?;
+        let listed =
+            call_until_answered(&mut self.operator, Request::ListQueue(Default::default())).await?;
         Ok(checker::inspect::waiting(&listed).is_empty())
     }
 
     /// Lists all allocations.
     async fn table(&mut self) -> Result<v1::ListResponse, String> {
         let list = v1::ListRequest { page_size: 10_000, ..Default::default() };
-        match self.call_until_answered(Request::List(list)).await? {
+        match call_until_answered(&mut self.operator, Request::List(list)).await? {
             Response::List(list) => Ok(list),
             other => Err(format!("expected a list, got {other:?}")),
         }
@@ -624,6 +647,31 @@ fn admin_caller(
     at: usize,
 ) -> Caller {
     Caller::new(recorder, 0, admin.connect(endpoints), at).with_credentials(admin)
+}
+
+/// Repeats a request until it succeeds or is refused. Fails after [`AVAILABLE_WITHIN`].
+pub async fn call_until_definite(
+    caller: &mut Caller,
+    request: Request,
+) -> Result<Result<Response, tonic::Status>, String> {
+    let began = Instant::now();
+    while began.elapsed() < AVAILABLE_WITHIN {
+        match caller.call(request.clone()).await {
+            Ended::Ok(response) => return Ok(Ok(response)),
+            Ended::Refused(status) => return Ok(Err(status)),
+            Ended::Lost => tokio::time::sleep(Duration::from_millis(100)).await,
+        }
+    }
+    Err(format!("{request:?}: no definite response within {AVAILABLE_WITHIN:?}"))
+}
+
+/// Like [`call_until_definite`], but also fails if the request is refused.
+pub async fn call_until_answered(
+    caller: &mut Caller,
+    request: Request,
+) -> Result<Response, String> {
+    let outcome = call_until_definite(caller, request.clone()).await?;
+    outcome.map_err(|status| format!("{request:?}: {status}"))
 }
 
 /// Sends writes to one node without end. The rule `MajorityServes` needs them, because all other
@@ -665,6 +713,9 @@ fn flags(plan: &Plan, rng: &mut StdRng) -> Vec<String> {
     if plan.real {
         flags.extend(["--zombie-after", "4s", "--worker-lost-after", "4s"]);
     }
+    if plan.upgrade_from.is_some() {
+        flags.extend(["--checkpoint-every", "100"]);
+    }
     flags.into_iter().map(String::from).collect()
 }
 
@@ -690,15 +741,18 @@ pub fn command_line(plan: &Plan) -> String {
     let kinds = plan.kinds.iter().map(|kind| kind.name);
     let kinds: Vec<_> = kinds.chain(plan.scenario.map(Scenario::name)).collect();
     let planted = std::env::var(CHOSEN).map(|bug| format!("{CHOSEN}={bug} ")).unwrap_or_default();
+    let upgrade =
+        plan.upgrade_from.as_ref().map(|old| format!(" --upgrade-from {}", old.display()));
     format!(
-        "{planted}scripts/faults --seconds {} --seed {} --nodes {} --clients {} --nemesis {}{}{}",
+        "{planted}scripts/faults --seconds {} --seed {} --nodes {} --clients {} --nemesis {}{}{}{}",
         plan.seconds,
         plan.seed,
         plan.nodes,
         plan.clients,
         kinds.join(","),
         if plan.real { " --real" } else { "" },
-        if plan.plain { " --plain" } else { "" }
+        if plan.plain { " --plain" } else { "" },
+        upgrade.unwrap_or_default()
     )
 }
 

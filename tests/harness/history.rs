@@ -113,6 +113,16 @@ pub enum Record {
         node: u64,
         why: String,
     },
+    /// The cluster was bootstrapped at this feature level. Without this record, it has the highest.
+    FirstLevel {
+        at: Nanos,
+        level: u32,
+    },
+    /// An operator begins to raise the feature level.
+    RaisesLevel {
+        at: Nanos,
+        level: u32,
+    },
     /// A node exited on its own.
     Ended {
         at: Nanos,

@@ -12,7 +12,9 @@ use portwarden_harness::checker::{Report, Rule, check};
 use portwarden_harness::history::{ClusterSize, Header, History, Nanos, Record};
 use portwarden_harness::linearizability::{Partition, SEARCH_TIMEOUT};
 use portwarden_proto::v1;
-use portwarden_table::{Command, Leader, LeaseId, Millis, Sizing, State, apply};
+use portwarden_table::{
+    Command, FEATURE_LEVEL, FEATURE_LEVEL_MIN, Leader, LeaseId, Millis, Sizing, State, apply,
+};
 
 const MS: Nanos = 1_000_000;
 const WITHIN: Millis = Millis(600_000);
@@ -480,6 +482,25 @@ fn rejects_execution_of_failed_request() {
         }
         assert!(s.assert_breaks(Rule::ReplayMatches).contains("no operation explains revision 2"));
     }
+}
+
+#[test]
+fn feature_level_rises_only_at_the_request_of_an_operator() {
+    let history = |is_requested: bool| {
+        let mut s = Script { state: State::at_level(FEATURE_LEVEL_MIN), ..Script::new() };
+        s.records.push(Record::FirstLevel { at: 0, level: FEATURE_LEVEL_MIN });
+        if is_requested {
+            s.records.push(Record::RaisesLevel { at: 0, level: FEATURE_LEVEL });
+        }
+        s.apply(&Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        s.worker("w", 40_009);
+        s.watch(1, 1);
+        s
+    };
+
+    history(true).assert_valid();
+    let violation = history(false).assert_breaks(Rule::ReplayMatches);
+    assert!(violation.contains("no operation explains revision 1"), "{violation}");
 }
 
 /// A history in which the leader stores a size of three voters. The nodes were started with

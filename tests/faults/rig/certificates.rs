@@ -149,6 +149,21 @@ impl Certificates {
         flags.into_iter().flat_map(|(flag, file)| [flag.to_string(), file]).collect()
     }
 
+    /// Prepares an HTTP request of the admin.
+    pub fn curl(&self, address: &str, path: &str) -> Command {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--noproxy", "*", "--max-time", "5"]);
+        if self.plain {
+            curl.arg(format!("http://{address}{path}"));
+        } else {
+            curl.arg("--cacert").arg(self.file("ca.crt"));
+            curl.arg("--cert").arg(self.file(&format!("{ADMIN}.crt")));
+            curl.arg("--key").arg(self.file(&format!("{ADMIN}.key")));
+            curl.arg(format!("https://{address}{path}"));
+        }
+        curl
+    }
+
     /// The flags of `serve` for the certificate of a node.
     pub fn node_flags(&self, id: u64) -> Vec<String> {
         if self.plain {

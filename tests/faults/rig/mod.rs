@@ -44,6 +44,8 @@ pub enum NodeState {
 /// before its disk is unmounted.
 pub struct Node {
     pub server: runner::Node,
+    /// The program for the next start of the node.
+    pub binary: PathBuf,
     pub host: Host,
     pub disk: Disk,
     pub disk_hangs: bool,
@@ -125,7 +127,16 @@ impl Rig {
             server.data_dir = disk.data();
             let proxy = proxies.then(|| Proxy::start(&host, PROXY_PORT, PEER_PORT));
             let (state, leaving) = (NodeState::Dead, false);
-            nodes.push(Node { server, host, disk, disk_hangs: false, state, leaving, proxy });
+            nodes.push(Node {
+                server,
+                binary: binary.clone(),
+                host,
+                disk,
+                disk_hangs: false,
+                state,
+                leaving,
+                proxy,
+            });
         }
         let (site, dir) = (None, dir.to_path_buf());
         Ok(Rig { site, nodes, certificates, net, dir, recorder, binary, flags, faketime })
@@ -152,7 +163,7 @@ impl Rig {
     pub fn start(&mut self, at: usize) {
         let node = &self.nodes[at];
         self.recorder.put(|at| Record::Starts { at, node: node.server.id });
-        let mut command = Command::new(&self.binary);
+        let mut command = Command::new(&node.binary);
         command
             .args(node.server.serve_args())
             .args(["--advertise-peer", &node.server.peer()])
@@ -240,6 +251,13 @@ impl Rig {
     pub fn status(&self) -> Option<serde_json::Value> {
         let status = self.cli(&["status", "-o", "json", "--timeout", "4s"]).output().ok()?;
         serde_json::from_slice(&status.stdout).ok()
+    }
+
+    /// Reads a metric of a node; `None` if the node does not respond, or lacks the metric.
+    pub fn metric(&self, at: usize, name: &str) -> Option<f64> {
+        let mut curl = self.certificates.curl(&self.nodes[at].server.http(), "/metrics");
+        let output = curl.output().expect("curl is installed");
+        runner::metric(&String::from_utf8_lossy(&output.stdout), name)
     }
 
     /// The index of the leader; `None` if the status names none, or one that does not run.

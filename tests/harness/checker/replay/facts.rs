@@ -9,7 +9,7 @@ use portwarden_table::{Applied, Command, Millis, State, apply};
 use tonic::Status;
 
 use super::super::inspect;
-use crate::history::{End, History, Nanos, Op};
+use crate::history::{End, History, Nanos, Op, Record};
 
 /// A history, indexed by revision. `usize` values are indexes into `history.ops`.
 pub struct Facts<'a> {
@@ -43,6 +43,8 @@ pub struct Facts<'a> {
     /// The earliest time at which a response or event proves that a revision exists. The request
     /// that caused the revision began before.
     proven_at: BTreeMap<u64, Nanos>,
+    /// The time from which an operator has tried to raise the feature level, and the new level.
+    raise: Option<(Nanos, u32)>,
     /// The highest revision in the history.
     pub last: u64,
 }
@@ -65,6 +67,10 @@ impl<'a> Facts<'a> {
             grants: BTreeMap::new(),
             freed: BTreeSet::new(),
             proven_at: BTreeMap::new(),
+            raise: history.records.iter().find_map(|record| match record {
+                Record::RaisesLevel { at, level } => Some((*at, *level)),
+                _ => None,
+            }),
             last: 0,
         };
         for (at, op) in history.ops.iter().enumerate() {
@@ -202,12 +208,24 @@ impl<'a> Facts<'a> {
     /// The table before the first recorded request. With TLS, the run has already created the
     /// access token of the schedulers.
     pub fn first_table(&self) -> State {
-        let empty = State::default();
+        let level = self.history.records.iter().find_map(|record| match record {
+            Record::FirstLevel { level, .. } => Some(*level),
+            _ => None,
+        });
+        let empty = level.map_or_else(State::default, State::at_level);
         if self.history.ops.iter().any(|op| op.caller == inspect::ADMIN) {
             apply_to_copy(&empty, inspect::ADMIN, &inspect::create_token()).1
         } else {
             empty
         }
+    }
+
+    /// The command that raises the feature level, if it may have caused the next revision.
+    pub fn level_raise(&self, state: &State) -> Option<Command> {
+        let (began, level) = self.raise?;
+        let may_be_cause =
+            state.feature_level < level && began <= self.exists_by(state.revision.0 + 1);
+        may_be_cause.then_some(Command::SetFeatureLevel { level })
     }
 
     pub fn op(&self, at: usize) -> &Op {

@@ -213,7 +213,8 @@ impl OrderSearch<'_> {
         let by_leader = |commands: Vec<Command>| {
             let sizing = initial_sizing(&facts.history.header, state);
             let dispatch = state.needs_dispatch().then_some(Command::Dispatch);
-            dispatch.into_iter().chain(sizing).chain(commands).map(Box::new).map(Cause::System)
+            let due = [dispatch, sizing, facts.level_raise(state)].into_iter().flatten();
+            due.chain(commands).map(Box::new).map(Cause::System)
         };
         match facts.events.get(&revision) {
             Some(events) => {
