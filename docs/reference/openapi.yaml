@@ -226,13 +226,18 @@ paths:
     post:
       description: |-
         Like Allocate, but if an allocation with another uid has the name or fills the slot, the call returns that one. So of
-        several racing replicas of a scheduler, only one starts the instance. The request must have one claim, and none of
-        `dry_run`, `wait_lease` and `adopt`.
+        several racing replicas of a scheduler, only one starts the instance. The request must have one claim, and neither
+        `dry_run` nor `adopt`.
 
         Choose a new uid for each call, and keep it for the retries. Two callers with the same uid would both get `created`.
 
-        NAME_TAKEN: the name belongs to a waiting request or to another Unix user. Or the allocation has this uid, but another
-        claim, or it was taken over.
+        With `wait_lease`, the claim needs a slot. If it does not fit now, the response has the one request that waits for the
+        slot. If that has the caller's uid, repeat the call until it returns an allocation, or use Queue.Await. A repeat fails
+        with UID_EXPIRED if the request has left the queue and the slot is still empty. If the request has another uid, call
+        again later, because its replica may die.
+
+        NAME_TAKEN: the name belongs to another Unix user, or to a waiting request while this call does not wait. Or the
+        allocation has this uid, but another claim, or it was taken over.
 
         Role: `scheduler`.
       operationId: Allocator_Ensure
@@ -262,6 +267,9 @@ paths:
         Reports that the instance runs and listens: the allocation becomes BOUND. Without it, the allocation is
         reclaimed some time after its `confirm_within_ms`. The call also brings a LINGERING allocation back to BOUND.
         Idempotent by name and token.
+
+        For a server that loads a model, call it twice: with `liveness` and `ready` = false as soon as the process exists, and
+        with `ready` = true once it serves.
 
         NOT_FOUND with ErrorInfo DEPARTED: the allocation was reclaimed, and its ports may belong to another instance.
         The holder must stop using them.
@@ -528,8 +536,7 @@ paths:
         Sets or removes the `unhealthy` mark of an allocation. A holder calls this when its instance has failed its health
         checks for a while, and when it passes one again. Each call is a write, so report only changes.
 
-        To give the agent a handle while the instance still loads, set the mark before Confirm, and remove it once the
-        instance is ready (Unhealthy.starting).
+        A mark from before the first Confirm has the effect of ConfirmRequest.ready = false, and works at every feature level.
 
         Idempotent by name and token: an existing mark keeps its reason and its time.
 
@@ -2411,7 +2418,7 @@ components:
       description: |-
         - `WAITING`: The request is in the queue.
         - `GRANTED`: All allocations of the request exist.
-        - `ENDED`: The request was cancelled or stopped, one of its leases has ended, or an allocation has ended, lingers or was taken over.
+        - `ENDED`: The request was cancelled or stopped, one of its leases has ended, or another allocation has filled its slot. Or one of its allocations has ended, lingers or was taken over.
         - `UNKNOWN`: The cluster has no record of the request, as after a restore from a backup. Call Cancel, and submit the request again with new uids.
     BatchCommand:
       type: object
@@ -2678,7 +2685,7 @@ components:
           description: |-
             The slot that the instance fills, such as `qwen-3` for the fourth server of a model. Replicas of a scheduler use
             slots to start exactly one replacement while the old allocation keeps its ports and GPUs. `name` must begin with the
-            slot, and should be new for each start. A claim with a slot cannot wait in the queue. Empty: no slot.
+            slot, and should be new for each start. Empty: no slot.
 
             An allocation fills its slot until it ends, is asked to end, or has `worker_lost` without `supervised`. Until then,
             other claims for the slot fail with NAME_TAKEN. A replaced allocation is asked to end only when its replacement is
@@ -2686,6 +2693,10 @@ components:
 
             From feature level 10, the GPUs, CPUs and memory stay reserved for the owner and the slot, for 30 s after a crash or
             the owner's own stop. Only a higher priority can take them. The next allocation continues the time limit.
+
+            From that level, a claim with a slot can also wait in the queue. A slot has at most one waiting request, so a second
+            one fails with NAME_TAKEN. A claim that fits now is still granted. The request leaves the queue as soon as the slot is
+            filled, also by an allocation that regains contact. It preempts nothing while the slot's last instance is still ending.
         holder:
           allOf:
           - $ref: '#/components/schemas/Holder'
@@ -2710,6 +2721,11 @@ components:
           description: |-
             All claims of a request that set this get different workers, as the ranks of a distributed training need. The other
             claims of the request can share these workers, and so can other requests.
+        ready:
+          type: boolean
+          description: |-
+            Only with `adopt`: whether the instance is ready for requests, as in ConfirmRequest. A retry may have another value,
+            which is ignored. It needs feature level 10, and a node of 0.6.0 ignores it.
     ClaimExplanation:
       type: object
       description: Explains the placement of one claim, after the earlier claims of the request were placed.
@@ -2800,6 +2816,13 @@ components:
           pattern: ^[0-9]+$
           type: string
           description: 'Attach the allocation to this lease, as Attach does. 0: keep the current lease, if any.'
+        ready:
+          type: boolean
+          description: |-
+            Whether the instance is ready for requests. False sets a mark with Unhealthy.starting, unless the allocation is already
+            confirmed. True removes such a mark, and no other. Absent: keep the mark, if any. Without one, the instance counts as ready.
+
+            It needs feature level 10, and a node of 0.6.0 ignores it. SetHealth has the same effect there.
     ConfirmResponse:
       type: object
       required:
@@ -2873,7 +2896,7 @@ components:
           - $ref: '#/components/schemas/Allocation'
           description: |-
             Without `created`, it can have other ports and GPUs than the claim, and be in any phase. It keeps its holder and its
-            lease, so call TakeOver before you change it.
+            lease, so call TakeOver before you change it. Absent with `waiting`.
         created:
           type: boolean
           description: The allocation has the uid of the claim, so the caller must start its instance. A retry gets it too.
@@ -2881,6 +2904,10 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+        waiting:
+          allOf:
+          - $ref: '#/components/schemas/WaitingRequest'
+          description: The request that waits for the slot, without `position` and `reason`. Only a call with `wait_lease` can get it.
     Exclusion:
       type: object
       description: A worker, or some of its GPUs, that a claim must not get.
@@ -4890,9 +4917,9 @@ components:
           description: |-
             The caller states that the instance has ended, so its GPUs and host memory are free at once.
 
-            A holder checks the liveness handle first, and sets this only if the handle is certainly gone or is the holder's
-            own process. If it cannot check the handle, for example from another machine, it leaves the check to the agent. An
-            operator sets it with `force` if the worker's agent is dead.
+            A holder sets this only if all processes of the instance have ended, or if the instance is the holder's own process.
+            The exit of a server does not show that, because its children can keep the GPU. In doubt, leave the check to the agent.
+            An operator sets it with `force` if the worker's agent is dead.
         exitCode:
           format: int32
           type: integer
@@ -5697,8 +5724,8 @@ components:
         starting:
           type: boolean
           description: |-
-            The mark was set before the allocation was confirmed, so the instance has not been ready yet. Service discovery
-            leaves it out even if the service has no other instance.
+            The instance has not been ready yet: the mark comes from `ready` = false, or from before the first Confirm. Service
+            discovery leaves it out even if the service has no other instance.
     UpdateAllocationRequest:
       type: object
       additionalProperties: false
@@ -5782,6 +5809,8 @@ components:
       - foreign
       - cpus
       - memoryBytes
+      - slot
+      - labels
       properties:
         names:
           items:
@@ -5865,6 +5894,13 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+        slot:
+          type: string
+          description: As in the first claim. With them, each replica of a scheduler can find a request that is surplus or outdated.
+        labels:
+          additionalProperties:
+            type: string
+          type: object
     WatchEvent:
       type: object
       required:
