@@ -257,10 +257,11 @@ async fn wait_for_leader(
             } else {
                 waiting.join("; ")
             };
-            let begins = ours.keys().next();
+            let lowest_id = ours.keys().next();
             warn!(
-                begins,
-                waiting_for, "the cluster has not begun; the lowest id of the list begins it"
+                lowest_id,
+                waiting_for,
+                "the cluster has not begun; waiting for the node with the lowest id to bootstrap it"
             );
         }
         round += 1;
