@@ -6,6 +6,7 @@ use portwarden_runner::cli::path_text;
 use portwarden_runner::cluster::{Cluster, connect_client};
 use portwarden_runner::json::ports;
 use portwarden_runner::load::under_load;
+use portwarden_runner::members::{prepare_expected, spawn_three};
 use portwarden_runner::spawned::Spawned;
 use portwarden_runner::wait::wait_for;
 use portwarden_runner::worker::worker_here;
@@ -137,7 +138,7 @@ fn damaged_backup_is_refused_and_leaves_no_files() {
     std::fs::remove_file(target.join("something")).expect("the file");
     restore("1").ok();
     restore("1").refused(4, "is not empty");
-    let left: Vec<_> = std::fs::read_dir(cluster.dir())
+    let left: Vec<_> = std::fs::read_dir(&target)
         .expect("the directory")
         .map(|item| item.expect("an item").file_name().into_string().expect("a name"))
         .filter(|name| name.starts_with('.'))
@@ -263,4 +264,25 @@ fn dead_worker_gives_up_its_slots_after_a_restore() {
 
     let _agent = start_agent(&new);
     wait_until_lost_is(false);
+}
+
+/// The empty nodes have no ids, and the restored one cannot become the leader without their votes.
+#[test]
+fn nodes_with_expect_complete_a_restored_cluster() {
+    let old = Cluster::start(1);
+    old.worker("w", 40063);
+    old.line("allocate a --worker w --ports 1").ok();
+    let file = path_text(&old.dir().join("saved.snap"));
+    old.cli(&["snapshot", "save", &file]).ok();
+
+    let mut new = prepare_expected(3);
+    let dir = format!("--data-dir={}", new.data_dir(0).display());
+    let list = format!("--initial-cluster={}", new.initial_cluster());
+    old.cli(&["snapshot", "restore", &file, &dir, "--id=1", &list]).ok();
+    spawn_three(&mut new);
+
+    wait_for("three healthy voters", || {
+        (new.line("status --check --members").code() == 0).then_some(())
+    });
+    same_holdings(&new.list(), &old.list());
 }

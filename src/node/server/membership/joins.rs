@@ -8,7 +8,7 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use portwarden_identity::CertificateId;
 use portwarden_proto::peer;
-use portwarden_raft::{Member, NodeId};
+use portwarden_raft::{Member, NodeId, RESTORED_INDEX};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tracing::{info, warn};
@@ -44,6 +44,12 @@ impl Membership {
             ));
         }
         check_join_addresses(&peer, &client)?;
+
+        if let Some(id) = self.awaited_voter_at(&peer)
+            && (header.from == 0 || header.from == id)
+        {
+            return Ok(peer::JoinResponse { id, leader_peer: String::new() });
+        }
 
         let deadline = Instant::now() + JOIN_REQUEST_TIMEOUT;
         if let Some(leader) = self.replica.route(deadline).await.map_err(not_now)? {
@@ -106,6 +112,20 @@ impl Membership {
             }
             Err(why) => Err(Status::failed_precondition(why.to_string())),
         }
+    }
+
+    /// Returns the id that a restore has listed for this address, until the first election.
+    ///
+    /// A node with `--expect` can vote only once it has its id, so it cannot wait for a leader to
+    /// provide that. With the id, it continues like a node with `--id` and `--initial-cluster`.
+    fn awaited_voter_at(&self, peer: &str) -> Option<NodeId> {
+        let view = self.view();
+        if view.metrics.last_log_index != Some(RESTORED_INDEX) {
+            return None;
+        }
+
+        let mut members = view.members().into_iter();
+        members.find(|(_, member)| member.is_pending() && member.peer == peer).map(|(id, _)| id)
     }
 
     /// A member is bound to the certificate at the address that it names. That must be the
