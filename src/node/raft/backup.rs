@@ -84,17 +84,19 @@ pub fn predecessor<'a>(members: impl Iterator<Item = &'a Member>) -> Predecessor
     Predecessor { cluster_id, nodes: members.map(node).collect() }
 }
 
-/// Why a data directory could not be created. The incomplete directory was deleted.
+/// Why a data directory could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("{} is not a complete backup: {what}; use another file", .path.display())]
     Unusable { path: PathBuf, what: String },
-    #[error("{} is not empty: restore into a new or empty directory", .0.display())]
-    NotEmpty(PathBuf),
-    #[error("{} is a mount point: pass a new directory below it as --data-dir", .0.display())]
-    MountPoint(PathBuf),
+    #[error(
+        "{} is not empty, because it contains {}: restore into a new or empty directory",
+        .dir.display(),
+        .found.display()
+    )]
+    NotEmpty { dir: PathBuf, found: PathBuf },
     #[error("{}: {what}: {source}", .path.display())]
     Io { path: PathBuf, what: &'static str, source: io::Error },
 }
@@ -103,46 +105,37 @@ pub enum RestoreError {
 /// table. `members` are the peer addresses of all nodes of the new cluster. The caller must have
 /// prepared the table for a [new cluster](table::State::restored). Returns the id of the new
 /// cluster.
+///
+/// An existing directory is filled and not replaced, because it can be a mount point.
 pub fn restore(
     state: table::State,
     dir: &Path,
     id: NodeId,
     members: &BTreeMap<NodeId, String>,
 ) -> Result<String, RestoreError> {
-    let io = |path: &Path, what| {
-        let path = path.to_path_buf();
-        move |source| RestoreError::Io { path, what, source }
-    };
+    let io = |what| move |source| RestoreError::Io { path: dir.to_path_buf(), what, source };
 
-    // The directory must be missing or empty, because the rename below replaces it.
-    match fs::read_dir(dir) {
-        Ok(mut found) => match found.next() {
-            Some(_) => return Err(RestoreError::NotEmpty(dir.to_path_buf())),
-            None => fs::remove_dir(dir).map_err(|error| match error.kind() {
-                io::ErrorKind::ResourceBusy => RestoreError::MountPoint(dir.to_path_buf()),
-                _ => io(dir, "cannot replace the empty directory")(error),
-            })?,
-        },
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(io(dir, "cannot read the directory")(error)),
+    fs::create_dir_all(dir).map_err(io("cannot create the directory"))?;
+    for entry in fs::read_dir(dir).map_err(io("cannot read the directory"))? {
+        let name = entry.map_err(io("cannot read the directory"))?.file_name();
+        // A new ext4 file system already has this entry.
+        if name != "lost+found" {
+            return Err(RestoreError::NotEmpty { dir: dir.to_path_buf(), found: name.into() });
+        }
     }
 
-    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let parent = parent.unwrap_or(Path::new("."));
-    fs::create_dir_all(parent).map_err(io(parent, "cannot create the directory"))?;
+    // Other users must not read the table. A directory of another owner, such as a volume of
+    // Kubernetes, keeps the mode that its owner has chosen.
+    if let Err(error) = fs::set_permissions(dir, fs::Permissions::from_mode(0o700))
+        && error.kind() != io::ErrorKind::PermissionDenied
+    {
+        return Err(io("cannot make the directory private")(error));
+    }
 
-    // Fill a temporary directory, and rename it once it is complete.
-    let private = fs::Permissions::from_mode(0o700);
-    let temporary =
-        tempfile::Builder::new().prefix(".restore-").permissions(private).tempdir_in(parent);
-    let temporary = temporary.map_err(io(parent, "cannot create a temporary directory"))?;
+    let temporary = tempfile::Builder::new().prefix(".restore-").tempdir_in(dir);
+    let temporary = temporary.map_err(io("cannot create a temporary directory"))?;
     let cluster = fill(state, temporary.path(), id, members)?;
-
-    fs::rename(temporary.path(), dir).map_err(io(dir, "cannot rename the temporary directory"))?;
-    let _ = temporary.keep(); // it was renamed, so there is nothing to delete
-    fs::File::open(parent)
-        .and_then(|parent| parent.sync_all())
-        .map_err(io(parent, "cannot sync the directory"))?;
+    DataDir::move_content(temporary.path(), dir)?;
     Ok(cluster)
 }
 

@@ -135,8 +135,7 @@ impl DataDir {
         DataDir::check_format(path)?;
 
         create_private(path).map_err(StoreError::io(path, "cannot be created"))?;
-        let absolute = path.canonicalize().map_err(StoreError::io(path, "cannot be found"))?;
-        sync_dir(absolute.parent().unwrap_or(&absolute))?;
+        sync_parent(path)?;
         let lock = Arc::new(DirLock::new(lock(&path.join(LOCK))?));
 
         let mut identity = read_or_create_identity(path, node_id)?;
@@ -200,6 +199,37 @@ impl DataDir {
         let file = path.join(IDENTITY);
         let text = fs::read_to_string(&file).map_err(StoreError::io(&file, "cannot be read"))?;
         Ok(IdentityFile::parse(&file, &text)?.node_id)
+    }
+
+    /// Returns the Unix user who owns the files of the node. The directory itself can have another
+    /// owner: a volume of Kubernetes belongs to root.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the identity file is missing or inaccessible.
+    pub fn unix_user(path: &Path) -> io::Result<u32> {
+        Ok(path.join(IDENTITY).metadata()?.uid())
+    }
+
+    /// Moves the log, the snapshots and the identity of a closed data directory into an empty one.
+    /// The identity moves last, so a node refuses the directory if a crash interrupts the move.
+    ///
+    /// # Errors
+    ///
+    /// - [`StoreError::Locked`] or [`StoreError::Misuse`] if a node has started in `to`.
+    /// - [`StoreError::Io`] if a file operation fails.
+    pub fn move_content(from: &Path, to: &Path) -> Result<(), StoreError> {
+        let _lock = DirLock::new(take_lock(&to.join(LOCK))?);
+        if succession::exists(&to.join(IDENTITY))? {
+            let what = "a node has started in this directory in the meantime".into();
+            return Err(StoreError::Misuse { path: to.into(), what });
+        }
+
+        sync_parent(to)?;
+        for name in ["log", "snapshots", IDENTITY] {
+            succession::move_if_present(name, from, to)?;
+        }
+        Ok(())
     }
 
     /// Returns the process that has the directory open, if it runs on this host and this process
@@ -402,6 +432,12 @@ impl DataDir {
 fn create_private(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Makes the creation of a directory durable.
+fn sync_parent(path: &Path) -> Result<(), StoreError> {
+    let absolute = path.canonicalize().map_err(StoreError::io(path, "cannot be found"))?;
+    sync_dir(absolute.parent().unwrap_or(&absolute))
 }
 
 /// Locks the directory and writes the process id into the lock file, for messages. The kernel

@@ -4,7 +4,8 @@
 //! The directory itself is never renamed, because it can be a mount point, and has files that stay,
 //! such as certificates.
 //!
-//! 1. A complete data directory appears atomically as `successor/`. This commits the replacement.
+//! 1. The new data directory is written to `successor/`. Its identity file appears last, and
+//!    commits the replacement.
 //! 2. The next process that opens the directory moves the old log and snapshots to
 //!    `replaced-CLUSTER_ID/`, and those of the successor into their place. Each step is idempotent,
 //!    and the identity file moves last.
@@ -72,11 +73,11 @@ fn remove_emptied(successor: &Path) {
     let _ = fs::remove_dir(successor);
 }
 
-fn exists(path: &Path) -> Result<bool, StoreError> {
+pub(super) fn exists(path: &Path) -> Result<bool, StoreError> {
     path.try_exists().map_err(StoreError::io(path, "cannot be read"))
 }
 
-fn move_if_present(name: &str, from: &Path, to: &Path) -> Result<(), StoreError> {
+pub(super) fn move_if_present(name: &str, from: &Path, to: &Path) -> Result<(), StoreError> {
     let source = from.join(name);
     if exists(&source)? {
         fs::rename(&source, to.join(name)).map_err(StoreError::io(&source, "cannot be moved"))?;

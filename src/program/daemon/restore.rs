@@ -8,9 +8,11 @@
 //!   (decision 35).
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use anyhow::Context as _;
 use itertools::Itertools as _;
@@ -18,7 +20,7 @@ use portwarden_client::{ClientTls, replaced_clusters_dir};
 use portwarden_listener::tls::TlsFiles;
 use portwarden_raft::{Backup, NodeId, RestoreError, Table, predecessor, restore, salvage};
 use portwarden_server::history::{recover_history, restore_history};
-use portwarden_server::{Credentials, wall_clock};
+use portwarden_server::{Credentials, backups, wall_clock};
 use portwarden_storage::{DataDir, replaced_dir, successor_dir};
 use portwarden_table::{Predecessor, State, Worker, WorkerPhase};
 use serde::Serialize;
@@ -101,9 +103,7 @@ impl NewCluster {
 
         let cluster_id =
             restore(state, data_dir, *id, &initial_cluster.0).map_err(|error| match error {
-                RestoreError::NotEmpty(_) | RestoreError::MountPoint(_) => {
-                    conflict(error.to_string())
-                }
+                RestoreError::NotEmpty { .. } => conflict(error.to_string()),
                 error => error.into(),
             })?;
 
@@ -184,12 +184,21 @@ impl Survivor {
                 dir.display()
             )));
         }
-        if let Ok(owner) = dir.metadata().map(|dir| dir.uid())
+
+        // A user who cannot enter the directory sees only the owner of the directory itself.
+        let owner = match DataDir::unix_user(dir) {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                dir.metadata().map(|dir| dir.uid())
+            }
+            owner => owner,
+        };
+        if let Ok(owner) = owner
             && owner != rustix::process::geteuid().as_raw()
         {
             return Err(usage(format!(
-                "{} belongs to the user with the id {owner}, whose node could not use the new \
-                 files: run this command with `sudo -u '#{owner}'`",
+                "the data in {} belongs to the user with the id {owner}, whose node could not use \
+                 the new files: run this command as that user, for example with `sudo -u \
+                 '#{owner}'`",
                 dir.display()
             )));
         }
@@ -211,6 +220,13 @@ impl Survivor {
         let old_data = Some(replaced_dir(&data_dir, &member.cluster_id));
         let initial_cluster = InitialCluster([(id, member.peer.clone())].into());
         let successor = NewCluster { data_dir: successor_dir(&data_dir), id, initial_cluster };
+
+        // An interrupted recovery may have left an incomplete successor.
+        if successor.data_dir.try_exists()? {
+            std::fs::remove_dir_all(&successor.data_dir)
+                .with_context(|| format!("cannot remove {}", successor.data_dir.display()))?;
+        }
+
         UpToml::forget_other_machines(&data_dir)?;
         let created = successor.create(&self.table.state, Some(self.cluster()))?;
         // Opening the directory moves the successor into place.
@@ -293,6 +309,34 @@ pub struct LogEnd {
     pub leader: NodeId,
     pub index: u64,
     pub revision: u64,
+}
+
+/// A file in a `--backup-dir`, and the JSON of `snapshot inspect DIR`.
+#[derive(Debug, Serialize, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ScheduledBackup {
+    pub written_at_ms: u64,
+    pub file: PathBuf,
+    pub bytes: u64,
+}
+
+impl ScheduledBackup {
+    /// Lists the backups in a directory, the oldest first. It does not read them.
+    pub fn list(dir: &Path) -> std::io::Result<Vec<ScheduledBackup>> {
+        let mut found = Vec::new();
+        for entry in dir.read_dir()? {
+            let file = entry?.path();
+            if !file.to_string_lossy().ends_with(backups::SUFFIX) {
+                continue;
+            }
+
+            let metadata = file.metadata()?;
+            let written_at = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+            let written_at_ms = u64::try_from(written_at.as_millis()).unwrap_or(u64::MAX);
+            found.push(ScheduledBackup { written_at_ms, file, bytes: metadata.len() });
+        }
+        found.sort();
+        Ok(found)
+    }
 }
 
 /// The JSON of `snapshot inspect` and `snapshot save`.

@@ -2,8 +2,6 @@
 //!
 //! Each node has a small file system of its own. Only root can mount them.
 
-use std::path::Path;
-
 use portwarden_runner::cli::CliOutput;
 use portwarden_runner::cluster::Cluster;
 use portwarden_runner::json::assert_unique;
@@ -191,24 +189,23 @@ fn history_leaves_the_rest_of_the_disk_to_the_log() {
     cluster.kill_all();
 }
 
+/// The volume is a mount point, and has another owner than the files of the node, as in Kubernetes.
 #[test]
-fn restore_needs_a_directory_below_a_mount_point() {
+fn restore_and_recovery_work_in_a_volume() {
     let cluster = Cluster::start(1);
-    let disk = Tmpfs::mount(&cluster.dir().join("volume"), "size=128m,mode=700");
+    let disk = Tmpfs::mount(&cluster.dir().join("volume"), "size=128m,mode=770,uid=12345");
+    std::fs::create_dir(disk.path().join("lost+found")).expect("a directory");
     let backup = cluster.dir().join("backup").display().to_string();
     cluster.cli(&["snapshot", "save", &backup]).ok();
 
-    let restore = |dir: &Path| {
-        let dir = format!("--data-dir={}", dir.display());
-        cluster.cli(&[
-            "snapshot",
-            "restore",
-            &backup,
-            &dir,
-            "--id=1",
-            "--initial-cluster=1=127.0.0.1:1",
-        ])
-    };
-    restore(disk.path()).refused(4, "is a mount point");
-    restore(&disk.path().join("data")).ok();
+    let dir = format!("--data-dir={}", disk.path().display());
+    let list = "--initial-cluster=1=127.0.0.1:1";
+    cluster.cli(&["snapshot", "restore", &backup, &dir, "--id=1", list]).ok();
+
+    // An interrupted recovery does not block the next one.
+    std::fs::create_dir_all(disk.path().join("successor/log")).expect("a directory");
+    cluster.cli(&["recover", &dir]).ok();
+
+    std::os::unix::fs::chown(disk.path().join("identity"), Some(54321), None).expect("an owner");
+    cluster.cli(&["recover", &dir]).refused(2, "belongs to the user with the id 54321");
 }

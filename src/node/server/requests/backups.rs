@@ -119,7 +119,8 @@ impl BackupStreams {
 /// How often a starting node checks whether it can write its first backup.
 const START_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PREFIX: &str = "portwarden-";
-const SUFFIX: &str = ".backup";
+/// The end of the file name of a scheduled backup.
+pub const SUFFIX: &str = ".backup";
 
 /// Writes a backup file. The file gets its final name once it is complete.
 fn write_one(dir: &Path, table: &Table, cluster: &str) -> io::Result<PathBuf> {

@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use itertools::Itertools as _;
 use portwarden_client::{BackupError, BackupSummary};
 use portwarden_daemon::paths;
-use portwarden_daemon::restore::{Created, NewCluster, Summary, check_cluster_is_down};
+use portwarden_daemon::restore::{
+    Created, NewCluster, ScheduledBackup, Summary, check_cluster_is_down,
+};
 use portwarden_proto::v1;
 use tempfile::NamedTempFile;
 
@@ -45,9 +47,13 @@ complete and checked.")]
     /// Check a backup, and show a summary of its contents
     #[command(after_long_help = "Examples:
   portwarden snapshot inspect backup.snap
-  portwarden snapshot inspect backup.snap -o json")]
+  portwarden snapshot inspect backup.snap -o json
+  portwarden snapshot inspect /var/lib/portwarden/backups
+
+For a directory, the command lists the scheduled backups in it, the oldest
+first, and checks none of them.")]
     Inspect {
-        /// Path of the backup file
+        /// Path of the backup file, or a --backup-dir to list
         file: PathBuf,
     },
     /// Create the data directory of the first node of a new cluster from a backup
@@ -103,6 +109,7 @@ For a cluster of `portwarden up`, use `portwarden up --restore FILE` instead.";
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     match args {
         Args::Save { file, history } => save(&file, history, globals).await,
+        Args::Inspect { file } if file.is_dir() => list(&file, &globals),
         Args::Inspect { file } => {
             let summary = Summary::read(&file)?;
             output::print(globals.output, &summary, || text(&summary))
@@ -114,6 +121,24 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             print_created(&cluster, &cluster.restore(&file, replace)?, globals)
         }
     }
+}
+
+/// Lists the scheduled backups in a directory. The container image has no `ls` for that.
+fn list(dir: &Path, globals: &Globals) -> anyhow::Result<()> {
+    let backups =
+        ScheduledBackup::list(dir).map_err(|error| usage(format!("{}: {error}", dir.display())))?;
+    if backups.is_empty() {
+        return Err(usage(format!(
+            "{} has no scheduled backups: pass a file, or the --backup-dir of a node",
+            dir.display()
+        )));
+    }
+
+    let line = |backup: &ScheduledBackup| {
+        let written_at = output::timestamp(backup.written_at_ms);
+        format!("{written_at}  {:>9}  {}", output::bytes(backup.bytes), backup.file.display())
+    };
+    output::print(globals.output, &backups, || backups.iter().map(line).join("\n"))
 }
 
 /// Downloads a backup into a temporary file next to `file`, checks it, and renames it.
