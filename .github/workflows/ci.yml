@@ -26,6 +26,7 @@ jobs:
           - python console site demo
           - api interop
           - gpustack
+          - kubernetes
           - packages
           - crates
           - scripts

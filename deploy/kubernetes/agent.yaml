@@ -35,7 +35,7 @@ spec:
             - --range=service=20000-20999
             - --endpoints=pw-0.pw:7601,pw-1.pw:7601,pw-2.pw:7601
             - --ca=/etc/portwarden/ca/ca.crt
-            - --token-file=/etc/portwarden/token
+            - --token-file=/etc/portwarden/tokens/$(NODE_NAME)
             - --log-format=json
           env:
             - name: NODE_NAME
@@ -60,9 +60,8 @@ spec:
             # The agent saves the clusters that a recovery has replaced, and refuses them after its restart.
             - {name: cache, mountPath: /var/cache/portwarden}
             - {name: ca, mountPath: /etc/portwarden/ca, readOnly: true}
-            # Only the token of this machine. After you have replaced tokens, run
-            # `kubectl rollout restart daemonset/portwarden-agent`.
-            - {name: tokens, mountPath: /etc/portwarden/token, subPathExpr: $(NODE_NAME), readOnly: true}
+            # Kubernetes updates only a Secret that is mounted as a whole. The agent then reloads its token.
+            - {name: tokens, mountPath: /etc/portwarden/tokens, readOnly: true}
       volumes:
         - name: machine-id
           hostPath: {path: /etc/machine-id, type: File}

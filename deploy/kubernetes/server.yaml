@@ -86,12 +86,14 @@ spec:
           args:
             - serve
             - --data-dir=/var/lib/portwarden
+            - --backup-dir=/var/backups/portwarden
             - --join=pw-0.pw:7701,pw-1.pw:7701,pw-2.pw:7701
             - --expect=3
             - --listen=0.0.0.0:7601
             - --listen-peer=0.0.0.0:7701
             - --listen-http=0.0.0.0:7801
-            - --advertise=$(POD_NAME).pw:7601
+            # Clients in other namespaces must be able to resolve this name.
+            - --advertise=$(POD_NAME).pw.$(POD_NAMESPACE).svc:7601
             - --advertise-peer=$(POD_NAME).pw:7701
             - --ca=/etc/portwarden/ca/ca.crt
             - --cert=/etc/portwarden/node/node.crt
@@ -101,6 +103,9 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
           ports:
             - {name: client, containerPort: 7601}
             - {name: peer, containerPort: 7701}
@@ -117,6 +122,10 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 5
+          # The Service needs a moment to stop sending new clients to a pod that terminates.
+          lifecycle:
+            preStop:
+              sleep: {seconds: 5}
           resources:
             requests: {cpu: 500m, memory: 512Mi}
           securityContext:
@@ -125,6 +134,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/portwarden}
+            - {name: backups, mountPath: /var/backups/portwarden}
             - {name: ca, mountPath: /etc/portwarden/ca, readOnly: true}
             # Only the certificate and the key of this node. Kubernetes does not update files that are mounted in this
             # way: after you have replaced certificates, run `kubectl rollout restart statefulset/pw`.
@@ -146,6 +156,13 @@ spec:
   volumeClaimTemplates:
     - metadata:
         name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
+    # Choose a storage class that does not fail together with that of `data`.
+    - metadata:
+        name: backups
       spec:
         accessModes: [ReadWriteOnce]
         resources:
