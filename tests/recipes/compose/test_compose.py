@@ -12,10 +12,9 @@ from typing import Any
 
 import pytest
 from machine import HOMES, PROGRAMS, Machine, wait_for
-from pages import ROOT, blocks
+from pages import ROOT, blocks, sections
 
-GUIDE = (ROOT / "docs/guides/nodes.md").read_text()
-QUICK_START = blocks(GUIDE.partition("## Docker Compose")[2])[0]
+QUICK_START, REPLACE_VOLUME, RECOVER = blocks(sections("docs/guides/nodes.md")["Docker Compose"])
 EXPORTS = "".join(re.findall(r"(?m)^export .*\n", QUICK_START))
 NODES = ["pw1", "pw2", "pw3"]
 HOME = HOMES / "root"
@@ -130,3 +129,28 @@ def test_grants_survive_a_killed_leader_and_new_containers(host: Host) -> None:
     # The health check fails without a quorum.
     host.run("docker compose kill pw2 pw3")
     wait_for(lambda: host.health("pw1") == "unhealthy", "pw1 is unhealthy", DOCKER_TIMEOUT, 1)
+
+
+def test_grants_survive_lost_volumes(host: Host) -> None:
+    def ports_at_each_node() -> list[Any]:
+        return [{held["name"]: held["ports"] for held in table} for table in host.tables()]
+
+    host.run(QUICK_START)
+    granted = [{"web-0": host.call("get web-0")["ports"]}] * 3
+
+    for node in NODES:
+        host.run(REPLACE_VOLUME.replace("pw2", node))
+    assert ports_at_each_node() == granted
+
+    host.run(RECOVER)
+    assert ports_at_each_node() == granted
+
+    offline = "docker compose run --rm pw1 snapshot"
+    host.run("docker compose down; docker volume rm portwarden_pw1 portwarden_pw2 portwarden_pw3")
+    *_, newest = json.loads(host.run(f"{offline} inspect /var/backups/portwarden -o json"))
+    host.run(
+        f"{offline} restore {newest['file']} --replace --data-dir /var/lib/portwarden"
+        " --id 1 --initial-cluster 1=pw1:7701,2=pw2:7701,3=pw3:7701"
+    )
+    host.run("docker compose up --wait")
+    assert ports_at_each_node() == granted
