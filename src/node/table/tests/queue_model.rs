@@ -105,6 +105,15 @@ fn worker_spec(index: usize) -> WorkerSpec {
     }
 }
 
+/// Gives `w1` other GPUs. As on a real machine, a card of another model has another UUID.
+fn replace_gpus(index: usize) -> Command {
+    let mut spec = worker_spec(index);
+    for gpu in spec.gpus.iter_mut().filter(|gpu| gpu.model != "T4") {
+        gpu.uuid = format!("GPU-{}-{}", gpu.model, gpu.index);
+    }
+    register("w1", spec)
+}
+
 fn any_claim() -> impl Strategy<Value = Claim> {
     let on = |worker| claim("unnamed", worker);
     let anywhere = |selector| on("any").select(selector, Policy::Binpack);
@@ -200,7 +209,7 @@ fn any_setting() -> impl Strategy<Value = Command> {
         1 => name().prop_map(|w| quarantine(w, &[40001])),
         1 => name().prop_map(|w| lift(w, &[40001])),
         1 => Just(evict("w1", "")),
-        1 => (1..4_usize).prop_map(|index| register("w1", worker_spec(index))),
+        1 => (1..4_usize).prop_map(replace_gpus),
     ]
 }
 
