@@ -16,7 +16,7 @@ use crate::rules::change::Change;
 use crate::state::State;
 use crate::state::queue::ResourceKind;
 use crate::values::allocation::Allocation;
-use crate::values::horizon::Horizon;
+use crate::values::horizon::{Horizon, JobEnd};
 use crate::values::names::{Revision, WorkerName};
 use crate::values::place::Place;
 use crate::values::request::{OrderKey, Request};
@@ -50,7 +50,14 @@ impl Change<'_> {
 
 /// The new horizons after the end of a job, by the arrivals of their heads.
 fn raised_by(state: &State, held: &Allocation, budget: &mut Budget) -> Vec<(Revision, Horizon)> {
-    let run_time = state.clock.now.since(held.grant.clock);
+    let now = state.clock.now;
+    let end = JobEnd {
+        clock: now,
+        run_time: now.since(held.grant.clock),
+        gang: held.grant.gang,
+        has_slot: held.claim.slot.is_some(),
+    };
+
     let mut raised = Vec::new();
     for OrderKey { arrived, .. } in first_heads(state, &held.worker) {
         budget.spend(LOOKUP_STEPS);
@@ -58,9 +65,10 @@ fn raised_by(state: &State, held: &Allocation, budget: &mut Budget) -> Vec<(Revi
             break;
         }
 
+        let head = state.queue.get(arrived);
         let old = state.queue.horizon(arrived);
-        let new = old.after_job(run_time);
-        if new != old && could_wait_for(state, state.queue.get(arrived), held, budget) {
+        let new = old.after_job(end, now.since(head.arrived_clock));
+        if new != old && could_wait_for(state, head, held, budget) {
             raised.push((arrived, new));
         }
     }

@@ -28,7 +28,7 @@ impl State {
         } else {
             worker.gpu_run_times.estimate(held.grant.clock, worker.gpus.len())
         };
-        Horizon { typical_age }
+        Horizon::new(typical_age)
     }
 
     /// Records the end of a job. If that changes its worker's run times, the gangs with a
