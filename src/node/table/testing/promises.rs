@@ -175,7 +175,11 @@ fn passed_over_delay_ms(state: &State, head: &Request) -> u64 {
     let is_job_of_last_turn = |held: &Arc<Allocation>| {
         held.grant.gang == head.turn && !held.gpus.is_empty() && held.claim.slot.is_none()
     };
-    if state.allocations_after(None).any(is_job_of_last_turn) { 30 * DAY_MS } else { DAY_MS }
+    if state.allocations_after(None).any(is_job_of_last_turn) {
+        DAY_MS.max(head.turn_clock.0 - head.arrived_clock.0)
+    } else {
+        DAY_MS
+    }
 }
 
 fn horizon_ms(state: &State, head: &Request, held: &Allocation) -> u64 {

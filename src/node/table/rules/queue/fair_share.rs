@@ -34,9 +34,6 @@ use crate::values::request::{Request, Standing};
 
 /// A line without a turn for this long goes before the others, whatever its owner holds.
 const PASSED_OVER_DELAY: Millis = Millis(86_400_000);
-/// The delay while the job of the line's last turn still runs. Otherwise an owner with jobs of
-/// weeks would gain a GPU each day. It is finite because that job may be a server.
-const SERVED_LINE_DELAY: Millis = Millis(30 * PASSED_OVER_DELAY.0);
 /// A head lets another owner complete a turn only if it has waited for this long. The clock is too
 /// coarse to tell the rounds of shorter jobs apart.
 const ROUND_MIN: Millis = Millis(60_000);
@@ -77,8 +74,11 @@ impl State {
             return waited >= level_9::PASSED_OVER_DELAY;
         }
 
+        // An owner with jobs of weeks must not gain a GPU each day, so the head also waits for the
+        // job of the last turn. That job may be a server, so this at most doubles the head's wait.
         let is_served = self.indexes.gpu_jobs.contains_key(&head.turn);
-        waited >= if is_served { SERVED_LINE_DELAY } else { PASSED_OVER_DELAY }
+        let waited_before_turn = head.turn_clock.since(head.arrived_clock);
+        waited >= PASSED_OVER_DELAY && (!is_served || waited >= waited_before_turn)
     }
 
     /// The other owners who have just started a job on these workers ahead of the head, and are
