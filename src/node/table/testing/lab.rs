@@ -1,7 +1,7 @@
 //! Runs jobs on the real table in simulated time, for `tests/labs` and the benchmark `waits`. A job
 //! starts at its grant, and is released after its run time. All times are in milliseconds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Itertools as _;
@@ -23,6 +23,8 @@ pub struct Lab {
     pub jobs: Vec<Submitted>,
     /// The allocations of the running jobs, by their end.
     running: BTreeMap<(u64, InstanceName), Arc<Allocation>>,
+    /// The ids of the services that are down, by the time of their restart.
+    restarts: BTreeSet<(u64, usize)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -35,9 +37,18 @@ pub struct Job {
     /// The index of the only machine that the job accepts.
     pub machine: Option<u32>,
     pub run_time: u64,
-    /// A service never ends. It crashes after each `run_time`, and its scheduler restarts it.
-    pub is_service: bool,
+    pub kind: Kind,
     pub options: RequestOptions,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// The job ends after its run time.
+    Batch,
+    /// The service has no slot, and never ends.
+    Server,
+    /// The service crashes after each run time, and restarts in its slot after the downtime.
+    Replica { downtime: u64 },
 }
 
 pub struct Submitted {
@@ -62,7 +73,7 @@ impl Job {
             share: GpuShare::Exclusive,
             machine: None,
             run_time,
-            is_service: false,
+            kind: Kind::Batch,
             options: RequestOptions::default(),
         }
     }
@@ -81,7 +92,13 @@ impl Lab {
 
     pub fn at_level(feature_level: u32, machines: u32, gpus: u32) -> Lab {
         let state = State::at_level(feature_level);
-        let mut lab = Lab { state, now: 0, jobs: Vec::new(), running: BTreeMap::new() };
+        let mut lab = Lab {
+            state,
+            now: 0,
+            jobs: Vec::new(),
+            running: BTreeMap::new(),
+            restarts: BTreeSet::new(),
+        };
         for i in 0..machines {
             let spec = make::machine(&[(gpus as usize, "A100", 80)]);
             lab.apply(&ORIGIN, &make::register(&format!("w{i}"), spec));
@@ -156,13 +173,16 @@ impl Lab {
         }
     }
 
-    /// The time of the next end of a job, or of the next review of the queue that matters.
+    /// The time of the next end or restart, or of the next review of the queue that matters.
     ///
     /// A real leader reviews the queue each minute, which is too slow to simulate for years.
     /// Between the ends of jobs, a review starts a job only by ending or moving a reservation,
     /// because a holder has become too old. So all other ticks are combined.
     pub fn next_event(&self) -> u64 {
-        let mut next = self.running.first_key_value().map_or(u64::MAX, |((end, _), _)| *end);
+        let end = self.running.first_key_value().map_or(u64::MAX, |((end, _), _)| *end);
+        let restart = self.restarts.first().map_or(u64::MAX, |(time, _)| *time);
+
+        let mut next = end.min(restart);
         for head in self.heads() {
             for held in self.state.obstacles(head, |_| true) {
                 let horizon = self.state.horizon(head, held);
@@ -188,22 +208,28 @@ impl Lab {
         if let Some(ended) = self.running.first_entry().filter(|entry| entry.key().0 == self.now) {
             let held = ended.remove();
             self.end(&held);
+        } else if let Some(&(time, id)) = self.restarts.first()
+            && time == self.now
+        {
+            self.restarts.pop_first();
+            let origin = make::origin_of(self.jobs[id].job.owner);
+            self.apply(&origin, &make::allocate(&[self.claim_with_slot(id)]));
         }
     }
 
-    /// Releases a rank of a job, or restarts a service.
+    /// Releases a rank of a job, or a replica that has crashed.
     fn end(&mut self, held: &Allocation) {
         let id = job_id(held.name());
         let origin = make::origin_of(self.jobs[id].job.owner);
         let release = make::release(held.name().as_str(), held.token);
-        if !self.jobs[id].job.is_service {
+        let Kind::Replica { downtime } = self.jobs[id].job.kind else {
             return self.apply(&origin, &release);
-        }
+        };
 
         // A server that was never confirmed counts as a failed start.
         self.apply(&origin, &make::confirm(held.name().as_str(), held.token, 0));
         self.apply(&origin, &release);
-        self.apply(&origin, &make::allocate(&[self.claim_with_slot(id)]));
+        self.restarts.insert((self.now + downtime, id));
     }
 
     /// Applies a command, serves the queue, and starts the granted jobs.
@@ -216,10 +242,12 @@ impl Lab {
             let Event::Allocated(held) = event else { continue };
             let Submitted { job, start, .. } = &mut self.jobs[job_id(held.name())];
             start.get_or_insert(self.now);
-            if job.is_service && held.claim.slot.is_none() {
-                self.move_into_slot(&held);
-            } else {
-                self.running.insert((self.now + job.run_time, held.name().clone()), held);
+            match job.kind {
+                Kind::Server => {}
+                Kind::Replica { .. } if held.claim.slot.is_none() => self.move_into_slot(&held),
+                Kind::Batch | Kind::Replica { .. } => {
+                    self.running.insert((self.now + job.run_time, held.name().clone()), held);
+                }
             }
         }
     }

@@ -3,7 +3,7 @@
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
-use crate::lab::{DAY, HOUR, Job, MINUTE};
+use crate::lab::{DAY, HOUR, Job, Kind, MINUTE, SECOND};
 use crate::make::GIB;
 use crate::{GpuShare, Millis};
 
@@ -143,11 +143,12 @@ impl Plan {
         }
     }
 
-    /// Adds a service, which crashes more often than jobs end, or less often. Cy also has jobs.
+    /// Adds a service. A replica crashes more often than jobs end, or less often. Cy also has jobs.
     fn add_service(&mut self, rng: &mut StdRng, longest_job: u64) {
         let uptime = longest_job * any_of(rng, &[1, 3, 7, 1000]) / 4;
+        let replica = Kind::Replica { downtime: rng.random_range(0..30 * SECOND) };
         let service = Job {
-            is_service: true,
+            kind: any_of(rng, &[replica, replica, Kind::Server]),
             machine: Some(rng.random_range(0..self.machines)),
             ..Job::new(any_of(rng, &["serving", "cy"]), 1, uptime)
         };

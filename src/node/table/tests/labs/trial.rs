@@ -6,7 +6,7 @@ use itertools::Itertools as _;
 use rand::rngs::StdRng;
 
 use super::plan::{Plan, Supply};
-use crate::lab::{DAY, HOUR, Job, Lab, MINUTE, job_id};
+use crate::lab::{DAY, HOUR, Job, Kind, Lab, MINUTE, job_id};
 use crate::make::{self, ORIGIN};
 use crate::{Allocation, Millis, Quota, Request, Status, check_invariants};
 
@@ -150,8 +150,7 @@ impl Trial {
     /// Checks that no reservation waits for a service that is too old at this time.
     fn check_services(&self, time: u64) -> Result<(), String> {
         for held in self.services().filter(|held| time > self.blocks_until(held)) {
-            let mut reserved = self.lab.state.reserved_gpus(&held.worker);
-            if let Some((_, name)) = reserved.find(|(index, _)| *index == held.gpus[0].index) {
+            if let Some(name) = self.lab.state.heads_waiting_for(held).map(Request::name).next() {
                 return Err(format!("{name} keeps GPUs idle behind the service {}", held.name()));
             }
         }
@@ -165,9 +164,11 @@ impl Trial {
         start + HOUR.max(self.plan.longest_job() * 3 / 2) + MINUTE
     }
 
+    /// The last allocation of each service that runs or restarts.
     fn services(&self) -> impl Iterator<Item = &Allocation> {
-        let all = self.lab.state.allocations_after(None).map(|held| &**held);
-        all.filter(|held| self.lab.jobs[job_id(held.name())].job.is_service)
+        let restarting = self.lab.state.vacancies().map(|vacancy| &vacancy.ended);
+        let all = self.lab.state.allocations_after(None).chain(restarting).map(|held| &**held);
+        all.filter(|held| self.lab.jobs[job_id(held.name())].job.kind != Kind::Batch)
     }
 
     /// The heads that fit beside the services, in the order of the queue.
