@@ -379,6 +379,18 @@ def test_crash_during_an_outage_costs_no_gpu(site: Site, pw: Client, unreachable
         assert (row.state, names(pw)) == (State.INITIALIZING, ["qwen-1.gpu1"])
 
 
+def test_new_worker_removes_the_remains_of_a_crash(site: Site, pw: Client) -> None:
+    row = site.serve(rows.instance(1))
+    site.crash(row)
+    site.workloads[row.name].executable.append(SimpleNamespace(name="ray", token="0" * 12))
+    site.reconcile()
+    assert pw.get("qwen-1.gpu1").phase == "BOUND", "the sidecar may use the GPU"
+
+    site.restart_workers(pw)
+    site.start(row)
+    assert not site.workloads and pw.get("qwen-1.gpu1").phase == "RESERVED"
+
+
 def test_log_of_a_crash_outlasts_a_replacement(site: Site, cluster: Cluster) -> None:
     row = site.serve(rows.instance(1))
     log = Path(site.main._get_numbered_log_path(row))
