@@ -249,6 +249,7 @@ fn clear_times(allocation: &mut v1::Allocation) {
     allocation.remaining_ms = None;
     (allocation.granted_at_ms, allocation.changed_at_ms) = (0, 0);
     allocation.stop.iter_mut().for_each(|stop| stop.at_ms = 0);
+    allocation.unhealthy.iter_mut().for_each(|mark| mark.at_ms = 0);
 }
 
 /// The reason contains durations.
