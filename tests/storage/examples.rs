@@ -176,6 +176,7 @@ pub fn tables() -> Vec<(&'static str, State)> {
         ("table-members", with_members()),
         ("table-handover", with_handover()),
         ("table-vacancy", with_vacancy()),
+        ("table-horizon", with_horizon()),
         ("table-waiting-slot", with_waiting_slot()),
     ]
 }
@@ -196,6 +197,22 @@ fn with_waiting_slot() -> State {
     ]);
     assert_eq!(state.requests().next().unwrap().status, Status::AwaitsPredecessor);
     state
+}
+
+/// The end of a job of two hours has raised the horizon of a waiting request.
+fn with_horizon() -> State {
+    let job = |name, gpus| [make::claim(name, "w").gpus_alone(gpus)];
+    let mut commands = vec![
+        Command::SetFeatureLevel { level: 10 },
+        make::grant_lease(10_000),
+        make::register("w", make::spec(&[], &[24, 24])),
+        make::allocate(&job("long", 1)),
+        make::allocate(&job("server", 1)),
+        make::submit(&job("large", 2), make::waiting(LeaseId(2))),
+    ];
+    commands.push(make::tick(&samples::state_of(&commands), 7_200_000));
+    commands.push(make::release("long", Token(4)));
+    samples::state_of(&commands)
 }
 
 /// The ended allocation was itself a restart, and its owner has stopped it.
