@@ -14,16 +14,25 @@ use portwarden_runner::wait::{wait_for, wait_within};
 use portwarden_table::FEATURE_LEVEL;
 use serde_json::Value;
 
-/// The environment variable with the directory of the last release's Python client and its
-/// dependencies.
+/// The environment variable with the directory of the last release's Python client, its
+/// dependencies, and its `examples/scheduler.py`.
 const BASELINE_PYTHON: &str = "PORTWARDEN_BASELINE_PYTHON";
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-const GPUS: usize = 6;
+/// The machines have six GPUs, and the service holds two of them.
+const JOB_GPUS: usize = 4;
 const JOBS: usize = 16;
 /// Job 7 runs until the file `end-7` exists.
 const JOB: &str = "sh -c 'echo {i} >>starts; until [ -e end-{i} ]; do sleep 0.5; done'";
 const SERVER: &str = "--ports 1 -- python3 -m http.server {port}";
+
+/// The file for the example scheduler. Its servers spread over two machines, and write their pids
+/// to `/tmp/llm` there.
+const SERVICE: &str = r#"{
+    "name": "bob/llm", "count": 2, "version": 1, "gpu_memory": "1GiB",
+    "command": "sh -c 'echo $$ >/tmp/llm; exec python3 -m http.server {port}'",
+    "stop_delay": "1s", "unhealthy_after": "5m", "stable_seconds": 1
+}"#;
 
 /// Holds a port on a lease during the whole upgrade, and then uses the new cluster once more. An
 /// ordinary user reaches only the local node, so the TTL must outlast its restart.
@@ -59,11 +68,41 @@ fn restart_with(machine: &mut Machine, program: &Path) {
     });
 }
 
-/// The name, the uid and the ports of each allocation of bob, who has no jobs.
+/// The name, the uid and the ports of each allocation of bob, apart from those of the service.
 fn list_servers(machine: &Machine) -> Vec<[Value; 3]> {
     let listed = machine.cli("bob", "list --mine -o json").ok();
     let fields = |held: &Value| ["name", "uid", "ports"].map(|field| held[field].clone());
-    listed.as_array().expect("an array").iter().map(fields).collect()
+    let all = listed.as_array().expect("an array").iter();
+    all.filter(|held| held["labels"]["app"] != "llm").map(fields).collect()
+}
+
+/// The names of the service's confirmed servers. Each start has a new one.
+fn list_service(machine: &Machine) -> Vec<String> {
+    let listed = machine.cli("bob", "list --selector app=llm -o json").ok();
+    let all = listed.as_array().expect("an array").iter();
+    all.filter(|held| held["phase"] == "BOUND").map(|held| text(&held["name"])).collect()
+}
+
+/// Starts the scheduler of the last release, and waits for its servers.
+fn start_service(machine: &Machine) -> Spawned {
+    machine.write("bob", "service.json", SERVICE);
+    machine.sh("bob", "touch health").ok();
+    let scheduler = machine.spawn_program("bob", "python3 /run/python/scheduler.py service.json");
+    wait_within(TIMEOUT, "the service", || (list_service(machine).len() == 2).then_some(()));
+    scheduler
+}
+
+/// Kills a server of the service, and waits until the scheduler has replaced it.
+fn crash_server(machines: &[Machine; 3], name: &str) {
+    let held = machines[0].get("bob", name).expect("the server");
+    let is_host = |machine: &&Machine| held["worker"] == format!("w{}", machine.number());
+    let host = machines.iter().find(is_host).expect("its machine");
+    host.sh("bob", "kill -9 $(cat /tmp/llm)").ok();
+
+    wait_within(TIMEOUT, "the replacement of the server", || {
+        let service = list_service(host);
+        (service.len() == 2 && service.iter().all(|server| server != name)).then_some(())
+    });
 }
 
 fn wait_for_starts(machine: &Machine, count: usize) {
@@ -119,16 +158,20 @@ fn baseline_servers_jobs_and_backups_survive_the_upgrade_of_their_machines() {
     for machine in &machines {
         machine.sh("root", "umount /run/bin/portwarden").ok();
         install(machine, old, "/run/bin/portwarden");
+        // The scheduler of the service needs the program in the default path of sshd.
+        machine.sh("root", "mount --bind /run/bin /usr/local/bin").ok();
     }
     Machine::form_cluster(&mut machines, &["node", "node"]);
     let [follower, other, leader] = followers_first(&machines[0]);
 
     let mut programs = start_programs(&machines);
     let servers = list_servers(&machines[0]);
+    let mut scheduler = start_service(&machines[1]);
+    let service = list_service(&machines[0]);
     let sweep = format!("submit sweep --gpus 1 --array 1-{JOBS} --anywhere --timeout 3m -- {JOB}");
     machines[0].cli("alice", &sweep).ok();
     machines[0].cli("alice", "submit eval --after sweep --gpus 1 -- true").ok();
-    wait_for_starts(&machines[0], GPUS);
+    wait_for_starts(&machines[0], JOB_GPUS);
     machines[0].cli("root", "snapshot save backup").ok();
 
     // One machine goes back. After each restart, a job ends there, and the old scheduler starts the
@@ -142,15 +185,21 @@ fn baseline_servers_jobs_and_backups_survive_the_upgrade_of_their_machines() {
         let mut jobs = machine.jobs("alice", "sweep").into_iter();
         let last = jobs.rposition(|job| job["state"] == "running" && job["worker"] == worker);
         machine.sh("alice", &format!("touch end-{}", last.expect("a running job") + 1)).ok();
-        wait_for_starts(machine, GPUS + ended);
+        wait_for_starts(machine, JOB_GPUS + ended);
 
         programs.iter_mut().for_each(Spawned::assert_running);
         assert_eq!(list_servers(machine), servers);
+        assert_eq!(list_service(machine), service, "{}", scheduler.stdout());
     }
 
-    // A new scheduler continues the array, of which old processes still run three jobs.
+    // From feature level 10, the old service keeps its GPU through a crash, although jobs wait.
     let first = &machines[0];
     first.cli("root", &format!("member set-feature-level {FEATURE_LEVEL}")).ok();
+    crash_server(&machines, &service[0]);
+    assert_eq!(first.lines("alice", "starts").len(), JOB_GPUS + steps.len());
+    scheduler.assert_running();
+
+    // A new scheduler continues the array, of which an old process still runs a job.
     first.sh("alice", "kill -9 $(pgrep -f 'internal [s]chedule')").ok();
     first.sh("alice", &format!("touch $(seq -f end-%g {JOBS})")).ok();
     first.wait_for_states("", &["succeeded"; JOBS + 1].join(" "));
