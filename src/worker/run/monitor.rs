@@ -324,6 +324,7 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
         }
     });
 
+    // All fields are listed, so that a new one cannot get lost in a restore.
     v1::Claim {
         name: held.name.clone(),
         uid: held.uid.clone(),
@@ -343,7 +344,16 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
         },
         slot: held.slot.clone(),
         adopt: Some(handle),
-        ..Default::default()
+        // The program already has its place.
+        exclude: Vec::new(),
+        distinct_worker: false,
+        // An adoption is bound from the start, and the holder attaches its lease later.
+        bound: false,
+        confirm_within_ms: 0,
+        lease: 0,
+        known_revision: 0,
+        // This field needs feature level 10. The health check sets its mark again at any level.
+        ready: None,
     }
 }
 

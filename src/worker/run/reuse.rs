@@ -34,7 +34,30 @@ pub async fn find_hold(
     client: &Client,
     claim: &v1::Claim,
 ) -> Result<Option<v1::Allocation>, RunError> {
-    let name = &claim.name;
+    // A new field does not compile until it is compared or ignored here. If a user can set an
+    // ignored one, it belongs in `warn_of_ignored`.
+    let v1::Claim {
+        name,
+        placement,
+        ports,
+        gpus,
+        cpus,
+        memory_bytes,
+        labels,
+        uid: _,
+        slot: _,
+        exclude: _,
+        distinct_worker: _,
+        lease: _,
+        bound: _,
+        confirm_within_ms: _,
+        known_revision: _,
+        program: _,
+        holder: _,
+        adopt: _,
+        ready: _,
+    } = claim;
+
     let request = v1::ListRequest { name_prefix: name.clone(), mine: true, ..Default::default() };
     let is_wanted =
         |held: &v1::Allocation| held.name == *name && held.is_hold() && held.stop.is_none();
@@ -43,12 +66,12 @@ pub async fn find_hold(
     };
 
     let is_elsewhere =
-        matches!(&claim.placement, Some(Placement::Worker(worker)) if *worker != held.worker);
+        matches!(placement, Some(Placement::Worker(worker)) if *worker != held.worker);
     if is_elsewhere
-        || !has_ports(&held.ports, &claim.ports)
-        || !has_gpus(&held.gpus, claim.gpus.as_ref())
-        || held.cpus < claim.cpus
-        || held.memory_bytes < claim.memory_bytes
+        || !has_ports(&held.ports, ports)
+        || !has_gpus(&held.gpus, gpus.as_ref())
+        || held.cpus < *cpus
+        || held.memory_bytes < *memory_bytes
     {
         return Err(RunError::Held(format!(
             "{name} is a hold with other resources (worker {}: {}); request the same, or end it \
@@ -57,7 +80,7 @@ pub async fn find_hold(
             summary(&held)
         )));
     }
-    if claim.labels.get(PRIVATE_LABEL).is_some_and(|value| value == "true") && !held.is_private() {
+    if labels.get(PRIVATE_LABEL).is_some_and(|value| value == "true") && !held.is_private() {
         return Err(RunError::Held(format!(
             "{name} is a hold that is not private; create it with --label {PRIVATE_LABEL}=true"
         )));

@@ -563,7 +563,14 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
         distinct_worker: claim.distinct_worker,
         labels: claim.labels,
         confirm_within_ms: parse::ms(confirm_within),
-        ..Default::default()
+        // A file cannot set these. They are listed so that the compiler asks about a new field.
+        slot: String::new(),
+        exclude: Vec::new(),
+        known_revision: 0,
+        program: String::new(),
+        holder: None,
+        adopt: None,
+        ready: None,
     })
 }
 

@@ -54,16 +54,41 @@ pub(super) struct Shape {
 
 impl Shape {
     pub fn of(grant: &GrantSpec, settings: QueueSettings, places: &Places) -> Shape {
+        // A new field does not compile until it is a part of the shape, or ignored here.
+        let v1::Claim {
+            cpus,
+            memory_bytes,
+            gpus,
+            ports,
+            // `places` and `nodes` determine these three.
+            placement: _,
+            exclude: _,
+            distinct_worker: _,
+            // The others do not decide when a job is granted.
+            name: _,
+            uid: _,
+            slot: _,
+            labels: _,
+            lease: _,
+            bound: _,
+            confirm_within_ms: _,
+            known_revision: _,
+            program: _,
+            holder: _,
+            adopt: _,
+            ready: _,
+        } = &grant.claim;
         let QueueSettings { priority, time_ms } = settings;
+
         Shape {
             preemptible: grant.preemptible,
             priority,
             time_ms,
             nodes: grant.nodes,
-            cpus: grant.claim.cpus,
-            memory_bytes: grant.claim.memory_bytes,
-            gpus: grant.claim.gpus.clone(),
-            ports: grant.claim.ports.clone(),
+            cpus: *cpus,
+            memory_bytes: *memory_bytes,
+            gpus: gpus.clone(),
+            ports: ports.clone(),
             places: places.clone(),
         }
     }
