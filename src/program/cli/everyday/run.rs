@@ -24,7 +24,7 @@ use portwarden_table::{InstanceName, limits};
 use tonic::codegen::http::uri::PathAndQuery;
 use tracing::{info, warn};
 
-use self::sections::Sections as _;
+use self::sections::{FIRST_OF_RUN, Sections as _};
 use crate::error::{NOTHING_FITS, conflict, exit_with, failure, not_granted, timed_out, usage};
 use crate::everyday::queue::RankFlags;
 use crate::globals::Globals;
@@ -47,7 +47,7 @@ const NAME_STEM_BYTES: usize = 32;
 #[derive(Debug, clap::Args)]
 #[command(
     mut_group("some-ports", |group| group.arg("grant")),
-    with_sections("gpus gpu-memory cpus memory time anywhere nodes worker ports port"),
+    with_sections(FIRST_OF_RUN),
     override_usage = "portwarden run [OPTIONS] [NAME] -- <CMD>...",
     after_long_help = "Examples:
   portwarden run --gpus 1 -- python train.py

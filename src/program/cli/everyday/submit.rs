@@ -17,7 +17,7 @@ use serde_json::json;
 use tracing::warn;
 
 use crate::error::{conflict, usage};
-use crate::everyday::run::sections::Sections as _;
+use crate::everyday::run::sections::{FIRST_OF_SUBMIT, Sections as _};
 use crate::everyday::run::{check_executable, start_log, to_job, to_spec};
 use crate::globals::Globals;
 use crate::{account, output};
@@ -32,7 +32,7 @@ const CONTINUATIONS_MAX: u32 = 1000;
         "Start a job again after a preemption, an eviction or a reboot has interrupted it"
     )),
     mut_arg("command", |arg| arg.required(false).required_unless_present("script")),
-    with_sections("gpus gpu-memory cpus memory time anywhere nodes array after script"),
+    with_sections(FIRST_OF_SUBMIT),
     override_usage = "portwarden submit [OPTIONS] [NAME] <--script <FILE>|-- <CMD>...>",
     after_long_help = "Examples:
   portwarden submit --gpus 1 -- python train.py

@@ -4,7 +4,12 @@
 use clap::Command;
 use itertools::Itertools as _;
 
-/// The headings with their flags, from everyday use to tuning.
+pub const FIRST_OF_RUN: &str = "gpus gpu-memory cpus memory time anywhere nodes worker ports port";
+pub const FIRST_OF_SUBMIT: &str =
+    "gpus gpu-memory cpus memory time anywhere nodes array after script";
+
+/// The headings with their flags, from everyday use to tuning. A command skips those that only the
+/// other one has.
 const SECTIONS: [(&str, &str); 8] = [
     ("Long trainings", "continue requeue stop-delay"),
     ("Queue", "priority preemptible wait after-any max-fails"),
@@ -40,5 +45,31 @@ impl Sections for Command {
             self = self.mut_arg(id, |arg| arg.help_heading(heading).display_order(position));
         }
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+
+    #[test]
+    fn each_listed_flag_exists() {
+        let mut program = crate::Cli::command();
+        program.build();
+        let has = |command: &str, flag: &str| {
+            let command = program.find_subcommand(command).unwrap();
+            command.get_arguments().any(|arg| arg.get_long() == Some(flag))
+        };
+
+        for (command, first) in [("run", FIRST_OF_RUN), ("submit", FIRST_OF_SUBMIT)] {
+            for flag in first.split(' ') {
+                assert!(has(command, flag), "`{command}` has no --{flag}");
+            }
+        }
+        for flag in SECTIONS.iter().flat_map(|(_, flags)| flags.split(' ')) {
+            assert!(has("run", flag) || has("submit", flag), "no command has --{flag}");
+        }
     }
 }
