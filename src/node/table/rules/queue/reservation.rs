@@ -319,7 +319,7 @@ fn find(
     is_allowed.then_some((places, rivals))
 }
 
-/// Whether a reservation would put the head before another owner's, which competes for the same
+/// Whether a reservation would put the head before an earlier one, which competes for the same
 /// GPUs and has had no reason to reserve yet. For example, a head that names a port can reserve on
 /// a full worker, and a plain one cannot.
 fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
@@ -333,7 +333,7 @@ fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mu
         && earlier.map(|other| state.queue.get(other.arrived)).any(|other| {
             let search = QueueSearch::of(state, other);
             (other.priority, &other.status) == (head.priority, &Status::Waiting)
-                && other.owner != head.owner
+                && (other.owner != head.owner || !state.has_level_9_queue())
                 && state.can_use(other, places, budget)
                 && !other.claims.iter().any(|claim| could_lose(search, claim, budget))
         })
