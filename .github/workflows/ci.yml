@@ -46,6 +46,12 @@ jobs:
         with:
           key: ${{ matrix.steps }}
       - uses: taiki-e/install-action@nextest
+      # Not every Ubuntu has python3-torch. This is the version of Debian 12. The machines of the tests cannot see /home.
+      - name: Install PyTorch
+        if: matrix.steps == 'full'
+        run: |
+          sudo "$CONDA/bin/conda" create --quiet --yes --prefix /opt/pytorch --override-channels --channel conda-forge pytorch-cpu=1.13.1
+          sudo ln -s /opt/pytorch/bin/torchrun /usr/bin/torchrun
       # The tests mount file systems and create network namespaces.
       - name: Run the steps as root
         run: sudo -E env "HOME=$HOME" "PATH=$PATH" .ci/run ${{ matrix.steps }}
