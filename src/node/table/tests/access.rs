@@ -323,3 +323,19 @@ fn scheduler_cannot_occupy_a_slot_outside_its_scope() {
     assert!(text.contains("can use only slots that begin with \"web-\""), "{text}");
     t.ok_as(&team("web"), in_slot("web-1"));
 }
+
+#[test]
+fn scheduler_cannot_fill_a_slot_whose_request_waits_outside_its_scope() {
+    let mut t = Table::with_ports(40001);
+    t.ok(register("x", spec(&[("service", 41000, 41009)], &[])));
+    t.grant(claim("holder", "w").count(2));
+    let lease = t.lease();
+    let replica =
+        |name, worker| [Claim { slot: Some(instance("web-1")), ..claim(name, worker).count(1) }];
+    t.ok(submit(&replica("web-1.a", "w"), waiting(lease)));
+
+    let only_x = caller("local", Role::Scheduler, "", "x");
+    let text = t.denied(&only_x, allocate(&replica("web-1.b", "x")));
+    assert!(text.ends_with("web-1.a waits for it"), "{text}");
+    t.ok_as(&team("web"), allocate(&replica("web-1.b", "x")));
+}

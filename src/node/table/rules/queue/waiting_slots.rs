@@ -33,7 +33,6 @@ use crate::command::outcome::Event;
 use crate::command::refusal::Refusal;
 use crate::placement::decision::Grantee;
 use crate::placement::queue_search::QueueSearch;
-use crate::rules::access::may_change;
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::values::allocation::Allocation;
@@ -63,10 +62,10 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Refuses a Unix user who would remove another person's request by filling its slot.
+    /// Refuses a caller who may not stop the request that it would remove by filling the slot.
     pub(crate) fn check_may_overtake(&self, slot: &InstanceName) -> Result<(), Refusal> {
         if let (Some(caller), Some(request)) = (self.caller, self.state.queue.for_slot(slot))
-            && !may_change(caller, request.requested_by.as_ref())
+            && !self.state.is_accessible(caller, request.name())
         {
             let rival = request.owner.qualify(request.name());
             let what = format!("cannot use slot {slot}, because {rival} waits for it");
