@@ -542,6 +542,42 @@ fn growing_horizon() -> Vec<Command> {
     ]
 }
 
+/// A slot has one waiting request. That leaves when another claim fills the slot, and gets the
+/// vacancy of its predecessor before an earlier job. The table is empty.
+fn waiting_slots() -> Vec<Command> {
+    let (wait, token) = (waiting(LeaseId(1)), Token(3));
+    let replica = |slot, name| Claim { slot: Some(instance(slot)), ..claim(name, "y1").count(1) };
+    vec![
+        grant_lease(10_000),
+        register("y1", spec(&[("service", 48000, 48007)], &[24])),
+        allocate(&[replica("ya", "ya.old").gpus_alone(1)]),
+        confirm("ya.old", token, 0),
+        submit(&[replica("yb", "yb.first").gpus_alone(1)], wait),
+        submit(&[replica("yb", "yb.second").gpus_alone(1)], wait),
+        allocate(&[replica("yb", "yb.small")]),
+        submit(&[claim("job", "y1").gpus_alone(1)], wait),
+        stop("ya.old", token, "outdated"),
+        submit(&[replica("ya", "ya.new").gpus_alone(1)], wait),
+        release_exited("ya.old", token, 0),
+    ]
+}
+
+/// Only an adoption or a first confirmation marks an instance as starting. The table is empty.
+fn readiness() -> Vec<Command> {
+    let identity = Some(golden_identity("b-9"));
+    let confirm_as = |is_ready| with_readiness(confirm("ya", Token(2), 0), Some(is_ready));
+    let mut loading = claim("yb", "y1").specific(48003).adopts("b-9");
+    loading.extensions.is_ready = Some(false);
+    vec![
+        register("y1", WorkerSpec { identity, ..spec(&[("service", 48000, 48003)], &[]) }),
+        allocate(&[claim("ya", "y1").specific(48000)]),
+        confirm_as(false),
+        confirm_as(true),
+        confirm_as(false),
+        allocate(&[loading]),
+    ]
+}
+
 fn golden_identity(boot: &str) -> WorkerIdentity {
     let (machine_id, boot_id) = ("m-1".into(), boot.into());
     WorkerIdentity { machine_id, boot_id, namespace: 4026531840, cookie: 0 }
@@ -588,6 +624,8 @@ fn play(level: u32) -> String {
     played += &play_group(&mut State::at_level(level), "the horizon", horizon());
     if level > 9 {
         played += &play_group(&mut State::at_level(level), "a growing horizon", growing_horizon());
+        played += &play_group(&mut State::at_level(level), "waiting slots", waiting_slots());
+        played += &play_group(&mut State::at_level(level), "readiness", readiness());
     }
     played
 }
