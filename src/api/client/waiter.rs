@@ -158,20 +158,13 @@ impl Waiter {
     ///   it.
     pub async fn next(&mut self) -> Result<Progress, WaitError> {
         loop {
-            let step = match self.stage {
-                Stage::New | Stage::Sent | Stage::Granted => self.submit().await,
-                Stage::Queued(wait) => self.poll(wait).await,
-                Stage::Lost => self.start_over().await.map(|()| None),
-            };
-            match step {
-                Ok(Some(progress)) => return Ok(progress),
-                Ok(None) => {}
+            match self.advance().await {
                 Err(WaitError::Call(
                     ClientError::Unavailable { .. } | ClientError::OutcomeUnknown { .. },
                 )) if self.has_waited => {
                     sleep(self.client.jitter(RETRY_DELAY)).await;
                 }
-                Err(error) => return Err(error),
+                result => return result,
             }
         }
     }
@@ -181,12 +174,14 @@ impl Waiter {
     ///
     /// # Errors
     ///
-    /// The errors of [`Waiter::next`].
+    /// The errors of [`Waiter::next`]. It also returns [`ClientError::Unavailable`] and
+    /// [`ClientError::OutcomeUnknown`] for a request that is in the queue. Keep the waiter after
+    /// these two, so that the request keeps its place.
     pub async fn check(&mut self) -> Result<Progress, WaitError> {
         if let Stage::Queued(wait) = &mut self.stage {
             *wait = Duration::ZERO;
         }
-        self.next().await
+        self.advance().await
     }
 
     /// Leaves the queue, unless the grant was returned, and revokes the waiter's own lease. A drop
@@ -197,6 +192,20 @@ impl Waiter {
     /// Only the [common errors](Client#common-errors).
     pub async fn cancel(mut self) -> Result<()> {
         self.withdrawal().await
+    }
+
+    /// Makes calls until the state of the request is known, or one of them fails.
+    async fn advance(&mut self) -> Result<Progress, WaitError> {
+        loop {
+            let step = match self.stage {
+                Stage::New | Stage::Sent | Stage::Granted => self.submit().await,
+                Stage::Queued(wait) => self.poll(wait).await,
+                Stage::Lost => self.start_over().await.map(|()| None),
+            };
+            if let Some(progress) = step? {
+                return Ok(progress);
+            }
+        }
     }
 
     async fn submit(&mut self) -> Result<Option<Progress>, WaitError> {
@@ -407,6 +416,20 @@ mod tests {
         let (mut waiter, place) = wait_for_a(&client, "b").await;
         client.switch_to(&connect(&TestNode::restored(&node.state()).await).await);
         assert_ne!(next_place(&mut waiter).await.uid, place.uid);
+    }
+
+    #[tokio::test]
+    async fn check_reports_an_outage_and_keeps_the_place() {
+        let client = connect(&TestNode::start().await).await;
+        let (mut waiter, place) = wait_for_a(&client, "b").await;
+
+        let options = Options { timeout: Duration::from_millis(100), ..Options::default() };
+        waiter.client = Client::connect(vec!["127.0.0.1:1".to_string()], options).unwrap();
+        let error = waiter.check().await.unwrap_err();
+        assert!(matches!(error, WaitError::Call(ClientError::Unavailable { .. })), "{error}");
+
+        waiter.client = client;
+        assert_eq!(next_place(&mut waiter).await.ticket, place.ticket);
     }
 
     /// A connection can have 1024 calls at a time, and the node holds 512 of them.
