@@ -7,14 +7,14 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::process::Stdio;
-use std::time::Duration;
+use std::process::{Output, Stdio};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail};
 use portwarden_client::v1::Allocation;
 use portwarden_client::{
-    Claim, Client, Gpus, Keeper, Options, Policy, Progress, Readiness, Reason, StartAttempt,
-    WaitError, Waiter, v1,
+    Claim, Client, ClientError, Gpus, Keeper, Options, Policy, Progress, Readiness, Reason,
+    StartAttempt, WaitError, Waiter, v1,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -22,6 +22,8 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// A server that is not ready this long after its grant is replaced.
+const START_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The exit code of `ssh` for its own errors.
 const SSH_FAILED: i32 = 255;
 
@@ -115,6 +117,12 @@ impl Replica {
                 self.waiters.insert(slot.into(), waiter);
                 Ok(())
             }
+            Err(WaitError::Call(
+                error @ (ClientError::Unavailable { .. } | ClientError::OutcomeUnknown { .. }),
+            )) => {
+                self.waiters.insert(slot.into(), waiter);
+                Err(error.into())
+            }
             // Another replica has asked first.
             Err(WaitError::Call(error)) if error.reason() == Some(Reason::NameTaken) => Ok(()),
             Err(error) => Err(error.into()),
@@ -142,6 +150,9 @@ async fn start(client: &Client, held: Allocation) -> Result<()> {
 /// Takes the next step for an allocation of any replica.
 async fn tend(client: &Client, lease: u64, held: &Allocation, slots: &[String]) -> Result<()> {
     if held.request_to_end().is_some() {
+        if held.is_starting() {
+            kill(held).await?;
+        }
         if send(held, "DELETE").await? == Health::Closed {
             client.release_may_run(held).await?;
         }
@@ -156,17 +167,26 @@ async fn tend(client: &Client, lease: u64, held: &Allocation, slots: &[String]) 
     Ok(())
 }
 
-/// Confirms a server of this replica that has become ready, and releases one that has ended.
+/// Confirms a server of this replica that has become ready, stops one that takes too long for
+/// that, and releases one that has ended.
 async fn supervise(client: &Client, held: &Allocation) -> Result<()> {
     let was_ready = held.confirmed && !held.is_starting();
-    match send(held, "GET").await? {
+    let health = send(held, "GET").await;
+    let age = UNIX_EPOCH.elapsed()?.saturating_sub(Duration::from_millis(held.granted_at_ms));
+    if !was_ready && age > START_TIMEOUT && !matches!(health, Ok(Health::Ready(_))) {
+        client.stop(&held.name, held.token, "not ready within the start timeout").await?;
+        return Ok(());
+    }
+
+    match health? {
         Health::Closed if was_ready => {
             // A closed port does not prove that the process has left its GPU. The agent checks it.
             client.release_may_run(held).await?;
             println!("{} has ended", held.name);
         }
-        Health::Ready(process) if !was_ready => {
+        Health::Ready(process) if !was_ready || held.unhealthy.is_some() => {
             // The replica that has started the server may have died before it named the process.
+            // If it was only slow, its late `Starting` has marked a server that is ready.
             client.confirm_as(held, Some(process), Readiness::Ready).await?;
             println!("{} runs at {}", held.name, held.endpoint(&held.ports[0]));
         }
@@ -180,23 +200,40 @@ async fn supervise(client: &Client, held: &Allocation) -> Result<()> {
 async fn launch(held: &Allocation) -> io::Result<StartAttempt<Option<v1::Liveness>>> {
     let (port, gpu) = (held.ports[0].number, &held.gpus[0]);
     let gpu = if gpu.uuid.is_empty() { gpu.index.to_string() } else { gpu.uuid.clone() };
-    let mut command = Command::new("env");
-    if held.address != "127.0.0.1" {
-        command.args(["ssh", "--", &held.address, "env"]);
-    }
-    command.arg(format!("CUDA_VISIBLE_DEVICES={gpu}"));
-    command.arg(format!("PORTWARDEN_NAME={}", held.name));
-    command.args(["python3", "-", &held.address, &port.to_string(), "--detach"]);
+    let devices = format!("CUDA_VISIBLE_DEVICES={gpu}");
+    let name = format!("PORTWARDEN_NAME={}", held.name);
+    let port_text = port.to_string();
+    let words: [&str; 7] = [&devices, &name, "python3", "-", &held.address, &port_text, "--detach"];
 
-    let mut start =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-    start.stdin.take().expect("stdin is a pipe").write_all(include_bytes!("server.py")).await?;
-    let output = timeout(10 * SECOND, start.wait_with_output()).await??;
+    let output = run_on_worker(held, &words, include_str!("server.py")).await?;
     Ok(match output.status.code() {
         Some(libc::EADDRINUSE) => StartAttempt::InUse { port, why: "address in use".into() },
         Some(SSH_FAILED) | None => return Err(io::Error::other("lost contact with the worker")),
         _ => StartAttempt::Started(parse_liveness(&String::from_utf8_lossy(&output.stdout))),
     })
+}
+
+/// Kills the process group of a server that still loads, and so may not accept a request to end.
+async fn kill(held: &Allocation) -> io::Result<()> {
+    let handle = held.liveness.as_ref().and_then(|liveness| liveness.handle.as_ref());
+    if let Some(v1::liveness::Handle::Process(v1::Process { pid, .. })) = handle {
+        // Another process may have the pid by now.
+        let is_ours = format!("grep -qsxzF PORTWARDEN_NAME={} /proc/{pid}/environ", held.name);
+        run_on_worker(held, &["sh"], &format!("{is_ours} && kill -KILL -{pid}")).await?;
+    }
+    Ok(())
+}
+
+async fn run_on_worker(held: &Allocation, words: &[&str], input: &str) -> io::Result<Output> {
+    let mut command = Command::new("env");
+    if held.address != "127.0.0.1" {
+        command.args(["ssh", "--", &held.address, "env"]);
+    }
+    command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+
+    let mut child = command.spawn()?;
+    child.stdin.take().expect("stdin is a pipe").write_all(input.as_bytes()).await?;
+    timeout(10 * SECOND, child.wait_with_output()).await?
 }
 
 /// Sends a request to the server. Returns an error if it is unknown whether the server runs.

@@ -24,8 +24,9 @@ impl Client {
     /// [`Readiness::Starting`] as soon as the process exists, and with [`Readiness::Ready`] once it
     /// serves. Without `liveness`, the allocation keeps its handle.
     ///
-    /// `Starting` counts only in the first confirmation. `Ready` does not remove the mark of a
-    /// later failure.
+    /// `Starting` has no effect if `held` is confirmed. With an outdated copy, it can mark a server
+    /// that is ready, even if the call fails. A further call with `Ready` removes that mark, but
+    /// not the mark of a failed health check.
     ///
     /// # Errors
     ///
