@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use portwarden_storage::codec::{Ballot, Member, MembershipRecord, Position, SnapshotHead};
-use portwarden_storage::{self as storage, DataDir, SnapshotFile, StoreError};
+use portwarden_storage::{self as storage, DataDir, SnapshotFile, Staging, StoreError};
 use portwarden_table::{
     self as table, Applied, Command, Event, Origin, Predecessor, PredecessorNode,
 };
@@ -116,12 +116,8 @@ pub fn restore(
     let io = |what| move |source| RestoreError::Io { path: dir.to_path_buf(), what, source };
 
     fs::create_dir_all(dir).map_err(io("cannot create the directory"))?;
-    for entry in fs::read_dir(dir).map_err(io("cannot read the directory"))? {
-        let name = entry.map_err(io("cannot read the directory"))?.file_name();
-        // A new ext4 file system already has this entry.
-        if name != "lost+found" {
-            return Err(RestoreError::NotEmpty { dir: dir.to_path_buf(), found: name.into() });
-        }
+    if let Some(name) = Staging::obstacle(dir)? {
+        return Err(RestoreError::NotEmpty { dir: dir.to_path_buf(), found: name.into() });
     }
 
     // Other users must not read the table. A directory of another owner, such as a volume of
@@ -132,10 +128,9 @@ pub fn restore(
         return Err(io("cannot make the directory private")(error));
     }
 
-    let temporary = tempfile::Builder::new().prefix(".restore-").tempdir_in(dir);
-    let temporary = temporary.map_err(io("cannot create a temporary directory"))?;
-    let cluster = fill(state, temporary.path(), id, members)?;
-    DataDir::move_content(temporary.path(), dir)?;
+    let staging = Staging::begin(dir)?;
+    let cluster = fill(state, &staging.path(), id, members)?;
+    staging.finish()?;
     Ok(cluster)
 }
 

@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex};
 
 use portwarden_util::guard;
 
-use super::files::{DirLock, IDENTITY, LOCK, open_or_create, sync_dir};
+use super::files::{DirLock, IDENTITY, LOCK, STAGING, open_or_create, sync_dir};
 use super::progress::{Progress, SUSPICION};
 use super::proposal::{self, Proposal};
 use super::purge_limit::Coverage;
@@ -119,6 +119,7 @@ impl DataDir {
     /// - [`StoreError::WrongNode`] if it belongs to another node.
     /// - [`StoreError::Damaged`] if its identity file or its proposal is damaged, or if it contains
     ///   a log, snapshots or a proposal but no identity file.
+    /// - [`StoreError::Misuse`] if a restore into it was interrupted.
     /// - [`StoreError::Io`] if a file operation fails.
     /// - The errors of [`DataDir::check_format`].
     pub fn open(path: &Path, node_id: u64) -> Result<DataDir, StoreError> {
@@ -209,27 +210,6 @@ impl DataDir {
     /// Fails if the identity file is missing or inaccessible.
     pub fn unix_user(path: &Path) -> io::Result<u32> {
         Ok(path.join(IDENTITY).metadata()?.uid())
-    }
-
-    /// Moves the log, the snapshots and the identity of a closed data directory into an empty one.
-    /// The identity moves last, so a node refuses the directory if a crash interrupts the move.
-    ///
-    /// # Errors
-    ///
-    /// - [`StoreError::Locked`] or [`StoreError::Misuse`] if a node has started in `to`.
-    /// - [`StoreError::Io`] if a file operation fails.
-    pub fn move_content(from: &Path, to: &Path) -> Result<(), StoreError> {
-        let _lock = DirLock::new(take_lock(&to.join(LOCK))?);
-        if succession::exists(&to.join(IDENTITY))? {
-            let what = "a node has started in this directory in the meantime".into();
-            return Err(StoreError::Misuse { path: to.into(), what });
-        }
-
-        sync_parent(to)?;
-        for name in ["log", "snapshots", IDENTITY] {
-            succession::move_if_present(name, from, to)?;
-        }
-        Ok(())
     }
 
     /// Returns the process that has the directory open, if it runs on this host and this process
@@ -435,14 +415,14 @@ fn create_private(path: &Path) -> io::Result<()> {
 }
 
 /// Makes the creation of a directory durable.
-fn sync_parent(path: &Path) -> Result<(), StoreError> {
+pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
     let absolute = path.canonicalize().map_err(StoreError::io(path, "cannot be found"))?;
     sync_dir(absolute.parent().unwrap_or(&absolute))
 }
 
 /// Locks the directory and writes the process id into the lock file, for messages. The kernel
 /// releases the lock when the process ends.
-fn take_lock(path: &Path) -> Result<File, StoreError> {
+pub(super) fn take_lock(path: &Path) -> Result<File, StoreError> {
     let mut file = open_or_create(path).map_err(StoreError::io(path, "cannot be opened"))?;
     match file.try_lock() {
         Ok(()) => {}
@@ -488,6 +468,11 @@ fn read_or_create_identity(path: &Path, node_id: u64) -> Result<IdentityFile, St
 
 /// Creates the identity of a new directory. Fails if the directory has been used before.
 fn create_identity(path: &Path, node_id: u64) -> Result<IdentityFile, StoreError> {
+    if succession::exists(&path.join(STAGING))? {
+        let what = "a restore or a recovery into it was interrupted; repeat that command".into();
+        return Err(StoreError::Misuse { path: path.into(), what });
+    }
+
     for part in ["log", "snapshots", proposal::FILE] {
         if path.join(part).exists() {
             let what = format!("it contains {part} but no identity file");

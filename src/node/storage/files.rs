@@ -11,6 +11,8 @@ use super::StoreError;
 pub(super) const IDENTITY: &str = "identity";
 /// The file whose lock the process holds, with the id of the process.
 pub(super) const LOCK: &str = "LOCK";
+/// The subdirectory into which a restore writes.
+pub(super) const STAGING: &str = ".restore";
 
 /// The lock of a data directory, shared by everything that may still use it. When the last owner
 /// drops it, the file is unlocked, and then `released` closes.

@@ -63,6 +63,7 @@ mod record;
 mod recovery;
 mod snapshot;
 mod space;
+mod staging;
 mod succession;
 mod sync;
 #[cfg(any(test, feature = "testing"))]
@@ -77,6 +78,7 @@ pub use proposal::{Proposal, ProposedMember};
 pub use record::LogRecord;
 pub use snapshot::{Incoming, SnapshotFile, SnapshotStore, write_snapshot, write_snapshot_with};
 pub use space::{Reserve, free_bytes};
+pub use staging::Staging;
 pub use succession::{replaced_dir, successor_dir};
 pub use sync::{FATAL_EXIT, exit_at_once, fatal, panic_text, set_exit_handler, sync_file_range};
 #[cfg(any(test, feature = "testing"))]
