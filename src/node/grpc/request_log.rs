@@ -22,6 +22,8 @@ use super::telemetry::code_name;
 
 /// A request is slow after this time, or after half of its timeout if that is less.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
+/// The caller chooses the timeout, and must not be able to make every request slow.
+const SLOW_THRESHOLD_MIN: Duration = Duration::from_millis(50);
 
 /// These methods wait on purpose: for a grant, or for members that may be down or far behind.
 const WAITING_METHODS: [&str; 7] = [
@@ -62,6 +64,18 @@ pub(super) enum Outcome {
     },
 }
 
+impl Outcome {
+    fn of_response(error: Option<&Status>, trace: &RequestTrace) -> Outcome {
+        match (error, trace.unknown_outcome()) {
+            (Some(status), _) => {
+                Outcome::Failed { code: status.code(), why: status.message().into() }
+            }
+            (None, Some(why)) => Outcome::Failed { code: Code::Unknown, why: why.into() },
+            (None, None) => Outcome::Succeeded,
+        }
+    }
+}
+
 #[derive(Debug, PartialEq, Eq)]
 enum Warning {
     Abandoned,
@@ -72,16 +86,16 @@ enum Warning {
 impl RequestLog {
     /// Logs a request that has a response.
     pub fn finish(mut self, error: Option<&Status>) {
-        self.outcome = match error {
-            Some(status) => Outcome::Failed { code: status.code(), why: status.message().into() },
-            None => Outcome::Succeeded,
-        };
+        self.outcome = Outcome::of_response(error, &self.trace);
     }
 
     fn warning(&self, took: Duration) -> Option<Warning> {
-        let threshold = SLOW_THRESHOLD.min((self.deadline - self.arrived) / 2);
+        let timeout = self.deadline - self.arrived;
+        let threshold = (timeout / 2).clamp(SLOW_THRESHOLD_MIN, SLOW_THRESHOLD);
         let warning = match self.outcome {
             Outcome::Failed { code: Code::Unknown, .. } => return Some(Warning::OutcomeUnknown),
+            // Strangers must not use up the rate limit. A denial has its own warning.
+            Outcome::Failed { code: Code::Unauthenticated, .. } => return None,
             Outcome::Abandoned => Warning::Abandoned,
             _ if took >= threshold => Warning::Slow,
             _ => return None,
@@ -144,7 +158,20 @@ impl Drop for RequestLog {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_server::request_trace::record_unknown_outcome;
+
     use super::*;
+
+    #[tokio::test]
+    async fn unknown_outcome_of_a_command_counts_for_its_batch() {
+        let trace = RequestTrace::new("a".into(), Instant::now());
+        assert!(matches!(Outcome::of_response(None, &trace), Outcome::Succeeded));
+
+        trace.clone().scope(async { record_unknown_outcome("no quorum") }).await;
+
+        let outcome = Outcome::of_response(None, &trace);
+        assert!(matches!(outcome, Outcome::Failed { code: Code::Unknown, .. }));
+    }
 
     #[test]
     fn quick_requests_and_intended_waits_cause_no_warning() {
@@ -157,6 +184,8 @@ mod tests {
             (write, Outcome::Succeeded, 500, 9000, Some(Warning::Slow)),
             (write, failed(Code::Unavailable), 99, 200, None),
             (write, failed(Code::Unavailable), 100, 200, Some(Warning::Slow)),
+            (write, failed(Code::Unavailable), 49, 0, None),
+            (write, failed(Code::Unauthenticated), 8000, 9000, None),
             (write, failed(Code::Unknown), 1, 9000, Some(Warning::OutcomeUnknown)),
             (write, Outcome::Abandoned, 1, 9000, Some(Warning::Abandoned)),
             (long_poll, Outcome::Succeeded, 8000, 9000, None),

@@ -10,9 +10,9 @@ use portwarden_identity::Principal;
 use portwarden_listener::caps::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
 use portwarden_proto::batch::Size;
 use portwarden_proto::{methods, v1};
-use portwarden_server::{CallError, Table, Written};
+use portwarden_server::{CallError, Table, Written, request_trace};
 use portwarden_table::{Command, FEATURE_LEVEL_MIN, InstanceName, Invalid, Millis, Outcome};
-use tonic::Status;
+use tonic::{Code, Status};
 use v1::batch_command::Command as CommandMessage;
 use v1::batch_result::Answer;
 
@@ -141,6 +141,9 @@ impl Method for Batch {
 
             let answer = answer.unwrap_or_else(|status| {
                 record_denial(Self::METHOD.info.path, &context.caller, None, &status);
+                if status.code() == Code::Unknown {
+                    request_trace::record_unknown_outcome(status.message());
+                }
                 error_answer(status)
             });
             if context.caller.is_account() {

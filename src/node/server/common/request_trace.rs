@@ -8,7 +8,7 @@
 //! For example, a write is in `Commit` for 900 ms, and during the first 200 ms also in `Queue`. Its
 //! trace then has 200 ms for `Queue`, and 700 ms for `Commit`.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use portwarden_util::guard;
@@ -41,6 +41,7 @@ pub struct RequestTrace {
     /// All nodes that handle the request log this id.
     pub id: String,
     times: Mutex<StageTimes>,
+    unknown_outcome: OnceLock<String>,
 }
 
 struct StageTimes {
@@ -68,12 +69,17 @@ impl RequestTrace {
             spent: [Duration::ZERO; STAGES],
             updated_at: arrived,
         };
-        Arc::new(RequestTrace { id, times: Mutex::new(times) })
+        Arc::new(RequestTrace { id, times: Mutex::new(times), unknown_outcome: OnceLock::new() })
     }
 
     /// Runs `request` with this trace as the current one.
     pub fn scope<F: Future>(self: Arc<Self>, request: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, request)
+    }
+
+    /// Returns the first reason that was passed to [`record_unknown_outcome`].
+    pub fn unknown_outcome(&self) -> Option<&str> {
+        self.unknown_outcome.get().map(String::as_str)
     }
 
     /// Returns the time that the request has spent in a stage so far.
@@ -87,6 +93,14 @@ impl RequestTrace {
 /// Returns the id of the current request. It is empty outside of a request.
 pub fn id() -> String {
     CURRENT.try_with(|trace| trace.id.clone()).unwrap_or_default()
+}
+
+/// Records why a command of the current request has an unknown outcome. A batch needs this, because
+/// its own status is `OK`.
+pub fn record_unknown_outcome(why: &str) {
+    if let Ok(trace) = CURRENT.try_with(Arc::clone) {
+        trace.unknown_outcome.get_or_init(|| why.to_string());
+    }
 }
 
 /// Puts the current request into a stage. Returns `None` outside of a request.
