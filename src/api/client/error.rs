@@ -33,7 +33,7 @@ pub enum ClientError {
     Unavailable { why: String, overloaded: bool },
     /// The change may or may not be done. Retry the call with the same uid or token to find out.
     ///
-    /// `why` has the id of the request without a result, for a search in the logs of the nodes.
+    /// If a request got no result, `why` has its id, for a search in the logs of the nodes.
     #[error("outcome unknown: {why}")]
     OutcomeUnknown { why: String },
 }

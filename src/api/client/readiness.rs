@@ -99,7 +99,10 @@ impl Client {
 /// The first step of the call has changed the cluster, so its error must not state the opposite.
 fn partly_done(error: ClientError) -> ClientError {
     match error {
-        ClientError::Unavailable { why, .. } => ClientError::OutcomeUnknown { why },
+        ClientError::Unavailable { why, .. } => {
+            let why = format!("the instance is recorded, but its readiness is not: {why}");
+            ClientError::OutcomeUnknown { why }
+        }
         other => other,
     }
 }
