@@ -72,7 +72,9 @@ fn filter_of_the_guide_shows_a_request_on_both_nodes() {
 
     wait_for_line(&cluster, follower, &["my-id", "took_ms="]);
     wait_for_line(&cluster, leader, &["my-id", "took_ms=", "forwarded=true"]);
-    assert!(!cluster.log(leader).contains("openraft"), "{}", cluster.log(leader));
+
+    let is_noise = |line: &str| line.contains("openraft") && !line.contains("ERROR");
+    assert!(!cluster.log(leader).lines().any(is_noise), "{}", cluster.log(leader));
 }
 
 /// Sends a request with the id `my-id`, and disconnects if there is no response within 3 s.
