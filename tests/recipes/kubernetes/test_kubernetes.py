@@ -76,7 +76,7 @@ class Operator:
 
     def run(self, script: str) -> str:
         # The trap ends `kubectl port-forward`.
-        prelude = "exec >out; ns=default; trap '[ -z \"$!\" ] || kill $! || true' EXIT"
+        prelude = "exec >out; trap '[ -z \"$!\" ] || kill $! || true' EXIT"
         code = self._machine.spawn(f"{prelude}\n{script}", "root").wait(TIMEOUT)
         output = (HOME / "out").read_text()
         assert code == 0, f"{script}\n{output}"
@@ -242,7 +242,7 @@ def recover_from_one_survivor(operator: Operator, ledger: Ledger) -> None:
 
 
 def restore_a_backup(operator: Operator, ledger: Ledger) -> None:
-    list_backups, restore = GUIDE["Restore a backup"]
+    list_backups, choose, restore = GUIDE["Restore a backup"]
     cluster_id = operator.call("status")["cluster_id"]
 
     # The pods return with empty volumes, and bootstrap an empty cluster.
@@ -253,7 +253,7 @@ def restore_a_backup(operator: Operator, ledger: Ledger) -> None:
     *_, (file, revision) = re.findall(
         rf"(\S+{cluster_id}-(\d+).backup)", operator.run(list_backups)
     )
-    operator.run(with_value(restore, "backup", file))
+    operator.run(with_value(choose, "backup", file) + restore)
     resume(operator, ledger, int(revision))
 
 
