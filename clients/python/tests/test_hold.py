@@ -82,7 +82,8 @@ def test_agent_checks_the_children_of_an_ended_process(
         (Liveness("boot", Process(7, 1)), False, set()),
         (Liveness("boot", cgroup="web"), False, set()),
         (Liveness("boot", Process(7, 1)), True, {"now", "exitCode"}),
-        (Liveness("boot", container="0123456789ab"), False, {"exitCode"}),
+        (Liveness("boot", container="0123456789ab"), False, set()),
+        (Liveness("boot", container="0123456789ab"), True, {"now", "exitCode"}),
         (None, False, {"exitCode"}),
     ],
 )

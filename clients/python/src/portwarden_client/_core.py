@@ -591,7 +591,7 @@ class Core(Generic[E]):
         - `ended`: all processes of the instance have ended, so the GPUs are free at once. It is
           ignored if this client still sees the confirmed process run.
         - `closed`: you have bound the ports, so the agent need not check that they are closed.
-        - `exit_code`: for the history. With the handle of another process or of a cgroup, it is
+        - `exit_code`: for the history. With any handle but the caller's own `pid`, it is
           recorded only together with `ended`.
         - `may_run`: the agent must check the end in any case. It overrides the other arguments.
         """
@@ -600,7 +600,7 @@ class Core(Generic[E]):
 
         # The API takes an exit code for the end of the whole instance.
         has_exit_code = exit_code is not None and "mayRun" not in request
-        if has_exit_code and (request["now"] or not await self._may_leave_children(allocation)):
+        if has_exit_code and (request["now"] or not await self._has_handle(allocation)):
             request["exitCode"] = exit_code
 
         response = await self._caller.call(calls.RELEASE, request, deadline)
@@ -621,14 +621,14 @@ class Core(Generic[E]):
             return {**target, "mayRun": True}
         return {**target, "closed": closed, "now": ended or instance is Instance.CALLER}
 
-    async def _may_leave_children(self, allocation: Allocation) -> bool:
-        """Whether the agent watches processes that can outlive the main one of the instance."""
+    async def _has_handle(self, allocation: Allocation) -> bool:
+        """Whether the agent watches the instance, which can outlive the process that started it."""
         try:
             # The caller's copy may be older than the confirmation.
             handle = allocation.liveness or (await self.get(allocation.name)).liveness
         except errors.NotFound:
             return False
-        return handle is not None and not handle.container
+        return handle is not None
 
     async def stop(self, allocation: Allocation | WaitingRequest | str, reason: str = "") -> None:
         """Asks the holder of an allocation to end its instance, and does not wait for that.
