@@ -493,7 +493,9 @@ class Core(Generic[E]):
 
         For a server that loads a model, pass its handle and `ready=False` directly after its start.
         It then stays out of service discovery, without a deadline, until you confirm again with
-        `ready=True`. A first confirmation without `ready` lists the server at once.
+        `ready=True`. A first confirmation without `ready` lists the server at once. `ready=False`
+        has no effect if `allocation` is confirmed. With an outdated copy, it can mark a server that
+        is ready, even if the call fails. A further call with `ready=True` removes that mark.
 
         Raises `StaleToken` if the allocation has ended: then stop the instance. Raises
         `InvalidRequest` if the handle is from another machine or boot than the worker's agent.
