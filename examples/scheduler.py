@@ -19,7 +19,7 @@ from pathlib import Path
 from threading import Thread
 
 from portwarden_client import Allocation, Claim, Client, Ensured, Gpus, WaitingRequest
-from portwarden_client.errors import NoCapacity, PortwardenError
+from portwarden_client.errors import NameTaken, NoCapacity, PortwardenError
 
 
 @dataclass
@@ -93,10 +93,9 @@ def place(pw: Client, service: Service, claim: Claim, memory: "Memory") -> Ensur
 
 
 def queue_up(pw: Client, service: Service, claim: Claim) -> None:
-    with reporting_errors(claim.slot):
-        held, created = pw.ensure(claim, wait=math.inf, priority=service.priority)
-        if created:
-            launch(service, held)
+    """Gives up if another replica has asked first, because the claim can become outdated."""
+    with reporting_errors(claim.slot), suppress(NameTaken):
+        launch(service, pw.allocate(claim, wait=math.inf, priority=service.priority))
 
 
 def answers(held: Allocation) -> bool:

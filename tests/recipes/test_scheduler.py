@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from pages import ROOT
-from portwarden_client import Allocation, Claim, NoCapacity, Unhealthy, WaitingRequest
+from portwarden_client import Allocation, Claim, NameTaken, NoCapacity, Unhealthy, WaitingRequest
 
 STABLE_SECONDS = 60
 
@@ -72,11 +72,12 @@ class Fleet:
         else:
             self.stopped.append(self.servers.pop(target.name))
 
-    def ensure(self, claim: Claim, wait: float = 0, priority: int = 0) -> tuple[Allocation, bool]:
-        if wait:  # the thread ends here, and `run` starts the server later
-            self.waiting[claim.slot] = claim
-            return Allocation(), False
+    def allocate(self, claim: Claim, wait: float, priority: int) -> Allocation:
+        """Another replica always asks first, and `run` starts its server later."""
+        self.waiting[claim.slot] = claim
+        raise NameTaken("a request waits for the slot")
 
+    def ensure(self, claim: Claim, priority: int = 0) -> tuple[Allocation, bool]:
         allowed = [worker for worker in ["gpu1", "gpu2"] if worker not in claim.exclude]
         if not allowed or len(self.servers) >= self.capacity:
             raise NoCapacity("nothing fits")

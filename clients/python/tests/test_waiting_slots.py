@@ -13,7 +13,15 @@ import pytest
 from fake import Fake
 from nodes import READY_TIMEOUT, Cluster, running
 
-from portwarden_client import AsyncClient, Claim, Client, NoCapacity, RequestEnded, WaitingRequest
+from portwarden_client import (
+    AsyncClient,
+    Claim,
+    Client,
+    NameTaken,
+    NoCapacity,
+    RequestEnded,
+    WaitingRequest,
+)
 
 WEB = Claim(slot="web", gpus=1, labels={"version": "1"})
 
@@ -58,6 +66,18 @@ def test_racing_replicas_share_a_request_that_preempts(pw: Client, claim: Claim)
 
     assert [result.created for result in results].count(True) == 1
     assert {result.allocation.uid for result in results} == {request.uid}
+
+
+def test_stop_is_final_for_replicas_that_wait_in_allocate(pw: Client) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(pw.allocate, WEB, wait=READY_TIMEOUT)
+        request = wait_for_request(pw)
+        with pytest.raises(NameTaken):
+            pw.allocate(WEB, wait=READY_TIMEOUT)
+
+        pw.stop(request)
+        assert isinstance(first.exception(), RequestEnded)
+    assert not pw.queue()
 
 
 def test_replica_asks_again_after_the_sender_has_died(cluster: Cluster, pw: Client) -> None:

@@ -371,7 +371,9 @@ class Core(Generic[E]):
         `wait`, `priority`, `preemptible` and `time` are those of `allocate`. To wait, the claim
         needs a slot and no uid, and the cluster feature level 10. Racing callers share one request,
         and if its caller dies or gives up, another one joins the queue. The call returns as soon
-        as any allocation fills the slot.
+        as any allocation fills the slot. A `stop` of the request ends only its sender's call, and
+        the others then submit their claims. So if a claim can become outdated, wait in `allocate`,
+        which raises `NameTaken` for all callers but one.
 
         A claim with a uid finds only that start of the instance. Replicas may share such a uid, so
         after a lost response `created` is false for all of them.
