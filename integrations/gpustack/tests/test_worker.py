@@ -448,6 +448,25 @@ def test_instance_without_restarts_holds_only_while_it_has_processes(
     assert not any(usage.reserved_for for usage in pw.usage())
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("status", ["exited", "paused", "running"])
+def test_sidecar_is_removed_only_after_the_exit_of_the_main_container(
+    site: Site, pw: Client, clock: MagicMock, restarts: bool, status: str
+) -> None:
+    site.main._clientset.models.get().restart_on_error = restarts
+    site.start(rows.instance(1)).state = State.ERROR
+    site.run_container("qwen-1", status)
+    site.workloads["qwen-1"].executable.append(SimpleNamespace(name="ray", token="0" * 12))
+    site.reconcile()
+    if restarts:
+        assert site.workloads and names(pw)
+        clock.return_value += worker.FAILED_STARTS_TIMEOUT + 1
+        site.reconcile()
+
+    is_kept = status != "exited"
+    assert (bool(site.workloads), bool(names(pw))) == (is_kept, is_kept)
+
+
 def test_stop_deletes_the_instance(site: Site, pw: Client) -> None:
     site.serve(rows.instance(1))
     pw.stop("qwen-1.gpu1")

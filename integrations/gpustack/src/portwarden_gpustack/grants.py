@@ -54,6 +54,8 @@ class Container:
     id: str | None
     """None: the runtime has no id that the agent can check, as on Kubernetes."""
     is_running: bool
+    has_exited: bool = False
+    """The runtime has reported its exit, so only sidecars are left."""
 
 
 class Grants:

@@ -314,6 +314,10 @@ class ServeManager(serve_manager.ServeManager):
         elif held.must_end:
             log.warning("deleting %s, because %s was asked to end", mi.name, held.name)
             self._clientset.model_instances.delete(mi.id)
+        elif not is_provisioning and self._has_abandoned_sidecars(mi, container):
+            log.warning("removing the sidecars of %s, whose main container has exited", part.name)
+            serve_manager.delete_workload(part.workload)
+            self._grants.release(held, find_container(part.workload))
         elif container or is_provisioning or (is_unused(held) and mi.state != State.ERROR):
             self._grants.update(held, container, mi.state == State.RUNNING)
         elif not self._keeps_grant_for_restart(mi):
@@ -332,6 +336,11 @@ class ServeManager(serve_manager.ServeManager):
         elif part.ports and self._keeps_grant_for_restart(mi):
             # The agent has noticed the crash first.
             self._grants.keep_for_restart(part)
+
+    def _has_abandoned_sidecars(self, mi: Any, container: Container | None) -> bool:
+        """GPUStack removes a crashed workload only when it restarts or deletes the instance."""
+        has_crashed = mi.state == State.ERROR and container is not None and container.has_exited
+        return has_crashed and not self._keeps_grant_for_restart(mi)
 
     def _keeps_grant_for_restart(self, mi: Any) -> bool:
         return not self._has_failed_too_long(mi) and self._auto_restart_enabled(mi)
@@ -463,7 +472,7 @@ def find_container(workload: str) -> Container | None:
     was_never_started = status.state == WorkloadStatusStateEnum.PENDING and len(tokens) == 1
     if was_never_started or tokens.keys() <= exited:
         return None
-    return Container(tokens["default"], is_running)
+    return Container(tokens["default"], is_running, has_exited="default" in exited)
 
 
 def serve_model_instance(mi: Any, *args: Any) -> None:
