@@ -47,7 +47,8 @@ pub enum Kind {
     Batch,
     /// The service has no slot, and never ends.
     Server,
-    /// The service crashes after each run time, and restarts in its slot after the downtime.
+    /// The service crashes after each run time, and restarts in its slot after the downtime. That
+    /// needs feature level 10.
     Replica { downtime: u64 },
 }
 
@@ -129,11 +130,9 @@ impl Lab {
             Some(machine) => make::claim(&name, &format!("w{machine}")),
             None => make::claim(&name, "any").select("", Policy::Binpack),
         };
-        claim.gpus(GpuChoice::Count(job.gpus, job.share))
-    }
-
-    fn claim_with_slot(&self, id: usize) -> Claim {
-        Claim { slot: Some(make::instance(&id.to_string())), ..self.claim(id, 0) }
+        let has_slot = matches!(job.kind, Kind::Replica { .. });
+        let slot = has_slot.then(|| make::instance(&id.to_string()));
+        Claim { slot, ..claim.gpus(GpuChoice::Count(job.gpus, job.share)) }
     }
 
     /// The positions of the idle GPUs among those of all machines.
@@ -213,7 +212,7 @@ impl Lab {
         {
             self.restarts.pop_first();
             let origin = make::origin_of(self.jobs[id].job.owner);
-            self.apply(&origin, &make::allocate(&[self.claim_with_slot(id)]));
+            self.apply(&origin, &make::allocate(&[self.claim(id, 0)]));
         }
     }
 
@@ -244,28 +243,10 @@ impl Lab {
             start.get_or_insert(self.now);
             match job.kind {
                 Kind::Server => {}
-                Kind::Replica { .. } if held.claim.slot.is_none() => self.move_into_slot(&held),
                 Kind::Batch | Kind::Replica { .. } => {
                     self.running.insert((self.now + job.run_time, held.name().clone()), held);
                 }
             }
         }
-    }
-
-    /// A claim with a slot cannot wait. So a service waits without one, and then exchanges its
-    /// grant before the queue is served. It has a higher priority only for that exchange.
-    fn move_into_slot(&mut self, held: &Allocation) {
-        let id = job_id(held.name());
-        let origin = make::origin_of(self.jobs[id].job.owner);
-        let release = make::release(held.name().as_str(), held.token);
-        apply(&mut self.state, &origin, &release).0.outcome.expect("the release is valid");
-
-        let claim = self.claim_with_slot(id);
-        let name = claim.name.clone();
-        let urgent = RequestOptions { priority: 1, ..RequestOptions::default() };
-        self.apply(&origin, &make::submit(&[claim], urgent));
-
-        let token = self.state.allocation(&name).expect("the claim is granted").token;
-        self.apply(&origin, &make::update_options(name.as_str(), token, None, Some(0)));
     }
 }
