@@ -78,7 +78,8 @@ impl State {
     }
 
     /// The holders that keep the head from its reserved places after all others have ended. A
-    /// holder of a share is no obstacle if the GPU has room for both.
+    /// holder of a share is no obstacle if the GPU has room for both. A server that restarts
+    /// still counts as the holder of its GPUs, unless the head may take its vacancy.
     pub(crate) fn obstacles(
         &self,
         head: &Request,
@@ -92,6 +93,10 @@ impl State {
         // be checked.
         for worker in head.reserved_workers().filter_map(|name| self.worker(name)) {
             let (claims, places): (Vec<_>, Vec<_>) = head.reserved_on(&worker.name).unzip();
+            let ended = self.vacancies_on(&worker.name).map(|vacancy| &*vacancy.ended);
+            let restarting =
+                ended.filter(|held| held.priority >= head.priority && stays(held)).collect_vec();
+
             for gpu in &worker.gpus {
                 let wanted =
                     places.iter().flat_map(|at| &at.gpus).filter(|share| share.index == gpu.index);
@@ -102,7 +107,11 @@ impl State {
 
                 let holders =
                     gpu.holders().filter_map(|(name, share)| Some((staying(name)?, share)));
-                let holders = holders.collect_vec();
+                let vacated = restarting.iter().filter_map(|held| {
+                    let own = held.gpus.iter().find(|own| own.index == gpu.index)?;
+                    Some((*held, own.share()))
+                });
+                let holders = holders.chain(vacated).collect_vec();
                 let taken: u64 = holders.iter().map(|(_, share)| gpu.taken_bytes(*share)).sum();
                 if wanted.exclusive || taken + wanted.memory_bytes > gpu.shareable_bytes() {
                     found.extend(holders.into_iter().map(|(held, _)| held));

@@ -206,9 +206,7 @@ fn neighbours<'a>(
     state: &'a State,
     head: &'a Request,
 ) -> impl Iterator<Item = &'a Arc<Allocation>> {
-    state
-        .allocations_after(None)
-        .filter(|held| places(head).iter().any(|at| at.worker == held.worker))
+    counted(state).filter(|held| places(head).iter().any(|at| at.worker == held.worker))
 }
 
 fn standing_of_new(
