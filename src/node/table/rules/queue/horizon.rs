@@ -7,8 +7,6 @@
 
 use std::collections::BTreeSet;
 
-use itertools::iproduct;
-
 use super::dispatch::HEAD_WORK;
 use crate::limits::LINES_MAX;
 use crate::placement::budget::{Budget, LOOKUP_STEPS};
@@ -77,12 +75,17 @@ fn raised_by(state: &State, held: &Allocation, budget: &mut Budget) -> Vec<(Revi
 
 /// The heads with reservations on this worker, and the first head of each shape that may accept it.
 /// To bound the work of a release, the horizons of the others grow only once they have moved up.
+///
+/// Heads that wait for their quota count too. Such a head must be able to reserve at the moment at
+/// which the quota has room, because its owner's smaller jobs otherwise use the quota up again.
 fn first_heads(state: &State, worker: &WorkerName) -> BTreeSet<OrderKey> {
     let queue = &state.queue;
     let mut heads: BTreeSet<_> = queue.reserved_on.values(worker.clone()).collect();
-    let kinds = [ResourceKind::Gpus, ResourceKind::Others];
-    for key in iproduct!(kinds, [Some(worker.clone()), None]) {
-        heads.extend(queue.first_of_shape.values(key).take(LINES_MAX));
+    for named in [Some(worker.clone()), None] {
+        for kind in [ResourceKind::Gpus, ResourceKind::Others] {
+            heads.extend(queue.first_of_shape.values((kind, named.clone())).take(LINES_MAX));
+        }
+        heads.extend(queue.over_quota_on.values(named).take(LINES_MAX));
     }
     heads
 }

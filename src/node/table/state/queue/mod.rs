@@ -75,6 +75,7 @@ pub(crate) struct Queue {
     /// cannot fit either.
     pub(crate) first_of_shape: MultiMap<(ResourceKind, NamedWorker), OrderKey>,
     pub(crate) over_quota: MultiMap<(Owner, Limit), OrderKey>,
+    pub(crate) over_quota_on: MultiMap<NamedWorker, OrderKey>,
     pub(crate) reserved_by: MultiMap<Owner, OrderKey>,
     pub(crate) reserved_on: MultiMap<WorkerName, OrderKey>,
     /// The number of reservations on each worker that has any.
@@ -229,6 +230,10 @@ impl Queue {
             Status::OverQuota(None) => {}
             Status::OverQuota(Some(limit)) => {
                 self.over_quota.set((owner.clone(), *limit), order_key, is_present);
+                for named in named_workers(&head.claims) {
+                    self.over_quota_on.set(named, order_key, is_present);
+                }
+
                 // The head is granted as soon as a GPU on which its owner already is has room.
                 if let Some(claim) = single_share(&head.claims)
                     && *limit == Limit::Gpus
