@@ -191,6 +191,11 @@ impl Request {
         wanted.map(|ask| ask.which.count() as u64).sum()
     }
 
+    /// Whether both requests fit in the same places. Unlike their shapes, this ignores the options.
+    pub(crate) fn has_same_needs(&self, other: &Request) -> bool {
+        self.claims.iter().map(needs).eq(other.claims.iter().map(needs))
+    }
+
     /// Whether the request has GPUs or CPUs. Unlike ports, these are costly to keep idle in a
     /// reservation.
     pub(crate) fn computes(&self) -> bool {
@@ -299,6 +304,14 @@ impl Reservation {
     }
 }
 
+/// The fields of a claim that decide where it fits.
+fn needs(claim: &Arc<Claim>) -> impl Encode + PartialEq {
+    // A new extension does not compile until it is returned or ignored here.
+    let ClaimExtensions { is_ready: _ } = &claim.extensions;
+    let resources = (&claim.ports, &claim.gpus, claim.memory_bytes, claim.cpus);
+    (claim.distinct_worker, &claim.placement, resources, &claim.exclusions)
+}
+
 /// Computes the shape of a request.
 pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
     // A new extension does not compile until it is hashed or ignored here.
@@ -306,10 +319,7 @@ pub(crate) fn shape(claims: &[Arc<Claim>], options: RequestOptions) -> Shape {
     let mut hasher = Hasher::default();
     hasher.add((options.priority, options.preemptible, options.time));
     for claim in claims {
-        let ClaimExtensions { is_ready: _ } = &claim.extensions;
-        hasher.add(claim.distinct_worker);
-        hasher.add((&claim.placement, &claim.ports, &claim.gpus, claim.memory_bytes));
-        hasher.add((claim.cpus, &claim.exclusions));
+        hasher.add(needs(claim));
     }
     let hash = hasher.finish();
     Shape(u128::from_be_bytes(std::array::from_fn(|i| hash[i])))

@@ -319,9 +319,13 @@ fn find(
     is_allowed.then_some((places, rivals))
 }
 
-/// Whether a reservation would put the head before an earlier one, which competes for the same
-/// GPUs and has had no reason to reserve yet. For example, a head that names a port can reserve on
-/// a full worker, and a plain one cannot.
+/// Whether a reservation would unfairly put the head before an earlier one, which competes for the
+/// same GPUs. There are two cases:
+///
+/// - The earlier head has had no reason to reserve yet. For example, a head that names a port can
+///   reserve on a full worker, and a plain one cannot.
+/// - Another owner's head has the same needs, but a shorter horizon. The owner with the most GPUs
+///   waits longest, so its horizon would otherwise gain it even more.
 fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
     let order_key = head.order_key();
     let named = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
@@ -329,11 +333,19 @@ fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mu
         let firsts = state.queue.first_of_shape.values((ResourceKind::Gpus, named));
         firsts.take_while(|other| *other < order_key).take(LINES_MAX)
     });
+    let mut waiting = earlier
+        .map(|other| state.queue.get(other.arrived))
+        .filter(|other| other.priority == head.priority && other.status == Status::Waiting);
+
     head.wants_gpus()
-        && earlier.map(|other| state.queue.get(other.arrived)).any(|other| {
+        && waiting.any(|other| {
+            if !state.has_level_9_queue() && other.owner != head.owner && other.has_same_needs(head)
+            {
+                return true;
+            }
+
             let search = QueueSearch::of(state, other);
-            (other.priority, &other.status) == (head.priority, &Status::Waiting)
-                && (other.owner != head.owner || !state.has_level_9_queue())
+            (other.owner != head.owner || !state.has_level_9_queue())
                 && state.can_use(other, places, budget)
                 && !other.claims.iter().any(|claim| could_lose(search, claim, budget))
         })
