@@ -1,6 +1,6 @@
 //! Runs the plan of a lab, and checks the bounds on each wait and on idle GPUs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools as _;
 use rand::rngs::StdRng;
@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use super::plan::{Plan, Supply};
 use crate::lab::{DAY, HOUR, Job, Kind, Lab, MINUTE, job_id};
 use crate::make::{self, ORIGIN};
-use crate::{Allocation, Millis, Quota, Request, Status, check_invariants};
+use crate::{Allocation, Millis, Owner, Quota, Request, Standing, Status, check_invariants};
 
 /// A request may be first in the order for this many lengths of the longest job.
 const FIRST_LENGTHS_MAX: u64 = 20;
@@ -30,6 +30,8 @@ pub struct Trial {
 struct Wait {
     as_head: u64,
     as_first: u64,
+    /// The part of `as_first` since an owner with fewer GPUs was last ahead in the order.
+    as_first_since_yielding: u64,
 }
 
 impl Trial {
@@ -129,15 +131,21 @@ impl Trial {
         let first = self.possible_heads().find(|head| !matches!(head.status, Status::OverQuota(_)));
         let first = first.map(|head| job_id(head.name()));
 
+        let yielding = self.lab.heads().filter(|head| self.has_just_yielded(head));
+        for id in yielding.map(|head| job_id(head.name())).collect_vec() {
+            self.waits.entry(id).or_default().as_first_since_yielding = 0;
+        }
+
         for id in self.possible_heads().map(|head| job_id(head.name())).collect_vec() {
             let wait = self.waits.entry(id).or_default();
             wait.as_head += elapsed;
             if first == Some(id) {
                 wait.as_first += elapsed;
+                wait.as_first_since_yielding += elapsed;
             }
 
             let job = self.lab.jobs[id].job;
-            if wait.as_first > FIRST_LENGTHS_MAX * longest_job {
+            if wait.as_first_since_yielding > FIRST_LENGTHS_MAX * longest_job {
                 return Err(format!("job {id} is first for {}: {job:?}", Millis(wait.as_first)));
             }
             if wait.as_head > 2 * DAY + STARVATION_LENGTHS * longest_job {
@@ -145,6 +153,31 @@ impl Trial {
             }
         }
         Ok(())
+    }
+
+    /// Whether an owner with fewer GPUs has just started a job on a machine that the head accepts.
+    ///
+    /// Suppose that Ann and Dee each fill a machine, and that Dee waits for Ann's. Dee is first
+    /// while Ann's job runs. At its end, Ann holds nothing and is first, but only within one step.
+    fn has_just_yielded(&self, head: &Request) -> bool {
+        if !matches!(head.standing, Standing::Holds(_)) {
+            return false;
+        }
+
+        let allocations = self.lab.state.allocations_after(None);
+        let (new, old): (Vec<_>, Vec<_>) =
+            allocations.partition(|held| held.grant.clock == Millis(self.lab.now));
+        let gpus_before = |owner: &Owner| {
+            let own = old.iter().filter(|held| held.owner == *owner);
+            let gpus = own.flat_map(|held| held.gpus.iter().map(|gpu| (&held.worker, gpu.index)));
+            gpus.collect::<BTreeSet<_>>().len()
+        };
+
+        let named = head.claims[0].placement.worker();
+        new.iter().any(|held| {
+            named.is_none_or(|worker| *worker == held.worker)
+                && gpus_before(&held.owner) < gpus_before(&head.owner)
+        })
     }
 
     /// Checks that no reservation waits for a service that is too old at this time.
