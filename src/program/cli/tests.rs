@@ -111,7 +111,7 @@ fn documented_command_lines_parse() {
         "allocate a --selector zone=a --policy spread --gpus 2 --gpu-memory 8GiB --bound",
         "allocate a --worker w --gpu 0 --gpu 3 --uid u --label k=v --label l=",
         "allocate a.1 --slot a --ensure --ports 1",
-        "allocate a.1 --slot a --ports 1 --wait",
+        "allocate a.1 --slot a --ports 1 --wait 1h",
         "allocate -f gang.yaml",
         "--only-endpoints --endpoints a:1 list --stale",
         "allocate -f - --uid u",
