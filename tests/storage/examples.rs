@@ -202,17 +202,17 @@ fn with_waiting_slot() -> State {
 /// The end of a job of two hours has raised the horizon of a waiting request.
 fn with_horizon() -> State {
     let job = |name, gpus| [make::claim(name, "w").gpus_alone(gpus)];
-    let mut commands = vec![
+    let under = samples::ORIGIN.leader;
+    samples::state_of(&[
         Command::SetFeatureLevel { level: 10 },
         make::grant_lease(10_000),
         make::register("w", make::spec(&[], &[24, 24])),
         make::allocate(&job("long", 1)),
         make::allocate(&job("server", 1)),
         make::submit(&job("large", 2), make::waiting(LeaseId(2))),
-    ];
-    commands.push(make::tick(&samples::state_of(&commands), 7_200_000));
-    commands.push(make::release("long", Token(4)));
-    samples::state_of(&commands)
+        Command::Tick { from: Millis(0), elapsed: Millis(7_200_000), under },
+        make::release("long", Token(4)),
+    ])
 }
 
 /// The ended allocation was itself a restart, and its owner has stopped it.
