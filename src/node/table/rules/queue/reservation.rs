@@ -194,6 +194,12 @@ impl Change<'_> {
     /// Gives a head a reservation if it needs one and may have one, or moves its reservation to a
     /// better place.
     pub(super) fn reserve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
+        // The search also examines earlier heads, which may have a selector even if this one has
+        // none. Level 9 must read the same outdated index as a node of 0.6.0.
+        if !self.state.has_level_9_queue() {
+            self.state.refresh_free_index();
+        }
+
         let found = self.with_budget(|state, budget| find(state, head, changed, budget));
         let Some((places, own_rivals)) = found else { return };
         if self.continue_turn_before(head, &places) {
@@ -339,16 +345,25 @@ fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mu
 
     head.wants_gpus()
         && waiting.any(|other| {
-            if !state.has_level_9_queue() && other.owner != head.owner && other.has_same_needs(head)
-            {
-                return true;
+            let is_rival = other.owner != head.owner;
+            if state.has_level_9_queue() {
+                return is_rival && has_yet_to_reserve(state, other, places, budget);
             }
-
-            let search = QueueSearch::of(state, other);
-            (other.owner != head.owner || !state.has_level_9_queue())
-                && state.can_use(other, places, budget)
-                && !other.claims.iter().any(|claim| could_lose(search, claim, budget))
+            (is_rival && other.has_same_needs(head))
+                || has_yet_to_reserve(state, other, places, budget)
         })
+}
+
+/// Whether the request could use these places, but has had no reason to reserve.
+fn has_yet_to_reserve(
+    state: &State,
+    request: &Request,
+    places: &[Place],
+    budget: &mut Budget,
+) -> bool {
+    let search = QueueSearch::of(state, request);
+    state.can_use(request, places, budget)
+        && !request.claims.iter().any(|claim| could_lose(search, claim, budget))
 }
 
 /// Whether a later request could now take something that the claim competes for.
