@@ -22,10 +22,6 @@ use crate::values::request::{OrderKey, Request};
 impl Change<'_> {
     /// Raises the horizons of the heads that could use the resources of a job that has ended.
     pub(crate) fn record_end(&mut self, held: &Allocation) {
-        if self.state.has_level_9_queue() {
-            return self.state.record_run_time(held);
-        }
-
         // The program of an overdue allocation may have ended long before. One entry can end
         // thousands of allocations, and then only the first ones count.
         if held.claim.has_only_ports() || held.overdue || self.work >= self.dispatch_work_max {
