@@ -158,12 +158,14 @@ fn refuse<T>(kind: RefusalKind, why: String) -> Result<T, Refusal> {
     Err(Refusal { kind, why })
 }
 
-/// Describes how to replace a node that has lost its data directory.
+/// Describes how to replace a node that has lost its data directory. A new node of another cluster
+/// with a wrong address looks the same, and its operator must not remove the healthy member.
 fn replacement_steps(id: NodeId) -> String {
     format!(
-        "a node that has lost its data must join under a new id: remove member {id} from the \
-         cluster (portwarden member remove {id}), then start this node with an empty data \
-         directory, --join and a new --id"
+        "if this node is meant for another cluster, correct its addresses; otherwise it has lost \
+         its data, and must join under a new id: remove member {id} from the cluster (portwarden \
+         member remove {id}), then start this node with an empty data directory, --join and a new \
+         --id"
     )
 }
 
