@@ -534,6 +534,19 @@ def test_running_instance_is_adopted(
     assert bool(discover([held])) == is_listed
 
 
+def test_loading_instance_is_adopted_on_a_quarantined_gpu(
+    site: Site, pw: Client, cluster: Cluster
+) -> None:
+    cluster.run("worker", "quarantine", "gpu1", "--gpu=0")
+    run_without_a_grant(site, PORTS[0], State.STARTING)
+    [held] = pw.allocations()
+    assert held.gpus and not discover([held])
+
+    site.instances.rows[1].state = State.RUNNING
+    site.reconcile()
+    assert discover(pw.allocations())
+
+
 def test_running_instance_on_a_held_gpu_continues(
     site: Site, pw: Client, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -128,11 +128,10 @@ class Grants:
         if not claim.ports and not claim.gpus:
             raise NotFound("portwarden manages neither its ports nor its GPUs")
 
-        # An adoption overrides the quarantines that the container has caused. But it is BOUND at
-        # once, and so would list a model that still loads.
-        if container.id and (is_ready or not part.serves_requests or not part.ports):
+        # An adoption overrides the quarantines that the container has caused.
+        if container.id:
             handle = Liveness(BOOT_ID.read_text().strip(), container=container.id)
-            claim = replace(claim, adopt=handle)
+            claim = replace(claim, adopt=handle, ready=is_ready)
         else:
             claim = replace(claim, confirm_within=CONFIRM_TIMEOUT)
 
