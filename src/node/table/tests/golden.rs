@@ -562,6 +562,35 @@ fn waiting_slots() -> Vec<Command> {
     ]
 }
 
+/// Two servers crash while a job waits. One restarts, and a higher priority takes the vacancy of
+/// the other. After a second crash, the job gets the GPU once the vacancy has expired. The table is
+/// empty.
+fn vacancies() -> Vec<Command> {
+    let (wait, token) = (waiting(LeaseId(1)), Token(3));
+    let job = |name| claim(name, "x1").gpus_alone(1);
+    let replica = |slot, name| Claim { slot: Some(instance(slot)), ..job(name) };
+    let tick = |second: u64| Command::Tick {
+        from: Millis(second * 1000),
+        elapsed: Millis(1000),
+        under: LEADER,
+    };
+    let mut commands = vec![
+        grant_lease(10_000),
+        register("x1", machine(&[(2, "L4", 24)])),
+        allocate(&[replica("xa", "xa.old"), replica("xb", "xb.old")]),
+        release_exited("xa.old", token, 1),
+        allocate(&[replica("xa", "xa.new")]),
+        submit(&[job("patient")], wait),
+        release_exited("xb.old", token, 1),
+        submit(&[job("urgent")], RequestOptions { priority: 1, ..wait }),
+        allocate(&[replica("xb", "xb.new")]),
+        release_exited("xa.new", Token(5), 1),
+    ];
+    commands.extend((0..32).map(tick));
+    commands.push(allocate(&[replica("xa", "xa.late")]));
+    commands
+}
+
 /// Only an adoption or a first confirmation marks an instance as starting. The table is empty.
 fn readiness() -> Vec<Command> {
     let identity = Some(golden_identity("b-9"));
@@ -626,6 +655,7 @@ fn play(level: u32) -> String {
         played += &play_group(&mut State::at_level(level), "a growing horizon", growing_horizon());
         played += &play_group(&mut State::at_level(level), "waiting slots", waiting_slots());
         played += &play_group(&mut State::at_level(level), "readiness", readiness());
+        played += &play_group(&mut State::at_level(level), "vacancies", vacancies());
     }
     played
 }
