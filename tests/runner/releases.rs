@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::cli::binary;
 use crate::cluster::Cluster;
 
-/// The environment variable with the path of the program of the last release.
+/// The environment variable with the path of the program of the baseline.
 const BASELINE: &str = "PORTWARDEN_BASELINE";
 /// The directory with the data of the releases.
 pub const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade");

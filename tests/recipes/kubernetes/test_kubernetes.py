@@ -52,7 +52,7 @@ for host in sys.argv[1:]:
 
 
 def released(path: str) -> str:
-    """Returns a file of the last release."""
+    """Returns a file of the baseline."""
     commit = (ROOT / "tests/upgrade/baseline").read_text().split()[-1]
     return subprocess.check_output(["git", "show", f"{commit}:{path}"], cwd=ROOT, text=True)
 
@@ -180,8 +180,8 @@ def test_maintenance_and_disasters(operator: Operator) -> None:
     start_agent_without_token(operator)
 
 
-def test_upgrade_from_the_last_release(operator: Operator) -> None:
-    install_last_release(operator)
+def test_upgrade_from_the_baseline(operator: Operator) -> None:
+    install_baseline(operator)
     ledger = Ledger(operator)
     members = operator.member_ids()
 
@@ -195,7 +195,7 @@ def test_upgrade_from_the_last_release(operator: Operator) -> None:
     check_names_in_another_namespace(operator)
 
 
-def install_last_release(operator: Operator) -> None:
+def install_baseline(operator: Operator) -> None:
     for name in ("server.yaml", "agent.yaml"):
         (HOME / name).write_text(released(f"deploy/kubernetes/{name}"))
 

@@ -1,4 +1,4 @@
-//! Upgrades three busy machines of the last release, with the steps of `docs/guides/upgrades.md`.
+//! Upgrades three busy machines of the baseline, with the steps of `docs/guides/upgrades.md`.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ use portwarden_runner::wait::{wait_for, wait_within};
 use portwarden_table::FEATURE_LEVEL;
 use serde_json::Value;
 
-/// The environment variable with the directory of the last release's Python client, its
+/// The environment variable with the directory of the baseline's Python client, its
 /// dependencies, and its `examples/scheduler.py`.
 const BASELINE_PYTHON: &str = "PORTWARDEN_BASELINE_PYTHON";
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -83,7 +83,7 @@ fn list_service(machine: &Machine) -> Vec<String> {
     all.filter(|held| held["phase"] == "BOUND").map(|held| text(&held["name"])).collect()
 }
 
-/// Starts the scheduler of the last release, and waits for its servers.
+/// Starts the scheduler of the baseline, and waits for its servers.
 fn start_service(machine: &Machine) -> Spawned {
     machine.write("bob", "service.json", SERVICE);
     machine.sh("bob", "touch health").ok();
@@ -151,7 +151,7 @@ fn start_programs(machines: &[Machine; 3]) -> Vec<Spawned> {
 }
 
 #[test]
-#[ignore = "needs the last release: scripts/upgrade-test"]
+#[ignore = "needs the baseline: scripts/upgrade-test"]
 fn baseline_servers_jobs_and_backups_survive_the_upgrade_of_their_machines() {
     let (old, new) = (&*baseline(), Path::new(binary()));
     let mut machines = Machine::boot_all::<3>(Kind::Rebootable);

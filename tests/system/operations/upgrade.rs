@@ -1,6 +1,6 @@
-//! Upgrades from the last release, and rollbacks to it.
+//! Upgrades from an earlier release, the *baseline*, and rollbacks to it.
 //!
-//! `tests/upgrade/baseline` names the commit of the last release. `scripts/upgrade-test` builds its
+//! `tests/upgrade/baseline` names the commit of that release. `scripts/upgrade-test` builds its
 //! program, and runs these tests with the path of that program in [`BASELINE`]. `.ci/run` skips
 //! those named `baseline_*`. The data that the releases have written is in
 //! `tests/upgrade/VERSION.tar.gz`.
@@ -36,12 +36,12 @@ fn status(cluster: &Cluster) -> Value {
     cluster.cli(&["status", "-o", "json"]).ok()
 }
 
-/// Three nodes are upgraded one at a time, rolled back to the last release, and upgraded again. In
+/// Three nodes are upgraded one at a time, rolled back to the baseline, and upgraded again. In
 /// each mix of versions, a node of each version leads. Then the feature level is raised, and the
 /// nodes restart once more. Clients, agents and programs of both versions continue without an
 /// error, and no allocation is lost or granted twice.
 #[test]
-#[ignore = "needs the last release: scripts/upgrade-test"]
+#[ignore = "needs the baseline: scripts/upgrade-test"]
 fn baseline_upgrade_and_rollback_fail_no_request() {
     let (old, new) = (&*baseline(), Path::new(binary()));
     let mut cluster = Cluster::prepare(3);
@@ -214,10 +214,10 @@ impl Holders {
 }
 
 /// Nodes of both versions bootstrap a cluster together, at the feature level that all support. Once
-/// the level is raised, the last release can neither continue nor join, and reports why. Its
+/// the level is raised, the baseline can neither continue nor join, and reports why. Its
 /// clients still work. If this version has no new level, only the bootstrap is tested.
 #[test]
-#[ignore = "needs the last release: scripts/upgrade-test"]
+#[ignore = "needs the baseline: scripts/upgrade-test"]
 fn baseline_is_refused_after_the_feature_level_was_raised() {
     let old = baseline();
     let old_level = highest_feature_level(&old);
@@ -233,6 +233,8 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
             cluster.wait_until_healthy();
             continue;
         }
+
+        assert_new_field_is_not_forwarded(&cluster, old_at);
 
         let mut watch = start_cli(&cluster, &old, &["watch", "-o", "json"]);
         let level = FEATURE_LEVEL.to_string();
@@ -269,6 +271,23 @@ fn baseline_is_refused_after_the_feature_level_was_raised() {
     }
 }
 
+/// An old leader would skip `Claim.ready`, so the new follower itself must refuse the claim.
+fn assert_new_field_is_not_forwarded(cluster: &Cluster, old_at: usize) {
+    cluster.line(&format!("member transfer-leader {}", cluster.nodes[old_at].id)).ok();
+    let follower = cluster.nodes[(old_at + 1) % 3].client();
+    let request = serde_json::json!({"claims": [{
+        "name": "loading", "uid": "1", "worker": "w", "ports": [{"specific": 40_000}],
+        "adopt": {"bootId": "boot", "cgroup": "/loading"}, "ready": false,
+    }]});
+
+    let mut curl = Command::new("curl");
+    curl.args(["-H", "Content-Type: application/json", "-d", &request.to_string()]);
+    let output = curl.arg(format!("{follower}/portwarden.v1.Allocator/Allocate")).output().unwrap();
+
+    let response = String::from_utf8_lossy(&output.stdout);
+    assert!(response.contains("needs feature level 10"), "{response}");
+}
+
 /// Returns the level of a cluster that the program bootstraps alone.
 fn highest_feature_level(program: &Path) -> Value {
     let mut cluster = Cluster::prepare(1);
@@ -284,7 +303,7 @@ fn assert_new_cluster_refuses(old: &Path) {
     assert_refused(&mut cluster, 0, old);
 }
 
-/// Starts a node with the last release, which must exit and name the reason.
+/// Starts a node with the baseline, which must exit and name the reason.
 fn assert_refused(cluster: &mut Cluster, at: usize, old: &Path) {
     start(cluster, at, old);
     assert_eq!(cluster.ended(at), Some(1));
@@ -337,7 +356,7 @@ fn includes(now: &Value, before: &Value) -> bool {
     }
 }
 
-/// Writes data with the last release, and crashes its node.
+/// Writes data with the baseline, and crashes its node.
 fn write_data(program: &Path) -> Cluster {
     let mut cluster = prepare_for_data();
     start(&mut cluster, 0, program);

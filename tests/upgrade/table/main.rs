@@ -1,4 +1,4 @@
-//! Checks that this version has the same rules as the last release, at that release's feature
+//! Checks that this version has the same rules as the baseline, at that release's feature
 //! level. During an upgrade, nodes of both versions apply one log, and a node whose table differs
 //! stops.
 //!
