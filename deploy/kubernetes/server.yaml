@@ -82,7 +82,7 @@ spec:
                 matchLabels: {app: portwarden}
       containers:
         - name: portwarden
-          image: portwarden:0.7.0-dev
+          image: portwarden:0.7.0
           args:
             - serve
             - --data-dir=/var/lib/portwarden
