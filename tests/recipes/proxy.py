@@ -40,10 +40,7 @@ done
 [ ! -d "{UNPACKED}" ] || cp -r "{UNPACKED}/etc" "{UNPACKED}/var" /
 sed -i 's/^worker_processes .*/worker_processes 1;/' /etc/nginx/nginx.conf
 """
-# Without the grammar, a random model generates invalid UTF-8.
-COMPLETION = json.dumps(
-    {"prompt": "Hello", "stream": True, "max_tokens": 16, "grammar": "root ::= [a-z]{16}"}
-)
+COMPLETION = json.dumps({"prompt": "Hello", "stream": True, "max_tokens": 16})
 REQUEST_INTERVAL = 0.1
 
 needs_nginx = pytest.mark.skipif(not shutil.which("nginx"), reason="needs nginx")

@@ -1,5 +1,6 @@
 """Writes a model with random weights for llama-server: `tiny_model.py FILE`."""
 
+import string
 import sys
 
 import gguf
@@ -22,14 +23,25 @@ model.add_tokenizer_model("llama")
 model.add_token_list(TOKENS)
 model.add_token_types([gguf.TokenType.CONTROL] * len(SPECIAL) + [gguf.TokenType.BYTE] * len(BYTES))
 
-shapes = {"token_embd": (len(TOKENS), WIDTH), "output_norm": (WIDTH,)}
+shapes = {"output_norm": (WIDTH,)}
+for name in ["token_embd", "output"]:
+    shapes[name] = (len(TOKENS), WIDTH)
 for name in ["attn_norm", "ffn_norm"]:
     shapes[f"blk.0.{name}"] = (WIDTH,)
 for name in ["attn_q", "attn_k", "attn_v", "attn_output", "ffn_gate", "ffn_up", "ffn_down"]:
     shapes[f"blk.0.{name}"] = (WIDTH, WIDTH)
 random = numpy.random.default_rng(0)
-for name, shape in shapes.items():
-    model.add_tensor(f"{name}.weight", random.normal(0, 0.02, shape).astype(numpy.float32))
+weights = {name: random.normal(0, 0.02, shape) for name, shape in shapes.items()}
+
+# llama-server responds with 500 if the output is invalid UTF-8, as random bytes usually are. So the
+# first dimension is constant, and gives the letters far higher logits than all other tokens.
+letters = [len(SPECIAL) + ord(letter) for letter in string.ascii_lowercase]
+weights["token_embd"][:, 0] = 1
+weights["output_norm"][0] = 1
+weights["output"][letters, 0] = 5
+
+for name, weight in weights.items():
+    model.add_tensor(f"{name}.weight", weight.astype(numpy.float32))
 
 model.write_header_to_file()
 model.write_kv_data_to_file()
