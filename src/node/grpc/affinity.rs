@@ -5,15 +5,19 @@ use itertools::Itertools as _;
 use portwarden_proto::{CLUSTER_HEADER, REPLACED_HEADER};
 use portwarden_server::Node;
 use tonic::Status;
-use tonic::codegen::http::{HeaderMap, HeaderValue};
+use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::errors;
+
+// A lookup by string would parse the name for each request.
+const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_HEADER);
+const REPLACED: HeaderName = HeaderName::from_static(REPLACED_HEADER);
 
 /// Fails if a request lists the cluster of this node as replaced.
 pub(super) fn check_not_replaced(node: &Node, request: &HeaderMap) -> Result<(), Status> {
     let Some(own) = node.cluster_id() else { return Ok(()) };
 
-    let lists = request.get_all(REPLACED_HEADER).iter().filter_map(|list| list.to_str().ok());
+    let lists = request.get_all(REPLACED).iter().filter_map(|list| list.to_str().ok());
     if lists.flat_map(|list| list.split(',')).any(|id| id.trim() == own) {
         return Err(errors::cluster_replaced(own));
     }
@@ -22,7 +26,7 @@ pub(super) fn check_not_replaced(node: &Node, request: &HeaderMap) -> Result<(),
 
 /// Fails if a request expects a cluster that is neither that of this node, nor a predecessor of it.
 pub(super) fn check_expected(node: &Node, request: &HeaderMap) -> Result<(), Status> {
-    let Some(expected) = request.get(CLUSTER_HEADER) else { return Ok(()) };
+    let Some(expected) = request.get(CLUSTER) else { return Ok(()) };
     if node.cluster_id().is_some_and(|own| expected == own) {
         return Ok(());
     }
@@ -42,6 +46,6 @@ pub(super) fn announce(node: &Node, response: &mut HeaderMap) {
     let Some(predecessors @ [_, ..]) = node.predecessors() else { return };
     let ids = predecessors.iter().map(|predecessor| &predecessor.cluster_id).join(",");
     if let Ok(ids) = HeaderValue::try_from(ids) {
-        response.insert(REPLACED_HEADER, ids);
+        response.insert(REPLACED, ids);
     }
 }

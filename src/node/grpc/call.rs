@@ -23,7 +23,7 @@ use portwarden_table::{FEATURE_LEVEL_MIN, Refusal};
 use prost::bytes::Bytes;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
-use tonic::codegen::http::HeaderValue;
+use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::{Code, Status};
 use tracing::Instrument as _;
 
@@ -34,6 +34,7 @@ use super::errors;
 use super::handler::{Handler, Route};
 use super::telemetry::{Timer, record_denial, span};
 
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// Longest `x-request-id` that a caller may choose.
 const REQUEST_ID_MAX_BYTES: usize = 128;
 
@@ -201,8 +202,8 @@ impl Api {
     }
 
     /// Returns the caller's `x-request-id`, or a new id that is unique in this process.
-    pub(super) fn request_id(&self, given: Option<&HeaderValue>) -> String {
-        let given = given.and_then(|value| value.to_str().ok());
+    pub(super) fn request_id(&self, headers: &HeaderMap) -> String {
+        let given = headers.get(REQUEST_ID).and_then(|value| value.to_str().ok());
         match given.filter(|id| !id.is_empty() && id.len() <= REQUEST_ID_MAX_BYTES) {
             Some(id) => id.to_string(),
             None => {
@@ -249,7 +250,10 @@ mod tests {
     #[tokio::test]
     async fn too_long_request_id_is_replaced() {
         let api = crate::testing::TestNode::without_leader().await.services.api;
-        let is_accepted = |id: String| api.request_id(Some(&id.parse().unwrap())) == id;
+        let is_accepted = |id: String| {
+            let headers = HeaderMap::from_iter([(REQUEST_ID, id.parse().unwrap())]);
+            api.request_id(&headers) == id
+        };
         assert!(is_accepted("a".repeat(REQUEST_ID_MAX_BYTES)));
         assert!(!is_accepted("a".repeat(REQUEST_ID_MAX_BYTES + 1)));
     }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use tonic::codegen::http::HeaderMap;
+use tonic::codegen::http::{HeaderMap, HeaderName};
+
+pub(super) const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The timeout of calls without a `grpc-timeout` header.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,7 +21,7 @@ pub(super) fn timeout_of(headers: &HeaderMap) -> Duration {
 
 /// The timeout that the caller requested.
 fn requested_timeout(headers: &HeaderMap) -> Duration {
-    let header = headers.get("grpc-timeout").and_then(|value| value.to_str().ok());
+    let header = headers.get(GRPC_TIMEOUT).and_then(|value| value.to_str().ok());
     header.and_then(parse_timeout).unwrap_or(DEFAULT_TIMEOUT)
 }
 

@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::SystemTime;
 
 use futures::TryFutureExt as _;
 use http_body::Body as _;
@@ -31,6 +32,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::Codec;
+use tonic::codegen::http::header::DATE;
 use tonic::codegen::http::{HeaderMap, Request, Response, Version};
 use tonic::server::Grpc;
 use tonic::service::Routes;
@@ -156,7 +158,8 @@ impl Router {
             let is_targets = request.uri().path() == json::TARGETS_PATH;
             let protocol = if is_targets { Protocol::Targets } else { Protocol::Json };
             let serve = |request| self.serve(protocol, client, request);
-            Box::pin(json::respond(&self.web, client.connection.as_ref(), request, serve)).await
+            let respond = json::respond(&self.web, client.connection.as_ref(), request, serve);
+            with_date(Box::pin(respond).await)
         };
         affinity::announce(self.services.api.node(), response.headers_mut());
         response
@@ -177,7 +180,7 @@ impl Router {
         };
         let handler = services::handler(path);
 
-        let id = self.services.api.request_id(request.headers().get("x-request-id"));
+        let id = self.services.api.request_id(request.headers());
         let trace = RequestTrace::new(id, arrived);
         let mut log = RequestLog {
             trace: trace.clone(),
@@ -362,6 +365,13 @@ impl Router {
 
         Ok(response.map(|body| Body::new(budget.count_response(body, permits))))
     }
+}
+
+/// Adds the header `Date`, which HTTP requires (RFC 9110, section 6.6.1) and gRPC does not use.
+fn with_date(mut response: Response<Body>) -> Response<Body> {
+    let date = httpdate::fmt_http_date(SystemTime::now());
+    response.headers_mut().insert(DATE, date.try_into().expect("a date is ASCII"));
+    response
 }
 
 /// Returns the status of a failed request. For gRPC, tonic has already converted it to a response.

@@ -91,6 +91,17 @@ fn curl_takes_an_allocation_through_its_life() {
 }
 
 #[test]
+fn response_has_one_date() {
+    let cluster = Cluster::start(1);
+    for version in ["--http1.1", "--http2-prior-knowledge"] {
+        let curl = Curl::new("http", &cluster.nodes[0], &[version, "--include"]);
+        let output = curl.command("Allocator/List").output().expect("curl runs");
+        let response = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(response.matches("\ndate: ").count(), 1, "{response}");
+    }
+}
+
+#[test]
 fn curl_uses_an_access_token_over_tls() {
     let certificates = Certificates::new();
     let cluster = tls::cluster(&certificates);

@@ -48,10 +48,9 @@ pub(super) use self::targets::{TARGETS_PATH, targets};
 use super::api::Api;
 use super::bodies::RequestBody;
 use super::call::Call;
-use super::deadline::LONGEST_TIMEOUT;
+use super::deadline::{GRPC_TIMEOUT, LONGEST_TIMEOUT};
 use super::{errors, services};
 
-const GRPC_TIMEOUT: &str = "grpc-timeout";
 const CONNECT_TIMEOUT: &str = "connect-timeout-ms";
 /// Maximum length of a timeout in the Connect protocol.
 const TIMEOUT_DIGITS: usize = 10;
