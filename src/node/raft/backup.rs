@@ -103,8 +103,10 @@ pub enum RestoreError {
 
 /// Creates the data directory `dir` for node `id`, which can bootstrap a new cluster with this
 /// table. `members` are the peer addresses of all nodes of the new cluster. The caller must have
-/// prepared the table for a [new cluster](table::State::restored). Returns the id of the new
-/// cluster.
+/// prepared the table for a [new cluster](table::State::restored).
+///
+/// Returns the id of the new cluster, and the unfinished directory. The caller can add the history,
+/// and must then call [`Staging::finish`].
 ///
 /// An existing directory is filled and not replaced, because it can be a mount point.
 pub fn restore(
@@ -112,7 +114,7 @@ pub fn restore(
     dir: &Path,
     id: NodeId,
     members: &BTreeMap<NodeId, String>,
-) -> Result<String, RestoreError> {
+) -> Result<(String, Staging), RestoreError> {
     let io = |what| move |source| RestoreError::Io { path: dir.to_path_buf(), what, source };
 
     fs::create_dir_all(dir).map_err(io("cannot create the directory"))?;
@@ -130,8 +132,7 @@ pub fn restore(
 
     let staging = Staging::begin(dir)?;
     let cluster = fill(state, &staging.path(), id, members)?;
-    staging.finish()?;
-    Ok(cluster)
+    Ok((cluster, staging))
 }
 
 fn fill(

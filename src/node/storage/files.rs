@@ -11,6 +11,8 @@ use super::StoreError;
 pub(super) const IDENTITY: &str = "identity";
 /// The file whose lock the process holds, with the id of the process.
 pub(super) const LOCK: &str = "LOCK";
+/// The store of the history, which `portwarden_server` writes.
+pub const HISTORY_FILE: &str = "history.redb";
 /// The subdirectory into which a restore writes.
 pub(super) const STAGING: &str = ".restore";
 

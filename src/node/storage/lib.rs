@@ -72,6 +72,7 @@ mod testing;
 pub use bootstrap_secret::{BOOTSTRAP_SECRET, bootstrap_secret};
 pub use dir::DataDir;
 pub use error::StoreError;
+pub use files::HISTORY_FILE;
 pub use log::{Done, ENTRY_MAX_BYTES, LogStore};
 pub use progress::Progress;
 pub use proposal::{Proposal, ProposedMember};

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 
 use super::StoreError;
 use super::dir::{sync_parent, take_lock};
-use super::files::{DirLock, IDENTITY, LOCK, STAGING, sync_dir};
+use super::files::{DirLock, HISTORY_FILE, IDENTITY, LOCK, STAGING, sync_dir};
 use super::succession::{exists, move_if_present};
 
-/// The directories that move before the identity.
-const CONTENT: [&str; 2] = ["log", "snapshots"];
+/// The entries that move before the identity.
+const CONTENT: [&str; 3] = ["log", "snapshots", HISTORY_FILE];
 
 /// A restore in progress. It holds the lock of the data directory.
 #[derive(Debug)]

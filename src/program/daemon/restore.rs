@@ -21,7 +21,7 @@ use portwarden_listener::tls::TlsFiles;
 use portwarden_raft::{Backup, NodeId, RestoreError, Table, predecessor, restore, salvage};
 use portwarden_server::history::{recover_history, restore_history};
 use portwarden_server::{Credentials, backups, wall_clock};
-use portwarden_storage::{DataDir, replaced_dir, successor_dir};
+use portwarden_storage::{DataDir, Staging, replaced_dir, successor_dir};
 use portwarden_table::{Predecessor, State, Worker, WorkerPhase};
 use serde::Serialize;
 
@@ -30,6 +30,7 @@ use crate::old_members::{OldMember, Presence, describe_alive, probe_all};
 use crate::parse::InitialCluster;
 use crate::up_toml::UpToml;
 
+/// A restore finishes despite this error, because the cluster can run without its history.
 const HISTORY_MISSING: &str = "the new data directory has the table, but not all of the history";
 
 // The flags that describe the new cluster.
@@ -65,18 +66,24 @@ impl NewCluster {
     pub fn restore(&self, file: &Path, replaces: bool) -> anyhow::Result<Created> {
         let backup = read(file)?;
         let members = backup.file.head().membership.nodes.values();
-        let created = self.create(&backup.state, replaces.then(|| predecessor(members)))?;
-        restore_history(&backup.file, &self.data_dir).context(HISTORY_MISSING)?;
+        let (created, staging) =
+            self.stage(&backup.state, replaces.then(|| predecessor(members)))?;
+        let history = restore_history(&backup.file, &staging.path());
+        staging.finish()?;
+        history.context(HISTORY_MISSING)?;
         Ok(created)
     }
 
     /// Creates the cluster from a surviving node. A machine of `up` keeps its settings and its
     /// certificates.
     pub fn recover(&self, survivor: &Survivor) -> anyhow::Result<Created> {
-        let created = self.create(&survivor.table.state, Some(survivor.cluster()))?;
+        let (created, staging) = self.stage(&survivor.table.state, Some(survivor.cluster()))?;
+        let history = recover_history(survivor.data.path(), &staging.path());
+        staging.finish()?;
+
         UpToml::copy_with_credentials(survivor.data.path(), &self.data_dir)?;
         UpToml::forget_other_machines(&self.data_dir)?;
-        recover_history(survivor.data.path(), &self.data_dir).context(HISTORY_MISSING)?;
+        history.context(HISTORY_MISSING)?;
         Ok(created)
     }
 
@@ -85,7 +92,12 @@ impl NewCluster {
         UpToml::exists(&self.data_dir)
     }
 
-    fn create(&self, before: &State, replaced: Option<Predecessor>) -> anyhow::Result<Created> {
+    /// Writes the table of the new cluster. No node starts on it before [`Staging::finish`].
+    fn stage(
+        &self,
+        before: &State,
+        replaced: Option<Predecessor>,
+    ) -> anyhow::Result<(Created, Staging)> {
         let NewCluster { data_dir, id, initial_cluster } = self;
         if initial_cluster.0.keys().next() != Some(id) {
             return Err(usage(format!(
@@ -101,14 +113,14 @@ impl NewCluster {
         };
         let revision = state.revision.0;
 
-        let cluster_id =
+        let (cluster_id, staging) =
             restore(state, data_dir, *id, &initial_cluster.0).map_err(|error| match error {
                 RestoreError::NotEmpty { .. } => conflict(error.to_string()),
                 error => error.into(),
             })?;
 
         let (workers, allocations) = (before.worker_count(), before.allocation_count());
-        Ok(Created {
+        let created = Created {
             cluster_id,
             data_dir: data_dir.clone(),
             revision,
@@ -116,7 +128,8 @@ impl NewCluster {
             allocations,
             replaces,
             old_data: None,
-        })
+        };
+        Ok((created, staging))
     }
 }
 
@@ -228,7 +241,8 @@ impl Survivor {
         }
 
         UpToml::forget_other_machines(&data_dir)?;
-        let created = successor.create(&self.table.state, Some(self.cluster()))?;
+        let (created, staging) = successor.stage(&self.table.state, Some(self.cluster()))?;
+        staging.finish()?;
         // Opening the directory moves the successor into place.
         self.data.close().await;
         DataDir::open(&data_dir, id)?;

@@ -2,5 +2,6 @@
 
 mod durability;
 mod replacement;
+mod restore;
 mod space;
 mod system_calls;

@@ -8,12 +8,12 @@ use std::path::Path;
 
 use portwarden_history::{Retention, Store};
 use portwarden_proto::peer;
-use portwarden_storage::SnapshotFile;
+use portwarden_storage::{HISTORY_FILE, SnapshotFile};
 use portwarden_table::Revision;
 use prost::Message as _;
 
+use super::History;
 use super::record::parse_batch;
-use super::{FILE, History};
 
 impl History {
     /// Returns the encoded batches up to a revision. Each step blocks on the disk.
@@ -34,7 +34,7 @@ pub fn restore_history(backup: &SnapshotFile, data_dir: &Path) -> io::Result<()>
     if backup.history_bytes() == 0 {
         return Ok(());
     }
-    let store = Store::open(&data_dir.join(FILE)).map_err(io::Error::other)?;
+    let store = Store::open(&data_dir.join(HISTORY_FILE)).map_err(io::Error::other)?;
     // All records are kept here. The node applies its own retention at its first write.
     let unlimited = Retention { bytes: u64::MAX, ..Retention::default() };
     let restored = backup.read_history(|block| {
@@ -46,8 +46,9 @@ pub fn restore_history(backup: &SnapshotFile, data_dir: &Path) -> io::Result<()>
 
 /// Copies the history of a stopped node, if it has one, into a new data directory.
 pub fn recover_history(survivor: &Path, data_dir: &Path) -> io::Result<()> {
-    match std::fs::copy(survivor.join(FILE), data_dir.join(FILE)) {
+    let copy = data_dir.join(HISTORY_FILE);
+    match std::fs::copy(survivor.join(HISTORY_FILE), &copy) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        copied => copied.and_then(|_| std::fs::File::open(data_dir.join(FILE))?.sync_all()),
+        copied => copied.and_then(|_| std::fs::File::open(&copy)?.sync_all()),
     }
 }

@@ -28,7 +28,7 @@ use futures::future::BoxFuture;
 use metrics::counter;
 use portwarden_history::{ClockStep, Error, Reader, Retention, Store};
 use portwarden_raft::ApplyObserver;
-use portwarden_storage::panic_text;
+use portwarden_storage::{HISTORY_FILE, panic_text};
 use portwarden_table::{Applied, Command, Event, Millis, Origin, Revision, State};
 use portwarden_util::guard;
 use tokio::sync::{Notify, watch};
@@ -45,8 +45,6 @@ use crate::common::outcome::{CallError, Deadline};
 use crate::common::wall_clock::wall_clock;
 use crate::replica::last_change::changes_more_than_clock;
 
-/// The name of the store in the data directory.
-const FILE: &str = "history.redb";
 /// The writer starts at once when the queue has this many records.
 const WRITE_BATCH_RECORDS: usize = 8192;
 /// How long a snapshot or a stopping node waits for the writer.
@@ -82,7 +80,7 @@ impl History {
     pub(crate) fn new(config: &NodeConfig) -> History {
         let started = (wall_clock(), Instant::now());
         History {
-            path: config.data_dir.join(FILE),
+            path: config.data_dir.join(HISTORY_FILE),
             retention: config.upkeep.history,
             low_space_bytes: config.upkeep.low_space_bytes,
             started,
