@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::SystemTime;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::TryFutureExt as _;
 use http_body::Body as _;
@@ -25,8 +25,8 @@ use portwarden_identity::Role;
 use portwarden_listener::budget::ConnectionBudget;
 use portwarden_listener::connections::{Caller, ConnectInfo};
 use portwarden_proto::{BytesCodec, methods, v1};
-use portwarden_server::Deadline;
 use portwarden_server::request_trace::RequestTrace;
+use portwarden_server::{Deadline, wall_clock};
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 use tonic::Status;
@@ -369,7 +369,7 @@ impl Router {
 
 /// Adds the header `Date`, which HTTP requires (RFC 9110, section 6.6.1) and gRPC does not use.
 fn with_date(mut response: Response<Body>) -> Response<Body> {
-    let date = httpdate::fmt_http_date(SystemTime::now());
+    let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(wall_clock().0));
     response.headers_mut().insert(DATE, date.try_into().expect("a date is ASCII"));
     response
 }
