@@ -117,7 +117,7 @@ pub fn restore(
 ) -> Result<(String, Staging), RestoreError> {
     let io = |what| move |source| RestoreError::Io { path: dir.to_path_buf(), what, source };
 
-    fs::create_dir_all(dir).map_err(io("cannot create the directory"))?;
+    storage::secure_dir(dir)?;
     if let Some(name) = Staging::obstacle(dir)? {
         return Err(RestoreError::NotEmpty { dir: dir.to_path_buf(), found: name.into() });
     }

@@ -22,7 +22,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -35,7 +35,7 @@ use super::purge_limit::Coverage;
 use super::succession::{self, REPLACED_IDENTITY};
 #[cfg(any(test, feature = "testing"))]
 use super::testing::SimulatedDisk;
-use super::{LogStore, SnapshotStore, StoreError};
+use super::{LogStore, SnapshotStore, StoreError, open_regular_file, secure_dir};
 
 const FORMAT: u32 = super::codec::VERSION as u32;
 const CHECKSUM: &str = "crc32 ";
@@ -83,7 +83,7 @@ impl DataDir {
     /// Like [`DataDir::has_cluster`], and returns the id of that cluster.
     pub fn cluster_of(path: &Path) -> Option<String> {
         let file = path.join(IDENTITY);
-        let text = fs::read_to_string(&file).ok()?;
+        let text = open_regular_file(&file).and_then(io::read_to_string).ok()?;
         IdentityFile::parse(&file, &text).ok()?.cluster_id
     }
 
@@ -121,7 +121,7 @@ impl DataDir {
     ///   a log, snapshots or a proposal but no identity file.
     /// - [`StoreError::Misuse`] if a restore into it was interrupted.
     /// - [`StoreError::Io`] if a file operation fails.
-    /// - The errors of [`DataDir::check_format`].
+    /// - The errors of [`DataDir::check_format`] and of [`secure_dir`].
     pub fn open(path: &Path, node_id: u64) -> Result<DataDir, StoreError> {
         DataDir::open_under(path, node_id, take_lock)
     }
@@ -135,7 +135,7 @@ impl DataDir {
         // Taking the lock already writes to the directory.
         DataDir::check_format(path)?;
 
-        create_private(path).map_err(StoreError::io(path, "cannot be created"))?;
+        secure_dir(path)?;
         sync_parent(path)?;
         let lock = Arc::new(DirLock::new(lock(&path.join(LOCK))?));
 
@@ -198,7 +198,8 @@ impl DataDir {
     /// - [`StoreError::Version`] or [`StoreError::VersionTooOld`] if it has another format version.
     pub fn owner(path: &Path) -> Result<u64, StoreError> {
         let file = path.join(IDENTITY);
-        let text = fs::read_to_string(&file).map_err(StoreError::io(&file, "cannot be read"))?;
+        let text = open_regular_file(&file).and_then(io::read_to_string);
+        let text = text.map_err(StoreError::io(&file, "cannot be read"))?;
         Ok(IdentityFile::parse(&file, &text)?.node_id)
     }
 
@@ -209,7 +210,7 @@ impl DataDir {
     ///
     /// Fails if the identity file is missing or inaccessible.
     pub fn unix_user(path: &Path) -> io::Result<u32> {
-        Ok(path.join(IDENTITY).metadata()?.uid())
+        Ok(path.join(IDENTITY).symlink_metadata()?.uid())
     }
 
     /// Returns the process that has the directory open, if it runs on this host and this process
@@ -218,10 +219,12 @@ impl DataDir {
     /// After a crash the lock file still has the id of the process, which the system may have given
     /// to another one. So the process counts only if it has the lock file open.
     pub fn holder(path: &Path) -> Option<u32> {
-        let file = path.join(LOCK);
-        let pid = fs::read_to_string(&file).ok()?.trim().parse::<u32>().ok()?;
+        let file = open_regular_file(&path.join(LOCK)).ok()?;
         let id = |file: fs::Metadata| (file.dev(), file.ino());
-        let locked = id(fs::metadata(&file).ok()?);
+        let locked = id(file.metadata().ok()?);
+        // This closes the file. The stored id can be that of this process, as in a container.
+        let pid = io::read_to_string(file).ok()?.trim().parse::<u32>().ok()?;
+
         let mut open = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
         let has_it =
             open.any(|open| fs::metadata(open.path()).is_ok_and(|open| id(open) == locked));
@@ -405,13 +408,6 @@ impl DataDir {
         opened.snapshots = Some(snapshots.clone());
         Ok(snapshots)
     }
-}
-
-/// Creates a directory that only its owner can enter, unless it exists. Other users could otherwise
-/// read the table, or take the lock.
-fn create_private(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Makes the creation of a directory durable.

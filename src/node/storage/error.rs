@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use portwarden_table::FEATURE_LEVEL_MIN;
 
+use super::Exposure;
 use super::codec::{self, CodecError, Position};
 
 /// The remedy for data that is too old for this build.
@@ -24,6 +25,8 @@ pub enum StoreError {
         .path.display()
     )]
     Locked { path: PathBuf, holder: String },
+    #[error("{} {exposure}", .path.display())]
+    Exposed { path: PathBuf, exposure: Exposure },
     #[error(
         "{} is the data directory of node {held}, not of node {given}; start it with --id {held}, \
          or start node {given} with another --data-dir",

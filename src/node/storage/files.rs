@@ -1,6 +1,7 @@
 //! File operations that the log, the snapshots and the data directory share.
 
-use std::fs::{File, OpenOptions};
+use std::ffi::OsString;
+use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::Path;
 
@@ -15,6 +16,8 @@ pub(super) const LOCK: &str = "LOCK";
 pub const HISTORY_FILE: &str = "history.redb";
 /// The subdirectory into which a restore writes.
 pub(super) const STAGING: &str = ".restore";
+/// A new ext4 file system already has this directory. Only root can read it.
+pub(super) const LOST_AND_FOUND: &str = "lost+found";
 
 /// The lock of a data directory, shared by everything that may still use it. When the last owner
 /// drops it, the file is unlocked, and then `released` closes.
@@ -40,6 +43,13 @@ impl Drop for DirLock {
 /// Opens a file for reading and writing. Creates it if it does not exist.
 pub(super) fn open_or_create(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path)
+}
+
+pub(super) fn names_in(dir: &Path) -> Result<Vec<OsString>, StoreError> {
+    let read = || -> io::Result<Vec<OsString>> {
+        fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.file_name())).collect()
+    };
+    read().map_err(StoreError::io(dir, "cannot be read"))
 }
 
 /// Syncs a directory, so that created, renamed and removed files are durable.

@@ -30,6 +30,7 @@
 //! Invariants:
 //!
 //! - No write is acknowledged before it is durable, and a failed sync is never retried.
+//! - No other account can change an open directory, and it contains no link (`ownership`).
 //! - Data of another format version is refused before anything is written to it.
 //! - The newest good snapshot ends at or after the entry where the log begins, so no entries are
 //!   missing between them.
@@ -56,6 +57,7 @@ mod files;
 mod high_water_mark;
 mod journal;
 mod log;
+mod ownership;
 mod progress;
 mod proposal;
 mod purge_limit;
@@ -74,6 +76,7 @@ pub use dir::DataDir;
 pub use error::StoreError;
 pub use files::HISTORY_FILE;
 pub use log::{Done, ENTRY_MAX_BYTES, LogStore};
+pub use ownership::{Exposure, open_regular_file, secure_dir};
 pub use progress::Progress;
 pub use proposal::{Proposal, ProposedMember};
 pub use record::LogRecord;

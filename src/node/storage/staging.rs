@@ -5,13 +5,14 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
-use super::StoreError;
 use super::dir::{sync_parent, take_lock};
-use super::files::{DirLock, HISTORY_FILE, IDENTITY, LOCK, STAGING, sync_dir};
+use super::files::{
+    DirLock, HISTORY_FILE, IDENTITY, LOCK, LOST_AND_FOUND, STAGING, names_in, sync_dir,
+};
 use super::succession::{exists, move_if_present};
+use super::{StoreError, secure_dir};
 
 /// The entries that move before the identity.
 const CONTENT: [&str; 3] = ["log", "snapshots", HISTORY_FILE];
@@ -30,8 +31,7 @@ impl Staging {
     ///
     /// [`StoreError::Io`] if the directory cannot be read.
     pub fn obstacle(dir: &Path) -> Result<Option<OsString>, StoreError> {
-        // A new ext4 file system already has `lost+found`.
-        let mut allowed = vec!["lost+found", LOCK, STAGING];
+        let mut allowed = vec![LOST_AND_FOUND, LOCK, STAGING];
         if exists(&dir.join(STAGING).join(IDENTITY))? {
             allowed.extend(CONTENT);
         }
@@ -45,7 +45,9 @@ impl Staging {
     /// - [`StoreError::Locked`] if another process uses the directory.
     /// - [`StoreError::Misuse`] if it has an [obstacle](Staging::obstacle).
     /// - [`StoreError::Io`] if a file operation fails.
+    /// - The errors of [`secure_dir`].
     pub fn begin(dir: &Path) -> Result<Staging, StoreError> {
+        secure_dir(dir)?;
         let lock = DirLock::new(take_lock(&dir.join(LOCK))?);
         if let Some(name) = Staging::obstacle(dir)? {
             let what = format!("it contains {}; restore into an empty directory", name.display());
@@ -85,13 +87,6 @@ impl Staging {
         move_if_present(IDENTITY, &path, &self.dir)?;
         remove_if_present(&path)
     }
-}
-
-fn names_in(dir: &Path) -> Result<Vec<OsString>, StoreError> {
-    let read = || -> io::Result<Vec<OsString>> {
-        fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.file_name())).collect()
-    };
-    read().map_err(StoreError::io(dir, "cannot be read"))
 }
 
 fn remove_if_present(path: &Path) -> Result<(), StoreError> {

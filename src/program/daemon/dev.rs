@@ -15,7 +15,7 @@ use portwarden_grpc::startup::Server;
 use portwarden_identity::{Principal, Role, Scope, user_name};
 use portwarden_proto::methods::Method;
 use portwarden_server::{ClusterStart, NodeConfig, NodeId};
-use portwarden_storage::DataDir;
+use portwarden_storage::{DataDir, secure_dir};
 use prost::Message;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
@@ -66,6 +66,7 @@ impl Cluster {
     async fn start_nodes(settings: Settings, nodes: u16) -> anyhow::Result<Cluster> {
         if let Some(dir) = &settings.data_dir {
             DataDir::check_format(dir)?;
+            secure_dir(dir)?;
         }
         // `PORTWARDEN_DATA_DIR` may be set for `up`.
         if let Some(dir) = settings.data_dir.as_ref().filter(|dir| DataDir::owner(dir).is_ok()) {

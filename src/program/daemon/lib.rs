@@ -25,6 +25,7 @@ pub mod join;
 pub mod logging;
 mod node;
 mod old_members;
+mod owner;
 pub mod parse;
 pub mod paths;
 pub mod restore;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use itertools::Itertools as _;
-pub use portwarden_storage::BOOTSTRAP_SECRET;
+use portwarden_storage::{BOOTSTRAP_SECRET, open_regular_file};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
 use crate::error::usage;
@@ -31,6 +31,14 @@ pub fn data_dir() -> anyhow::Result<PathBuf> {
     }
     let dir = user_dir("XDG_DATA_HOME", ".local/share").map(|dir| dir.join("portwarden"));
     dir.ok_or_else(|| usage("--data-dir is required, because HOME is not set"))
+}
+
+/// Opens the bootstrap secret of a node. The node's user could replace it by a link to another
+/// secret of root, and would then receive that.
+pub fn open_bootstrap_secret(data_dir: &Path) -> anyhow::Result<fs::File> {
+    let file = data_dir.join(BOOTSTRAP_SECRET);
+    open_regular_file(&file)
+        .map_err(|error| usage(format!("--data-dir: cannot read {}: {error}", file.display())))
 }
 
 /// The paths of `client.toml`. Commands read the first file that exists, and `portwarden up` writes

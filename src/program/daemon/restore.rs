@@ -27,6 +27,7 @@ use serde::Serialize;
 
 use crate::error::{conflict, usage};
 use crate::old_members::{OldMember, Presence, describe_alive, probe_all};
+use crate::owner::become_owner;
 use crate::parse::InitialCluster;
 use crate::up_toml::UpToml;
 
@@ -63,8 +64,11 @@ pub struct Created {
 
 impl NewCluster {
     /// Creates the cluster from a backup. Unless it `replaces` the old cluster, it is a rehearsal.
+    /// Root continues as the owner of the directory.
     pub fn restore(&self, file: &Path, replaces: bool) -> anyhow::Result<Created> {
-        let backup = read(file)?;
+        let backup = read_backup(file)?;
+        become_owner(&self.data_dir)?;
+
         let members = backup.file.head().membership.nodes.values();
         let (created, staging) =
             self.stage(&backup.state, replaces.then(|| predecessor(members)))?;
@@ -133,14 +137,14 @@ impl NewCluster {
     }
 }
 
-fn read(file: &Path) -> anyhow::Result<Backup> {
+pub(crate) fn read_backup(file: &Path) -> anyhow::Result<Backup> {
     Backup::read(file).map_err(|error| usage(error.to_string()))
 }
 
 /// Fails while a member in a backup may still run. Silence does not count, because it is normal for
 /// a machine that was lost.
 pub async fn check_cluster_is_down(file: &Path, tls: Option<ClientTls>) -> anyhow::Result<()> {
-    let backup = read(file)?;
+    let backup = read_backup(file)?;
     let members = probe_all(backup.file.head().membership.nodes.iter(), tls.as_ref()).await;
     let Some(alive) = describe_alive(&members) else { return Ok(()) };
 
@@ -181,7 +185,9 @@ pub struct Survivor {
 }
 
 impl Survivor {
+    /// Locks and reads a data directory. Root continues as its owner.
     pub fn read(dir: &Path) -> anyhow::Result<Survivor> {
+        become_owner(dir)?;
         let id = DataDir::owner(dir).map_err(|error| usage(error.to_string()))?;
         check_not_replaced(dir)?;
         let data = DataDir::open(dir, id)?;
@@ -197,6 +203,8 @@ impl Survivor {
                 dir.display()
             )));
         }
+
+        become_owner(dir)?;
 
         // A user who cannot enter the directory sees only the owner of the directory itself.
         let owner = match DataDir::unix_user(dir) {
@@ -379,7 +387,7 @@ pub struct Member {
 impl Summary {
     /// Reads and checks a backup.
     pub fn read(file: &Path) -> anyhow::Result<Summary> {
-        let backup = read(file)?;
+        let backup = read_backup(file)?;
         let head = backup.file.head();
         let state = &backup.state;
         let members = head.membership.nodes.iter();

@@ -33,7 +33,7 @@ use portwarden_probes::gpus::NoGpus;
 use portwarden_probes::probe::describe_owner;
 use portwarden_probes::{Host as _, Linux, boot_id};
 use portwarden_proto::v1;
-use portwarden_storage::DataDir;
+use portwarden_storage::{DataDir, secure_dir};
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
@@ -47,7 +47,7 @@ use crate::error::{MachineError, conflict};
 use crate::node::{Running, until_stopped};
 use crate::parse::InitialCluster;
 use crate::paths;
-use crate::restore::{Created, NewCluster, check_cluster_is_down};
+use crate::restore::{Created, NewCluster, check_cluster_is_down, read_backup};
 use crate::service::{notify_ready, stop_signals};
 use crate::settings::Settings;
 use crate::up_toml::UpToml;
@@ -106,6 +106,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     }
 
     if let Some(pid) = DataDir::holder(data_dir) {
+        secure_dir(data_dir)?;
         if options.differ_from(&UpToml::load(data_dir)?) {
             return Err(conflict(format!(
                 "portwarden is already running with other settings (process {pid}): first run \
@@ -126,6 +127,11 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
         && let Some(socket) = find_other()
     {
         return report(runs_for_another(&socket, options)?);
+    }
+
+    // A backup that is refused must leave no data directory behind.
+    if let Some(backup) = &options.restore {
+        read_backup(backup)?;
     }
 
     options.enforcement.remember_hosts();

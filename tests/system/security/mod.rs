@@ -1,4 +1,5 @@
 //! Credentials, and callers that attack a node or each other.
 
 mod accounts;
+mod data_dirs;
 mod users;

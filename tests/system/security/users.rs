@@ -303,7 +303,7 @@ fn service_never_runs_a_program_that_a_user_can_replace() {
     assert!(again.contains("starts at each boot") && !again.contains("copy"), "{again}");
 
     root("install -d -o alice /var/open && portwarden up --install --data-dir /var/open/data")
-        .refused(0, "another user can replace its data");
+        .refused(1, "/var/open belongs to the user with the id");
 }
 
 #[test]

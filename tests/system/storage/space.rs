@@ -203,7 +203,10 @@ fn restore_and_recovery_work_in_a_volume() {
     cluster.cli(&["snapshot", "restore", &backup, &dir, "--id=1", list]).ok();
 
     // An interrupted recovery does not block the next one.
-    std::fs::create_dir_all(disk.path().join("successor/log")).expect("a directory");
+    for name in ["successor", "successor/log"] {
+        std::fs::create_dir(disk.path().join(name)).expect("a directory");
+        std::os::unix::fs::chown(disk.path().join(name), Some(12345), None).expect("an owner");
+    }
     cluster.cli(&["recover", &dir]).ok();
 
     std::os::unix::fs::chown(disk.path().join("identity"), Some(54321), None).expect("an owner");

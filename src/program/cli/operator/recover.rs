@@ -72,6 +72,8 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let data_dir = args.data_dir.map_or_else(paths::data_dir, Ok)?;
+    // The user as whom the recovery continues may be unable to read the certificates.
+    let tls = globals.tls();
     let survivor = match &args.from {
         Some(from) => Survivor::read(from)?,
         None => Survivor::read_own(&data_dir)?,
@@ -81,7 +83,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         return output::print(globals.output, &end, || describe_log(&end));
     }
     if !args.force {
-        survivor.check_others_are_down(globals.tls()?).await?;
+        survivor.check_others_are_down(tls?).await?;
     }
 
     output::note(&format!(

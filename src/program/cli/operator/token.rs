@@ -8,12 +8,13 @@
 //! that directory can run it.
 
 use std::io::Write as _;
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use portwarden_client::{Client, ClientError, Options, TOKEN_PREFIX};
-use portwarden_daemon::paths::{self, BOOTSTRAP_SECRET};
+use portwarden_daemon::paths::{self, open_bootstrap_secret};
 use portwarden_identity::Role;
 use portwarden_probes::wall_clock_ms;
 use portwarden_proto::v1;
@@ -187,7 +188,9 @@ async fn create(args: Create, globals: Globals) -> anyhow::Result<()> {
 }
 
 async fn bootstrap(args: Bootstrap, globals: Globals) -> anyhow::Result<()> {
-    let node_secret = Some(args.data_dir.join(BOOTSTRAP_SECRET));
+    // The client reads a token by its path, and this one always leads to the opened file.
+    let opened = open_bootstrap_secret(&args.data_dir)?;
+    let node_secret = Some(format!("/proc/self/fd/{}", opened.as_raw_fd()).into());
     let globals =
         Globals { cert: None, key: None, token_file: node_secret, ..globals }.with_config()?;
     let endpoints = globals.named_endpoints();

@@ -100,7 +100,7 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Install
     } else {
         (own, None)
     };
-    warn_of_replaceable_files(machine)?;
+    warn_of_replaceable_config(machine)?;
 
     let is_enforced = options.enforcement.enforce.is_some();
     write_unit(&command_line(&program, options)?, is_enforced)?;
@@ -111,8 +111,8 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<Install
     Ok(Installed { unit: NAME, is_enforced, program, copied_from })
 }
 
-/// Warns if a user other than root can replace the configuration or the data of the service.
-fn warn_of_replaceable_files(machine: &Machine) -> anyhow::Result<()> {
+/// Warns if a user other than root can replace the configuration of the service.
+fn warn_of_replaceable_config(machine: &Machine) -> anyhow::Result<()> {
     if let Some(config) = &machine.settings.config
         && let Some(open) = open_to_users(&std::path::absolute(config)?)?
     {
@@ -120,14 +120,6 @@ fn warn_of_replaceable_files(machine: &Machine) -> anyhow::Result<()> {
         warn!(
             "the service reads {config} as root, but another user can change {open}; copy the file \
              to /etc/portwarden, and repeat this command with the copy"
-        );
-    }
-
-    if let Some(open) = open_to_users(&std::path::absolute(&machine.data_dir)?)? {
-        let open = open.display();
-        warn!(
-            "the service runs as root, but another user can replace its data and keys by changing \
-             {open}; use a --data-dir that only root can change"
         );
     }
     Ok(())

@@ -20,7 +20,7 @@ use portwarden_probes::Linux;
 use portwarden_proto::{ms, v1};
 use portwarden_server::formation::Seeds;
 use portwarden_server::{ClusterStart, Credentials};
-use portwarden_storage::DataDir;
+use portwarden_storage::{DataDir, secure_dir};
 use tracing::warn;
 
 use super::options::Options;
@@ -86,13 +86,15 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Combines the settings with those of earlier starts, and checks them. This changes no file.
+    /// Combines the settings with those of earlier starts, and checks them. This creates the data
+    /// directory, but no file in it.
     pub fn new(settings: &Settings, options: &Options, data_dir: &Path) -> anyhow::Result<Machine> {
         // `client.toml` gets the paths of the certificates.
         let data_dir = std::path::absolute(data_dir)?;
         DataDir::check_format(&data_dir)?;
         check_not_replaced(&data_dir)?;
         check_dedicated(&data_dir)?;
+        secure_dir(&data_dir)?;
 
         let stored = UpToml::load(&data_dir)?;
         let has_cluster = DataDir::has_cluster(&data_dir);
